@@ -2,8 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+from typing import TYPE_CHECKING
+
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import GpulayerError
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import JobStatusJson
+    from gpulayer.wire.api.responses.endpoints import UrlJson
 
 
 def url_lines(job: Job, *, wait: bool) -> list[str]:
@@ -19,5 +26,37 @@ def url_lines(job: Job, *, wait: bool) -> list[str]:
     if found["tcp"]:
         lines.append(f"tcp: {found['tcp']} (no authentication)")
     if is_http and not found["public"]:
-        lines.append(f"requests need a key: gpulayer token create --role invoke --job {found['name']}")
-    return lines
+        lines.append(f"{key_rule(found)}: gpulayer token create --role invoke --job {found['name']}")
+    return lines + open_port_lines(found)
+
+
+def key_rule(found: UrlJson) -> str:
+    """Say that all requests need a key only if the leader has confirmed it."""
+    is_only_way = "open_port" in found and found["open_port"] is None and not found["tcp"]
+    return "requests need a key" if is_only_way else "requests to the gateway need a key"
+
+
+def open_port_lines(found: UrlJson | JobStatusJson) -> list[str]:
+    reason = found.get("open_port")
+    return [f"warning: {reason['text']}", f"hint: {reason['hint']}"] if reason else []
+
+
+def lines_after_update(job: Job, changed: Collection[str]) -> list[str]:
+    """Return what an update's author must know about the ways to the service."""
+    try:
+        return _lines_after_update(job, changed)
+    except GpulayerError as error:  # the update has succeeded
+        return [f"note: cannot check its ports ({error.message}); see gpulayer job status {job.name}"]
+
+
+def _lines_after_update(job: Job, changed: Collection[str]) -> list[str]:
+    status = job.status()
+    has_new_address = not {"expose", "model", "expose_port"}.isdisjoint(changed)
+    if not has_new_address:
+        return open_port_lines(status)
+    if status.get("gateway"):
+        return url_lines(job, wait=True)
+    closed = (each["endpoint"] for each in job.endpoint_documents() if each.get("closed"))
+    if any(endpoint.startswith("127.") for endpoint in closed):
+        return [f"note: it listens on loopback until you run gpulayer job update {status['name']} --renew"]
+    return []

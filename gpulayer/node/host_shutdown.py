@@ -191,6 +191,8 @@ async def stop_services_not_at(address: str, context: NodeContext, host: Replica
         order = context.orders.get(id)
         if order is None or order.spec.restart == "never" or status.port is None:
             continue
+        if order.assignment.may_use_loopback and status.listener is not None and not status.listener.is_on_network:
+            continue
         if not await any_responds([(order.assignment.host(address), status.port)], PROBE_SECONDS, refusals_count=False):
             host.agent_loop.put_nowait(AttemptEvent(attempt=id, event=HostStopping()))
             stopping[id] = order.spec.stop_seconds

@@ -14,9 +14,11 @@ from tests.fakes.hub import chat_model
 from tests.hosts.hosts import CONFIG, Cluster, Node
 from tests.hosts.network import missing
 from tests.integration.daemon import GPULAYER, wait_for
+from tests.journeys.walk import DOCS
 
 pytestmark = pytest.mark.root
-NAMES = ("model", "board", "plain")
+NAMES = ("model", "board", "plain", "smol", "demo")
+ACCESS_OPTIONS = {"--expose", "--model", "--expose-port", "--private", "--shared", "--public"}
 # busybox is a server that every account can run. Without an address, it listens on all.
 SERVER = "echo I-am-{} | tee health > index.html; exec busybox httpd -f -p {}$PORT"
 
@@ -65,11 +67,21 @@ def set_up(home, near, far, stranger):
     service = "submit", "--service", "--node", far.name
     run("alice", *service, "--name", "board", "--expose", "--private", "--", "sh", "-c", SERVER.format("board", ""))
     run("bob", *service, "--name", "plain", "--", "sh", "-c", SERVER.format("plain", ""))
+    run("bob", *service, "--name", "demo", "--expose", "--", "sh", "-c", SERVER.format("demo", "$HOST:"))
     team = SimpleNamespace(near=near, far=far, stranger=stranger, cli=cli, run=run)
-    assert answers(team, "machine") == {"board", "plain"}
+    assert answers(team, "machine") == {"board", "plain", "demo"}
     assert near.call("GET", "/v1/policy")["needs_closing"]
 
     assert near.cli("policy", "set", "--gateway-only").returncode == 0
+    own_model = "--name", "smol", "--model", "smol", "--shared"
+    run("alice", *service, *own_model, "--", "sh", "-c", SERVER.format("smol", "$HOST:"))
+    assert answers(team, "machine") == {"plain", "demo"}
+    assert "--close-exposed" in run("bob", "job", "status", "demo")
+    assert "is open to" not in run("alice", "job", "status", "demo") + run("alice", "status")
+
+    closed = near.cli_json("policy", "set", "--close-exposed")
+    assert closed["close_exposed"]
+    wait_for(lambda: not near.status()["problems"])
     (model := home / "model").mkdir()
     for name, content in chat_model().items():
         (model / name).write_bytes(content)
@@ -94,13 +106,13 @@ def set_up(home, near, far, stranger):
     return team
 
 
-def answers(team, caller, key="none"):
+def answers(team, caller, key="none", names=NAMES):
     """Return the services that answer a stranger's machine, or a user's job beside them."""
     urls = []
     for node in (team.near, team.far):
         table = node.host.run("cat", "/proc/net/tcp", "/proc/net/tcp6")
         ports = ",".join(str(int(port, 16)) for port in set(re.findall(r":(\w{4}) 0+:0000 0A", table)))
-        paths = ",".join(f"s/{name}/" for name in NAMES)
+        paths = ",".join(f"s/{name}/" for name in names)
         urls.append(f"http{{,s}}://{{{node.address},127.0.0.1}}:{{{ports}}}/{{,{paths}}}")
     curl = ["curl", "-skZ", "--parallel-immediate", "--noproxy", "*", "-m", "5", "-H", f"Authorization: Bearer {key}"]
     script = f"{shlex.join([*curl, *urls])} | tr -cd '[:print:]\\n'"
@@ -115,11 +127,11 @@ def answers(team, caller, key="none"):
     ("caller", "key", "expected"),
     [
         ("machine", None, {"plain"}),
-        ("machine", "alice", {"plain", "model", "board"}),
-        ("machine", "carol", {"plain", "model"}),
+        ("machine", "alice", {"plain", "model", "board", "smol"}),
+        ("machine", "carol", {"plain", "model", "smol"}),
         ("machine", "dave", {"plain"}),
-        ("bob", None, {"plain"}),
-        ("alice", None, {"plain", "board"}),
+        ("bob", None, {"plain", "demo"}),
+        ("alice", None, {"plain", "board", "smol"}),
     ],
 )
 def test_only_a_key_or_the_own_account_reaches_a_closed_service(team, caller, key, expected):
@@ -145,9 +157,57 @@ def test_the_metrics_of_a_closed_model_come_through_its_nodes_api(team):
         wait_for(lambda scrape=scrape, expected=expected: expected in scrape(), what=scrape)
 
 
+def access_options_in_the_manual():
+    """Return each combination of access options with which a page submits a service."""
+    found = set()
+    for page in (DOCS.parent / "README.md", *DOCS.rglob("*.md")):
+        for command in re.findall(r"gpulayer submit .*", page.read_text().replace("\\\n", " ")):
+            options = set(command.partition(" -- ")[0].split())
+            if "--service" in options:
+                found.add(frozenset(options & ACCESS_OPTIONS))
+    return found
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("address", ["$HOST:", ""])
+def test_of_the_manuals_recipes_only_what_the_trust_page_lists_is_reachable(team, address):
+    in_commands = access_options_in_the_manual()
+    assert {"--model"} in in_commands
+    in_prose = ["--expose-port"], ["--expose", "--expose-port"], ["--model", "--expose-port"], ["--model", "--public"]
+    recipes = {f"r{n}": set(options) for n, options in enumerate(sorted([*map(sorted, in_commands), *in_prose]))}
+    for number, (name, options) in enumerate(recipes.items()):
+        values = {"--model": f"={name}", "--expose-port": f"={9000 + number}"}
+        words = [option + values.get(option, "") for option in options]
+        service = "submit", "--service", "--name", name, "--node", team.far.name
+        done = team.near.cli(*service, *words, "--", "sh", "-c", SERVER.format(name, address))
+        assert done.returncode == 0, done.stderr
+        assert not ("--expose-port" in options and "requests need a key" in done.stderr)
+    listed = {name for name, options in recipes.items() if not options or options & {"--public", "--expose-port"}}
+    try:
+        for caller in ("machine", "bob"):
+            assert answers(team, caller, names=recipes) & recipes.keys() == listed, recipes
+    finally:
+        for name in recipes:
+            team.near.cli_json("job", "cancel", name, "--wait", "60s")
+
+
+@pytest.mark.parametrize("first_line", ["flush ruleset", pytest.param("", marks=pytest.mark.full)])
+def test_a_reload_of_a_saved_firewall_is_undone(team, first_line):
+    host = team.far.host
+    saved = host.run("nft", "list", "ruleset")
+    service = "submit", "--service", "--node", team.far.name, "--name", "late", "--expose", "--private"
+    team.run("alice", *service, "--", "sh", "-c", SERVER.format("late", ""))
+    rules = host.run("nft", "list", "ruleset")
+    host.run("nft", f"{first_line}\n{saved}")
+    wait_for(lambda: host.run("nft", "list", "ruleset") == rules)
+    assert answers(team, "machine") == {"plain"}
+    team.run("alice", "job", "cancel", "late", "--wait", "60s")
+
+
 def test_the_rules_outlast_the_daemon_and_a_flush_and_leave_others_alone(team):
     host = team.far.host
     assert team.near.call("GET", "/v1/policy")["open_replicas"] == []
+    wait_for(lambda: host.run("nft", "list", "ruleset").count("skuid") == len(NAMES) - 1)  # all but the plain one
     rules = host.run("nft", "list", "ruleset")
     team.far.stop()
     assert host.run("nft", "list", "ruleset") == rules
@@ -155,5 +215,8 @@ def test_the_rules_outlast_the_daemon_and_a_flush_and_leave_others_alone(team):
     team.far.wait_until_ready()
     host.run("nft", "flush ruleset; add table inet theirs")
     wait_for(lambda: rules in host.run("nft", "list", "ruleset"))
-    assert team.near.cli("policy", "set", "--gateway-only=false").returncode == 0
+    assert team.near.cli("policy", "set", "--gateway-only=false", "--close-exposed=false").returncode == 0
+    wait_for(lambda: host.run("nft", "list", "tables").split() == ["table", "inet", "theirs"])
+    # Saved rules would close their ports to whichever service gets them next.
+    host.run("nft", rules)
     wait_for(lambda: host.run("nft", "list", "tables").split() == ["table", "inet", "theirs"])

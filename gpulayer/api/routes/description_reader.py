@@ -284,12 +284,18 @@ class DescriptionReader:
 
 
 def _policy(entry: Json, current: ClusterPolicy) -> Wanted:
-    fields = Fields(entry, (*_SETTINGS, *LIMITS, "gateway_only"), "policy")
+    fields = Fields(entry, (*_SETTINGS, *LIMITS, "gateway_only", "close_exposed"), "policy")
     given = limits_from_json({key: value for key, value in entry.items() if key in LIMITS})
     limits = {key: value for key, value in given.items() if value is not None and value != LIFTED}
     settings = {key: float(fields.number(key, 0, DURATION_MAX)) for key in _SETTINGS if fields.given(key)}
     # A file from before the setting must not open the cluster.
     is_gateway_only = fields.flag("gateway_only") if fields.given("gateway_only") else current.is_gateway_only
-    policy = ClusterPolicy(**settings, limits={EVERYONE: limits} if limits else {}, is_gateway_only=is_gateway_only)
-    is_empty = policy == ClusterPolicy() and not current.is_gateway_only
+    closes_exposed = fields.flag("close_exposed") if fields.given("close_exposed") else current.closes_exposed
+    policy = ClusterPolicy(
+        **settings,
+        limits={EVERYONE: limits} if limits else {},
+        is_gateway_only=is_gateway_only,
+        closes_exposed=closes_exposed,
+    )
+    is_empty = policy == ClusterPolicy() and not current.is_gateway_only and not current.closes_exposed
     return Wanted("policy", "", "", None if is_empty else policy)

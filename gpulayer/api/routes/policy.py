@@ -7,7 +7,7 @@ from starlette.requests import Request
 
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
-from gpulayer.core.cluster.commands import SetGatewayOnly, SetPolicy
+from gpulayer.core.cluster.commands import SetCloseExposed, SetGatewayOnly, SetPolicy
 from gpulayer.core.cluster.keys import opens_any_owner
 from gpulayer.core.cluster.owner_limits import commands_to_change
 from gpulayer.core.views.open_replicas import needs_closing, open_replicas
@@ -35,6 +35,7 @@ class PolicyRequestBody(Struct, frozen=True):
     ] = None
     owner: Annotated[Owner | None, doc("Whose `limits` to change. Default: those of everyone.")] = None
     gateway_only: Annotated[bool | None, doc("Close models and private services to direct connections.")] = None
+    close_exposed: Annotated[bool | None, doc("Close every exposed service without `public` or `expose_port`.")] = None
 
 
 @operation("GET", "/v1/policy", role="read", users="all")
@@ -50,6 +51,11 @@ async def set_policy(request: Request, body: PolicyRequestBody) -> PolicyJson:
     is_global = (body.half_life_seconds, body.idle_timeout_seconds) != (None, None)
     if is_global and body.owner is not None:
         raise InvalidRequest("the half-life and the idle timeout are the same for all owners", hint="remove the owner")
+    # This comes first, so that nothing has changed if a cluster with older nodes refuses it.
+    if body.close_exposed is not None:
+        if body.owner is not None:
+            raise InvalidRequest("close-exposed is the same for all owners", hint="remove the owner")
+        await cluster.propose(SetCloseExposed(is_on=body.close_exposed))
     if body.gateway_only is not None:
         if body.owner is not None:
             raise InvalidRequest("gateway-only is the same for all owners", hint="remove the owner")
@@ -76,10 +82,17 @@ def _document(request: Request) -> PolicyJson:
         "half_life_seconds": state.policy.half_life_seconds,
         "idle_timeout_seconds": state.policy.idle_timeout_seconds,
         "gateway_only": state.policy.is_gateway_only,
+        "close_exposed": state.policy.closes_exposed,
         "unbound_keys": sum(map(opens_any_owner, state.tokens.values())),
         "needs_closing": needs_closing(state),
         "open_replicas": [
-            {"replica": found.name, "node": found.node, "open_to": found.open_to, "hint": found.hint}
+            {
+                "replica": found.name,
+                "node": found.node,
+                "port": found.port,
+                "open_to": found.open_to,
+                "hint": found.hint,
+            }
             for found in open_replicas(state, node.peers.table())
             if user in (None, found.owner)
         ],

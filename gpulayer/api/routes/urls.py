@@ -3,7 +3,7 @@
 from typing import Annotated
 
 import trio
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 from starlette.requests import Request
 
 from gpulayer.api.components.facade import NodeFacade
@@ -12,12 +12,13 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ClusterView, caller_of_request, views_of
 from gpulayer.api.routes.endpoints import ask_leader_about
 from gpulayer.core.views.addresses import gateway_of, http_url, serving_nodes, tcp_address
+from gpulayer.core.views.open_replicas import port_warning
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused, Unreachable
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.limits import REPLICAS_MAX
 from gpulayer.model.nodes.node_view import NodeView
-from gpulayer.wire.api.jobs import full_status
+from gpulayer.wire.api.jobs import ReasonJson, full_status, reason_to_json
 from gpulayer.wire.api.responses.endpoints import NodeUrl, UrlJson
 from gpulayer.wire.api.schema import doc
 
@@ -37,6 +38,7 @@ class _Service(Struct, frozen=True, kw_only=True):
     is_public: bool
     models: list[str]
     tcp_port: int | None
+    open_port: ReasonJson | UnsetType | None = UNSET
 
     def addresses(self, node: NodeView, replica: int | None, *, by_domain: bool = False) -> NodeUrl:
         gateway = gateway_of(node)
@@ -61,7 +63,7 @@ async def job_url(request: Request, query: _Query) -> UrlJson:
         )
     nodes = await _gateways(current.node, GATEWAY_START_SECONDS if query.wait else 0.0)
     first = service.addresses(nodes[0], query.replica, by_domain=True)
-    return {
+    document: UrlJson = {
         "id": service.id,
         "name": service.name,
         "replica": query.replica,
@@ -72,12 +74,17 @@ async def job_url(request: Request, query: _Query) -> UrlJson:
         "tcp": first["tcp"],
         "nodes": [service.addresses(node, query.replica) for node in nodes],
     }
+    if service.open_port is not UNSET:
+        document["open_port"] = service.open_port
+    return document
 
 
 async def _from_leader(current: ClusterView, text: str, caller: Caller, replica: int | None) -> _Service:
     if current.node.cluster.leads:
         job = resolve_job(current.state, text, caller.name)
         status = full_status(current.view(job), job.spec, sandboxes={}, last_lines={})
+        if caller.may_enter(job):
+            status["open_port"] = reason_to_json(port_warning(current.state, current.table, job))
     else:
         status = await ask_leader_about(current, text, caller=caller)
     name = status["name"]
@@ -104,6 +111,7 @@ async def _from_leader(current: ClusterView, text: str, caller: Caller, replica:
         is_public=gateway["public"],
         models=gateway["models"],
         tcp_port=gateway["tcp_port"],
+        open_port=status.get("open_port", UNSET),
     )
 
 

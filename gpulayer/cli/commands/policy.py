@@ -45,7 +45,7 @@ def policy_show(*, json: Json = False, connection: Connection = LOCAL) -> None:
         ),
         "Limit an owner's use of models": "--rpm --tpm --concurrency --daily-budget --monthly-budget --outside-budget",
         "Set the rules of the queue": "--half-life --idle-timeout",
-        "Close ports": "--gateway-only",
+        "Close ports": "--gateway-only --close-exposed",
     },
 )
 def policy_set(
@@ -69,6 +69,7 @@ def policy_set(
     outside_budget: str | None = None,
     owner: str | None = None,
     gateway_only: bool | None = None,
+    close_exposed: bool | None = None,
     json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
@@ -116,8 +117,10 @@ def policy_set(
     owner
         Set the limits of this user only.
     gateway_only
-        Close served models and private services to direct connections, so that a key is the only way to them.
+        Close models and private services to direct connections, so that a key is the only way to them.
         --gateway-only=false opens them again.
+    close_exposed
+        Close every exposed service in the same way, except those with --public or --expose-port.
     """
     given = {
         "max-gpus": max_gpus,
@@ -137,7 +140,7 @@ def policy_set(
         "outside-budget": outside_budget,
     }
     limits = {KEY_OF_OPTION[option]: limit_of(option, value) for option, value in given.items() if value is not None}
-    if half_life is None and idle_timeout is None and gateway_only is None and not limits:
+    if half_life is None and idle_timeout is None and gateway_only is None and close_exposed is None and not limits:
         raise InvalidRequest("nothing to set", hint="add --half-life, --idle-timeout or a limit such as --max-gpus")
     client = connection.client()
     changed = client.set_policy(
@@ -146,8 +149,9 @@ def policy_set(
         limits=limits or None,
         owner=owner,
         gateway_only=gateway_only,
+        close_exposed=close_exposed,
     )
-    if gateway_only:
+    if gateway_only or close_exposed:
         changed = _wait_for_filters(client, changed)
     _print(changed, json=json)
     if idle_timeout is not None and changed["idle_timeout_seconds"]:
@@ -190,8 +194,12 @@ def _print(policy: PolicyJson, *, json: bool) -> None:
             print_line(f"limits of {owner}: {', '.join(shown)}")
     if policy.get("gateway_only"):
         print_line("gateway-only: on")
+    if policy.get("close_exposed"):
+        print_line("close-exposed: on")
+    if policy.get("gateway_only") or policy.get("close_exposed"):
         for each in policy["open_replicas"]:
-            print_line(f"  {each['replica']} on {each['node']} is open to {each['open_to']}; {each['hint']}")
+            port = f" at port {each['port']}" if "port" in each else ""  # absent before 0.7.0
+            print_line(f"  {each['replica']} on {each['node']} is open to {each['open_to']}{port}; {each['hint']}")
 
 
 def _shown(key: str, value: float | str) -> str:

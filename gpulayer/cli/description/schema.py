@@ -81,7 +81,10 @@ def schema() -> Json:
         "half_life": _text("After this long, past GPU time counts half."),
         "idle_timeout": _text("The default idle timeout of jobs."),
     }
-    access = {"gateway_only": {"type": "boolean", "description": "Close the ports of models and private services."}}
+    access = {
+        "gateway_only": {"type": "boolean", "description": "Close the ports of models and private services."},
+        "close_exposed": {"type": "boolean", "description": "Close the ports of exposed services that need a key."},
+    }
     top = {
         "set": _text("The name under which the cluster remembers what these files have created."),
         "owner": _text("Whose set this is, and whose quota and secrets its new objects use. Default: who applies it."),

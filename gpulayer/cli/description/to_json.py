@@ -31,6 +31,7 @@ DIGEST_PREFIX = "sha256:"
 NO_BUNDLE = ""
 """As `bundle`: ship nothing, not even a script that lies beside the file."""
 DURATIONS = {"half-life": "half_life_seconds", "idle-timeout": "idle_timeout_seconds"}
+SWITCHES = {"gateway-only": "gateway_only", "close-exposed": "close_exposed"}
 OF_DESTINATIONS = ("webhook", "webhook-secret", "format", "signing-secret", "events", "owner")
 OF_MODELS = ("source", "engine", "lora", "arguments", "families")
 OF_SCHEDULES = ("cron", "timezone", "begin")
@@ -90,9 +91,9 @@ class Converter:
     def _document(self, entry: DescribedObject) -> object:
         match entry.keys[0]:
             case "policy" | "limits" as section:
-                of_policy = (*DURATIONS, "gateway-only") if section == "policy" else ()
+                of_policy = (*DURATIONS, *SWITCHES) if section == "policy" else ()
                 keys = dict(_known(entry.value, (*of_policy, *KEY_OF_OPTION)))
-                access = {"gateway_only": _plain(keys.pop("gateway-only"))} if "gateway-only" in keys else {}
+                access = {SWITCHES[key]: _plain(keys.pop(key)) for key in SWITCHES if key in keys}
                 texts = {key: scalar_text(value, key) for key, value in keys.items()}
                 settings = {DURATIONS[key]: parse_duration(texts.pop(key), key) for key in DURATIONS if key in texts}
                 return access | settings | {KEY_OF_OPTION[key]: limit_of(key, text) for key, text in texts.items()}

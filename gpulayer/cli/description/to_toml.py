@@ -9,7 +9,7 @@ from typing import Any
 import tomlkit
 
 from gpulayer.cli.description.files import WHOSE
-from gpulayer.cli.description.to_json import DIGEST_PREFIX, DURATIONS, NO_BUNDLE
+from gpulayer.cli.description.to_json import DIGEST_PREFIX, DURATIONS, NO_BUNDLE, SWITCHES
 from gpulayer.cli.job_file import job_file_of
 from gpulayer.cli.limit_options import written_limit
 from gpulayer.client.bundle_source import script_in
@@ -42,7 +42,7 @@ def _inline(value: object) -> str:
 def _tables(description: Mapping[str, Any]) -> Iterator[tuple[tuple[str, ...], Mapping[str, Any]]]:
     if policy := description["policy"]:
         durations = {option: format_exact_duration(policy[key]) for option, key in DURATIONS.items() if key in policy}
-        access = {"gateway-only": True} if policy.get("gateway_only") else {}
+        access = {option: True for option, key in SWITCHES.items() if policy.get(key)}
         yield ("policy",), access | durations | _limits(policy)
     for owner, limits in description["limits"].items():
         yield ("limits", owner), _limits(limits)

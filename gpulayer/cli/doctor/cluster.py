@@ -7,6 +7,7 @@ from pathlib import Path
 
 from gpulayer.core.views.open_replicas import CLOSING_COMMAND
 from gpulayer.model.nodes.finding import Finding
+from gpulayer.model.state.problem import OPEN_PORT
 from gpulayer.runtime.storage.last_failure import last_failure
 from gpulayer.runtime.storage.mounts import missing_disk
 from gpulayer.wire.api.node_types import NodeJson
@@ -40,7 +41,10 @@ def check_cluster(report: ConnectivityJson, status: StatusJson) -> Iterator[Find
     listed = set()
     for problem in status.get("problems", []):
         listed.add(problem["text"])
-        yield Finding("jobs" if problem["job"] else "cluster", problem["severity"], problem["text"], problem["hint"])
+        subject = "jobs" if problem["job"] else "cluster"
+        if problem["code"] == OPEN_PORT:
+            subject = "access"
+        yield Finding(subject, problem["severity"], problem["text"], problem["hint"])
     asked: dict[str, Health] = {each["node"]: each for each in report["peers"]}
     asked[report["node"]] = report
     for node in sorted(status["nodes"], key=lambda each: not each["is_self"]):
@@ -61,7 +65,10 @@ def check_access(policy: PolicyJson, *, has_accounts: bool) -> Iterator[Finding]
         yield Finding("access", "warning", text, f"run {CLOSING_COMMAND}")
         return
     for each in policy.get("open_replicas", []):
-        if has_accounts or each["open_to"] == "other machines":
+        is_open_to_all = each["open_to"] == "other machines"
+        if is_open_to_all and "close_exposed" in policy:
+            continue  # since 0.7.0, it is among the cluster's problems
+        if has_accounts or is_open_to_all:
             text = f"{each['replica']} on {each['node']} is open to {each['open_to']}, without a key"
             yield Finding("access", "warning", text, each["hint"])
 

@@ -14,7 +14,7 @@ from gpulayer.cli.render import note, print_json, print_line
 from gpulayer.cli.serving.report import dropped_json, print_access
 from gpulayer.cli.serving.start import ModelStart, StartFailed
 from gpulayer.cli.upload_progress import UploadPrinter
-from gpulayer.cli.urls import url_lines
+from gpulayer.cli.urls import open_port_lines, url_lines
 from gpulayer.client.model_calls import update_for
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
@@ -182,6 +182,8 @@ def follow(
     service = plan.get("service")
     if state != _READY and service and service["restarts"]:
         note(f"note: the change is untested until the next request; to undo it: gpulayer job rollback {job.name}")
+    for line in open_port_lines(status):
+        note(line)
     print_access(
         access, plan, status, f"{plan['model']} {state} at {access.base_url}, as the job {job.name}", json=json
     )

@@ -270,6 +270,8 @@ def _commands(state: ClusterState, wanted: Wanted) -> list[cmd.Command]:
             # Removing the table opens nothing.
             if value is not None and policy.is_gateway_only != state.policy.is_gateway_only:
                 commands.append(cmd.SetGatewayOnly(is_on=policy.is_gateway_only))
+            if value is not None and policy.closes_exposed != state.policy.closes_exposed:
+                commands.append(cmd.SetCloseExposed(is_on=policy.closes_exposed))
             return commands
         case "limits", _:
             return [_limits(state, id, value if isinstance(value, Mapping) else {})]

@@ -17,7 +17,7 @@ from gpulayer.core.cluster.gangs import free_master_port, master_port_of, with_r
 from gpulayer.core.cluster.instances import with_job, with_primary, with_replica
 from gpulayer.core.cluster.preemption import has_quota_after, preempt
 from gpulayer.core.cluster.requeues import directories_for
-from gpulayer.model.access.closed_services import starts_on_loopback
+from gpulayer.model.access.closed_services import may_use_loopback, starts_on_loopback
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.jobs.requirements import Requirements
@@ -285,6 +285,7 @@ def _assignment(placement: cmd.Placement, job: Job, replica: Replica, state: Clu
         sandbox_mib_max=int(state.policy.limit(job.owner, "max_sandbox_mib") or 0),
         checkpoints=checkpoints.sources(state, replica, placement.node),
         is_on_loopback=starts_on_loopback(state, job),
+        may_use_loopback=may_use_loopback(state, job),
         requeued_from=directories_for(job, replica, placement.node) if inherits is None else (),
         inherits=inherits,
     )

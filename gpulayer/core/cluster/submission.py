@@ -26,6 +26,7 @@ from gpulayer.core.cluster.resumption import resumed
 from gpulayer.core.cluster.secrets import obstacle_to_secrets, pinned
 from gpulayer.core.cluster.termination import after_end_of, finish
 from gpulayer.model import ranges
+from gpulayer.model.access.closed_services import closes_by_access
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import NAME_PATTERN, JobId
 from gpulayer.model.jobs.access_options import access_of
@@ -107,6 +108,8 @@ def _job_of(state: ClusterState, command: cmd.SubmitJob) -> Job | Rejected:
         job = replace(job, outlasts_outages=True)
     if spec.kind == "service" and state.feature_level >= _ACCESS_LEVEL:
         job = replace(job, declared_access=tuple(sorted(access_of(spec))))
+    if spec.kind == "service":
+        job = replace(job, closes_by_access=closes_by_access(state))
     if spec.can_resume and state.feature_level >= _SAVES_LEVEL:
         limit = state.policy.limit(command.owner, "max_stop_grace_seconds")
         job = replace(job, save_seconds_max=save_seconds_max(spec, limit))

@@ -12,7 +12,7 @@ from gpulayer.core.replica.drain import Drain
 from gpulayer.model.jobs.check import CheckStatus, HealthCheck
 from gpulayer.model.jobs.image import WantedImage
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Endpoint, Exit, Outcome, Reason, Streaks
+from gpulayer.model.jobs.replica import Endpoint, Exit, Listener, Outcome, Reason, Streaks
 from gpulayer.model.units import NEVER, Instant
 
 # Enough for the events of ten restarts. `job explain` shows the history.
@@ -139,7 +139,8 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
     syncing_run: int | None = None
     """The run whose exit has had to wait for its files to reach the disk."""
     is_listening: bool = False
-    """This field and the next four describe the latest run."""
+    """This field and the next five describe the latest run."""
+    listener: Listener | None = None
     first_ready: Instant | None = None
     health: CheckStatus = CheckStatus()
     checking: HealthCheck | None = None
@@ -223,7 +224,7 @@ RELEASED = Reason(code="restart_requested", text="released from a hold")
 def endpoint_of(life: Lifecycle) -> Endpoint | None:
     match life.phase:
         case Ready(process=Process(port=int(port))) if life.has_port:
-            return Endpoint(address=life.order.assignment.host(life.advertise), port=port)
+            return Endpoint(address=life.order.assignment.host(life.advertise, life.listener), port=port)
         case _:
             return None
 

@@ -74,6 +74,7 @@ def status(life: Lifecycle) -> ReplicaStatus:
         pid=process.pid if process is not None else None,
         port=process.port if process is not None and not life.spec.has_batch_ports else None,
         endpoint=endpoint_of(life),
+        listener=life.listener,
         restarts=life.all_restarts,
         next_start_at_utc=phase.next_start_at_utc if isinstance(phase, BackingOff) else None,
         ready_since_utc=phase.since_utc if isinstance(phase, Ready) else None,

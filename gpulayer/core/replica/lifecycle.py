@@ -213,8 +213,8 @@ def _step(life: Lifecycle, event: msg.ReplicaEvent, now: Instant) -> Step:
             return on_shim_died(life, event, now)
         case msg.TreeGone():
             return (life, []) if life.is_holding else on_tree_gone(life, now)
-        case msg.ListenerFound(at_utc=at_utc):
-            return on_listener_found(life, at_utc, now)
+        case msg.ListenerFound():
+            return on_listener_found(life, event, now)
         case msg.CheckReported():
             return on_check_reported(life, event, now)
         case msg.OrderAmended(order=order):

@@ -15,7 +15,7 @@ from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.check import CheckStage, CheckStatus, HealthCheck
 from gpulayer.model.jobs.image import WantedImage
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Assignment, Exit, Outcome, Reason
+from gpulayer.model.jobs.replica import Assignment, Exit, Listener, Outcome, Reason
 from gpulayer.model.jobs.secret import AssignedSecret
 from gpulayer.model.nodes.node import Accelerator
 
@@ -64,10 +64,11 @@ class TreeGone(Struct, frozen=True, kw_only=True):
 
 
 class ListenerFound(Struct, frozen=True, kw_only=True):
-    """The run's own process accepts connections on the advertise address and its port."""
+    """The run's own process accepts connections on its port. It is sent again when `listener` changes."""
 
     run: int
     at_utc: float
+    listener: Listener | None = None
 
 
 class ListenerMissing(Struct, frozen=True, kw_only=True):

@@ -11,6 +11,7 @@ from itertools import islice
 
 from gpulayer.core.cluster.checkpoints import is_stranded
 from gpulayer.core.views.addresses import gateway_of
+from gpulayer.core.views.open_replicas import open_port
 from gpulayer.core.views.status_types import JobView, ReplicaView
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.replica import CRASH_LOOP_RUNS, HOST_FAULT_REASONS, Reason, ReplicaStatus
@@ -116,6 +117,16 @@ def job_problems(
             crashed.append(job)
     found = (_problem_of_job(state, job, view_of(job), away) for job in (*faulted, *crashed))
     return list(islice(filter(None, found), PROBLEMS_MAX))
+
+
+def port_problems(state: ClusterState, table: Table) -> list[Problem]:
+    """List the services that need a key, and that other machines reach without one."""
+    found = [
+        Problem(code=reason.code, text=reason.text, hint=reason.hint, job=job)
+        for job in state.job_table.active.values()
+        if job.spec.kind == "service" and (reason := open_port(state, table, job))
+    ]
+    return sorted(found, key=lambda problem: problem.text)[:PROBLEMS_MAX]
 
 
 def _may_have_fault(

@@ -342,6 +342,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """For a service's instance in `Replica.lost`: when it was declared lost."""
     has_returned_soon: bool = False
     """It was lost only briefly, so its files count for more than its replacement's (returned_copies.py)."""
+    may_use_loopback: bool = False
+    """It may listen on loopback or on its node's address (model/access/closed_services.py)."""
 
     @property
     def awaits_copy(self) -> bool:
@@ -354,8 +356,10 @@ class Assignment(Struct, frozen=True, kw_only=True):
         is_taken_over = self.inherits is not None and self.inherits.node == self.node
         return self.inherits.attempt if self.inherits is not None and is_taken_over else self.attempt
 
-    def host(self, advertise: str) -> str:
-        """Return the address on which it must listen."""
+    def host(self, advertise: str, listener: Listener | None = None) -> str:
+        """Return the address on which it must listen, or the one that it has chosen if it has a choice."""
+        if self.may_use_loopback and listener is not None:
+            return listener.address
         return LOOPBACK if self.is_on_loopback else advertise
 
     @property
@@ -385,6 +389,15 @@ class Endpoint(Struct, frozen=True, kw_only=True):
 
     def __str__(self) -> str:
         return f"[{self.address}]:{self.port}" if ":" in self.address else f"{self.address}:{self.port}"
+
+
+class Listener(Struct, frozen=True, kw_only=True):
+    """Where the kernel shows a run's port."""
+
+    address: str
+    """The address at which its own node connects to it."""
+    is_on_network: bool
+    """The port is bound to a wildcard, or to any address but loopback."""
 
 
 class Streaks(Struct, frozen=True, kw_only=True):
@@ -425,6 +438,8 @@ class ReplicaStatus(Struct, frozen=True, kw_only=True):
     """The progress of the node's pull for the revision that will replace this instance."""
     kill_at_utc: float | None = None
     """While it is stopping: the latest time at which its processes get SIGKILL."""
+    listener: Listener | None = None
+    """Where its latest run was last seen listening."""
 
     @property
     def is_restart_due(self) -> bool:

@@ -28,6 +28,8 @@ class ClusterPolicy(Struct, frozen=True, kw_only=True):
     """By owner, then by a key of owner_limits.LIMITS. An owner's own number of GPUs is not here (quota.py)."""
     is_gateway_only: bool = False
     """Models and private services are closed to direct connections (model/access/closed_services.py)."""
+    closes_exposed: bool = False
+    """So is every exposed service that is not public and has no relayed port."""
 
     def limit(self, owner: str, key: str) -> float | None:
         """Return the limit that applies to an owner, if any."""

@@ -148,6 +148,11 @@ class Catalog(Struct, frozen=True, kw_only=True):
     is_gateway_only: bool = False
     standings_version: int = 0
     """It changes with any person's standing, and is 0 while nobody is restricted (api/http/standings.py)."""
+    closes_exposed: bool = False
+
+    @property
+    def closes_ports(self) -> bool:
+        return self.is_gateway_only or self.closes_exposed
 
     def target_names(self) -> dict[JobId, str]:
         """Return the name of each service and each URL, by the id under which its traffic is counted."""

@@ -24,7 +24,7 @@ from gpulayer.core.views.lost_address import address_lost, at_lost_address
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.image import Containers
-from gpulayer.model.jobs.replica import Filtered, ReplicaStatus
+from gpulayer.model.jobs.replica import LOOPBACK, Filtered, ReplicaStatus
 from gpulayer.model.jobs.scraping import valid_metrics_path
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.disk import FULL_OF_KEPT, DiskUse
@@ -289,6 +289,8 @@ class OwnRecord:
             order = orders.get(attempt)
             if order is None:
                 continue  # a leftover that is being stopped
+            is_found_on_loopback = status.listener is not None and status.listener.address == LOOPBACK
+            has_chosen_loopback = order.assignment.may_use_loopback and is_found_on_loopback
             replicas[attempt] = ReplicaRecord(
                 status=status,
                 job_name=order.job_name,
@@ -302,7 +304,7 @@ class OwnRecord:
                 metrics=None if attempt.replica.index % order.spec.ranks else valid_metrics_path(order.spec),
                 ranks=order.spec.ranks,
                 filtered=self._filtered(attempt),
-                is_on_loopback=order.assignment.is_on_loopback,
+                is_on_loopback=order.assignment.is_on_loopback or has_chosen_loopback,
             )
         return NodeRecord(facts=self.facts(), load=self._load, replicas=replicas)
 

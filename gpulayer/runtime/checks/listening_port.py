@@ -27,7 +27,7 @@ from gpulayer.core.replica import command_lint
 from gpulayer.core.replica.messages import AttemptEvent, ListenerFound, ListenerMissing
 from gpulayer.core.replica.polling import poll_seconds
 from gpulayer.model.ids import AttemptId
-from gpulayer.model.jobs.replica import Endpoint, Reason
+from gpulayer.model.jobs.replica import LOOPBACK, Endpoint, Listener, Reason
 from gpulayer.runtime.checks import sock_diag
 from gpulayer.runtime.failpoints import failpoint
 from gpulayer.runtime.process.orphans import variable
@@ -177,6 +177,16 @@ def accepting(sockets: Iterable[ListeningSocket], address: str) -> list[Listenin
     return [each for each in sockets if each.address == "::" and not each.v6only]
 
 
+@lru_cache(maxsize=64)
+def _is_loopback(address: str) -> bool:
+    return ipaddress.ip_address(address.removeprefix("::ffff:") if "." in address else address).is_loopback
+
+
+def _listener(host: str, sockets: Iterable[ListeningSocket]) -> Listener:
+    """Describe a port by all of its sockets, because a program may bind several addresses."""
+    return Listener(address=host, is_on_network=not all(_is_loopback(each.address) for each in sockets))
+
+
 async def refusal(address: str, port: int) -> str:
     """Try to connect. Return the error text, or "" on success."""
     family = socket.AF_INET if _version(address) == 4 else socket.AF_INET6
@@ -251,12 +261,15 @@ class _Watched:
     tree: Callable[[], Iterable[int]]
     first_checks: list[float]
     """The trio times of the extra checks after a start, soonest last."""
+    may_use_loopback: bool = False
+    """`host` follows the run to loopback, or to the node's address."""
+    found: Listener | None = None
     since: float = 0.0
     next_look: float = math.inf
     """When the table is next searched for its port, without explaining why nothing listens there."""
     found_inode: int = 0
     reported: object = None
-    """The last reported outcome: True if listening, a Reason if not, or None before the first report."""
+    """The last reported outcome: a Listener if listening, a Reason if not, or None before the first report."""
     is_settling: bool = False
     lookups: dict[int, int] = field(default_factory=dict)
     """Lookup counts by inode, for sockets that were not this tree's."""
@@ -293,6 +306,7 @@ class ListenerChecks:
         fresh: bool = True,
         is_awaited: bool = False,
         host: str | None = None,
+        may_use_loopback: bool = False,
     ) -> None:
         """Check the run until `forget`. `pids` lists its processes, and is called only when a new socket appears."""
         now = trio.current_time()
@@ -303,6 +317,7 @@ class ListenerChecks:
             attempt=attempt,
             run=run,
             host=host or self._advertise,
+            may_use_loopback=may_use_loopback,
             port=port,
             tree=pids,
             first_checks=checks,
@@ -310,6 +325,11 @@ class ListenerChecks:
             next_look=next_tick_at(AWAITED_SECONDS_MIN) if is_awaited else math.inf,
         )
         self._changed.set()
+
+    def listener_of(self, attempt: AttemptId, run: int) -> Listener | None:
+        """Return where a run was last seen listening."""
+        watched = self._watched.get(attempt)
+        return watched.found if watched is not None and watched.run == run else None
 
     def forget(self, attempt: AttemptId, run: int | None = None) -> None:
         """Stop checking the attempt; with `run`, only if that run is the watched one."""
@@ -366,10 +386,16 @@ class ListenerChecks:
         # A socket that is known to be another program's waits for the round, because naming its owner is costly.
         due += (each for each in awaited if any(s.inode not in each.lookups for s in by_port.get(each.port, ())))
         for watched in due:
-            candidates = accepting(by_port.get(watched.port, ()), watched.host)
+            if watched.is_settling:
+                continue
+            sockets = by_port.get(watched.port, ())
+            if watched.may_use_loopback:
+                hosts = (host for host in (self._advertise, LOOPBACK) if accepting(sockets, host))
+                watched.host = next(hosts, watched.host)
+            candidates = accepting(sockets, watched.host)
             # The same inode is the same socket, and any holder inherited it from the tree.
             is_known = watched.found_inode and any(each.inode == watched.found_inode for each in candidates)
-            if not is_known and not watched.is_settling:
+            if not is_known or watched.found != _listener(watched.host, sockets):
                 watched.is_settling = True
                 nursery.start_soon(self._settle, watched, candidates, table)
         return True
@@ -396,6 +422,7 @@ class ListenerChecks:
             refused = await refusal(watched.host, watched.port)
             if not refused:
                 watched.found_inode = ours[0].inode
+                watched.found = _listener(watched.host, (each for each in table if each.port == watched.port))
                 watched.listener = tree.process_stat(owned[ours[0].inode])
                 return None
             is_busy = any(each.queued for each in ours)
@@ -492,14 +519,16 @@ class ListenerChecks:
         return Endpoint(address=watched.host, port=watched.port)
 
     def _report(self, watched: _Watched, reason: Reason | None) -> None:
-        outcome: object = True if reason is None else reason
+        outcome: object = watched.found if reason is None else reason
         if self._watched.get(watched.attempt) is not watched or watched.reported == outcome:
             return  # no longer watched, or unchanged
         watched.reported = outcome
         if reason is None:
             watched.first_checks.clear()
             watched.next_look = math.inf
-            event: ListenerFound | ListenerMissing = ListenerFound(run=watched.run, at_utc=time.time())
+            event: ListenerFound | ListenerMissing = ListenerFound(
+                run=watched.run, at_utc=time.time(), listener=watched.found
+            )
         else:
             event = ListenerMissing(run=watched.run, reason=reason)
         self._emit(AttemptEvent(attempt=watched.attempt, event=event))

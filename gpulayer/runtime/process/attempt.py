@@ -125,7 +125,7 @@ class AttemptShell:
         emit = self._context.emit
         if check is None or order is None or run is None or run.number != effect.run:
             return
-        host = order.assignment.host(self._services.advertise)
+        host = self._starter.host(run, order)
         endpoint = None if run.port is None else Endpoint(address=host, port=run.port)
         is_plain = self._context.runs_as.is_decided(order.spec.requirements.user) and not self._switch()
         self._checker = Checker(

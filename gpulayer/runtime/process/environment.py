@@ -71,6 +71,7 @@ def run_environment(
     has_own_user: bool = False,
     account: Account | None = None,
     work_path: str | None = None,
+    listen_host: str | None = None,
 ) -> dict[str, str]:
     """Return the run's environment. The job's variables override inherited ones and defaults, but not the run's
     identity.
@@ -82,23 +83,25 @@ def run_environment(
     `has_own_user` means that a container runs as an account that its image knows.
     `account` is the job's Unix account, whose variables replace the daemon's and the node's.
     `work_path` is where a job with a checkpoint sees its sandbox's work/.
+    `listen_host` is the value of $HOST, if the node has chosen it.
     """
     spec = order.spec
+    listen_host = listen_host or order.assignment.host(host)
     work = work_path or f"{sandbox}/work"
     inherited = _inherited_variables(base if spec.origin is None else {}, work, account)
     selecting_gpus, naming_gpus = _gpu_variables(order, gpus)
 
     # The node and the job may override these.
     convenient = selecting_gpus | _launcher_variables(order, host, interface)
-    convenient |= _program_defaults(order, work, order.assignment.host(host), port)
+    convenient |= _program_defaults(order, work, listen_host, port)
 
     # Nothing overrides these.
     fixed = naming_gpus | _identity_variables(order, node_name, run_id, sandbox)
     fixed |= _job_variables(order, work)
     fixed |= _data_variables(order, work, volumes, weights)
     if port is not None:
-        fixed |= _port_variables(order.assignment.host(host), port, spec.ports)
-    if order.assignment.is_on_loopback:
+        fixed |= _port_variables(listen_host, port, spec.ports)
+    if order.assignment.is_on_loopback or order.assignment.may_use_loopback:
         fixed["GPULAYER_ADDRESS"] = host  # for the other ranks of its group
 
     of_node = dict(node_env)

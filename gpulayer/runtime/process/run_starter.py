@@ -386,6 +386,7 @@ class RunStarter:
             "ports": spec.ports,
             **({"batch_ports": True} if spec.has_batch_ports else {}),
             **({"host": LOOPBACK} if order.assignment.is_on_loopback else {}),
+            **({"may_use_loopback": True} if order.assignment.may_use_loopback else {}),
             **({"slurm": True} if spec.slurm else {}),
             **({} if spec.image is None else {"image": spec.image}),
             "nofile": list(services.nofile) if services.nofile is not None else None,
@@ -505,6 +506,14 @@ class RunStarter:
     def secrets(self, order: Order) -> dict[str, str]:
         return self._services.secret_keys.open(order.spec.secrets, order.secrets).variables
 
+    def host(self, run: Run, order: Order) -> str:
+        """Return the address on which a run listens, or else the one on which it should."""
+        listener = self._services.checks.listener_of(self._context.id, run.number)
+        is_undecided = order.assignment.may_use_loopback and listener is None
+        if is_undecided and self._services.port_filter.fails_to_close(self._context.id):
+            return LOOPBACK
+        return order.assignment.host(self._services.advertise, listener)
+
     def environment(self, run: Run, order: Order) -> dict[str, str]:
         engine = self._services.images.engine
         env = run_environment(
@@ -516,6 +525,7 @@ class RunStarter:
             node_name=self._services.node_name,
             host=self._services.advertise,
             port=run.port,
+            listen_host=self.host(run, order),
             run_id=run.run_id,
             sandbox=str(self._context.directory),
             work_path=self._context.content.get("work_path"),

@@ -173,6 +173,7 @@ class RunTracker:
                 fresh=fresh,
                 is_awaited=is_awaited,
                 host=self._context.content.get("host"),
+                may_use_loopback=bool(self._context.content.get("may_use_loopback")),
             )
 
     def _pids(self) -> list[int]:

@@ -283,7 +283,7 @@ class Supervisor:
 
     def _closed_ports(self) -> dict[AttemptId, ClosedPorts]:
         catalog = self.catalog()
-        if not catalog.is_gateway_only:
+        if not catalog.closes_ports:
             return {}
         closed = {}
         for id, ports in self.ports.by_attempt().items():

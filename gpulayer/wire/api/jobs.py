@@ -2,7 +2,7 @@
 
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Annotated, Literal, TypeAlias, TypedDict, cast
+from typing import Annotated, Literal, NotRequired, TypeAlias, TypedDict, cast
 
 from msgspec import Meta
 
@@ -367,7 +367,14 @@ class UsedModelJson(TypedDict):
     got: Annotated[list[GotRevisionJson], doc("The first revision that ran while the job did, and the latest three.")]
 
 
+OpenPort: TypeAlias = Annotated[
+    ReasonJson | None,
+    doc("How other machines reach an exposed service without its key. Absent if unknown, or for another user."),
+]
+
+
 class JobStatusJson(JobFields):
+    open_port: NotRequired[OpenPort]
     set_aside: Annotated[list[SetAsideJson], doc("What the latest 10 restores of a checkpoint have left out.")]
     interruptions: Annotated[
         list[InterruptionJson], doc("The latest times that the cluster stopped, moved or lost an attempt.")
@@ -604,7 +611,7 @@ def full_status(
     rollout = view.rollout
     back = view.rolled_back
     return {
-        **_job_fields(view, spec),
+        **_job_fields(view, spec),  # type: ignore[typeddict-item]  # the routes add open_port
         "set_aside": [{"paths": list(each.paths), "command": each.command} for each in view.set_aside],
         "interruptions": [
             {"at_utc": each.at_utc, "replica": each.replica, "attempt": each.attempt, "text": each.text}

@@ -5,10 +5,10 @@ from msgspec.structs import replace
 
 from gpulayer.core.gateway.tunnels import members_of, own_runs, with_way
 from gpulayer.core.views.gossiped_jobs import KnownReplica
-from gpulayer.core.views.open_replicas import needs_closing, notes_on_open_port, open_replicas
-from gpulayer.model.access.closed_services import is_closed, is_closed_on_node, starts_on_loopback
+from gpulayer.core.views.open_replicas import needs_closing, notes_on_open_port, open_replicas, port_warning
+from gpulayer.model.access.closed_services import is_closed, is_closed_on_node, may_use_loopback, starts_on_loopback
 from gpulayer.model.ids import AttemptId, ReplicaId
-from gpulayer.model.jobs.replica import Endpoint, ReplicaStatus
+from gpulayer.model.jobs.replica import Endpoint, Listener, ReplicaStatus
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.record import ReplicaRecord
 from gpulayer.model.scheduling.policy import ClusterPolicy
@@ -22,6 +22,8 @@ OFF = ClusterPolicy()
 ATTEMPT = AttemptId(ReplicaId("j-chat", 0), 1)
 LOCAL = Endpoint(address="127.0.0.1", port=80)
 ADVERTISED = Endpoint(address="10.0.0.1", port=80)
+ON_ALL = Listener(address="127.0.0.1", is_on_network=True)
+ONLY_LOCAL = Listener(address="127.0.0.1", is_on_network=False)
 MODEL = served()
 PRIVATE = service("chat", expose=True, private=True)
 CATALOG = Catalog(services=(ExposedService(job="j-chat", name="chat", stand_in="j-cpu", is_closed=True),))
@@ -55,6 +57,58 @@ def test_a_served_model_and_its_stand_in_are_closed_alike(spec, policy, closed, 
     cluster = state(job(spec), job(service("cpu"), stands_in_for="j-chat"), policy=policy)
     for each in cluster.jobs.values():
         assert (is_closed(cluster, each), starts_on_loopback(cluster, each)) == (closed, on_loopback)
+
+
+@pytest.mark.parametrize(
+    ("options", "by_gateway_only", "by_close_exposed"),
+    [
+        ({}, False, False),
+        ({"models": ("m",)}, True, True),
+        ({"models": ("m",), "public": True}, False, False),
+        ({"models": ("m",), "expose_port": 9000}, True, False),
+        ({"expose": True}, False, True),
+        ({"expose": True, "private": True}, True, True),
+        ({"expose": True, "public": True}, False, False),
+        ({"expose": True, "expose_port": 9000}, False, False),
+    ],
+)
+def test_who_may_call_a_service_decides_which_setting_closes_it(options, by_gateway_only, by_close_exposed):
+    new = job(service("chat", **options), closes_by_access=True)
+    for setting, closed in (("is_gateway_only", by_gateway_only), ("closes_exposed", by_close_exposed)):
+        cluster = state(new, policy=ClusterPolicy(**{setting: True}))
+        assert is_closed(cluster, new) == may_use_loopback(cluster, new) == closed
+        assert is_closed_on_node(Catalog(**{setting: True}), new.id, new.spec, is_on_loopback=False) == closed
+        assert not may_use_loopback(cluster, replace(new, closes_by_access=False))
+
+
+@pytest.mark.parametrize(
+    ("spec", "works"),
+    [
+        (with_argument(PRIVATE, "jupyter lab"), False),
+        (with_argument(PRIVATE, "jupyter lab --ServerApp.allow_remote_access=True"), True),
+        (replace(PRIVATE, nodes=2), False),
+    ],
+)
+def test_a_command_that_would_fail_on_loopback_keeps_its_address(spec, works):
+    new = job(spec, closes_by_access=True)
+    assert may_use_loopback(state(new, policy=ON), new) == works
+
+
+@pytest.mark.parametrize(
+    ("spec", "address", "policy", "step"),
+    [
+        (MODEL, "10.0.0.1", OFF, "--gateway-only"),
+        (MODEL, "10.0.0.1", ON, None),
+        (MODEL, "127.0.0.1", OFF, None),
+        (replace(MODEL, expose_port=9000), "10.0.0.1", ON, "--unset expose-port"),
+        (service("chat", expose=True), "10.0.0.1", ON, "--close-exposed"),
+        (service("chat", expose_port=9000), "10.0.0.1", ON, None),
+    ],
+)
+def test_a_port_that_will_be_open_is_named_before_the_service_runs(spec, address, policy, step):
+    waiting = job(spec)
+    found = port_warning(state(node("a", advertise=address), waiting, policy=policy), table(), waiting)
+    assert found is None if step is None else step in found.hint
 
 
 @pytest.mark.parametrize(
@@ -143,6 +197,9 @@ def still_open(spec=MODEL, policy=ON, address="10.0.0.1", on_loopback=False, nod
         ({"spec": with_argument(MODEL, "0.0.0.0"), "on_loopback": True}, "other machines", "nftables"),
         ({"on_loopback": True}, "other accounts", "nftables"),
         ({"address": "127.0.0.1"}, "other accounts", "nftables"),
+        ({"on_loopback": True, "listener": ON_ALL}, "other machines", "$HOST"),
+        ({"state": "unready", "endpoint": None, "listener": ON_ALL}, "other machines", "--renew"),
+        ({"spec": with_argument(MODEL, "--host"), "listener": ONLY_LOCAL}, "other accounts", "nftables"),
         ({"filtered": "machines"}, "other accounts", "Unix account"),
     ],
 )

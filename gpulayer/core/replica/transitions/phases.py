@@ -70,6 +70,7 @@ def launch(life: Lifecycle, cause: str, *, counts: bool = False) -> Step:
         kill_at=NEVER,
         cut_at=NEVER,
         is_listening=False,
+        listener=None,
         first_ready=None,
         health=CheckStatus(),
         passed_check=None,

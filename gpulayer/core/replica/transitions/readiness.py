@@ -26,10 +26,14 @@ from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.units import NEVER, Instant
 
 
-def on_listener_found(life: Lifecycle, at_utc: float, now: Instant) -> Step:
+def on_listener_found(life: Lifecycle, found: msg.ListenerFound, now: Instant) -> Step:
+    before = life.listener
+    has_moved = before is not None and found.listener is not None and before.address != found.listener.address
+    # The check then begins again, at the new address.
+    life = replace(life, listener=found.listener, checking=None if has_moved else life.checking)
     match life.phase:
         case Starting() | Unready() if life.has_port:
-            return assess(replace(life, is_listening=True), now, at_utc)
+            return assess(replace(life, is_listening=True), now, found.at_utc)
         case Launching() | Starting() | Ready() | Unready() | Stopping() | BackingOff() | Ended():
             return life, []
         case _:
@@ -124,6 +128,8 @@ def assess(life: Lifecycle, now: Instant, at_utc: float | None = None) -> Step:
 def with_checks(life: Lifecycle, effects: list[msg.ReplicaEffect]) -> Step:
     """Tell the shell when the check to run has changed. No request is sent before the run itself holds the port."""
     has_begun = not life.is_setup and (life.is_listening or not life.has_port or life.health.stage != "starting")
+    if life.order.assignment.may_use_loopback and life.has_port and not life.is_listening and life.listener is None:
+        has_begun = False  # the address of an adopted run is not known yet
     wanted = life.spec.check if has_begun and isinstance(life.phase, Starting | Ready | Unready) else None
     if wanted == life.checking:
         return life, effects

@@ -88,6 +88,7 @@ class QuotasJson(TypedDict):
 class OpenReplicaJson(TypedDict):
     replica: str
     node: str
+    port: NotRequired[Count]
     open_to: Literal["other machines", "other accounts"]
     hint: str
 
@@ -96,10 +97,11 @@ class PolicyJson(TypedDict):
     half_life_seconds: Annotated[float, doc("After this long, past GPU time counts half. At 0 it does not count.")]
     idle_timeout_seconds: Annotated[float, doc("The default idle timeout of jobs. 0 means never.")]
     gateway_only: NotRequired[Annotated[bool, doc("Models and private services are closed to direct connections.")]]
+    close_exposed: NotRequired[Annotated[bool, doc("So is every exposed service without `public` or `expose_port`.")]]
     unbound_keys: NotRequired[Annotated[Count, doc("The keys that have `opens_any_owner`.")]]
-    needs_closing: NotRequired[Annotated[bool, doc("It is off, and other machines can reach such a service.")]]
+    needs_closing: NotRequired[Annotated[bool, doc("Other machines can reach what `gateway_only` would close.")]]
     open_replicas: NotRequired[
-        Annotated[list[OpenReplicaJson], doc("Those of such services that need no key. A user sees only their own.")]
+        Annotated[list[OpenReplicaJson], doc("Those that answer without their key. A user sees only their own.")]
     ]
     limits: Annotated[dict[str, Any], doc("The limits of every owner, such as max_priority.")]
     owners: Annotated[dict[str, dict[str, Any]], doc('The limits of single owners. "unlimited" lifts one.')]

@@ -2,7 +2,7 @@
 
 from typing import Annotated, NotRequired, TypedDict
 
-from gpulayer.wire.api.jobs import Named
+from gpulayer.wire.api.jobs import Named, OpenPort
 from gpulayer.wire.api.schema import Count, doc
 
 
@@ -30,6 +30,7 @@ class UrlJson(Named):
     base_url: Annotated[str | None, doc("For OpenAI clients; null if the service has no model.")]
     tcp: Annotated[str | None, doc("host:port of the TCP relay; null without expose_port.")]
     nodes: Annotated[list[NodeUrl], doc("The addresses on every node whose gateway listens.")]
+    open_port: NotRequired[OpenPort]
 
 
 class TargetGroup(TypedDict):
