@@ -235,6 +235,7 @@ def test_a_new_cluster_has_closed_ports(executable, tmp_path):
         fleet = Fleet(1, tmp_path, cleanup)
         fleet.play(fleet.machines, executable).succeeded()
         assert fleet.machines[0].ask("policy", "show")["gateway_only"]
+        assert fleet.machines[0].ask("policy", "show")["close_exposed"]
 
 
 def test_a_host_that_was_installed_by_hand_is_taken_over_and_a_killed_run_is_finished(executable, released, tmp_path):

@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import subprocess
 
 import pytest
 
@@ -9,7 +10,7 @@ from gpulayer.cli.app import make_app
 from gpulayer.cli.argv import with_command_marked, with_wait_limit
 from tests.hosts import network
 from tests.integration.conftest import TWO_GPUS
-from tests.integration.daemon import Daemon
+from tests.integration.daemon import SECONDS_MAX, Daemon
 from tests.journeys.needs import download_model
 from tests.journeys.walk import DOCS, FREE_PORTS, Walk, blocks_of, environment_of, script_of
 from tests.own_ports import free_port
@@ -43,6 +44,18 @@ def test_the_start_on_three_hosts_can_be_followed(tmp_path):
                 environment = environment_of(daemons[name], tmp_path / name / "home", name)
                 walk.run(script, environment, inside=hosts[name].inside)
         walk.check(blocks)
+
+
+@pytest.mark.root
+def test_the_reader_sees_why_the_first_host_does_not_start(tmp_path):
+    if reason := network.missing():
+        pytest.skip(reason)
+    script = re.search(r"```sh\n(.*?)```", (DOCS / "start/more-hosts.md").read_text(), re.DOTALL)[1]
+    (home := tmp_path / "home").mkdir()
+    without_routes = ["unshare", "--net", "bash", "-c", script]
+    env = environment_of(Daemon(tmp_path), home)
+    done = subprocess.run(without_routes, env=env, cwd=home, capture_output=True, text=True, timeout=SECONDS_MAX)
+    assert "--advertise" in done.stdout
 
 
 @pytest.fixture
