@@ -248,6 +248,7 @@ HISTORY = """
 0.7.0 POST /v1/people/*/end-date end_date_utc
 0.7.0 POST /v1/people/*/extend logins until_utc
 0.7.0 POST /v1/people/*/suspend
+0.7.0 POST /v1/policy close_exposed
 0.7.0 POST /v1/resources/fits stateful
 0.7.0 POST /v1/runs origin.code origin.code.basis origin.code.basis=files origin.code.basis=git
 0.7.0 POST /v1/runs origin.code.basis=unknown origin.code.changes origin.code.commit origin.code.program

@@ -14,6 +14,7 @@ from gpulayer.model.access.closed_services import (
     closes_by_access,
     is_closed,
     is_covered_by_gateway_only,
+    keeps_address,
     needs_key,
     service_of,
     step_before_loopback,
@@ -162,6 +163,8 @@ def _step_without_filter(state: ClusterState, service: Job, instance: Assignment
         step = "make it listen only on $HOST"
     elif instance.may_use_loopback:
         step = f"make it listen only on $HOST and {_step_to_renew(service)}"
+    elif keeps_address(state, service.spec):
+        step = _after_upgrade(state, f"run gpulayer policy set --close-exposed and {_step_to_renew(service)}")
     else:
         step = _after_upgrade(state, step_before_loopback(service.spec) or _step_to_renew(service))
     return f"{step}, or {_step_to_filter(node)}"

@@ -58,7 +58,12 @@ def may_use_loopback(state: ClusterState, job: Job) -> bool:
     service = service_of(state, job)
     if not service.closes_by_access or _is_served_model(service.spec):
         return False
-    return is_closed(state, job) and not step_before_loopback(service.spec)
+    return is_closed(state, job) and not keeps_address(state, service.spec) and not step_before_loopback(service.spec)
+
+
+def keeps_address(state: ClusterState, spec: JobSpec) -> bool:
+    """Under `gateway-only` alone, a private app keeps the $HOST that 0.6.0 gave it. It might fail on loopback."""
+    return not spec.models and not state.policy.closes_exposed
 
 
 def step_before_loopback(spec: JobSpec) -> str:

@@ -76,7 +76,8 @@ def test_who_may_call_a_service_decides_which_setting_closes_it(options, by_gate
     new = job(service("chat", **options), closes_by_access=True)
     for setting, closed in (("is_gateway_only", by_gateway_only), ("closes_exposed", by_close_exposed)):
         cluster = state(new, policy=ClusterPolicy(**{setting: True}))
-        assert is_closed(cluster, new) == may_use_loopback(cluster, new) == closed
+        keeps_address = setting == "is_gateway_only" and "models" not in options
+        assert (is_closed(cluster, new), may_use_loopback(cluster, new)) == (closed, closed and not keeps_address)
         assert is_closed_on_node(Catalog(**{setting: True}), new.id, new.spec, is_on_loopback=False) == closed
         assert not may_use_loopback(cluster, replace(new, closes_by_access=False))
 
@@ -91,7 +92,7 @@ def test_who_may_call_a_service_decides_which_setting_closes_it(options, by_gate
 )
 def test_a_command_that_would_fail_on_loopback_keeps_its_address(spec, works):
     new = job(spec, closes_by_access=True)
-    assert may_use_loopback(state(new, policy=ON), new) == works
+    assert may_use_loopback(state(new, policy=ClusterPolicy(closes_exposed=True)), new) == works
 
 
 @pytest.mark.parametrize(
