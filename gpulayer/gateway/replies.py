@@ -39,12 +39,14 @@ _SIGN_IN_FORM = """<p>{message}</p>
 <p>Its owner or an administrator creates a key with <code>gpulayer token create --role invoke --job {name}</code>.</p>
 <script>{script}</script></body></html>
 """
-# The cluster's web page passes a key in the URL's fragment, which a browser sends to no server.
+# The cluster's web page passes a key in the URL's fragment, which a browser sends to no server. What follows an
+# & is for the service's own page, such as a notebook's token: the redirect after the sign-in keeps the form's fragment.
 _SIGN_IN_SCRIPT = """
-const key = location.hash.match(/^#(gpl_[\\w-]+)$/);
+const key = location.hash.match(/^#(gpl_[\\w-]+)(?:&(\\w+))?$/);
 if (key) {
   history.replaceState(null, "", location.pathname + location.search);
   document.forms[0].key.value = key[1];
+  if (key[2]) document.forms[0].action += "#" + key[2];
   if (document.forms[0].dataset.submit === "auto") document.forms[0].submit();
 }
 """
