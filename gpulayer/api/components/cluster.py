@@ -92,8 +92,8 @@ class Cluster(Protocol):
         """Encrypt a secret's value for the log. Raises Refused."""
         ...
 
-    def secret(self, owner: str, name: str) -> str | None:
-        """Return the current value of an owner's secret, or None if there is none. Raises Refused."""
+    def secret(self, owner: str, name: str, pin: int | None = None) -> str | None:
+        """Return the current or the pinned value of an owner's secret, or None if there is none. Raises Refused."""
         ...
 
     def delivery_problem(self, destination: str) -> str:

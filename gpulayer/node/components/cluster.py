@@ -96,8 +96,8 @@ class RaftCluster:
     def seal(self, value: str) -> Sealed:
         return seal_value(value, self.state, self._config.secrets_keys, self._config.name)
 
-    def secret(self, owner: str, name: str) -> str | None:
-        return open_value(self.state, owner, name, self._config.secrets_keys, self._config.name)
+    def secret(self, owner: str, name: str, pin: int | None = None) -> str | None:
+        return open_value(self.state, owner, name, self._config.secrets_keys, self._config.name, pin)
 
     def delivery_problem(self, destination: str) -> str:
         loop = self._context.leader_loop

@@ -84,11 +84,14 @@ def seal_value(value: str, state: ClusterState, file_keys: Sequence[SecretKey], 
     return key.seal(data + bytes(-len(data) % _BLOCK_BYTES), os.urandom(12))
 
 
-def open_value(state: ClusterState, owner: str, name: str, file_keys: Sequence[SecretKey], node: str) -> str | None:
-    """Decrypt the current value of a secret, on the leader. Return None if there is no such secret. Raises Refused."""
+def open_value(
+    state: ClusterState, owner: str, name: str, file_keys: Sequence[SecretKey], node: str, pin: int | None = None
+) -> str | None:
+    """Decrypt a secret's current or pinned value, on the leader. Return None if there is none. Raises Refused."""
     if (secret := state.secrets.get(owner, {}).get(name)) is None:
         return None
-    return open_version(state, name, secret.versions[-1].value, file_keys, node)
+    version = secret.versions[-1] if pin is None else secret.version_at(pin)
+    return None if version is None else open_version(state, name, version.value, file_keys, node)
 
 
 def open_version(state: ClusterState, name: str, value: Sealed, file_keys: Sequence[SecretKey], node: str) -> str:
