@@ -61,7 +61,7 @@ async def job_url(request: Request, query: _Query) -> UrlJson:
             f"{service.name} is exposed only over TCP, which cannot address one replica",
             hint=f"omit the replica, or see gpulayer job endpoints {service.name}",
         )
-    nodes = await _gateways(current.node, GATEWAY_START_SECONDS if query.wait else 0.0)
+    nodes = await listening_gateways(current.node, GATEWAY_START_SECONDS if query.wait else 0.0)
     first = service.addresses(nodes[0], query.replica, by_domain=True)
     document: UrlJson = {
         "id": service.id,
@@ -133,7 +133,7 @@ def _from_catalog(node: NodeFacade, text: str, cause: Unreachable) -> _Service:
     )
 
 
-async def _gateways(node: NodeFacade, wait_seconds: float) -> list[NodeView]:
+async def listening_gateways(node: NodeFacade, wait_seconds: float) -> list[NodeView]:
     """Return the nodes whose gateway listens, after waiting for this node's to listen or fail. Raises Refused."""
     with trio.move_on_after(wait_seconds):
         while True:
