@@ -1,4 +1,4 @@
-"""The Python environments of the built-in engines, by the name of their env:// reference.
+"""The Python environments of the built-in engines and of notebooks, by the name of their env:// reference.
 
 A node installs a reference once, so other contents need another name. Jobs keep these names, so a row stays for as
 long as a release that planned it may have left a job behind.
@@ -9,6 +9,10 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from typing import NamedTuple
+
+# The room that a node makes for vLLM with PyTorch and CUDA's libraries, and an estimate of the least that stays.
+EXPECTED_BYTES = 12 * 2**30
+LEAST_BYTES = 8 * 2**30
 
 
 class Environment(NamedTuple):
@@ -22,6 +26,8 @@ class Environment(NamedTuple):
     """The variant of PyTorch, as uv names it, if it is not the one on the package index."""
     own_index: str = ""
     """Where the engine's makers publish a variant that the package index lacks."""
+    expected_bytes: int = EXPECTED_BYTES
+    """The disk space that a node frees before it installs."""
 
 
 VLLM = "vllm[audio]==0.36.0"
@@ -33,13 +39,11 @@ TRANSFORMERS = (
     "transformers[serving]==5.27.1,sentence-transformers==6.3.0,torch==2.13.0,"
     "pillow==13.0.0,av==18.1.1,python-multipart==0.0.37"
 )
+# For `gpulayer notebook`. Progress bars need ipywidgets in the server too, and `%pip` needs pip.
+JUPYTERLAB = "jupyterlab==4.7.0,ipywidgets==8.1.9,pip==26.3.1"
 # As release 0.3.0 planned them.
 EARLIER_VLLM = "vllm==0.36.0"
 EARLIER_TRANSFORMERS = "transformers[serving]==5.27.1,sentence-transformers==6.3.0,torch==2.13.0"
-
-# The room that a node makes for vLLM with PyTorch and CUDA's libraries, and an estimate of the least that stays.
-EXPECTED_BYTES = 12 * 2**30
-LEAST_BYTES = 8 * 2**30
 
 ENVIRONMENTS: Mapping[str, Environment] = {
     VLLM: Environment(lock="vllm.txt"),
@@ -50,6 +54,7 @@ ENVIRONMENTS: Mapping[str, Environment] = {
     ),
     SGLANG: Environment(),
     TRANSFORMERS: Environment(lock="transformers.txt"),
+    JUPYTERLAB: Environment(lock="jupyterlab.txt", expected_bytes=2**29),
     EARLIER_VLLM: Environment(lock="vllm.txt"),
     EARLIER_TRANSFORMERS: Environment(lock="transformers.txt"),
 }

@@ -27,7 +27,7 @@ from gpulayer.system.outbound import outbound
 log = structlog.get_logger()
 
 # Each environment gets these scripts.
-_SERVERS = ("embedding_server.py", "speech_server.py")
+_SERVERS = ("embedding_server.py", "speech_server.py", "notebook_server.py")
 CPU_TORCH = {"UV_TORCH_BACKEND": "cpu"}
 CPU_TORCH_INDEX = "https://download.pytorch.org/whl/cpu/torch/"
 EXPECTED_BYTES_WITH_CPU_TORCH = 3 * 2**30

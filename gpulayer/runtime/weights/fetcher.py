@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.disk.items import Cost
 from gpulayer.core.serving import llama_conda
-from gpulayer.core.serving.environments import EXPECTED_BYTES
+from gpulayer.core.serving.environments import ENVIRONMENTS, Environment
 from gpulayer.core.serving.llama_releases import Release, release_in
 from gpulayer.model.errors import GpulayerError, Refused, StorageFailed, Unreachable
 from gpulayer.model.ids import NodeId
@@ -247,7 +247,7 @@ class WeightFetcher:
                     fetch, install, environments.CPU_TORCH, environments.EXPECTED_BYTES_WITH_CPU_TORCH
                 )
                 return
-        await self._install_with(fetch, install, {}, EXPECTED_BYTES)
+        await self._install_with(fetch, install, {}, ENVIRONMENTS.get(packages, Environment()).expected_bytes)
 
     async def _install_with(
         self, fetch: _Fetch, install: Callable[..., Awaitable[None]], settings: Mapping[str, str], expected_bytes: int

@@ -1,0 +1,110 @@
+"""Start the JupyterLab of `gpulayer notebook` (core/serving/notebooks.py). It imports nothing of gpulayer.
+
+The server runs in the node's shared installation. Kernels and terminals get a virtual environment in the working
+directory, which sees the shared packages behind its own. `%pip install` thus changes nothing for other people, and
+cannot keep the server from starting.
+"""
+
+from __future__ import annotations
+
+import hmac
+import json
+import os
+import sys
+import sysconfig
+import venv
+from pathlib import Path
+
+# Jupyter's own `?token=` would put the token into the logs of proxies. A request with this header sets its cookie too.
+ENTRY_PAGE = """<!doctype html>
+<html lang="en"><meta name="viewport" content="width=device-width"><title>Opening the notebook</title>
+<p>Opening the notebook...</p>
+<script>
+const headers = { Authorization: `token ${location.hash.slice(1)}` };
+history.replaceState(null, "", location.pathname);
+const fail = () => {
+  document.querySelector("p").textContent = "This link does not work. Open your notebook from gpulayer again.";
+};
+fetch("../api/me", { headers }).then((response) => (response.ok ? location.replace("../lab") : fail()), fail);
+</script></html>
+"""
+PIP = '#!/bin/sh\nexec "$(dirname "$0")/python" -m pip "$@"\n'
+
+
+def write(path: Path, text: str, mode: int = 0o600) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    path.chmod(mode)
+
+
+def prepare_kernel(own: Path) -> None:
+    """Create or refresh the user's environment. Her packages stay, but the shared installation may have moved."""
+    for link in own.glob("bin/python*"):
+        if link.is_symlink():
+            link.unlink()
+    venv.create(own, symlinks=True)
+    packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(own)}))
+    write(packages / "shared.pth", sysconfig.get_path("purelib") + "\n")
+    for name in ("pip", "pip3"):
+        write(own / "bin" / name, PIP, 0o700)
+    kernel = {
+        "argv": [str(own / "bin/python"), "-m", "ipykernel_launcher", "-f", "{connection_file}"],
+        "display_name": "Python 3",
+        "language": "python",
+        "metadata": {"debugger": True, "supported_encryption": ["curve"]},
+    }
+    # Not below share/, where an upgrade of ipykernel would replace it by a kernel in the server's environment.
+    write(own / "server/kernels/python3/kernel.json", json.dumps(kernel))
+
+
+def main() -> None:
+    env = dict(os.environ)
+    work = Path.cwd()
+    own = work / ".notebook-env"
+    prepare_kernel(own)
+
+    # Files with the token are inside the environment, which `job cp` leaves out of a copy.
+    server = own / "server"
+    server.chmod(0o700)
+    token = hmac.new(env.pop("NOTEBOOK_SEED").encode(), env["GPULAYER_JOB_ID"].encode(), "sha256").hexdigest()
+    # Kernels would inherit a variable, and what their child processes print reaches the job's log.
+    env.pop("JUPYTER_TOKEN", None)
+    write(server / "token", token)
+    write(server / "static/open.html", ENTRY_PAGE)
+
+    if not os.access(env.get("HOME", ""), os.W_OK):
+        env["HOME"] = str(work)
+    env |= {
+        "VIRTUAL_ENV": str(own),
+        "PATH": f"{own}/bin:{env['PATH']}:{sys.prefix}/bin",
+        "JUPYTER_PATH": f"{server}:{own}/share/jupyter",
+        "JUPYTER_TOKEN_FILE": str(server / "token"),
+        "JUPYTER_RUNTIME_DIR": str(server / "runtime"),
+        # ~/.jupyter may set another token, or belong to an account that several people share.
+        "JUPYTER_CONFIG_DIR": str(work / ".jupyter"),
+    }
+    options = [
+        "--no-browser",
+        "--allow-root",
+        f"--ServerApp.ip={env['GPULAYER_HOST']}",
+        f"--ServerApp.port={env['GPULAYER_PORT']}",
+        "--ServerApp.port_retries=0",
+        f"--ServerApp.base_url={env['GPULAYER_URL_PREFIX']}",
+        f"--ServerApp.extra_static_paths={server}/static",
+        # On loopback, Jupyter would refuse the gateway's host name.
+        "--ServerApp.allow_remote_access=True",
+        "--ServerApp.trust_xheaders=True",
+        # Otherwise any account on the host could subscribe to a kernel's code and output.
+        "--MappingKernelManager.transport_encryption=auto",
+        # A service that exits is only started again.
+        "--ServerApp.quit_button=False",
+        # The default manager installs into the shared environment, which the user cannot update either.
+        "--LabApp.extension_manager=readonly",
+        "--LabApp.check_for_updates_class=jupyterlab.NeverCheckForUpdate",
+    ]
+    # With -I, a file such as random.py in the working directory does not replace a module of the server.
+    os.execve(sys.executable, [sys.executable, "-I", "-m", "jupyterlab", *options], env)
+
+
+if __name__ == "__main__":
+    main()
