@@ -1,0 +1,19 @@
+"""The responses about the caller's notebook."""
+
+from typing import Annotated, TypedDict
+
+from gpulayer.wire.api.schema import Positive, Utc, doc
+
+
+class NotebookJson(TypedDict):
+    name: Annotated[str, doc("The name that its job has, or will have.")]
+    id: Annotated[str | None, doc("Its job; null if the caller has no notebook.")]
+    revision: Positive | None
+    gpus: float
+    gpu_model: list[str]
+    notes: list[str]
+
+
+class NotebookLinkJson(NotebookJson):
+    link: Annotated[str, doc("Signs a browser in to the notebook. Treat it like a password.")]
+    expires_at_utc: Utc
