@@ -188,6 +188,7 @@ from gpulayer.wire.api.responses.people import (
     RemovedPersonJson,
     SignInSettingsJson,
 )
+from gpulayer.wire.api.responses.notebooks import NotebookJson, NotebookLinkJson
 from gpulayer.wire.api.responses.specification import CheckSpecification, Specification
 from gpulayer.wire.api.responses.usage import GpuSeries, JobSeriesJson, NodeSeriesJson, UsageGap, UsageJson, UsageRow
 from gpulayer.wire.backup import BackupJson
@@ -298,6 +299,8 @@ __all__ = [
     "NodeSeriesJson",
     "NodeStatusJson",
     "NodeUrl",
+    "NotebookJson",
+    "NotebookLinkJson",
     "NumaNode",
     "OpenReplicaJson",
     "OtherJob",

@@ -17,6 +17,7 @@ COMMANDS = {
     "top": ("top:top", "Show nodes, GPUs, jobs and request rates, live."),
     "serve": ("serve:serve", "Serve a model from a hub or a directory."),
     "chat": ("chat:chat", "Talk to a served model."),
+    "notebook": ("notebook:notebook", "Start or resume your private JupyterLab."),
     "run": ("run:run", "Run a command as your shell would, once a GPU is free."),
     "submit": ("submit:submit", "Submit a batch job, or with --service a service."),
     "sbatch": ("sbatch:sbatch", "Submit a Slurm script."),

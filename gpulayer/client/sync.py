@@ -28,6 +28,7 @@ from gpulayer.client import (
     inference_calls,
     job_calls,
     model_calls,
+    notebook_calls,
     people_calls,
     route_calls,
 )
@@ -178,6 +179,9 @@ class Client:
     set_destination = _method(admin_calls.set_destination)
     test_destination = _method(admin_calls.test_destination)
     remove_destination = _method(admin_calls.remove_destination)
+    notebook = _method(notebook_calls.notebook)
+    start_notebook = _method(notebook_calls.start_notebook)
+    notebook_link = _method(notebook_calls.notebook_link)
     sign_in_settings = _method(people_calls.sign_in_settings)
     set_sign_in = _method(people_calls.set_sign_in)
     remove_sign_in = _method(people_calls.remove_sign_in)

@@ -28,6 +28,7 @@ RELAYED_PORT = free_port()
 # Their bodies have file trees, engine declarations and partial specifications, whose rules no schema states.
 _READ_AS_A_WHOLE = (
     "/v1/runs",
+    "/v1/notebook",
     "/v1/model-plans",
     "/v1/weight-uploads",
     "/v1/apply",

@@ -58,6 +58,7 @@ def responses(daemon, *, job, bodies, last=(), without=()):
         return each.method != "GET", last.index(each.id) if each.id in last else -1
 
     found = {}
+    bodies = {"start_notebook": {"gpus": -1}, **bodies}  # an empty request would download JupyterLab
     for each in sorted((each for each in OPERATIONS if each.id not in without), key=rank):
         parts = (names.get(part[1:-1], "x") if part.startswith("{") else part for part in each.path.split("/"))
         body = json.dumps(bodies.get(each.id, {})).encode() + b"\n" if each.method == "POST" else b""

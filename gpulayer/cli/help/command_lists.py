@@ -15,7 +15,7 @@ SUMMARY = "Run models, services and batch jobs on a cluster of GPU hosts."
 COMMON = ("run", "serve", "chat", "submit", "up", "status", "job", "ui")
 # The other commands get no summary, so that the page fits on 24 lines.
 MORE = {
-    "Run work": ("sbatch", "schedule", "secret", "model", "route"),
+    "Run work": ("notebook", "sbatch", "schedule", "secret", "model", "route"),
     "Observe": ("top", "events", "usage", "resources", "notification"),
     "Control access": ("login", "logout", "whoami", "token", "quota", "policy"),
     "Manage hosts": ("systemd", "doctor", "node", "leave", "audit", "cluster"),
