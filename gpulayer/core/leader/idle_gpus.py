@@ -1,4 +1,4 @@
-"""Warn about the jobs whose GPUs are unused, and end them at their idle timeout. Pure; runs on the leader.
+"""Warn about the jobs whose GPUs are unused, and stop them at their idle timeout. Pure; runs on the leader.
 
 A GPU without a current reading from its driver counts as used. A job is idle only if all GPUs of all its replicas are,
 except that an array's tasks are judged one by one. A new leader warns again before it ends anything.

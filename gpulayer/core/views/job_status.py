@@ -29,6 +29,7 @@ from gpulayer.core.views.replica_status import (
     replica_view,
     with_node_warning,
 )
+from gpulayer.core.views.stateful import reason_of_parked
 from gpulayer.core.views.status_types import (
     JobState,
     JobView,
@@ -226,7 +227,7 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
     if state == "stopping":
         return _reason_of_sync(replicas)
     if state == "parked":
-        return Reason(code="parked", text="scaled to zero by a user")
+        return reason_of_parked(job)
     if state == "idle":
         return _reason_of_idle(job)
     if state == "updating":

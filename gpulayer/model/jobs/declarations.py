@@ -692,7 +692,8 @@ class JobFields(Struct, frozen=True, kw_only=True):
         float | None,
         option(
             "seconds",
-            "End the job, after a warning, when its GPUs have been unused for this long. 0 means never.",
+            "End the job, after a warning, when its GPUs have been unused for this long. A stateful service is parked "
+            "instead. 0 means never.",
             group="limits",
             in_place=True,
             default_text="the cluster's policy, normally never",

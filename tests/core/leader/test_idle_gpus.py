@@ -2,8 +2,9 @@
 
 import pytest
 
-from gpulayer.core.cluster.commands import SetPolicy
+from gpulayer.core.cluster.commands import ParkJob, ScaleJob, SetPolicy
 from gpulayer.core.leader.idle_gpus import IdleGpus
+from gpulayer.core.views.stateful import reason_of_parked
 from gpulayer.model.nodes.activity import Activity, GpuUse
 from tests.core.cluster.states import batch, service
 from tests.core.placement.shared_cluster import Shared
@@ -57,3 +58,20 @@ def test_a_job_that_has_long_been_idle_still_gets_its_notice():
         [each.stops_in_seconds for each in core.due(cluster.state, activity, day_utc + at)] for at in (0, 899, 900)
     ]
     assert found == [[900], [], [0]]
+
+
+@pytest.mark.parametrize("own", [None, 100])
+def test_a_stateful_service_is_parked_and_not_ended(own):
+    cluster = Shared(2)
+    cluster.do(SetPolicy(idle_timeout_seconds=0 if own else 100))
+    cluster.start("ann", service("a", gpus=1, replicas=2, spread="any", stateful=True, idle_timeout_seconds=own))
+    assert watch(cluster, 200, 0, 1) == [(50, "job.idle_warning"), (100, "job.scaled"), (100, "job.parked")]
+    cluster.release_stopped()
+    job = cluster.job("j-a")
+    assert (job.is_live, job.is_parked) == (True, True)
+    assert "unused" in reason_of_parked(job).text
+    assert "scale JOB 2" in reason_of_parked(job).hint
+
+    cluster.do(ScaleJob(job=job.id, replicas=1))
+    cluster.do(ParkJob(job=job.id))
+    assert "unused" not in reason_of_parked(cluster.job("j-a")).text
