@@ -15,7 +15,9 @@ export function gpuMap(nodes) {
     gpusOf(node)
       .map((gpu) => Math.floor(idleSecondsOf(node, gpu) / 60))
       .join();
-  const box = (node) => nodeBox(node, isDense, live.overview.gpu_use.get(node.id), idleness(node), param("q"));
+  const owners = (node) => gpusOf(node).flatMap(ownersOf).join();
+  const box = (node) =>
+    nodeBox(node, isDense, live.overview.gpu_use.get(node.id), idleness(node), owners(node), param("q"));
   const gpus = Math.min(8, Math.max(2, ...nodes.map((node) => gpusOf(node).length)));
   return [h("div.map", { class: isDense && "dense", vars: { gpus } }, nodes.map(box)), legend(isDense)];
 }
@@ -43,18 +45,37 @@ const nodeBox = memoized((node, isDense) => {
   );
 });
 
+// The list of jobs has what the viewer's role may see. It is empty on some nodes while there is no leader.
+const ownerOf = (holder) => live.overview.jobs.get(holder.job)?.owner;
+const ownersOf = (gpu) => [...new Set(gpu.held_by.map(ownerOf).filter(Boolean))];
+
+function holderText(holder) {
+  const owner = ownerOf(holder) ? ` of ${ownerOf(holder)}` : "";
+  const share = holder.share < 1 ? ` (share ${holder.share})` : "";
+  return `${holder.name}.${holder.replica}${owner}${share}`;
+}
+
 function tile(node, gpu, isDense) {
   const use = useOf(node, gpu);
   const idleSeconds = idleSecondsOf(node, gpu);
   const names = [...new Set(gpu.held_by.map((holder) => holder.name))];
   const waiting = [...new Set(reservedFor(gpu).map((each) => each.name))];
   const state = stateOf(node, gpu);
-  const isFound = searchMatcher()(node.name, gpu.model, state, ...names, ...waiting, idleSeconds ? "idle" : null);
+  const owners = ownersOf(gpu);
+  const isFound = searchMatcher()(
+    node.name,
+    gpu.model,
+    state,
+    ...names,
+    ...owners,
+    ...waiting,
+    idleSeconds ? "idle" : null,
+  );
   const memory =
     use.memory_used_mib == null ? size(gpu.memory_mib) : `${size(use.memory_used_mib)} of ${size(gpu.memory_mib)}`;
   const description = [
     `${node.name} GPU ${gpuName(gpu)}: ${gpu.model}`,
-    ...gpu.held_by.map(({ name, replica, share }) => `${name}.${replica}${share < 1 ? ` (share ${share})` : ""}`),
+    ...gpu.held_by.map(holderText),
     gpu.unhealthy ?? gpu.blocked ?? gpu.foreign ?? (!["held", "reserved"].includes(state) && state),
     waiting.length > 0 && `reserved for ${waiting.join(", ")}`,
     use.percent == null ? `use unknown, ${memory}` : `${percent(use.percent)} busy, ${memory}`,
@@ -91,6 +112,7 @@ function tile(node, gpu, isDense) {
       h("span.holder", names[0] ?? (state === "foreign" ? "other process" : state)),
       names.length > 1 && `+${names.length - 1}`,
     ),
+    h("span.owner", owners.join(", ")),
     flag ? h("span.bar.flag", flag) : bar("use", (use.percent ?? 0) / 100, percent(use.percent)),
     bar(
       "mem",
