@@ -26,6 +26,7 @@ PARTS = {
         "real_slurm/",
         "runtime/test_checkpoint_formats.py",
         "ui/test_client_settings.py",
+        "ui/test_notebook.py",
         "ui/test_playground.py",
         "ui/test_web_apps.py",
     ),

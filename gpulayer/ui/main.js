@@ -19,6 +19,7 @@ import { keysTab } from "./views/keys.js";
 import { modelsView } from "./views/models.js";
 import { nodeView } from "./views/node.js";
 import { nodesView } from "./views/nodes.js";
+import { notebookView } from "./views/notebook.js";
 import { overviewView } from "./views/overview.js";
 import { peopleView } from "./views/people.js";
 import { playgroundView } from "./views/playground.js";
@@ -61,6 +62,7 @@ function viewOf([section = "", name, tab], signal) {
   if (section === "models") return modelsView(name, signal);
   if (section === "cluster") return clusterView(signal);
   if (section === "people") return peopleView(signal);
+  if (section === "notebook") return notebookView(signal);
   if (section === "submit") return submitView();
   return () => [h("h1", "Not found"), h("p.empty", "This page does not exist.")];
 }

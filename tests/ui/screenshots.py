@@ -50,6 +50,7 @@ VIEWS = {
     "node": "/nodes/n1",
     "cluster": "/cluster",
     "submit": "/submit",
+    "notebook": "/notebook",
     "models": "/models",
     "model-starting": "/models/served/coder",
     "model-ready": "/models/served/chat",

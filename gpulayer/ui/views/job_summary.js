@@ -11,6 +11,7 @@ import { ago, badge, card, errorBox, facts, hint, meter, muted, nodeLink, pager,
 import { durationOf, hasStarted, outcomeCards } from "./job_outcome.js";
 import { otherJobs, outlookCard } from "./job_outlook.js";
 import { openButton } from "./keys.js";
+import { isOwnNotebook, notebookButton } from "./notebook.js";
 import { routesCard } from "./routes.js";
 import { taskGrid } from "./task_grid.js";
 import { updateNotice, usedModel, weightSource } from "./weight_sources.js";
@@ -159,7 +160,7 @@ function summary(job, address) {
                 : "needs a key",
           ),
           " ",
-          isLink && !address.public && openButton(job, address.url),
+          isOwnNotebook(job) ? notebookButton() : isLink && !address.public && openButton(job, address.url),
         ],
         "Open port": job.open_port && [job.open_port.text, hint(job.open_port.hint)],
         Models: address?.base_url && [address.models.join(", "), " ", muted(`at ${address.base_url}`)],

@@ -7,6 +7,7 @@ import { knowsJobs, live, nowUtc } from "../live.js";
 import { pageUrl, param } from "../router.js";
 import { session } from "../session.js";
 import { ago, jobBadge, jobLink, muted, nodeLink, pager, searchField, searchMatcher, table, tabs } from "../widgets.js";
+import { notebookButton } from "./notebook.js";
 import { schedulesCard } from "./schedules.js";
 
 const SCHEDULES_SECONDS = 10;
@@ -86,7 +87,7 @@ export function jobsView(signal) {
         ? "Only the jobs that ended last are listed."
         : omitted > 0 && `The last ${number(omitted)} jobs of the queue are not listed.`;
     return [
-      h("div.heading", h("h1", "Jobs"), searchField("Filter by name, command or owner")),
+      h("div.heading", h("h1", "Jobs"), notebookButton(), searchField("Filter by name, command or owner")),
       tabs("States", Object.entries(FILTERS).map(tab)),
       h(
         "section.card",

@@ -7,6 +7,7 @@ import { card, jobBadge, jobLink, pager, reason, searchField, table } from "../w
 import { gpuMap } from "./gpu_map.js";
 import { within } from "./job_outlook.js";
 import { gpusColumn, jobWithCommand, progressOf, rateOf } from "./jobs.js";
+import { notebookButton } from "./notebook.js";
 import { notices } from "./notices.js";
 import { problems } from "./problems.js";
 
@@ -22,7 +23,7 @@ export function overviewView() {
       problems(paging.problems),
       notices(paging.notices),
       totals(queued),
-      card(["GPUs", searchField("Highlight a job, node or model")], gpuMap(live.nodes)),
+      card(["GPUs", notebookButton(), searchField("Highlight a job, owner or node")], gpuMap(live.nodes)),
       knowsJobs() &&
         h(
           "div.columns",
