@@ -44,7 +44,7 @@ class User:
         """The source that each notebook must have."""
 
     def run(self, script):
-        env = environment_of(self.desk, self.desk.home, self.desk.name) | {"JUPYTER_TOKEN": TOKEN}
+        env = environment_of(self.desk, self.desk.home, self.desk.name)
         command = self.desk.host.inside("bash", "-ec", script)
         done = subprocess.run(
             command, env=env, cwd=self.project, input="", capture_output=True, text=True, timeout=SECONDS_MAX
@@ -97,7 +97,8 @@ def test_every_notebook_is_there_after_each_step(user):
     (user.project / "helpers.py").write_text("VERSION = 1\n")
     recipe = block_with("reference/recipes.md", "jupyter lab")
     assert "--stateful" in recipe
-    user.run(recipe.replace("jupyter lab", "jupyter lab --allow-root"))
+    recipe = recipe.replace("jupyter lab", "jupyter lab --allow-root").replace("lab-alice", "notebook")
+    assert "in clear" not in user.run(f"echo {TOKEN} | {recipe}")
     user.save("shipped.ipynb", "edited in the browser")
     user.go_on_after("start")
     home = user.host_of_notebook()
