@@ -83,7 +83,7 @@ def policy_set(
         After this long, such as 7d, an owner's past GPU time counts half in the queue. At 0 it does not count.
     idle_timeout
         End jobs whose GPUs have been unused for this long, such as 2h, including those that are running. Services with
-        --model or --max-replicas are exempt. 0 turns it off.
+        --model or --max-replicas are exempt, and stateful ones are parked. 0 turns it off.
     max_gpus
         The GPUs that an owner's jobs hold together, such as 4 or 0.5. Further work waits.
     max_priority

@@ -346,7 +346,7 @@ class Job(Struct, frozen=True, kw_only=True):
     recovering: int | None = None
     """The replica that a health check restarted last. Checks restart no other replica until it is back."""
     is_parked: bool = False
-    """A user scaled it to zero. Neither requests nor the autoscaler start a replica."""
+    """A user or an idle timeout scaled it to zero. Neither requests nor the autoscaler start a replica."""
     is_idle: bool = False
     """The autoscaler scaled it to zero. A request starts a replica."""
     autoscaling: Autoscaling | None = None
