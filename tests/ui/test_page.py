@@ -219,7 +219,8 @@ def test_use_requests_idle_gpus_and_faults_are_shown(page, tmp_path):
                 driver.ecc_errors(index, 5)
         driver.write()
         sign_in(page, daemon, "read")
-        expect(page.locator("a.gpu").filter(has_text="busy")).to_have_text("busyuse83%mem50%")
+        owner = daemon.job("busy")["owner"]
+        expect(page.locator("a.gpu").filter(has_text="busy")).to_have_text(f"busy{owner}use83%mem50%")
         expect(page.get_by_role("region", name="Problems")).to_contain_text("GPU fault")
         url = daemon.call("GET", "/v1/jobs/busy/url")["url"]
 
@@ -228,7 +229,7 @@ def test_use_requests_idle_gpus_and_faults_are_shown(page, tmp_path):
             return page.locator(".total").last.locator("b").inner_text() != "0"
 
         wait_for(shows_requests)
-        expect(page.locator("a.gpu.idle")).to_contain_text("forgottenidle for 1m", timeout=120_000)
+        expect(page.locator("a.gpu.idle")).to_contain_text(f"forgotten{owner}idle for 1m", timeout=120_000)
         expect(page.get_by_role("region", name="Notices")).to_contain_text("holds 1 GPU that has been idle")
         page.locator("a.gpu").filter(has_text="busy").click()
         expect(page.locator("figure").filter(has_text="GPU use").locator(".legend")).to_have_text("mean 83%")
