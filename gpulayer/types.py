@@ -178,6 +178,7 @@ from gpulayer.wire.api.responses.models import (
     WeightsJson,
     WeightTransfer,
 )
+from gpulayer.wire.api.responses.notebooks import NotebookJson, NotebookLinkJson
 from gpulayer.wire.api.responses.people import (
     BelongingsJson,
     ExtendedPersonJson,
@@ -188,7 +189,6 @@ from gpulayer.wire.api.responses.people import (
     RemovedPersonJson,
     SignInSettingsJson,
 )
-from gpulayer.wire.api.responses.notebooks import NotebookJson, NotebookLinkJson
 from gpulayer.wire.api.responses.specification import CheckSpecification, Specification
 from gpulayer.wire.api.responses.usage import GpuSeries, JobSeriesJson, NodeSeriesJson, UsageGap, UsageJson, UsageRow
 from gpulayer.wire.backup import BackupJson

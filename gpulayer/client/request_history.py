@@ -230,6 +230,7 @@ HISTORY = """
 0.7.0 DELETE /v1/people/* ?cancel_jobs
 0.7.0 GET /v1/jobs/*/directories
 0.7.0 GET /v1/jobs/*/new-files ?replica
+0.7.0 GET /v1/notebook
 0.7.0 GET /v1/people/*
 0.7.0 JOB * stateful
 0.7.0 POST /v1/jobs/*/accept-weights
@@ -243,6 +244,8 @@ HISTORY = """
 0.7.0 POST /v1/jobs/*/rerun origin.code.snapshot.has_environment origin.code.variables
 0.7.0 POST /v1/leave abandon_files
 0.7.0 POST /v1/nodes/*/remove abandon_files
+0.7.0 POST /v1/notebook gpu_model gpus
+0.7.0 POST /v1/notebook/link
 0.7.0 POST /v1/notifications/* events=node.cannot_free_space events=node.disk_low events=person.ending
 0.7.0 POST /v1/origins fingerprints
 0.7.0 POST /v1/people/*/end-date end_date_utc

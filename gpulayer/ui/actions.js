@@ -220,7 +220,7 @@ async function perform(attempt, element) {
     const body = action.method ? undefined : (action.body?.(value) ?? {});
     const response = await request(action.method ?? "POST", action.path, { body });
     announce(action.result(response), response?.warning);
-    action.done?.();
+    action.done?.(response);
     if (pending === attempt) element.close();
     if (action.next && pending === attempt) go(action.next(response));
   } catch (error) {

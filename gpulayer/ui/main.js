@@ -22,6 +22,7 @@ import { nodesView } from "./views/nodes.js";
 import { notebookView } from "./views/notebook.js";
 import { overviewView } from "./views/overview.js";
 import { peopleView } from "./views/people.js";
+import { accessNotice, personView } from "./views/person.js";
 import { playgroundView } from "./views/playground.js";
 import { requestsTab } from "./views/requests.js";
 import { servedModelView } from "./views/serve_progress.js";
@@ -61,7 +62,7 @@ function viewOf([section = "", name, tab], signal) {
   if (section === "models" && name === "served" && tab) return servedModelView(tab, signal);
   if (section === "models") return modelsView(name, signal);
   if (section === "cluster") return clusterView(signal);
-  if (section === "people") return peopleView(signal);
+  if (section === "people") return name ? personView(name, signal) : peopleView(signal);
   if (section === "notebook") return notebookView(signal);
   if (section === "submit") return submitView();
   return () => [h("h1", "Not found"), h("p.empty", "This page does not exist.")];
@@ -87,7 +88,9 @@ function synchronize() {
     connection = { token: session.token, stop: new AbortController() };
     if (session.token) connection.caller = poll(connection.stop.signal, "/v1/whoami", 60);
   }
-  if (connection.caller?.error?.status === 403) signOut(connection.caller.error);
+  // A person who is suspended loses the stream at once, long before the next poll.
+  const refusal = [connection.caller?.error, live.stream?.error].find((error) => error?.status === 403);
+  if (refusal) signOut(refusal);
   session.caller = session.token ? (connection.caller?.data ?? null) : null;
   if (session.caller && !isConsumer() && !live.stream) connect(connection.stop.signal);
   const token = session.caller && session.token;
@@ -110,7 +113,7 @@ function describe() {
   return [
     h("a.skip", { href: "#content" }, "Skip to content"),
     topBar(isStale),
-    h("div.banner", { role: "alert" }, outage(isStale)),
+    h("div.banner", { role: "alert" }, outage(isStale) || accessNotice()),
     h(
       "main",
       { id: "content", tabindex: -1, class: isStale && "stale", after: (element) => settle(element) },

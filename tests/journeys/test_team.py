@@ -17,12 +17,15 @@ from tests.integration.daemon import GPULAYER, Daemon, wait_for
 from tests.journeys.walk import DOCS, SECONDS_MAX, blocks_of, environment_of
 from tests.serving.models import llama_server
 from tests.ui.browser import CHROMIUM, chromium
+from tests.ui.notebook_steps import downloaded_jupyterlab, open_notebook, run_cell, wait_for_jupyterlab
+from tests.ui.steps import act, add_person, follow, last_answer, region, row_of, say
 
 GUIDE = DOCS / "guides/team.md"
 URL = "https://gpu.example.com"
 CADDY = os.environ.get("GPULAYER_TEST_CADDY", "caddy")
 CURL = "curl -sS --fail-with-body --max-time 60"
 QUESTION = json.dumps({"model": "smollm2", "messages": [{"role": "user", "content": "Hi"}], "max_tokens": 2})
+GPU = '[[accelerators]]\nkind = "cuda"\nmodel = "Test"\nmemory = "8GiB"\ncount = 1\n'
 TRAIN = "import os\nos.makedirs('runs', exist_ok=True)\nopen('runs/loss', 'w').write('0.25')\nprint('trained')\n"
 
 
@@ -42,7 +45,7 @@ class Machine:
             self.home,
             name=name,
             command=host.inside(*GPULAYER),
-            config='[supervision]\nfallback_account = "nobody"\n',
+            config=f'{GPU}[supervision]\nfallback_account = "nobody"\n',
             api_port=7450,
             peer_port=7451,
             env={"GPULAYER_GATEWAY_PORT": "7452"},
@@ -94,11 +97,11 @@ def machines(tmp_path):
         yield made
 
 
-def start_proxy(proxy, nodes):
+def start_proxy(proxy, nodes, env=None):
     for node in nodes:
         node.daemon.stop()
         node.daemon.config_path.write_text(node.daemon.config_path.read_text() + file_in_guide("toml"))
-        node.daemon.start("--bind", "0.0.0.0").by_leader()
+        node.daemon.start("--bind", "0.0.0.0", env=env).by_leader()
     text = file_in_guide("caddyfile").replace("{\n", "{\nadmin off\nskip_install_trust\nocsp_stapling off\n", 1)
     assert "tls internal" in text
     text = text.replace("/etc/caddy/gpulayer-ca.pem", str(nodes[0].daemon.data_dir / "trust/ca.pem"))
@@ -121,7 +124,7 @@ def test_a_team_moves_from_ollama_to_one_address_that_survives_a_node(machines):
     admin.run_until_it_works("ollama list")
     admin.run(f"echo FROM {llama_server().model} > Modelfile; ollama create smollm2")
 
-    admin.run(f"{serve.strip()} -- --threads 1 --ctx-size 2048")
+    admin.run(f"{serve.strip()} --gpus 0 -- --threads 1 --ctx-size 2048")
     admin.daemon.wait_ready("llm")
     start_proxy(proxy, nodes)
     admin.run(set_budget + connect_web_ui)
@@ -159,8 +162,8 @@ def test_a_team_moves_from_ollama_to_one_address_that_survives_a_node(machines):
 @pytest.fixture
 def colleagues_browser(machines):
     """Provide a profile of Chromium on Caddy's machine."""
-    if not (CHROMIUM and shutil.which("jupyter-lab") and shutil.which("tensorboard")):
-        pytest.skip("Chromium, JupyterLab or TensorBoard is not on PATH")
+    if not (CHROMIUM and shutil.which("tensorboard")):
+        pytest.skip("Chromium or TensorBoard is not on PATH")
     proxy = machines[-1]
     program = proxy.home / "in-namespace"
     program.write_text(f'#!/bin/sh\nexec {shlex.join(proxy.host.inside(CHROMIUM))} "$@"\n')
@@ -174,27 +177,31 @@ def commands_below(heading):
     return re.findall(r"(?m)^\$ (.*)", block.replace("\\\n", ""))
 
 
-def use_web_apps(browser, number):
+def set_up_as_in_guide(machines):
+    """Serve the model, start Caddy and set the limits. The model stays off the GPUs, which are only declared."""
+    *nodes, laptop = machines
+    serve, set_budget, *_ = (block.code for block in blocks_of(GUIDE))
+    serve = re.sub(r"(?m)^.*ollama.*\n", "", serve).strip()
+    start_proxy(laptop, nodes, downloaded_jupyterlab(laptop.home / "wheels"))
+    nodes[0].run(f"FILE={llama_server().model}\n{serve} --gpus 0 -- --threads 1 --ctx-size 2048\n{set_budget}")
+    nodes[0].daemon.wait_ready("llm")
+
+
+def use_web_apps(browser, notebook_link):
     with browser.new_page() as page:
-        page.goto(f"{URL}/s/board/")
+        page.goto(f"{URL}/s/board-alice/")
         expect(page.get_by_text("No dashboards are active")).to_be_visible()
-        page.goto(f"{URL}/s/notebook/lab/workspaces/day{number}?token=secret")
-        page.locator(".jp-LauncherCard[data-category=Notebook]").first.click()
-        expect(page.get_by_text("| Idle")).to_be_visible()
-        page.locator(".jp-Cell .cm-content").fill("float(open('runs/loss').read()) * 3")
-        page.keyboard.press("Shift+Enter")
-        expect(page.locator(".jp-OutputArea-output")).to_have_text("0.75")
+        page.goto(notebook_link)
+        wait_for_jupyterlab(page)
+        expect(run_cell(page, "6 * 7")).to_contain_text("42")
 
 
 @pytest.mark.full
 def test_a_colleagues_whole_day_works_at_one_address(machines, colleagues_browser):
     *nodes, laptop = machines
     admin = nodes[0]
-    train, fetch, board, notebook, show_url = commands_below("Run jobs and web apps")
-    start_proxy(laptop, nodes)
-    serve = re.sub(r"(?m)^.*ollama.*\n", "", blocks_of(GUIDE)[0].code).strip()
-    admin.run(f"FILE={llama_server().model}\n{serve} -- --threads 1 --ctx-size 2048")
-    admin.daemon.wait_ready("llm")
+    train, fetch, board, show_url, notebook = commands_below("Run jobs and web apps")
+    set_up_as_in_guide(machines)
     assert "gateway-only: on" in admin.run("gpulayer policy show")
     laptop.run(f"GPULAYER_TOKEN={admin.run('gpulayer token create --role user --user alice')} gpulayer login {URL}")
     (code := laptop.home / "code").mkdir()
@@ -209,27 +216,76 @@ def test_a_colleagues_whole_day_works_at_one_address(machines, colleagues_browse
         assert laptop.run("gpulayer chat smollm2 'Say hi.'")
 
     work()
-    # The apps are installed where only the daemon's account can read them, so they get the role submit.
+    link = laptop.run(notebook)
+    assert link.startswith("https://notebook-alice.gpu.example.com/")
+    # TensorBoard is installed where only the daemon's account can read it, so it gets the role submit.
     token = admin.run("gpulayer token create --role submit --user alice")
-    notebook = notebook.replace("jupyter lab", "env HOME=$PWD jupyter lab --allow-root")
-    laptop.run(f"cd code; export GPULAYER_TOKEN={token} JUPYTER_TOKEN=secret; {board}; {notebook}")
-    assert laptop.run(show_url) == "https://notebook.gpu.example.com/"
-    key = laptop.run("gpulayer token create --role invoke")
-    for name in ("board", "notebook"):
-        admin.daemon.wait_ready(name)
-        with colleagues_browser.new_page() as page:
-            page.goto(f"{URL}/s/{name}/")
-            assert page.url == f"https://{name}.gpu.example.com/"
-            page.get_by_label("Key").fill(key)
-            page.keyboard.press("Enter")
-            expect(page).to_have_title(re.compile("TensorBoard|Jupyter"))
-    use_web_apps(colleagues_browser, 1)
+    with_notebook = admin.daemon.replica("notebook-alice")["node"]
+    admin.run(f"gpulayer node cordon {with_notebook}")  # a notebook would wait for its lost host
+    laptop.run(f"cd code; export GPULAYER_TOKEN={token}; {board}")
+    admin.run(f"gpulayer node uncordon {with_notebook}")
+    assert laptop.run(show_url) == "https://board-alice.gpu.example.com/"
+    with colleagues_browser.new_page() as page:
+        page.goto(f"{URL}/s/board-alice/")
+        assert page.url == "https://board-alice.gpu.example.com/"
+        page.get_by_label("Key").fill(laptop.run("gpulayer token create --role invoke"))
+        page.keyboard.press("Enter")
+        expect(page).to_have_title("TensorBoard")
+    use_web_apps(colleagues_browser, link)
 
-    lost = admin.daemon.replica("notebook")["node"]
+    lost = admin.daemon.replica("board-alice")["node"]
     survivor = next(node.daemon for node in nodes if node.daemon.name != lost)
     next(node for node in nodes if node.daemon.name == lost).host.power_off()
     work()
-    for name in ("board", "notebook"):
-        survivor.wait_replica(name, lambda replica: replica["node"] not in (lost, None))
-        survivor.wait_ready(name)
-    use_web_apps(colleagues_browser, 2)
+    survivor.wait_replica("board-alice", lambda replica: replica["node"] not in (lost, None))
+    survivor.wait_ready("board-alice")
+    use_web_apps(colleagues_browser, link)
+
+
+def enter(page, token):
+    page.goto(f"{URL}/ui")
+    page.get_by_label("Or enter an API token").fill(token)
+    page.keyboard.press("Enter")
+    return page
+
+
+@pytest.mark.full
+def test_an_admin_takes_a_colleague_through_her_first_month_in_the_browser(machines, colleagues_browser):
+    set_up_as_in_guide(machines)
+    laptop = machines[-1]
+    admins = colleagues_browser.browser.new_page(ignore_https_errors=True)
+    follow(enter(admins, machines[0].run("gpulayer token create --role admin --user eve")), "People")
+    message, token = add_person(admins, "alice", days=5, gpus=1)
+    assert f"gpulayer login {URL}\n" in message
+
+    notebook = enter(colleagues_browser.new_page(), token)
+    expect(notebook.get_by_text("Your access ends on")).to_be_visible()
+    open_notebook(notebook, gpus=1)
+    expect(run_cell(notebook, "!echo kept | tee notes")).to_contain_text("kept")
+    hers = enter(colleagues_browser.new_page(), token)
+    follow(hers, "Playground")
+    say(hers, "Say hi.")
+    expect(last_answer(hers)).to_contain_text("tokens")
+    key = laptop.run(f"GPULAYER_TOKEN={token} gpulayer login {URL} >&2; gpulayer token create --role invoke")
+    assert '"chat.completion"' in laptop.run(ask(key))
+
+    row = row_of(admins, "alice")
+    act(admins, "Extend", "gpulayer cluster extend-person alice --for 90d", within=row)
+    expect(row).to_contain_text("active")
+    about_key = json.loads(laptop.run(f"{CURL} {URL}/v1/key -H 'Authorization: Bearer {key}'"))
+    assert about_key["expires_at_utc"] > time.time() + 89 * 86400
+
+    act(admins, "Suspend", "gpulayer cluster suspend-person alice", within=row)
+    assert "suspended" in laptop.run(f"{ask(key)} || true")
+    expect(hers.get_by_role("alert")).to_contain_text("access of alice is suspended")
+    expect(notebook.get_by_text("Python 3 | Idle")).to_be_hidden()  # her kernel's WebSocket is cut
+    assert notebook.reload().status == 401
+    act(admins, "Restore", "gpulayer cluster restore-person alice", within=row)
+    assert '"chat.completion"' in laptop.run(ask(key))
+    open_notebook(enter(hers, token))
+    expect(run_cell(hers, "!cat notes")).to_contain_text("kept")
+
+    act(admins, "Remove", "gpulayer cluster remove-person alice", within=row)
+    expect(region(admins, "What alice still has")).to_contain_text("notebook-alice")
+    assert "401" in laptop.run(f"{ask(key)} | head -n 1")
+    assert hers.reload().status == 401

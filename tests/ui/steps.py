@@ -49,3 +49,18 @@ def say(page, text, label="Message"):
 
 def last_answer(page):
     return page.locator(".turn.assistant").last
+
+
+def row_of(page, person):
+    return region(page, "People").get_by_role("row").filter(has=page.get_by_role("link", name=person, exact=True))
+
+
+def add_person(page, name, *, days, gpus):
+    """Return the message to send to her, and the token in it."""
+    page.get_by_role("button", name="Add a person").click()
+    dialog = page.get_by_role("dialog")
+    for label, value in {"Name": name, "Valid for days": days, "GPU quota": gpus}.items():
+        dialog.get_by_label(label, exact=True).fill(str(value))
+    dialog.get_by_role("button", name="Add", exact=True).click()
+    message = region(page, f"Login for {name}").locator("code").inner_text()
+    return message, next(word for word in message.split() if word.startswith("gpl_"))

@@ -4,11 +4,12 @@ import httpx
 import pytest
 from playwright.sync_api import expect
 
+import gpulayer as gl
 from tests.integration.commands import as_user
 from tests.integration.daemon import SECONDS_MAX, wait_for
 from tests.integration.inference import ENGINE, ENV
-from tests.ui.browser import sign_in
-from tests.ui.steps import act, follow, region
+from tests.ui.browser import PHONE, sign_in
+from tests.ui.steps import act, add_person, follow, region, row_of
 
 
 def save(page, button, fields, command):
@@ -79,3 +80,34 @@ def test_an_admin_edits_routes_and_budgets_stops_a_model_and_removes_a_person(ma
     wait_for(lambda: client.token_usage()["rows"])
     follow(page, "People")
     edit_people(page, daemon)
+
+
+def test_an_admin_adds_limits_extends_suspends_and_removes_a_colleague_on_a_phone(make_daemon, page):
+    daemon = make_daemon().start()
+    admin = daemon.client()
+    page.set_viewport_size(PHONE)
+    sign_in(page, daemon, "admin", "/people", user="eve")
+    message, token = add_person(page, "ann", days=3, gpus=2)
+    ann = gl.connect(daemon.url, token=token)
+    assert (daemon.url in message, ann.whoami()["role"], admin.person("ann")["max_gpus"]) == (True, "user", 2)
+    expect(page.get_by_text("Access ends within a week: ann")).to_be_visible()
+    assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
+    ann.set_secret("HF_TOKEN", "secret")
+    key = ann.create_token("invoke")
+
+    row = row_of(page, "ann")
+    save(page, row.get_by_role("button", name="Quota"), {"GPUs at a time": "0.5"}, "--owner ann --max-gpus 0.5")
+    act(page, "Extend", "gpulayer cluster extend-person ann --for 90d", within=row)
+    assert [admin.person("ann")[each] for each in ("max_gpus", "ends_soon")] == [0.5, False]
+    page.goto(f"{daemon.url}/ui/models/keys")
+    act(page, "Suspend", f"gpulayer token suspend {key['id']}", within=region(page, "Keys"))
+    expect(region(page, "Keys")).to_contain_text("by an admin")
+
+    page.goto(f"{daemon.url}/ui/people/ann")
+    save(page, page.get_by_role("button", name="End date"), {"Last day": "2099-06-30"}, "end-date ann 2099-06-30")
+    expect(region(page, "Access")).to_contain_text("30 Jun 2099")
+    act(page, "Suspend", "gpulayer cluster suspend-person ann")
+    with pytest.raises(gl.PermissionDenied, match="suspended"):
+        ann.whoami()
+    act(page, "Remove", "gpulayer cluster remove-person ann")
+    expect(region(page, "What ann still has")).to_contain_text("secret remove --owner ann HF_TOKEN")

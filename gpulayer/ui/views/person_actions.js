@@ -198,7 +198,10 @@ export const giveService = (service, done) => ({
   text: "Its replicas are replaced one at a time. The same keys and routes work afterwards.",
   form: {
     values: () => ({ owner: "", trust: false }),
-    describe: (values) => [textField(values, "owner", "New owner", { required: true, autofocus: true }), checkField(values, "trust", "I have checked its command, so it may run with an admin's rights")],
+    describe: (values) => [
+      textField(values, "owner", "New owner", { required: true, autofocus: true }),
+      checkField(values, "trust", "I have checked its command, so it may run with an admin's rights"),
+    ],
   },
   command: ({ owner, trust }) => ["job", "give", service, owner || "OWNER", ...(trust ? ["--trust"] : [])],
   path: `/v1/jobs/${service}/give`,
