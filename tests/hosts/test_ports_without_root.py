@@ -100,3 +100,9 @@ def test_a_service_that_is_no_longer_exposed_gets_its_endpoint_back(nodes):
     assert "gpulayer job update web --renew" in near.cli("job", "update", "web", "--unset", "expose").stderr
     near.cli_json("job", "update", "web", "--renew", "--min-healthy", "0")
     assert answers(near, f"http://{own_port(nodes, 'web')}")
+
+
+def test_no_promise_is_made_about_a_command_that_does_not_listen_yet(nodes):
+    printed = submit(nodes, "later", "0.0.0.0", "--model", "later", "--gpus", "99", "--detach")
+    assert "requests need a key" not in printed + (status := nodes[0].cli("job", "status", "later").stdout)
+    assert "requests to the gateway need a key" in status

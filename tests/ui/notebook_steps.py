@@ -22,7 +22,9 @@ def downloaded_jupyterlab(directory):
     """Fetch the real wheels, and return the variables with which a daemon in a closed network installs them."""
     pip = [sys.executable, "-m", "pip", "--python", choose_python().path]
     options = ["--quiet", "--only-binary", ":all:", "--dest", directory, "-c", LOCKS / ENVIRONMENTS[JUPYTERLAB].lock]
-    subprocess.run([*pip, "download", *options, *packages_of(JUPYTERLAB)], check=True, timeout=INSTALL_SECONDS)
+    subprocess.run(
+        [*pip, "download", *options, *packages_of(JUPYTERLAB)], check=True, capture_output=True, timeout=INSTALL_SECONDS
+    )
     return offline_index(directory)
 
 

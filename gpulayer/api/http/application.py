@@ -236,7 +236,7 @@ async def _at_socket(node: NodeFacade, tokens: TokenValidator, scope: Scope, hea
     account = await local_caller(scope["state"]["uid"], scope["state"]["user_gid"])
     if scope["path"] in _PUBLIC_PATHS:
         return account
-    return await token_or_account(node, tokens, headers, account)
+    return await token_or_account(node, tokens, headers, account, is_read=scope["method"] == "GET")
 
 
 async def _at_job_socket(node: NodeFacade, tokens: TokenValidator, scope: Scope, headers: Headers) -> Caller:
@@ -347,14 +347,14 @@ class _Application:
                 await self._serve_from_log(operation, scope, receive, send, has_started)
 
     async def _admitted(self, caller: Caller) -> Caller:
-        end_date_utc = (await self._standings.admit(caller.name)).end_date_utc
+        end_date_utc = (await self._standings.admit(caller)).end_date_utc
         if end_date_utc is None:
             return caller
         return replace(caller, access_ends_at_utc=min(end_date_utc, caller.access_ends_at_utc or math.inf))
 
     async def _wait_until_refused(self, caller: Caller) -> None:
         async with trio.open_nursery() as nursery:
-            cancel_after(nursery, partial(self._standings.wait_until_refused, caller.name))
+            cancel_after(nursery, partial(self._standings.wait_until_refused, caller))
             if caller.digest:
                 cancel_after(nursery, partial(self._tokens.wait_for_revocation, caller))
 

@@ -14,6 +14,7 @@ from gpulayer.api.http.auth import TokenValidator, caller_of, digest_in
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.problems import NotAuthenticated
 from gpulayer.model.access.headers import REQUIRED, TOKEN_HEADER
+from gpulayer.model.access.owners import USER_PATTERN
 from gpulayer.model.errors import Unreachable
 
 
@@ -21,7 +22,9 @@ def is_token_required(headers: Headers) -> bool:
     return headers.get(TOKEN_HEADER) == REQUIRED
 
 
-async def token_or_account(node: NodeFacade, tokens: TokenValidator, headers: Headers, account: Caller) -> Caller:
+async def token_or_account(
+    node: NodeFacade, tokens: TokenValidator, headers: Headers, account: Caller, *, is_read: bool
+) -> Caller:
     if is_token_required(headers):
         return await tokens.validate(digest_in(headers))
     if "authorization" not in headers:
@@ -30,16 +33,23 @@ async def token_or_account(node: NodeFacade, tokens: TokenValidator, headers: He
         caller = await _validated(node, tokens, digest_in(headers))
     except NotAuthenticated:
         return replace(account, has_ignored_token=True)
-    is_gateway_key = caller.role == "invoke"
-    return replace(account, has_ignored_token=True) if is_gateway_key else caller
+    except Unreachable as error:
+        # The token may be valid, and then it must change nothing with the account's rights.
+        if is_read:
+            return account
+        error.hint = "to use the rights of your account, unset GPULAYER_TOKEN"
+        raise
+    if caller.role == "invoke":
+        return replace(account, has_ignored_token=True)
+    # An admin's token without a user would change no right, but would hide the account's own secrets and jobs.
+    is_equivalent = caller.role == account.role == "admin" and not USER_PATTERN.fullmatch(caller.name)
+    return account if is_equivalent else caller
 
 
 async def _validated(node: NodeFacade, tokens: TokenValidator, digest: str) -> Caller:
     try:
         return await tokens.validate(digest)
-    except Unreachable as error:
+    except Unreachable:
         if node.cluster.has_log:
             caller_of(digest, node)  # raises for a token that is not this cluster's
-        # The token may be valid, and then it must not get the account's rights.
-        error.hint = "to use the rights of your account, unset GPULAYER_TOKEN"
         raise

@@ -48,20 +48,21 @@ class Standings:
         self._known: OrderedDict[str, _Known] = OrderedDict()
         self._lookups = trio.CapacityLimiter(LOOKUPS_AT_A_TIME_MAX)
 
-    async def admit(self, name: str) -> Standing:
+    async def admit(self, caller: Caller) -> Standing:
         """Return the standing of an active person. Raises PermissionDenied for any other."""
-        standing = await self._current(name)
-        if (refusal := standing.refusal(name, time.time())) is not None:
+        standing = _as_for(caller, await self._current(caller))
+        if (refusal := standing.refusal(caller.name, time.time())) is not None:
             raise refusal
         return standing
 
-    async def wait_until_refused(self, name: str) -> None:
+    async def wait_until_refused(self, caller: Caller) -> None:
         while True:
             await trio.sleep(RECHECK_SECONDS)
-            if not _is_active(await self._current(name)):
+            if not _is_active(caller, await self._current(caller)):
                 return
 
-    async def _current(self, name: str) -> Standing:
+    async def _current(self, caller: Caller) -> Standing:
+        name = caller.name
         cluster = self._node.cluster
         if cluster.leads:
             self._known.pop(name, None)
@@ -69,7 +70,7 @@ class Standings:
         version = self._node.catalog.value.standings_version
         known = self._known.get(name, _Known(UNRESTRICTED, 0))
         # A refusal is confirmed each time, so that a person gets in as soon as they are restored.
-        if known.version == version and _is_active(known.standing):
+        if known.version == version and _is_active(caller, known.standing):
             return known.standing
         with trio.move_on_after(LOOKUP_SECONDS_MAX), suppress(Unreachable):
             return await self._ask(name, version)
@@ -86,5 +87,9 @@ class Standings:
         return standing
 
 
-def _is_active(standing: Standing) -> bool:
-    return standing.state_at(time.time()) == "active"
+def _as_for(caller: Caller, standing: Standing) -> Standing:
+    return standing if caller.digest else standing.without_token(time.time())
+
+
+def _is_active(caller: Caller, standing: Standing) -> bool:
+    return _as_for(caller, standing).state_at(time.time()) == "active"

@@ -46,7 +46,7 @@ from gpulayer.core.cluster.submission import admitted
 from gpulayer.core.job_rights import as_submitted_by
 from gpulayer.core.replica.start_errors import next_step
 from gpulayer.core.views.hints import with_hint
-from gpulayer.core.views.open_replicas import port_warning
+from gpulayer.core.views.open_replicas import is_port_known, port_warning
 from gpulayer.core.views.outlook import with_outlook
 from gpulayer.core.views.resolve import check_replica, newest_named, resolve_job, resolve_job_or_replica
 from gpulayer.core.views.snapshots import with_earlier_snapshots
@@ -418,7 +418,7 @@ async def _status(
     )
     if caller.may_enter(job):
         _add_next_steps(status, is_model=bool(job.spec.models))
-        if job.spec.is_exposed:
+        if job.spec.is_exposed and is_port_known(current.state, current.table, job):
             status["open_port"] = reason_to_json(port_warning(current.state, current.table, job))
     if is_latest_wanted and not job.is_live and newest_named(current.state, job.name, {job.owner}) is not job:
         _use_id_in_hints(status)

@@ -12,7 +12,7 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ClusterView, caller_of_request, views_of
 from gpulayer.api.routes.endpoints import ask_leader_about
 from gpulayer.core.views.addresses import gateway_of, http_url, serving_nodes, tcp_address
-from gpulayer.core.views.open_replicas import port_warning
+from gpulayer.core.views.open_replicas import is_port_known, port_warning
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused, Unreachable
 from gpulayer.model.ids import JobId
@@ -83,7 +83,7 @@ async def _from_leader(current: ClusterView, text: str, caller: Caller, replica:
     if current.node.cluster.leads:
         job = resolve_job(current.state, text, caller.name)
         status = full_status(current.view(job), job.spec, sandboxes={}, last_lines={})
-        if caller.may_enter(job):
+        if caller.may_enter(job) and is_port_known(current.state, current.table, job):
             status["open_port"] = reason_to_json(port_warning(current.state, current.table, job))
     else:
         status = await ask_leader_about(current, text, caller=caller)

@@ -74,6 +74,7 @@ from gpulayer.core.cluster.applied import Accepted, Applied, Rejected
 from gpulayer.core.cluster.claims import with_claims
 from gpulayer.core.cluster.instances import with_job
 from gpulayer.core.cluster.invariants import check
+from gpulayer.model.access.people import ROLES_WITH_JOBS
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.event import Event
 
@@ -151,7 +152,8 @@ def _end_blocks(state: ClusterState, command: cmd.EndBlocks) -> Applied:
 def _create_token(state: ClusterState, command: cmd.CreateToken) -> Applied:
     refusal = command.rules and people.refusal_for_removed(state, command.rules.owner)
     applied = refusal or credentials.create_token(state, command)
-    if command.user in state.removed_people and isinstance(applied.result, Accepted):  # the token readmits the name
+    readmits_jobs = command.user in state.removed_people and command.role in ROLES_WITH_JOBS
+    if readmits_jobs and isinstance(applied.result, Accepted):
         return replace(applied, state=person_access.with_holds(applied.state, command.user))
     return applied
 

@@ -68,8 +68,9 @@ def surplus_key(state: ClusterState, new: Token) -> Rejected | None:
         return Rejected(code="refused", message=message, hint=_REVOKE_SOME)
     if new.rules is None:
         return None
+    valid = [each for each in keys if each.id == new.id or expiry_of(each) > state.time_utc]
     own = sum(
-        each.rules is not None and each.rules.is_own_only and each.rules.owner == new.rules.owner for each in keys
+        each.rules is not None and each.rules.is_own_only and each.rules.owner == new.rules.owner for each in valid
     )
     if new.rules.is_own_only and own > OWN_KEYS_MAX:
         message = f"{new.rules.owner} has created {OWN_KEYS_MAX} keys, which is the limit"

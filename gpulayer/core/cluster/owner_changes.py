@@ -22,6 +22,7 @@ from gpulayer.core.cluster.termination import finish
 from gpulayer.core.cluster.updates import revised_for_owner
 from gpulayer.model.access.logins import expiry_of
 from gpulayer.model.access.owners import share_names
+from gpulayer.model.access.people import ROLES_WITH_JOBS
 from gpulayer.model.access.standing import record_of
 from gpulayer.model.scheduling.quota import amount_of, command_to_allow, limits_of
 from gpulayer.model.shared_map import differences
@@ -69,7 +70,7 @@ def roles_for_jobs(state: ClusterState, name: str, now_utc: float) -> set[str]:
     """Return the roles with which somebody's tokens and sign-in may run jobs. Only the nodes know `user_group`."""
     tokens = [each for each in state.tokens.values() if each.role != "invoke" and each.owner == name]
     roles = {record_of(state, name).role, *(each.role for each in tokens if expiry_of(each) > now_utc)}
-    return {role for role in ("admin", "submit", "user") if role in roles}
+    return {role for role in ROLES_WITH_JOBS if role in roles}
 
 
 def obstacle_to_giving(state: ClusterState, job: Job, owner: str) -> Rejected | None:

@@ -270,7 +270,9 @@ def link_person(state: ClusterState, command: cmd.LinkPerson) -> Applied:
         elif not (token.is_from_sign_in and token.user in (name, owner)):
             tokens[id] = token
     # The old name stays taken. If a removed person had the new one, they get the old one, and so stay removed.
-    removed = {**_without(state.removed_people, owner), name: state.removed_people.get(owner, Person())}
+    # Tokens that an admin has made for the old name stay, so that name also keeps its restrictions.
+    vacated = _with_restrictions_of(state.people[name], state.removed_people.get(owner, Person()))
+    removed = {**_without(state.removed_people, owner), name: vacated}
     changed = replace(state, people=_without(state.people, name), removed_people=removed, tokens=tokens)
     person = _with_restrictions_of(record_of(state, owner), state.people[name])
     changed = with_holds(_with_person(changed, owner, person), owner)

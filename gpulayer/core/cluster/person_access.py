@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
-from gpulayer.model.access.logins import expiry_of, follows, logins_by_name
+from gpulayer.model.access.logins import deserves_notice, expiry_of, follows, logins_by_name
 from gpulayer.model.access.people import PEOPLE_MAX, Person
 from gpulayer.model.access.standing import extension_hint, record_of, standing_of
 from gpulayer.model.ids import TokenId
@@ -68,14 +68,23 @@ def _extended_tokens(state: ClusterState, logins: Sequence[Token], command: cmd.
     later: dict[TokenId, Token] = {}
     for login in (each for each in logins if each.id in command.logins):
         until_utc = max(command.until_utc, login.expires_at_utc or 0.0)
-        # The admin may have replaced an expired login by this one. The keys of the old one are still in her tools.
-        replaced = [each for each in logins if each.role == login.role and expiry_of(each) <= state.time_utc]
+        # A key's expiry identifies its login, so no two logins may get the same one.
+        taken = {each.expires_at_utc for each in (*state.tokens.values(), *later.values()) if each.holder == login.user}
+        while until_utc in taken and until_utc != login.expires_at_utc:
+            until_utc += 0.001
+        replaced = [each for each in logins if _has_replaced(login, each, state.time_utc)]
         keys = [key for key in state.tokens.values() if any(follows(key, each) for each in (login, *replaced))]
         for token in (login, *keys):
             expires_at_utc = min(until_utc, token.asked_until_utc or math.inf)
             if expires_at_utc > expiry_of(token):
                 later[token.id] = replace(token, expires_at_utc=expires_at_utc)
     return later
+
+
+def _has_replaced(login: Token, old: Token, now_utc: float) -> bool:
+    """An admin may have answered an expiry with a new login, while the old one's keys are still in use."""
+    is_successor = login.role == old.role and login.created_at_utc > old.created_at_utc
+    return is_successor and deserves_notice(old) and expiry_of(old) <= now_utc
 
 
 def _with_end_date(person: Person, end_utc: float | None, now_utc: float) -> Person:

@@ -17,6 +17,7 @@ from gpulayer.model.access.closed_services import (
     keeps_address,
     needs_key,
     service_of,
+    starts_on_loopback,
     step_before_loopback,
 )
 from gpulayer.model.jobs.job import JobSpec
@@ -92,6 +93,12 @@ def port_warning(state: ClusterState, table: Table, job: Job) -> Reason | None:
         return None
     text = f"once {job.name} runs, its own port is open to other machines, without a key"
     return Reason(code=OPEN_PORT, text=text, hint=_step_to_cover(state, job))
+
+
+def is_port_known(state: ClusterState, table: Table, job: Job) -> bool:
+    """Return whether `port_warning` is the whole truth. Until a user's own command listens, it may pick any address."""
+    is_meant_to_be_closed = is_closed(state, job) and _has_network(state) and job.spec.expose_port is None
+    return not is_meant_to_be_closed or starts_on_loopback(state, job) or any(_listening(table, job))
 
 
 def _listening(table: Table, job: Job) -> Iterator[tuple[Assignment, ReplicaRecord]]:

@@ -50,19 +50,20 @@ class PersonView:
         has: dict[WayIn, bool] = {
             "sign-in": self.record.role is not None,
             "token": any(expiry_of(each) > now_utc for each in self.logins),
-            "account": self._has_account,
+            "account": self._has_account(now_utc),
             "key": any(expiry_of(each) > now_utc and not each.suspended_by for each in self.keys),
         }
         return [way for way, is_open in has.items() if is_open]
 
-    @property
-    def _has_account(self) -> bool:
-        return bool(self.runs_daemons) or (self.is_in_user_group and not self.standing.is_removed)
+    def _has_account(self, now_utc: float) -> bool:
+        return bool(self.runs_daemons) or (
+            self.is_in_user_group and not self.standing.without_token(now_utc).is_removed
+        )
 
     def role(self, now_utc: float) -> PersonRole | None:
         """Return the highest role that one of their credentials gives."""
         roles = {self.record.role, *(each.role for each in self.logins if expiry_of(each) > now_utc)}
-        if self._has_account:
+        if self._has_account(now_utc):
             roles.add("admin" if self.runs_daemons else "user")
         return next((role for role in PERSON_ROLES if role in roles), None)
 
@@ -79,7 +80,7 @@ class PersonView:
         if coming := coming_ends(self.record, self.logins, now_utc):
             return coming[0]
         ends_utc = self.record.end_date_utc or math.inf
-        needs_login = self.record.role is None and not self._has_account
+        needs_login = self.record.role is None and not self._has_account(now_utc)
         if self.logins and needs_login:
             ends_utc = min(ends_utc, expiry_of(self.logins[-1]))
         return ends_utc if ends_utc < math.inf else None

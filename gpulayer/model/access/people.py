@@ -12,6 +12,7 @@ from msgspec import Struct
 PersonRole: TypeAlias = Literal["admin", "submit", "user", "read", "consumer"]
 PERSON_ROLES: tuple[PersonRole, ...] = ("admin", "submit", "user", "read", "consumer")
 """A person who matches several rules gets the first of their roles."""
+ROLES_WITH_JOBS = ("admin", "submit", "user")
 RuleKind: TypeAlias = Literal["group", "domain", "email"]
 
 NAME_SUFFIX = "@sso"

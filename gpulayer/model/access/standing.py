@@ -9,13 +9,17 @@ A name without a record is active. Each credential also has a role and an expiry
 
 from __future__ import annotations
 
+import math
+from collections import defaultdict
 from typing import Literal, TypeAlias
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from gpulayer.model.access.people import Person
+from gpulayer.model.access.logins import expiry_of
+from gpulayer.model.access.people import ROLES_WITH_JOBS, Person
 from gpulayer.model.errors import PermissionDenied
-from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.state.cluster import ClusterState, Token
 from gpulayer.model.units import format_time
 
 PersonState: TypeAlias = Literal["active", "suspended", "ended", "removed"]
@@ -27,6 +31,13 @@ class Standing(Struct, frozen=True, kw_only=True):
     is_removed: bool = False
     is_suspended: bool = False
     end_date_utc: float | None = None
+    account_ends_at_utc: float | None = None
+    """After a removal, a new token admits their Unix account and their jobs only while it may run jobs itself."""
+
+    def without_token(self, now_utc: float) -> Standing:
+        """Return the standing that applies to the person's Unix account and to their jobs."""
+        has_ended = self.account_ends_at_utc is not None and self.account_ends_at_utc <= now_utc
+        return replace(self, is_removed=True) if has_ended else self
 
     def state_at(self, now_utc: float) -> PersonState:
         if self.is_removed:
@@ -73,23 +84,25 @@ def standing_of(state: ClusterState, name: str) -> Standing:
     person = record_of(state, name)
     if not person.is_restricted:
         return UNRESTRICTED
-    is_readmitted = bool(person.removed_at_utc) and any(token.user == name for token in state.tokens.values())
-    return _standing(person, is_readmitted=is_readmitted)
+    tokens = [each for each in state.tokens.values() if each.user == name] if person.removed_at_utc else []
+    return _standing(person, tokens)
 
 
 def restricted_standings(state: ClusterState) -> dict[str, Standing]:
     """Return the standing of everybody who is removed or suspended, or has an end date."""
-    with_token = {token.user for token in state.tokens.values()}
+    tokens = defaultdict[str, list[Token]](list)
+    for token in state.tokens.values():
+        tokens[token.user].append(token)
     return {
-        name: _standing(person, is_readmitted=name in with_token)
+        name: _standing(person, tokens.get(name, []))
         for name, person in (*state.removed_people.items(), *state.people.items())
         if person.is_restricted
     }
 
 
-def _standing(person: Person, *, is_readmitted: bool) -> Standing:
-    return Standing(
-        is_removed=bool(person.removed_at_utc) and not is_readmitted,
-        is_suspended=person.is_suspended,
-        end_date_utc=person.end_date_utc,
-    )
+def _standing(person: Person, tokens: list[Token]) -> Standing:
+    standing = Standing(is_suspended=person.is_suspended, end_date_utc=person.end_date_utc)
+    if not person.removed_at_utc:
+        return standing
+    until_utc = max((expiry_of(each) for each in tokens if each.role in ROLES_WITH_JOBS), default=0.0)
+    return replace(standing, is_removed=not tokens, account_ends_at_utc=until_utc if until_utc < math.inf else None)

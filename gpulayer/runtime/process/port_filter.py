@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache
 from hashlib import blake2b
+from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
@@ -29,6 +30,7 @@ FILE_NAME = "ports.nft"
 COMMAND_SECONDS_MAX = 10.0
 # A reload of the host's firewall may flush every table, or bring back a saved copy of ours.
 VERIFY_SECONDS = 5.0
+IDLE_TICKS_PER_CHECK = 12
 _SYSTEM_PATH = "/usr/sbin:/sbin:/usr/bin:/bin"
 # Open connections may finish when a running service is closed.
 _NEW = "tcp flags & (syn | ack) == syn"
@@ -124,9 +126,11 @@ class PortFilter:
     async def run(self) -> None:
         """Restore a table that was deleted or changed, and drop the ports of ended runs, until cancelled."""
         try:
-            while True:
+            for tick in count():
                 await next_tick(VERIFY_SECONDS)
-                await self._verify()
+                # While nothing is closed, an old table that has come back leaves no port open.
+                if self._applied or tick % IDLE_TICKS_PER_CHECK == 0:
+                    await self._verify()
                 await self.update()
         finally:
             with trio.CancelScope(shield=True):

@@ -100,7 +100,8 @@ def test_neither_a_link_nor_a_sign_in_lifts_a_restriction(cluster):
 
     provider = Provider(issuer="i", authorization_endpoint="", token_endpoint="", jwks_uri="")
     cluster.do(cmd.SetSignIn(settings=SignInSettings(provider=provider, client_id="c")), sign_in("a"))
-    cluster.do(SUSPEND, end_date(9), cmd.LinkPerson(name="ann@sso", owner="ann"))
+    cluster.do(cmd.SuspendPerson(name="ann@sso"), end_date(9), cmd.LinkPerson(name="ann@sso", owner="ann"))
+    assert standing_of(cluster.state, "ann@sso").is_suspended
     assert cluster.do(sign_in("b")).result.code == "permission_denied"
     assert cluster.do(RESTORE, sign_in("c")).result.name == "ann"
     assert cluster.state.people["ann"].end_date_utc == 9 * DAY
@@ -170,3 +171,15 @@ def test_a_removal_by_an_earlier_release_closes_the_socket_only_when_it_is_repea
     cluster.do(REMOVE)
     assert (state_of(cluster), listed()) == ("removed", "removed")
     assert cluster.do(REMOVE).result.code == "not_found"
+
+
+@pytest.mark.parametrize(("role", "day", "gets_in"), [("user", 1, True), ("user", 3, False), ("consumer", 1, False)])
+def test_a_new_token_readmits_her_account_only_as_far_as_it_reaches_itself(cluster, role, day, gets_in):
+    standing = standing_of(cluster.do(REMOVE, login("new", 2, role)).state, "ann")
+    assert (standing.is_removed, standing.without_token(day * DAY).is_removed) == (False, not gets_in)
+
+
+def test_no_extension_reaches_the_keys_of_a_brief_login_or_of_one_that_once_had_the_same_end(cluster):
+    cluster.do(login("hour", 0.04), key("hours", 0.04), login("main", 90), login("lost", 95), key("thiefs", 95))
+    cluster.do(extend(180, "main", "lost"), cmd.RevokeToken(token="lost"), extend(270, "main"), seconds_later=DAY)
+    assert days_of(cluster) == pytest.approx({"hour": 0.04, "hours": 0.04, "main": 270, "thiefs": 180})

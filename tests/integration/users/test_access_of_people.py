@@ -144,3 +144,5 @@ def test_a_token_applies_at_the_daemons_own_socket(hosts):
     for stale in ("gpl_other", "not a token", node.client().create_token("invoke")["token"]):
         done = node.cli("whoami", "--json", env={"GPULAYER_TOKEN": stale})
         assert (json.loads(done.stdout)["role"], done.stderr.count("$GPULAYER_TOKEN")) == ("admin", 1)
+    as_admin = node.cli("whoami", "--json", env={"GPULAYER_TOKEN": node.client().create_token("admin")["token"]})
+    assert (json.loads(as_admin.stdout), as_admin.stderr) == (node.client().whoami(), "")
