@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from gpulayer.cli.render import Row, ago, note, print_line, print_table, utc
+from gpulayer.cli.render import Row, ago, note, print_line, print_table
 from gpulayer.model.units import counted
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ def _row(person: Mapping[str, Any]) -> Row:
             person["role"] or "none",
             person.get("state", "removed" if person["removed"] else "active"),
             _day(person.get("ends_at_utc")),
-            ago(active_utc) if active_utc else "-",
+            f"{ago(active_utc)} ago" if active_utc else "-",
             str(person.get("live_jobs", "-")),
             str(person["keys"]),
             "lapsed" if lapse_utc and lapse_utc <= time.time() else _day(lapse_utc),
@@ -57,15 +57,20 @@ def _day(at_utc: float | None) -> str:
     return "-" if at_utc is None else time.strftime("%Y-%m-%d", time.localtime(at_utc))
 
 
+def local_time(at_utc: float) -> str:
+    """Format a time in the zone in which the admin has typed it, so that the day is the same."""
+    return time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(at_utc))
+
+
 def print_person(person: PersonStatusJson) -> None:
     print_line(f"{person['name']}: {person['state']}, with the role {person['role'] or 'none'}")
     print_line(f"credentials: {', '.join(person['ways_in']) or 'none'}")
     if person["end_date_utc"] is not None:
-        print_line(f"end date: {utc(person['end_date_utc'])}")
+        print_line(f"end date: {local_time(person['end_date_utc'])}")
     if person["last_active_at_utc"] is not None:
-        print_line(f"last active: {ago(person['last_active_at_utc'])}")
+        print_line(f"last active: {ago(person['last_active_at_utc'])} ago")
     for login in person["logins"]:
-        until = "it is revoked" if login["expires_at_utc"] is None else utc(login["expires_at_utc"])
+        until = "it is revoked" if login["expires_at_utc"] is None else local_time(login["expires_at_utc"])
         print_line(f"login {login['id']}: role {login['role']}, until {until}")
     for line in belonging_lines(person["name"], person["belongings"], is_removed=person["removed"]):
         print_line(line)
@@ -76,7 +81,7 @@ def belonging_lines(name: str, has: BelongingsJson, *, is_removed: bool) -> Iter
     """Yield what a person still has. After a removal, each kind is followed by the command that deals with it."""
     jobs = _some(has["jobs"], has["job_count"])
     if has["held_jobs"]:
-        jobs += f" ({has['held_jobs']} held: what runs goes on, and nothing more starts)"
+        jobs += " (what runs goes on, but no queued job, task or retry starts)"
     shared = has["shared_services"]
     kinds = (
         ("shared services", _some(shared), f"hand one over with: gpulayer job give {_only(shared)} OWNER"),
@@ -103,11 +108,12 @@ def belonging_lines(name: str, has: BelongingsJson, *, is_removed: bool) -> Iter
 def note_extension(person: ExtendedPersonJson) -> None:
     for login in person["logins"]:
         if login["id"] in person["extended_logins"]:
-            note(f"extended login {login['id']}, with the role {login['role']}, to {utc(login['expires_at_utc'] or 0)}")
+            until = local_time(login["expires_at_utc"] or 0)
+            note(f"extended login {login['id']}, with the role {login['role']}, to {until}")
     if person["extended_keys"]:
         note(f"extended {counted(len(person['extended_keys']), 'key')}")
     if person["is_end_date_moved"]:
-        note(f"moved the end date to {utc(person['end_date_utc'] or 0)}")
+        note(f"moved the end date to {local_time(person['end_date_utc'] or 0)}")
     if not (person["extended_logins"] or person["extended_keys"] or person["is_end_date_moved"]):
         note(f"nothing has changed: the login of {person['name']} already lasts that long")
     note_all(person["notes"])

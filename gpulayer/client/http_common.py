@@ -98,11 +98,11 @@ def error_in(content: bytes, status: int) -> GpulayerError:
     error = error_from_json(document, status)
     if status in (502, 504) and document is None:  # a proxy has lost its node, perhaps after sending the request
         return NoResponse(error.message, hint=error.hint)
-    if status == 401:
+    if status == 401 and error.field != "token":
         # The daemon's hint is about HTTP headers, which users of this client do not write.
         error.hint = (
             "pass --token, set GPULAYER_TOKEN, or run gpulayer login URL again; gpulayer token create on a "
-            "cluster host issues a token, and gpulayer cluster extend-person renews an expired one"
+            "cluster host issues a token"
         )
     return error
 

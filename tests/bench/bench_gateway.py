@@ -6,7 +6,7 @@
     streams   lost streams and peak memory of one worker, with 1,500 streams of 5 events a second
 
 The gateway checks a key with all four limits, routes by model, balances two replicas by prefix, and counts tokens.
-Release 0.5.0 does the same. Every prompt is different. The proxies run in a shuffled order in each round; a line has
+Release 0.6.0 does the same. Every prompt is different. The proxies run in a shuffled order in each round; a line has
 the median and the range of the rounds. A starved proxy merges events and so looks cheap: rounds with merged or late
 events are not counted. This needs wrk and nginx.
 """
@@ -147,12 +147,12 @@ def gateway(
 
 
 def contenders(bench: Bench, processes: Processes, replicas: list[int]) -> list[Proxy]:
-    python = bench.directory / "python-0.5.0"
-    python.write_text(f'#!/bin/sh\nexec {shlex.join(extract("0.5.0", bench.directory).python)} "$@"\n')
+    python = bench.directory / "python-0.6.0"
+    python.write_text(f'#!/bin/sh\nexec {shlex.join(extract("0.6.0", bench.directory).python)} "$@"\n')
     python.chmod(0o755)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "executable", str(python))
-        released = replace(gateway(bench, processes, replicas)[0], name="gpulayer 0.5.0")
+        released = replace(gateway(bench, processes, replicas)[0], name="gpulayer 0.6.0")
     remote = gateway(bench, processes, replicas, is_remote=True)[0]
     return [gateway(bench, processes, replicas)[0], remote, released, *processes.peers(replicas, bench.sglang_python)]
 

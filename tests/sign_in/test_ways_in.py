@@ -26,24 +26,25 @@ STATES = {
     "ended": (("end-date", "+0.1s"), ("extend-person", "--for", "30d")),
     "removed": (("remove-person",), ("restore-person",)),
 }
+WITHOUT_LOG = ("--voter", "no")
 ROLES = ("admin", "submit", "user", "read", "consumer")
 
 
-# Only seven nodes have the log.
-@pytest.fixture(scope="module", params=[2, pytest.param(8, marks=pytest.mark.full)], ids=["standby", "without log"])
+def started(hosts, *options):
+    first, other = hosts.all
+    secret = first.start().call("POST", "/v1/join-tokens", {"advertise": "127.0.0.1"})["token"]
+    other.start("--join", f"127.0.0.1:{first.peer_port}", *options, env={"GPULAYER_JOIN_TOKEN": secret})
+    first.wait_ready(first.submit(team.ENGINE, name="team", model="team", shared=True, env=team.ENV))
+    return other
+
+
+@pytest.fixture(scope="module", params=[WITHOUT_LOG, pytest.param((), marks=pytest.mark.full)], ids=["no log", "log"])
 def node(request, tmp_path_factory, provider):
-    hosts = Hosts(tmp_path_factory.mktemp("hosts"), request.param)
+    hosts = Hosts(tmp_path_factory.mktemp("hosts"), 2)
     try:
-        first, *others = hosts.all
-        first.start()
-        secret = first.call("POST", "/v1/join-tokens", {"uses": len(others), "advertise": "127.0.0.1"})["token"]
-        for other in others:
-            other.start("--join", f"127.0.0.1:{first.peer_port}", env={"GPULAYER_JOIN_TOKEN": secret})
-        first.wait_ready(first.submit(team.ENGINE, name="team", model="team", shared=True, env=team.ENV))
-        with_log = {each["name"] for each in hosts.status()["members"]}
-        chosen = min(reversed(others), key=lambda each: each.name in with_log)
-        provider.serve(chosen, page_urls=chosen.url)
-        yield chosen
+        other = started(hosts, *request.param)
+        provider.serve(other, page_urls=other.url)
+        yield other
     finally:
         hosts.end()
 
@@ -119,3 +120,17 @@ def test_no_way_in_survives_and_those_that_should_come_back(node, provider, tmp_
 
     run(*reopen)
     wait_until_only(("new sign-in", "job's key", "job's socket") if state == "removed" else ways)
+
+
+@pytest.mark.full
+def test_a_node_that_loses_the_leader_after_a_suspension_refuses_only_her(tmp_path):
+    hosts = Hosts(tmp_path, 2)
+    try:
+        node = started(hosts, *WITHOUT_LOG)
+        people = [team.Colleague(node, name, "user") for name in ("alice", "bob")]
+        assert [succeeds(each.client.whoami) for each in people] == [True, True]
+        node.client().suspend_person("alice")
+        hosts[1].kill9()
+        assert [succeeds(each.client.whoami) for each in people] == [False, True]
+    finally:
+        hosts.end()

@@ -96,6 +96,7 @@ def test_an_admin_adds_limits_extends_suspends_and_removes_a_colleague_on_a_phon
     key = ann.create_token("invoke")
 
     row = row_of(page, "ann")
+    assert row.get_by_role("button", name="Extend").bounding_box()["x"] >= row.bounding_box()["x"]
     save(page, row.get_by_role("button", name="Quota"), {"GPUs at a time": "0.5"}, "--owner ann --max-gpus 0.5")
     act(page, "Extend", "gpulayer cluster extend-person ann --for 90d", within=row)
     assert [admin.person("ann")[each] for each in ("max_gpus", "ends_soon")] == [0.5, False]

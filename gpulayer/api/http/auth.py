@@ -27,6 +27,7 @@ from gpulayer.api.http.problems import NotAuthenticated
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.model.access.logins import deserves_notice
 from gpulayer.model.access.owners import token_owner
+from gpulayer.model.access.standing import extension_hint
 from gpulayer.model.access.token_cache import APPROVED_SECONDS, APPROVED_SECONDS_ALONE
 from gpulayer.model.errors import Unreachable
 from gpulayer.model.ids import TokenId
@@ -206,5 +207,7 @@ def caller_of(digest: str, node: NodeFacade) -> Caller:
 def _unless_expired(caller: Caller) -> Caller:
     if caller.expires_at_utc is not None and caller.expires_at_utc <= time.time():
         when = format_time(caller.expires_at_utc, seen_from_utc=time.time())
-        raise NotAuthenticated(f"this token expired at {when}", hint="sign in again, or ask an admin to extend it")
+        is_extendable = caller.access_ends_at_utc is not None
+        hint = extension_hint(caller.name) if is_extendable else "sign in again, or ask an admin for a new one"
+        raise NotAuthenticated(f"this token expired at {when}", hint=hint, field="token" if is_extendable else None)
     return caller

@@ -20,7 +20,7 @@ from gpulayer.api.http.auth import APPROVED_MAX, LOOKUPS_AT_A_TIME_MAX
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import Operation
 from gpulayer.api.http.to_leader import ask_leader
-from gpulayer.model.access.standing import UNRESTRICTED, Standing, standing_of
+from gpulayer.model.access.standing import UNRESTRICTED, Standing, checksum_of, standing_of
 from gpulayer.model.errors import Unreachable
 from gpulayer.wire.peer.messages import RequestHead
 
@@ -74,7 +74,9 @@ class Standings:
             return known.standing
         with trio.move_on_after(LOOKUP_SECONDS_MAX), suppress(Unreachable):
             return await self._ask(name, version)
-        return standing_of(cluster.state, name) if cluster.has_log else known.standing
+        standing = standing_of(cluster.state, name) if cluster.has_log else known.standing
+        is_outdated = _is_active(caller, standing) and checksum_of(name) in self._node.catalog.value.locked_out
+        return Standing(is_suspended=True) if is_outdated else standing
 
     async def _ask(self, name: str, version: int) -> Standing:
         head = RequestHead(method="GET", path=STANDING_PATH, query=urlencode({"name": name}), headers=(), role="node")

@@ -193,7 +193,9 @@ def error_in(content: bytes, status: int) -> GpulayerError:
     except ValueError:
         document = None
     error = error_from_json(document, status)
-    return NotAuthenticated(error.message, hint=error.hint, code=error.code) if status == 401 else error
+    return (
+        NotAuthenticated(error.message, hint=error.hint, code=error.code, field=error.field) if status == 401 else error
+    )
 
 
 async def forward(node: NodeFacade, scope: Scope, body: bytes, receive: Receive, send: Send, caller: Caller) -> None:

@@ -39,7 +39,7 @@ async def release(request: Request, body: HoldBody) -> HeldJson:
 async def _change(request: Request, index: int | None, *, held: bool) -> HeldJson:
     node = node_of(request)
     job = resolve_job(node.cluster.state, request.path_params["job"])
-    if job.spec.kind == "batch":
+    if job.spec.kind == "batch" or (job.is_held_for_owner and not held):
         await node.cluster.propose(_of_whole_job(job, index, held=held))
         return {"id": job.id, "name": job.name, "replicas": [0], "whole_job": True}
     if index is not None:

@@ -98,7 +98,7 @@ async def _user_for(request: Request, job: Job, body: GiveBody) -> str | None:
     if not roles and any(each.members for each in (await accounts_by_node(node_of(request), owner)).values()):
         roles.add("user")
     if not roles:
-        hint = f"check the name in gpulayer cluster people, or run gpulayer token create --role user --user {owner}"
+        hint = f"they need the role user, and a login that has not expired; see gpulayer cluster people {owner}"
         raise Refused(f"the cluster knows no {owner} who may run jobs", hint=hint, field="owner")
     is_users_job = job.spec.requirements.user is not None
     if roles == {"user"} or ("user" in roles and is_users_job):

@@ -76,6 +76,10 @@ def status_json(node: NodeFacade, name: str, accounts: dict[str, LocalAccounts])
     listed = _listed(node, name, view)
     if listed["state"] in ("ended", "expired"):
         listed["notes"].append(f"the access of {name} has {listed['state']}; {extension_hint(name)}")
+    elif listed["state"] == "active" and not listed["ways_in"] and not view.record.signs_in:
+        listed["notes"].append(
+            f"{name} has no login; gpulayer token create --role user --user {name} --for 90d makes one"
+        )
     return {**listed, "belongings": _belongings(state, name, view)}
 
 

@@ -186,7 +186,8 @@ def job_scale(
     number = _number_of_replicas(replicas, before)
     # Usually the highest indexes go.
     highest = sorted((each["index"] for each in before["replicas"]), reverse=True)
-    written = WrittenFiles(handle, before, highest if number < replica_count(before) else [])
+    keeps_files = number >= replica_count(before) or (number == 0 and handle.spec().get("stateful"))
+    written = WrittenFiles(handle, before, [] if keeps_files else highest)
     response = handle.scale(number)
     written.note_left(response["stopped"])
     if response["warning"]:

@@ -12,13 +12,14 @@ from gpulayer.cli.options import Json
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.people_report import (
     belonging_lines,
+    local_time,
     note_all,
     note_extension,
     note_removal,
     print_people,
     print_person,
 )
-from gpulayer.cli.render import note, print_json, utc
+from gpulayer.cli.render import note, print_json
 from gpulayer.client.sync import Client, request_json
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound
 from gpulayer.model.units import parse_duration
@@ -122,7 +123,7 @@ def cluster_end_date(name: _Name, date: str, /, *, json: Json = False, connectio
         print_json(person)
         return
     end_utc = person["end_date_utc"]
-    note(f"{name} has no end date" if end_utc is None else f"the access of {name} ends at {utc(end_utc)}")
+    note(f"{name} has no end date" if end_utc is None else f"the access of {name} ends at {local_time(end_utc)}")
     note_all(person["notes"])
 
 

@@ -315,7 +315,7 @@ def _purpose_of(token: ListedToken) -> str:
 
 def _last_use(token: ListedToken) -> str:
     used_at_utc = token.get("last_used_at_utc")
-    return f"last used {ago(used_at_utc)}" if used_at_utc else ""
+    return f"last used {ago(used_at_utc)} ago" if used_at_utc else ""
 
 
 def _left_of(token: ListedToken) -> str:

@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
+from collections.abc import Mapping
 from typing import Literal, TypeAlias
+from zlib import crc32
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -64,6 +66,8 @@ class Standing(Struct, frozen=True, kw_only=True):
 
 UNRESTRICTED = Standing()
 _NO_RECORD = Person()
+# They take 5 kB, which a frame has to spare beside the largest catalog.
+LOCKED_OUT_MAX = 1000
 
 
 def extension_hint(name: str) -> str:
@@ -98,6 +102,17 @@ def restricted_standings(state: ClusterState) -> dict[str, Standing]:
         for name, person in (*state.removed_people.items(), *state.people.items())
         if person.is_restricted
     }
+
+
+def locked_out(state: ClusterState, standings: Mapping[str, Standing]) -> tuple[int, ...]:
+    """Return `Catalog.locked_out`. If there are too many, those who were removed first are left out."""
+    names = [name for name, each in standings.items() if each.is_removed or record_of(state, name).is_barred]
+    names.sort(key=lambda name: record_of(state, name).removed_at_utc or math.inf)
+    return tuple(map(checksum_of, names[-LOCKED_OUT_MAX:]))
+
+
+def checksum_of(name: str) -> int:
+    return crc32(name.encode())
 
 
 def _standing(person: Person, tokens: list[Token]) -> Standing:

@@ -148,6 +148,8 @@ class Catalog(Struct, frozen=True, kw_only=True):
     is_gateway_only: bool = False
     standings_version: int = 0
     """It changes with any person's standing, and is 0 while nobody is restricted (api/http/standings.py)."""
+    locked_out: tuple[int, ...] = ()
+    """Checksums of the names of people without access, for a node that can no longer ask the leader."""
     closes_exposed: bool = False
 
     @property

@@ -428,6 +428,7 @@ _ROWS: tuple[Feature, ...] = (
             *("Person.is_suspended", "Person.end_date_utc", "Person.has_ended", "Person.announced_end_utc"),
             *("Person.removed_at_utc", "Job.is_held_for_owner", "ClusterState.last_changes"),
             *("Token.asked_until_utc", "CreateToken.asked_until_utc", "Catalog.standings_version"),
+            "Catalog.locked_out",
         ),
     ),
     Feature(level=6, name="suspending a key", formats=("SuspendKey", "Token.suspended_by")),

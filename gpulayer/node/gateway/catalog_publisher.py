@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from gpulayer.core.cluster.model_access import calling_owners
 from gpulayer.core.gateway.catalog import in_shards, keys_of, model_routes_of, services_of, sign_in_url_of
 from gpulayer.core.orders.messages import BEFORE_ALL, OrderStamp
-from gpulayer.model.access.standing import Standing, restricted_standings
+from gpulayer.model.access.standing import Standing, locked_out, restricted_standings
 from gpulayer.model.ids import NodeId
 from gpulayer.model.serving.gateway import Catalog, GatewayKey
 from gpulayer.model.state.cluster import ClusterState
@@ -37,6 +37,7 @@ class CatalogPublisher:
         """The parts of the state that the keys were derived from."""
         self._standings: dict[str, Standing] = {}
         self._standings_version = 0
+        self._locked_out: tuple[int, ...] = ()
         self._index = Watch(0)
 
     async def stamp_at(self, index: int) -> OrderStamp:
@@ -56,6 +57,7 @@ class CatalogPublisher:
             sign_in_url=sign_in_url_of(state),
             is_gateway_only=state.policy.is_gateway_only,
             standings_version=self._standings_version,
+            locked_out=self._locked_out,
             closes_exposed=state.policy.closes_exposed,
         )
         before = self._given
@@ -87,6 +89,7 @@ class CatalogPublisher:
 
     def _update_standings(self, state: ClusterState) -> None:
         standings = restricted_standings(state)
+        self._locked_out = locked_out(state, standings)
         if standings != self._standings:
             self._standings = standings
             self._standings_version = state.index if standings else 0

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hmac
 import json
 import os
+import shutil
 import sys
 import sysconfig
 import venv
@@ -74,6 +75,9 @@ def main() -> None:
 
     if not os.access(env.get("HOME", ""), os.W_OK):
         env["HOME"] = str(work)
+    # A shared or system account has no login shell, and `!ls` and terminals would only print its refusal.
+    if Path(env.get("SHELL", "")).name in ("nologin", "false"):
+        env["SHELL"] = shutil.which("bash") or "/bin/sh"
     env |= {
         "VIRTUAL_ENV": str(own),
         "PATH": f"{own}/bin:{env['PATH']}:{sys.prefix}/bin",

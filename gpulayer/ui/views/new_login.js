@@ -18,7 +18,7 @@ function addressForOthers(made) {
 }
 
 function commandFor(url, made, fingerprint) {
-  if (url.startsWith("http:")) return `export GPULAYER_URL=${url} GPULAYER_TOKEN=<token>`;
+  if (url.startsWith("http:")) return `export GPULAYER_URL=${url} GPULAYER_TOKEN=${made.token}`;
   const isNodeItself = !made.login_url && fingerprint;
   return commandLine(["gpulayer", "login", url, ...(isNodeItself ? ["--fingerprint", fingerprint] : [])]);
 }
@@ -30,7 +30,8 @@ export function newLoginCard(made, fingerprint, close) {
     `Open ${url}/ui and enter this token:`,
     made.token,
     `In a terminal: ${commandFor(url, made, fingerprint)}`,
-    made.expires_at_utc && `It is valid until ${date(made.expires_at_utc)}.`,
+    // A note may say that the person's access ends before the token does.
+    made.expires_at_utc && !made.notes.length && `It is valid until ${date(made.expires_at_utc)}.`,
   ];
   const message = lines.filter(Boolean).join("\n");
   return card(

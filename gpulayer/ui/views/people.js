@@ -30,7 +30,7 @@ function nameOf({ name, email, role, state }) {
 function accessOf(person) {
   const end = person.ends_at_utc;
   return [
-    person.ends_soon ? badge("ends soon", "warn") : stateBadge(person),
+    stateBadge(person),
     end && h("div.hint.nowrap", { title: date(end) }, `${end > nowUtc() ? "until" : "since"} ${dayOf(end)}`),
   ];
 }
@@ -119,7 +119,7 @@ export function peopleView(signal) {
   return () => {
     people.refreshOn(changeCount);
     policy.refreshOn(changeCount);
-    const add = actionButton(addPerson(people.data?.owners ?? [], showLogin));
+    const add = actionButton(addPerson(() => people.data?.owners ?? [], showLogin));
     const defaults = policy.data && actionButton(editBudgets(EVERYONE, policy.data, done));
     return [
       h("div.heading", h("h1", "People"), h("div.buttons", add, defaults)),

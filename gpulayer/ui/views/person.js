@@ -15,8 +15,8 @@ const NOTICE_SECONDS = 7 * 86400;
 const TONES = { active: "good", suspended: "warn", ended: "warn", expired: "warn", removed: "bad" };
 
 /** A leader before 0.7.0 sends only `removed`. */
-export function stateBadge({ removed, state = removed ? "removed" : "active" }) {
-  return badge(state, TONES[state]);
+export function stateBadge({ removed, ends_soon: endsSoon, state = removed ? "removed" : "active" }) {
+  return endsSoon ? badge("ends soon", "warn") : badge(state, TONES[state]);
 }
 
 /** Tell the caller during the last week of their own access. */
@@ -75,7 +75,7 @@ export function belongingsCard(person, done) {
     facts({
       "Shared services": names(has.shared_services),
       "Live jobs": names(has.jobs, has.job_count),
-      "Held jobs": has.held_jobs > 0 && number(has.held_jobs),
+      Held: has.held_jobs > 0 && "What runs goes on, but no queued job, task or retry starts.",
       "Files of ended jobs": names(has.ended_jobs, has.ended_job_count),
       Schedules: !removed && names(has.schedules),
       Secrets: names(has.secrets),

@@ -3,6 +3,7 @@
 import { h } from "../dom.js";
 import { counted, date } from "../format.js";
 import { nowUtc } from "../live.js";
+import { pageUrl } from "../router.js";
 import { session } from "../session.js";
 import { checkField, textField } from "./key_form.js";
 
@@ -28,7 +29,7 @@ function roleField(values) {
 /** `show` gets the new token, which the cluster returns only once. */
 export function addPerson(people, show) {
   const quotaOf = ({ role, gpus }) => (role === "consumer" ? "" : gpus);
-  const isTaken = (name) => people.some((each) => each.name === name.trim());
+  const isTaken = (name) => people().some((each) => each.name === name.trim());
   return {
     label: "Add a person",
     confirmation: "Add",
@@ -39,7 +40,17 @@ export function addPerson(people, show) {
       values: () => ({ name: "", role: "user", days: USUAL_DAYS, gpus: "" }),
       describe: (values) => [
         textField(values, "name", "Name", { required: true, autofocus: true, autocapitalize: "none" }),
-        isTaken(values.name) && h("div.notice.warn", "This name is in use. The login opens its jobs and secrets."),
+        isTaken(values.name) &&
+          h(
+            "label.check",
+            h("input", {
+              type: "checkbox",
+              required: true,
+              checked: values.isSame,
+              onchange: (event) => (values.isSame = event.target.checked),
+            }),
+            "This name is in use. It is the same person, who may have its jobs, files and secrets.",
+          ),
         roleField(values),
         h(
           "div.fields",
@@ -156,7 +167,7 @@ export const restore = ({ name, removed }, done) => ({
   role: "admin",
   title: `Restore ${name}`,
   text: removed
-    ? "They can sign in again. Their tokens, keys and schedules do not return."
+    ? "Single sign-on and their Unix account work again. Their tokens and keys do not return, so add them for a new login."
     : "Their login and their keys work again, and their held jobs return to the queue.",
   command: () => ["cluster", "restore-person", name],
   path: `${personPath(name)}/restore`,
@@ -195,7 +206,9 @@ export const giveService = (service, done) => ({
   confirmation: "Give",
   role: "admin",
   title: `Give ${service} to another owner`,
-  text: "Its replicas are replaced one at a time. The same keys and routes work afterwards.",
+  text:
+    "Its replicas restart one at a time; on a full cluster, a single one is down meanwhile. The same keys and routes " +
+    "work afterwards. If it fails to start, it returns to its former owner.",
   form: {
     values: () => ({ owner: "", trust: false }),
     describe: (values) => [
@@ -206,6 +219,7 @@ export const giveService = (service, done) => ({
   command: ({ owner, trust }) => ["job", "give", service, owner || "OWNER", ...(trust ? ["--trust"] : [])],
   path: `/v1/jobs/${service}/give`,
   body: ({ owner, trust }) => ({ owner: owner.trim(), trust }),
-  result: () => `Handing ${service} over`,
+  result: () => `The hand-over of ${service} has begun`,
+  next: (update) => pageUrl("jobs", update.id),
   done,
 });
