@@ -159,8 +159,8 @@ GUARDS = (
     Mutant(
         name="private-service-takes-any-key",
         file="core/gateway/key_access.py",
-        old="if service.is_private or key.rules.is_own_only:",
-        new="if key.rules.is_own_only:",
+        old="if service.is_private or key.rules.is_own_only",
+        new="if key.rules.is_own_only",
         test="gateway/test_limits.py::test_owners_decide_which_keys_open_a_service",
         fails_at="== allowed.split()",
     ),

@@ -32,7 +32,8 @@ VERB_SECTIONS = {
     },
     "cluster": {
         "Inspect and recover": ("status", "backup", "restore", "recover"),
-        "Manage sign-in": ("sign-in", "people", "remove-person", "restore-person", "link-person"),
+        "Manage people": ("people", "extend-person", "end-date", "suspend-person", "restore-person", "remove-person"),
+        "Manage sign-in": ("sign-in", "link-person"),
         "Replace keys": ("rotate-ca", "rotate-keys"),
     },
 }

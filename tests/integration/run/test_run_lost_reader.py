@@ -32,7 +32,9 @@ def over_ssh(project, line):
     sshd = shutil.which("sshd", path=provide_sshd(home))
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", home / "key"], check=True)
     (home / "sshd_config").write_text(f"HostKey {home}/key\nAuthorizedKeysFile {home}/key.pub\nStrictModes no\n")
-    start = f"mkdir /run/sshd && exec {sshd} -i -f {home}/sshd_config"
+    # An unpacked sshd comes without the account that it needs. Only the namespace below sees this file.
+    (home / "passwd").write_text(Path("/etc/passwd").read_text() + "sshd:x:65533:65534::/run/sshd:/bin/false\n")
+    start = f"mount --bind {home}/passwd /etc/passwd && mkdir /run/sshd && exec {sshd} -i -f {home}/sshd_config"
     proxy = shlex.join(["unshare", "--mount", *PRIVATE_RUN, "sh", "-c", start])
     options = [f"ProxyCommand={proxy}", "StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "LogLevel=ERROR"]
     variables = [f"{name}={value}" for name, value in project.env.items() if not name.startswith("SSH_")]
@@ -57,7 +59,7 @@ def test_a_dropped_ssh_connection_leaves_the_command_running(project, daemon, re
         if redirection == "> log":
             project.wait_file("log")
         else:
-            assert ssh.stdout.readline() == b"ready\n"
+            assert ssh.stdout.readline() == b"ready\n", ssh.stderr.read()
     project.go()
     assert daemon.wait_ended("kept")["state"] == "succeeded"
     assert [line for line in daemon.output("kept") if line.startswith("step")] == STEPS

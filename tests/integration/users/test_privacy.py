@@ -49,7 +49,7 @@ class Site:
         """Return the markers in the responses of every GET operation, each with the paths that have shown it."""
         found = {}
         for operation in (each for each in CLIENT_OPERATIONS if each.method == "GET" and each.id != "openapi"):
-            for path in {operation.path.format(job=job, node="n1") for job in jobs}:
+            for path in {operation.path.format(job=job, node="n1", person="alice") for job in jobs}:
                 body = self.get(token, path + QUERIES.get(operation.id, ""))
                 for match in MARKER.finditer(body):
                     context = body[max(0, match.start() - 60) : match.end()]
