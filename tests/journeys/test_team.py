@@ -277,7 +277,7 @@ def test_an_admin_takes_a_colleague_through_her_first_month_in_the_browser(machi
 
     act(admins, "Suspend", "gpulayer cluster suspend-person alice", within=row)
     assert "suspended" in laptop.run(f"{ask(key)} || true")
-    expect(hers.get_by_role("alert")).to_contain_text("access of alice is suspended")
+    expect(hers.locator(".sign-in")).to_contain_text("access of alice is suspended")
     expect(notebook.get_by_text("Python 3 | Idle")).to_be_hidden()  # her kernel's WebSocket is cut
     assert notebook.reload().status == 401
     act(admins, "Restore", "gpulayer cluster restore-person alice", within=row)
