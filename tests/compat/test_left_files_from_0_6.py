@@ -18,7 +18,8 @@ def test_a_node_reports_them_once_every_node_is_upgraded(release, tmp_path):
         job = hosts[1].submit(["sh", "-c", "echo 1 > notes; echo saved; sleep 600"], node="n2", port=False)
         wait_for(lambda: hosts[1].output(job))
         assert hosts[1].cli("job", "update", job, "--env", "N=1", "--min-healthy", "0s").returncode == 0
-        for number in (2, 1):
+        # The leader goes first. A node that has just asked the old leader asks again only after five minutes.
+        for number in (1, 2):
             upgrade(hosts[number])
         left = wait_for(lambda: hosts[1].client().job(job).status()["left_files"])
         assert [(each["node"], each["attempt"], each["state"]) for each in left] == [("n2", 1, "kept")]

@@ -53,6 +53,7 @@ def test_a_model_stays_open_and_is_named_until_its_next_update(cluster):
     upgrade(far)
     wait_for(lambda: hints() == ["restart it with gpulayer job update llm --renew"], what=hints)
     near.cli_json("job", "restart", "llm")
+    near.wait_replica("llm", lambda replica: replica["run"] == 2)
     assert is_open()
 
     near.cli_json("job", "update", "llm", "--renew", "--min-healthy", "0")
