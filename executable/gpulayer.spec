@@ -23,7 +23,7 @@ found = Analysis(
     [f"{SPECPATH}/entry.py"],
     datas=[(f"{gpulayer.__path__[0]}/{script}", f"gpulayer/{os.path.dirname(script)}") for script in SCRIPTS]
     + [(f"{gpulayer.__path__[0]}/{folder}", f"gpulayer/{folder}") for folder in ("ui", "runtime/weights/locks")]
-    + collect_data_files("gpulayer", includes=["core/**/*.toml", "core/**/*.jinja"]),
+    + collect_data_files("gpulayer", includes=["core/**/*.toml", "core/**/*.jinja", "cli/SKILL.md"]),
     hiddenimports=[module for package in DYNAMIC for module in collect_submodules(package)] + EXTRA,
     excludes=EXCLUDED,
 )

@@ -80,6 +80,7 @@ from gpulayer.wire.api.node_types import (
 from gpulayer.wire.api.outlook import InTheWayJson, OtherJob, OutlookJson
 from gpulayer.wire.api.overview import GpuUseJson, Overview, OverviewJobJson, OverviewNodeJson, RequestRateJson
 from gpulayer.wire.api.responses.access import (
+    AgentJson,
     CallerJson,
     ListedToken,
     NewJoinTokenJson,
@@ -101,7 +102,7 @@ from gpulayer.wire.api.responses.administration import (
     ScheduleJson,
     SparedJson,
 )
-from gpulayer.wire.api.responses.allowance import AllowanceJson, UsableModel
+from gpulayer.wire.api.responses.allowance import AllowanceJson, GpuBudgetJson, UsableModel
 from gpulayer.wire.api.responses.cluster import (
     CaRotationJson,
     ClusterJson,
@@ -189,6 +190,7 @@ from gpulayer.wire.api.responses.people import (
     RemovedPersonJson,
     SignInSettingsJson,
 )
+from gpulayer.wire.api.responses.reported_results import ResultRowJson
 from gpulayer.wire.api.responses.specification import CheckSpecification, Specification
 from gpulayer.wire.api.responses.usage import GpuSeries, JobSeriesJson, NodeSeriesJson, UsageGap, UsageJson, UsageRow
 from gpulayer.wire.backup import BackupJson
@@ -197,6 +199,7 @@ from gpulayer.wire.backup_archive import BackupPiece, BackupSummary
 __all__ = [
     "AcceleratorFields",
     "AcceptedWeightsJson",
+    "AgentJson",
     "AllowanceJson",
     "Alternative",
     "AppliedJson",
@@ -243,6 +246,7 @@ __all__ = [
     "FitsJson",
     "GossipKey",
     "GotRevisionJson",
+    "GpuBudgetJson",
     "GpuCount",
     "GpuSeries",
     "GpuUseJson",
@@ -337,6 +341,7 @@ __all__ = [
     "ResourcesJson",
     "RestartedJson",
     "RestoredJson",
+    "ResultRowJson",
     "ResultsJson",
     "RolledBack",
     "RolloutSettings",

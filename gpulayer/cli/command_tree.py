@@ -36,7 +36,7 @@ GROUPS = {
     "job": (
         "List, inspect, enter, update and cancel jobs.",
         {
-            "list": ("jobs:job_list", "List jobs, newest first."),
+            "list": ("jobs:job_list", "List jobs, or rank them by their results."),
             "status": ("jobs:job_status", "Show a job's state, endpoints and reasons."),
             "logs": ("job_logs:job_logs", "Show a job's output."),
             "endpoints": ("jobs:job_endpoints", "Print host:port of each ready replica."),
@@ -53,7 +53,7 @@ GROUPS = {
             "port-forward": ("job_forward:job_port_forward", "Make a replica's port reachable on this machine."),
             "hold": ("job_hold:job_hold", "Hold a queued job, or stop a replica for debugging."),
             "release": ("job_hold:job_release", "Release a held job or replica."),
-            "wait": ("job_control:job_wait", "Wait for one or more jobs to end."),
+            "wait": ("job_wait:job_wait", "Wait for one or more jobs to end."),
             "restart": ("job_control:job_restart", "Restart a service or one replica."),
             "move": ("job_move:job_move", "Move a stateful replica and its files to another node."),
             "scale": ("job_control:job_scale", "Change a service's number of replicas."),
@@ -66,6 +66,7 @@ GROUPS = {
             "rerun": ("ended_jobs:job_rerun", "Run an ended job, or its failed tasks, again."),
             "keep": ("job_keep:job_keep", "Keep a job's results until you release them."),
             "prune": ("ended_jobs:job_prune", "Remove ended jobs."),
+            "skill": ("job_skill:job_skill", "Print the instructions for a coding agent."),
         },
     ),
     "model": (
@@ -185,6 +186,18 @@ GROUPS = {
 
 # Commands that users know from other tools.
 _ELSEWHERE = {"stop": "cancel", "kill": "cancel", "delete": "cancel", "rm": "cancel", "ls": "list", "ps": "list"}
+_GUESSES = {
+    **dict.fromkeys(("queue", "squeue", "qstat", "runs", "tasks"), "job list"),
+    **dict.fromkeys(("gpus", "gpu", "devices", "smi", "sinfo"), "resources list"),
+    **dict.fromkeys(("log", "tail", "output"), "job logs"),
+    **dict.fromkeys(("describe", "inspect", "info", "show", "get"), "job status"),
+    **dict.fromkeys(("result", "results", "rank", "compare"), "job list --all --sort KEY"),
+    **dict.fromkeys(("scancel", "abort"), "job cancel"),
+    **dict.fromkeys(("launch", "start", "srun"), "run"),
+    "submit": "submit",
+    "retry": "job rerun",
+    "budget": "whoami",
+}
 _STOP_GUESSES = ("down", "stop", "shutdown")
 _STOPPING = (
     "stop a daemon with Ctrl-C, SIGTERM (kill PID) or systemctl stop gpulayer, which leaves its jobs running; "
@@ -219,6 +232,8 @@ def command_meant(arguments: Sequence[str]) -> str:
     group, argument = (
         arguments[:2] if len(arguments) > 1 and arguments[0] in GROUPS else ("", arguments[0] if arguments else "")
     )
+    if group in ("", "job") and argument in _GUESSES:
+        return _GUESSES[argument]
     if not group and argument.endswith("s") and "list" in GROUPS.get(argument[:-1], ("", {}))[1]:
         return f"{argument[:-1]} list"
     for name, (_, commands) in GROUPS.items():

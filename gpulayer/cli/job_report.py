@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import shlex
 from collections.abc import Iterable, Sequence
@@ -43,6 +44,7 @@ _LIMITS = {
     "no_capacity": "it needs another replica, and no node has room for one",
     "failing": "no replica is added until one of the failing replicas is ready",
 }
+_RESULTS_SHOWN = 8
 
 
 def print_status(found: JobStatusJson, count: int, addresses: Sequence[str] = ()) -> None:
@@ -90,6 +92,8 @@ def _print_submission(found: JobStatusJson) -> None:
         print_line(f"program: {code['program']}")
     ended_text = f", ended {ago(found['ended_at_utc'])} ago" if found["ended_at_utc"] else ""
     by = f" by {found['owner']}" if found.get("owner") else ""
+    if agent := found.get("agent"):  # absent before 0.7.0
+        by += f", through the agent's token {agent}"
     print_line(f"submitted: {utc(found['submitted_at_utc'])} ({ago(found['submitted_at_utc'])} ago{ended_text}){by}")
 
 
@@ -105,7 +109,20 @@ def _code_text(code: JobCode) -> str:
     return f"a snapshot; {text}" if code["snapshot"] else text
 
 
+def _print_reported(found: JobStatusJson) -> None:
+    has_several = bool(found.get("tasks")) or len(found["replicas"]) > 1
+    reporting = [each for each in found["replicas"] if each.get("result") is not None]  # absent before 0.7.0
+    for replica in reporting[:_RESULTS_SHOWN]:
+        whose = f" of {found['name']}.{replica['index']}" if has_several else ""
+        so_far = "" if replica["state"] == "ended" else " so far"
+        remark = f" ({replica['result_note']})" if replica["result_note"] else ""
+        print_line(f"result{whose}{so_far}: {json.dumps(replica['result'], ensure_ascii=False)}{remark}")
+    if hours := round(found.get("gpu_hours") or 0.0, 2):
+        print_line(f"GPU-hours: {hours:.2f}")
+
+
 def _print_work_done(found: JobStatusJson) -> None:
+    _print_reported(found)
     if results := found.get("results"):  # absent from the responses of earlier releases
         for line in results_lines(results, found["name"], has_ended=bool(found["ended_at_utc"])):
             print_line(line)

@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING, Annotated, Literal, TypedDict
 from cyclopts import Parameter
 
 from gpulayer.cli.limit_options import parse_amount
+from gpulayer.cli.render import utc
 from gpulayer.model.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.limits import LimitsJson
-    from gpulayer.wire.api.responses.access import ListedToken
+    from gpulayer.wire.api.responses.access import AgentJson, ListedToken
     from gpulayer.wire.api.responses.allowance import AllowanceJson
 
 
@@ -89,7 +90,25 @@ def allowance_lines(allowance: AllowanceJson, authority_path: Callable[[], str])
         lines.append(f"limits of all your keys: {_text(limits, spent)}" + (" used" if limits["budget_tokens"] else ""))
     if (left := allowance.get("outside_budget_left")) is not None:  # absent from the responses of earlier releases
         lines.append(f"left for providers outside the cluster this month: {left} tokens")
+    if agent := allowance.get("agent"):
+        lines.append(f"this token: {agent_text(agent)}")
+    if budget := allowance.get("gpu_budget"):
+        left_text = f"{_hours(budget['gpu_hours_left'])} of {budget['gpu_hours']:.10g} left"
+        warning = "; new work waits when they are spent" if budget["low"] else ""
+        lines.append(f"GPU-hours of {allowance['name']}: {left_text} until {utc(budget['renews_at_utc'])}{warning}")
     return lines
+
+
+def agent_text(agent: AgentJson) -> str:
+    if agent["gpu_hours_left"] is None:
+        hours = f"{_hours(agent['gpu_hours_used'])} GPU-hours used, without a limit"
+    else:
+        hours = f"{_hours(agent['gpu_hours_left'])} of {agent['gpu_hours']:.10g} GPU-hours left"
+    return f"{hours}; secrets: {', '.join(agent['secrets']) or 'none'}"
+
+
+def _hours(hours: float) -> str:
+    return f"{round(hours, 3 if hours < 10 else 1):.10g}"
 
 
 def _text(limits: LimitsJson, spent: int | None) -> str:

@@ -26,6 +26,7 @@ def limit_of(option: str, value: str | int | float) -> float | str | None:
         "count": parse_count,
         "cpus": lambda text, option: parse_cpus(text, option) / MILLI,
         "gpus": _parse_total_gpus,
+        "hours": _parse_monthly_hours,
         "amount": lambda text, option: parse_amount(option, text, without_limit="unlimited"),
     }
     number = parsers[limit.kind](text, option)
@@ -55,9 +56,17 @@ def _parse_total_gpus(text: str, option: str) -> float:
         raise InvalidRequest(f"{option}: {text!r:.80} is not a number", hint=hint, field=option) from None
 
 
+def _parse_monthly_hours(text: str, option: str) -> float:
+    try:
+        return float(text.removesuffix("/month"))
+    except ValueError:
+        message = f"{option}: {text!r:.80} is not a number of GPU-hours per month"
+        raise InvalidRequest(message, hint="use a value such as 200/month, or unlimited", field=option) from None
+
+
 def written_limit(key: str, value: float | str) -> float | str:
     """The inverse of `limit_of`."""
     if isinstance(value, str) or value == LIFTED:
         return "unlimited"
     limit = LIMITS[key]
-    return limit.exact(value) if limit.kind in ("size", "seconds") else value
+    return limit.exact(value) if limit.kind in ("size", "seconds", "hours") else value

@@ -20,7 +20,7 @@ def followed_lines(job: Job, **which: Any) -> Iterator[LogLine]:
     """Follow a job's log, with unfinished lines if the daemon can send them."""
     try:
         for line in job.logs(follow=True, unfinished=True, **which):
-            which |= {"after": line.offset, "tail": None}
+            which |= {"after": line.offset, "tail": None, "as_shown": False}
             yield line
     except InvalidRequest:
         # A 0.1.0 daemon refuses the parameter without naming a field, also after a change of leader during an upgrade.

@@ -20,9 +20,10 @@ _CONVERTED = re.compile(rf"(?:true|false|inf|infinity|nan) *|(?:{_MONTH})[-/., ]
 _AFTER_SEMICOLON = re.compile(r';(?=[ "]*[-=+@\uff1d\uff0b\uff0d\uff20])')
 
 
-def csv_line(cells: Iterable[str | float]) -> str:
-    """Return one record, with the line ending of RFC 4180."""
-    return ",".join(_text(cell) if isinstance(cell, str) else _number(cell) for cell in cells) + "\r\n"
+def csv_line(cells: Iterable[str | float], *, is_exact: bool = False) -> str:
+    """Return one record, with the line ending of RFC 4180. Numbers get 9 decimals, unless `is_exact`."""
+    number = str if is_exact else _number
+    return ",".join(_text(cell) if isinstance(cell, str) else number(cell) for cell in cells) + "\r\n"
 
 
 def _number(value: float) -> str:

@@ -22,6 +22,7 @@ from gpulayer.client.calls import files_of
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job, is_on_job_socket
 from gpulayer.model import ranges
+from gpulayer.model.access.headers import AGENT_PREFIX
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.exposure import GROUPS
@@ -164,6 +165,11 @@ def submit_request(
 
         _print_warning(response.get("warning"))
         return wait_for_exit(job, wait_seconds)
+    if not detach and request.spec.kind == "batch" and not request.spec.interactive:
+        # This command may be killed while the job goes on, and then nothing else would have named the job.
+        note(f"gpulayer: submitted as {job.name} ({job.id})")
+    if not detach:
+        print_notes(response)
     if request.spec.interactive and not detach:
         return _follow_in_terminal(client, job, wait_seconds)
     if not detach and (warning := response.get("warning")) and not _is_shown_while_waiting(warning, request.spec):
@@ -192,9 +198,12 @@ def is_local(target: Literal["remote", "local"] | None, connection: Connection, 
         )
     if target == "local" and connection.token:
         raise InvalidRequest("--token and --target local cannot be combined", hint="remove one of them")
+    is_agent = (connection.token or os.environ.get("GPULAYER_TOKEN", "")).strip().startswith(AGENT_PREFIX)
+    if target == "local" and is_agent:
+        raise InvalidRequest("a local run would bypass the limits of an agent's token", hint="remove --target local")
     if target == "local":
         return True
-    if connection.finds_a_daemon() or target == "remote" or detach:
+    if connection.finds_a_daemon() or target == "remote" or detach or is_agent:
         return False
     from gpulayer.client.address import UnixSocket
     from gpulayer.client.discovery import find_address
@@ -270,7 +279,13 @@ def print_detached(response: "SubmittedJson", *, json: bool) -> int:
     else:
         print_line(response["id"])
     _print_warning(response.get("warning"))
+    print_notes(response)
     return 0
+
+
+def print_notes(response: "SubmittedJson") -> None:
+    for text in response.get("notes", ()):  # absent before 0.7.0
+        note(f"note: {text}")
 
 
 def _follow(job: Job, request: JobRequest, wait_seconds: float | None, *, json: bool) -> int:

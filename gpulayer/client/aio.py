@@ -36,7 +36,9 @@ from gpulayer.client import (
     model_calls,
     notebook_calls,
     people_calls,
+    ranking,
     route_calls,
+    waits,
 )
 from gpulayer.client.aio_transport import AsyncTransport
 from gpulayer.client.calls import Call, Feed, job_path
@@ -59,6 +61,7 @@ if TYPE_CHECKING:
     from gpulayer.client.requests import JobRequest
     from gpulayer.wire.api.jobs import JobJson, JobStatusJson
     from gpulayer.wire.api.responses.job_actions import CancelledJson, RerunJobJson, SubmittedJson
+    from gpulayer.wire.api.responses.reported_results import ResultRowJson
     from gpulayer.wire.api.responses.specification import Specification
 
 __all__ = ["Client", "Job", "connect"]
@@ -303,16 +306,55 @@ class Client:
         *,
         mine: bool = False,
         owner: str | None = None,
+        names: str | Iterable[str] | None = None,
+        since: float | None = None,
     ) -> list[JobJson]:
         """Return a summary of each job, newest first. `stale` reads the node's own log, also without a leader.
 
-        `mine` selects the jobs of this client, and `owner` those of somebody else.
+        `mine` selects the jobs of this client, and `owner` those of somebody else. `names` are patterns such as "lr-*",
+        which without `owner` match only your own jobs. `since` is the earliest time of a submit, in UTC seconds.
         """
-        found, cursor = await self._call(cluster_calls.jobs_page(state, stale, None, mine=mine, owner=owner))
+        query = cluster_calls.job_filter(state, stale, mine, owner, names, since)
+        found, cursor = await self._call(cluster_calls.jobs_page(query, None))
         while cursor:
-            page, cursor = await self._call(cluster_calls.jobs_page(state, stale, cursor, mine=mine, owner=owner))
+            page, cursor = await self._call(cluster_calls.jobs_page(query, cursor))
             found += page
         return found
+
+    async def results(
+        self,
+        sort: str | None = None,
+        *,
+        descending: bool = False,
+        state: Literal["live", "ended", "all"] = "all",
+        stale: bool = False,
+        mine: bool = False,
+        owner: str | None = None,
+        names: str | Iterable[str] | None = None,
+        since: float | None = None,
+    ) -> list[ResultRowJson]:
+        """Return a row for each batch job and task: its `result`, `command_line`, `commit`, `gpu_hours` and more.
+
+        The rows are ranked by the value `sort` of their results, lowest first, or else are newest first. Raises
+        NotFound if no row has a number for `sort`. The other arguments select jobs as in `jobs`.
+        """
+        query = cluster_calls.job_filter(state, stale, mine, owner, names, since)
+        rows, cursor = await self._call(ranking.results_page(query, None))
+        while cursor:
+            page, cursor = await self._call(ranking.results_page(query, cursor))
+            rows += page
+        return ranking.ranked(rows, sort, descending=descending)
+
+    async def wait_any(self, jobs: Iterable[Job], timeout: float | None = None) -> Job:  # noqa: ASYNC109
+        """Return the job that ends first, at once if one has ended. Raises WaitTimeout after `timeout` seconds."""
+        by_id = {job.id: job for job in jobs}
+        try:
+            async with aclosing(self._follow(job_calls.first_end(by_id.values(), timeout))) as ends:
+                async for ended in ends:
+                    return by_id[ended["id"]]
+        except WaitTimeout:
+            raise waits.none_has_ended(timeout) from None
+        raise waits.forgotten(min(job.name for job in by_id.values()))
 
     async def cancel_jobs(
         self, owner: str, *, force: bool = False, progress: Callable[[int, int], None] | None = None
@@ -391,6 +433,7 @@ class Job:
         return f"<aio.Job {self.name} {self.id}>"
 
     status = _method(job_calls.status)
+    result = _method(job_calls.result)
     spec = _method(job_calls.spec)
     series = _method(job_calls.series)
     explain = _method(job_calls.explain)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from gpulayer.client.calls import Call, Feed, array, body_of, document, event_feed, get, path_of, post, segment
 from gpulayer.client.inference_calls import names_of
+from gpulayer.model.jobs.name_patterns import joined_patterns
 from gpulayer.model.jobs.secret import checked_secret_name, checked_value
 
 if TYPE_CHECKING:
@@ -64,11 +65,9 @@ def fits(self: object, request: JobRequest) -> Call[FitsJson]:
     return post("/v1/resources/fits", body_of(request))
 
 
-def jobs_page(
-    state: str, stale: bool, cursor: str | None, *, mine: bool, owner: str | None
-) -> Call[tuple[list[JobJson], str | None]]:
+def jobs_page(query: Mapping[str, object], cursor: str | None) -> Call[tuple[list[JobJson], str | None]]:
     """Request one page of jobs and the cursor of the next."""
-    path = _jobs_path(state, stale, cursor, _PAGE_JOBS, mine, owner)
+    path = path_of("/v1/jobs", **query, limit=_PAGE_JOBS, cursor=cursor)
     return Call(path=path, read=lambda page: (array(page["jobs"]), page["next"]))
 
 
@@ -80,14 +79,19 @@ def newest_jobs(
     *,
     mine: bool = False,
     owner: str | None = None,
+    names: str | Iterable[str] | None = None,
+    since: float | None = None,
 ) -> Call[JobsJson]:
     """Return the first `limit` (at most 1,000) of what `jobs` returns, as `jobs`. `next` is None if that is all."""
-    return get(_jobs_path(state, stale, None, limit, mine, owner))
+    return get(path_of("/v1/jobs", **job_filter(state, stale, mine, owner, names, since), limit=limit))
 
 
-def _jobs_path(state: str, stale: bool, cursor: str | None, limit: int, mine: bool, owner: str | None) -> str:
+def job_filter(
+    state: str, stale: bool, mine: bool, owner: str | None, names: str | Iterable[str] | None, since: float | None
+) -> dict[str, object]:
+    """Return the parameters that select jobs."""
     flags = {"stale": "ok" if stale else None, "mine": 1 if mine else None}
-    return path_of("/v1/jobs", state=state, limit=limit, cursor=cursor, **flags, owner=owner)
+    return {"state": state, **flags, "owner": owner, "names": joined_patterns(names), "since_utc": since}
 
 
 def cancel_page(owner: str, force: bool, cursor: str | None) -> Call[CancelledJobsJson]:
@@ -333,7 +337,7 @@ def tokens(self: object) -> Call[list[ListedToken]]:
 
 def create_token(
     self: object,
-    role: Literal["admin", "submit", "read", "user", "invoke", "consumer"],
+    role: Literal["admin", "submit", "read", "user", "invoke", "consumer", "agent"],
     label: str = "",
     *,
     job: str | None = None,
@@ -349,6 +353,8 @@ def create_token(
     background: bool | None = None,
     manages: bool = False,
     scope: Literal["own_models", "shared_models"] | None = None,
+    gpu_hours: float | None = None,
+    secrets: str | Iterable[str] | None = None,
 ) -> Call[NewTokenJson]:
     """Create a token. Returns its fields with the secret `token`, which is never shown again.
 
@@ -358,6 +364,9 @@ def create_token(
     engines. Without the role admin, only keys for the caller's own services and shared ones can be created.
     In place of `job`, `scope` limits a key to the models that its owner serves, or to shared ones.
     A key's `opens` lists its models, and `notes` says if it opens nothing.
+
+    Anybody who can run jobs can create a token with the role `agent`, which acts for them. It needs `lasts_seconds`.
+    Its jobs may have the named `secrets`, and are stopped at its end, or when they have used `gpu_hours` together.
     """
     # An empty name must be sent and refused: omitting it would create a key for all services.
     given = {
@@ -374,6 +383,8 @@ def create_token(
         "background": background,
         "manages": manages or None,  # earlier releases refuse the key
         "scope": scope,
+        "gpu_hours": gpu_hours,
+        "secrets": None if secrets is None else names_of(secrets),
     }
     return post("/v1/tokens", {"role": role, "label": label} | {k: v for k, v in given.items() if v is not None})
 

@@ -6,7 +6,7 @@ Pure. sync.py and aio.py turn them into blocking and async methods, so their fir
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from gpulayer.client.calls import (
@@ -49,6 +49,7 @@ if TYPE_CHECKING:
         StoppedJson,
         UpdatedJson,
     )
+    from gpulayer.wire.api.responses.reported_results import EndedJobJson
     from gpulayer.wire.api.responses.specification import Specification
     from gpulayer.wire.api.responses.usage import JobSeriesJson
 
@@ -64,6 +65,31 @@ def status(self: Handle, task: int | None = None) -> Call[JobStatusJson]:
     failed, and `task`.
     """
     return find_job(self.id, None if task is None else _whole(task, "task"))
+
+
+def result(self: Handle, task: int | None = None) -> Call[dict[str, Any] | None]:
+    """Return what the job, or one of its tasks, has written to $GPULAYER_RESULT so far, or None. It does not wait."""
+
+    def read(found: JobStatusJson) -> dict[str, Any] | None:
+        if task is not None:
+            return next((each.get("result") for each in found["replicas"] if each["index"] == task), None)
+        if found.get("tasks"):
+            raise InvalidRequest(f"{found['name']} is an array", hint="name a task, or use client.results()")
+        return found.get("result")  # absent before 0.7.0
+
+    return Call(path=status(self, task).path, read=read)
+
+
+def first_end(jobs: Iterable[Handle], timeout: float | None) -> Feed[EndedJobJson]:
+    return Feed(
+        method="POST",
+        path_after=lambda last: "/v1/first-end",
+        body={"jobs": [job.id for job in jobs]},
+        read=document,
+        is_last=lambda ended: True,
+        is_resumed=True,
+        seconds=seconds_at_most(timeout),
+    )
 
 
 def spec(self: Handle) -> Call[Specification]:
@@ -154,12 +180,14 @@ def logs(
     after: str | None = None,
     run: int | None = None,
     unfinished: bool = False,
+    as_shown: bool = False,
 ) -> Feed[LogLine]:
     """Yield the log lines that are kept, oldest first.
 
     `previous` selects the runs that have ended, and `run` one run. `since` is in UTC seconds, `tail` a number of lines,
     and `after` a line's offset. With `follow`, continue until the job has ended, also across a daemon restart.
-    `unfinished` then adds previews of lines that have no newline yet, such as progress bars.
+    `unfinished` then adds previews of lines that have no newline yet, such as progress bars. `as_shown` reduces each
+    bar in the `tail` to its last state.
     """
     from gpulayer.client.logs import log_line
 
@@ -171,6 +199,7 @@ def logs(
             run=run,
             since=since,
             tail=tail if last is None else None,
+            as_shown=1 if as_shown and last is None else None,
             follow=1 if follow else None,
             unfinished=1 if unfinished else None,
             after=after if last is None else last["offset"],

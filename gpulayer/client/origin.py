@@ -283,7 +283,7 @@ def _listed_jobs(transport: Transport) -> set[str]:
     listed: set[str] = set()
     cursor = None
     while True:
-        page, cursor = transport.call(cluster_calls.jobs_page("all", False, cursor, mine=False, owner=None))
+        page, cursor = transport.call(cluster_calls.jobs_page({"state": "all"}, cursor))
         listed.update(job["id"] for job in page)
         if not cursor:
             return listed

@@ -228,11 +228,16 @@ HISTORY = """
 0.6.0 POST /v1/tokens scope scope=own_models scope=shared_models
 0.6.0 POST /v1/weight-uploads/*/*/copy offset secret
 0.7.0 DELETE /v1/people/* ?cancel_jobs
+0.7.0 GET /v1/jobs ?names ?since_utc
 0.7.0 GET /v1/jobs/*/directories
+0.7.0 GET /v1/jobs/*/logs ?as_shown
 0.7.0 GET /v1/jobs/*/new-files ?replica
 0.7.0 GET /v1/notebook
 0.7.0 GET /v1/people/*
+0.7.0 GET /v1/reported-results ?cursor ?mine ?names ?owner ?since_utc ?stale ?stale=ok ?state ?state=all ?state=ended
+0.7.0 GET /v1/reported-results ?state=live
 0.7.0 JOB * stateful
+0.7.0 POST /v1/first-end jobs
 0.7.0 POST /v1/jobs/*/accept-weights
 0.7.0 POST /v1/jobs/*/directories/discard attempt replica
 0.7.0 POST /v1/jobs/*/directories/restore attempt replica
@@ -246,7 +251,8 @@ HISTORY = """
 0.7.0 POST /v1/nodes/*/remove abandon_files
 0.7.0 POST /v1/notebook gpu_model gpus
 0.7.0 POST /v1/notebook/link
-0.7.0 POST /v1/notifications/* events=node.cannot_free_space events=node.disk_low events=person.ending
+0.7.0 POST /v1/notifications/* events=gpu_hours.low events=gpu_hours.spent events=node.cannot_free_space
+0.7.0 POST /v1/notifications/* events=node.disk_low events=person.ending
 0.7.0 POST /v1/origins fingerprints
 0.7.0 POST /v1/people/*/end-date end_date_utc
 0.7.0 POST /v1/people/*/extend logins until_utc
@@ -257,6 +263,7 @@ HISTORY = """
 0.7.0 POST /v1/runs origin.code.basis=unknown origin.code.changes origin.code.commit origin.code.program
 0.7.0 POST /v1/runs origin.code.project origin.code.snapshot origin.code.snapshot.directory
 0.7.0 POST /v1/runs origin.code.snapshot.has_environment origin.code.variables
+0.7.0 POST /v1/tokens gpu_hours role=agent secrets
 0.7.0 POST /v1/tokens/*/restore
 0.7.0 POST /v1/tokens/*/suspend
 """

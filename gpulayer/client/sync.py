@@ -30,7 +30,9 @@ from gpulayer.client import (
     model_calls,
     notebook_calls,
     people_calls,
+    ranking,
     route_calls,
+    waits,
 )
 from gpulayer.client.calls import Call, Feed, job_path
 from gpulayer.client.discovery import find_address
@@ -52,6 +54,7 @@ if TYPE_CHECKING:
     from gpulayer.model.jobs.session import Collected, Copied, CopyProgress
     from gpulayer.wire.api.jobs import JobJson, JobStatusJson
     from gpulayer.wire.api.responses.job_actions import CancelledJson, RerunJobJson, SubmittedJson
+    from gpulayer.wire.api.responses.reported_results import ResultRowJson
     from gpulayer.wire.api.responses.specification import Specification
 
 __all__ = ["Client", "Job", "connect"]
@@ -282,16 +285,55 @@ class Client:
         *,
         mine: bool = False,
         owner: str | None = None,
+        names: str | Iterable[str] | None = None,
+        since: float | None = None,
     ) -> list[JobJson]:
         """Return a summary of each job, newest first. `stale` reads the node's own log, also without a leader.
 
-        `mine` selects the jobs of this client, and `owner` those of somebody else.
+        `mine` selects the jobs of this client, and `owner` those of somebody else. `names` are patterns such as "lr-*",
+        which without `owner` match only your own jobs. `since` is the earliest time of a submit, in UTC seconds.
         """
-        found, cursor = self._call(cluster_calls.jobs_page(state, stale, None, mine=mine, owner=owner))
+        query = cluster_calls.job_filter(state, stale, mine, owner, names, since)
+        found, cursor = self._call(cluster_calls.jobs_page(query, None))
         while cursor:
-            page, cursor = self._call(cluster_calls.jobs_page(state, stale, cursor, mine=mine, owner=owner))
+            page, cursor = self._call(cluster_calls.jobs_page(query, cursor))
             found += page
         return found
+
+    def results(
+        self,
+        sort: str | None = None,
+        *,
+        descending: bool = False,
+        state: Literal["live", "ended", "all"] = "all",
+        stale: bool = False,
+        mine: bool = False,
+        owner: str | None = None,
+        names: str | Iterable[str] | None = None,
+        since: float | None = None,
+    ) -> list[ResultRowJson]:
+        """Return a row for each batch job and task: its `result`, `command_line`, `commit`, `gpu_hours` and more.
+
+        The rows are ranked by the value `sort` of their results, lowest first, or else are newest first. Raises
+        NotFound if no row has a number for `sort`. The other arguments select jobs as in `jobs`.
+        """
+        query = cluster_calls.job_filter(state, stale, mine, owner, names, since)
+        rows, cursor = self._call(ranking.results_page(query, None))
+        while cursor:
+            page, cursor = self._call(ranking.results_page(query, cursor))
+            rows += page
+        return ranking.ranked(rows, sort, descending=descending)
+
+    def wait_any(self, jobs: Iterable[Job], timeout: float | None = None) -> Job:
+        """Return the job that ends first, at once if one has ended. Raises WaitTimeout after `timeout` seconds."""
+        by_id = {job.id: job for job in jobs}
+        try:
+            with closing(self._follow(job_calls.first_end(by_id.values(), timeout))) as ends:
+                for ended in ends:
+                    return by_id[ended["id"]]
+        except WaitTimeout:
+            raise waits.none_has_ended(timeout) from None
+        raise waits.forgotten(min(job.name for job in by_id.values()))
 
     def cancel_jobs(
         self, owner: str, *, force: bool = False, progress: Callable[[int, int], None] | None = None
@@ -364,6 +406,7 @@ class Job:
         return f"<Job {self.name} {self.id}>"
 
     status = _method(job_calls.status)
+    result = _method(job_calls.result)
     spec = _method(job_calls.spec)
     series = _method(job_calls.series)
     explain = _method(job_calls.explain)

@@ -81,6 +81,11 @@ def forgotten(job_name: str) -> NotFound:
     return NotFound(f"job {job_name} has ended and is no longer retained", hint="see gpulayer events")
 
 
+def none_has_ended(seconds: float | None) -> WaitTimeout:
+    message = f"none of the jobs has ended after {format_duration(seconds or 0)}"
+    return WaitTimeout(message, hint="the jobs are not affected; see gpulayer job list --mine")
+
+
 def seconds_at_most(timeout: float | None) -> float:
     """Validate a timeout. None means no limit."""
     return math.inf if timeout is None else _seconds("timeout", timeout)

@@ -16,9 +16,10 @@ _INHERITED_LISTS = ("secrets", "volumes", "weights")
 
 
 def is_sibling(own: Job, other: Job) -> bool:
-    """Return whether `other` is a batch job with the same owner and Unix account."""
+    """Return whether `other` is a batch job with the same owner and Unix account, and any agent that `own` has."""
     has_same_account = other.spec.requirements.user == own.spec.requirements.user
-    return other.spec.kind == "batch" and other.owner == own.owner and has_same_account
+    is_within_reach = other.owner == own.owner and own.agent in (None, other.agent)
+    return other.spec.kind == "batch" and is_within_reach and has_same_account
 
 
 def as_submitted_by(parent: JobSpec, spec: JobSpec, *, has_account: bool) -> JobSpec:

@@ -26,7 +26,7 @@ COOKIES_MAX = 4
 _HEADERS = (b"authorization", b"x-api-key", b"api-key", b"x-gpulayer-key")
 _KEY = re.compile(PREFIX + rb"[\w-]{16}")
 _CAUSES = {
-    "key": ("is suspended", "whoever has suspended it, or an admin, can run gpulayer token restore {id}"),
+    "key": ("is suspended", "the person who has suspended it, or an admin, can run gpulayer token restore {id}"),
     "owner": ("is suspended with its owner's access", "an admin can run gpulayer cluster restore-person {owner}"),
     "access": (
         "has expired with its owner's access",

@@ -17,6 +17,8 @@ STEP_BYTES_MIN = 2**20
 FSYNCS_MAX = 64
 # After this long, the daemon gives the run's GPUs to the next job. That costs a commit.
 SLOW_SECONDS = 0.25
+# In a sandbox, for $GPULAYER_RESULT.
+RESULT_DIRECTORY = "result"
 
 _CLOCK_REALTIME_COARSE = 5
 _WAIT_WRITE_WAIT = 7
@@ -123,6 +125,7 @@ class Sync:
         try:
             sync_tree(f"{sandbox}/work", since_ns)
             sync_tree(f"{sandbox}/logs", since_ns)
+            sync_tree(f"{sandbox}/{RESULT_DIRECTORY}", since_ns)
         except OSError as error:
             self.error = str(error.strerror)
         finally:

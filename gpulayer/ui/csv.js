@@ -16,13 +16,20 @@ function escape(char) {
   return SHORT_ESCAPES[char] ?? prefix + hex.padStart(digits, "0");
 }
 
-function cell(value) {
-  if (typeof value === "number") return Number.isInteger(value) ? String(value) : value.toFixed(9);
+function cell(value, isExact) {
+  if (typeof value === "number") return isExact || Number.isInteger(value) ? String(value) : value.toFixed(9);
   const text = (value ?? "").replace(UNPRINTABLE, escape).replace(AFTER_SEMICOLON, ";'");
   const staysText = !text || (/^[A-Za-z]/.test(text) && !CONVERTED.test(text));
   return `"${staysText ? "" : "'"}${text.replaceAll('"', '""')}"`;
 }
 
-export const csvLine = (cells) => `${cells.map(cell).join(",")}\r\n`;
+export const csvLine = (cells, { isExact } = {}) => `${cells.map((value) => cell(value, isExact)).join(",")}\r\n`;
 
-export const downloadCsv = (name, rows) => download(name, new Blob(rows.map(csvLine), { type: "text/csv" }));
+export const downloadCsv = (name, rows, options) =>
+  download(
+    name,
+    new Blob(
+      rows.map((row) => csvLine(row, options)),
+      { type: "text/csv" },
+    ),
+  );

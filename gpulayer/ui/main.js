@@ -14,6 +14,7 @@ import { pageUrl, pathParts } from "./router.js";
 import { hasRole, session, signIn, signOut } from "./session.js";
 import { clusterView } from "./views/cluster.js";
 import { jobView } from "./views/job.js";
+import { resultsView } from "./views/results.js";
 import { jobsView } from "./views/jobs.js";
 import { keysTab } from "./views/keys.js";
 import { modelsView } from "./views/models.js";
@@ -57,6 +58,7 @@ let current = null;
 function viewOf([section = "", name, tab], signal) {
   if (section === "") return overviewView();
   if (section === "jobs") return name ? jobView(name, tab, signal) : jobsView(signal);
+  if (section === "results") return resultsView(signal);
   if (section === "nodes") return name ? nodeView(name, signal) : nodesView();
   if (section === "models" && name === "playground") return playgroundView(signal);
   if (section === "models" && name === "served" && tab) return servedModelView(tab, signal);

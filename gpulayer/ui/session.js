@@ -38,6 +38,7 @@ export function signOut(error = null) {
 export function hasRole(role, job) {
   const { role: own, name } = session.caller ?? {};
   if (own === "user") return role === "submit" && (!job || (job.user_job && job.owner === name));
+  if (own === "agent") return role === "submit" && (!job || job.agent === session.caller.token);
   return own === role || own === "admin";
 }
 

@@ -237,3 +237,8 @@ def test_a_container_gets_the_limits_and_reports_an_out_of_memory_kill(node, ima
     reason = node.wait_ended(job)["reason"]
     # The engine may remove the container's cgroup before the shim has read it.
     assert reason["code"] == "out_of_memory" or "probably for exceeding --memory-limit" in reason["hint"]
+
+
+def test_an_unprivileged_image_can_replace_its_result(node, publish):
+    script = "echo {} > $GPULAYER_RESULT.new; mv $GPULAYER_RESULT.new $GPULAYER_RESULT"
+    assert node.wait_ended(node.batch(["sh", "-c", script], image=publish("user:1", "USER 1234")))["result"] == {}

@@ -90,7 +90,7 @@ def violations(current: Description, directory: Path = DIRECTORY) -> list[str]:
     known.add("Requirements.has_job_paths")  # likewise
     known.add("Manifest.packs")  # sent as JSON (wire/peer/weights.py)
     known |= {"SetOwnerLimits.changes=max_kept_mib", "SetOwnerLimits.changes=max_gpus"}  # keys of a mapping
-    known.add("SetOwnerLimits.changes=outside_tokens_per_month")
+    known |= {"SetOwnerLimits.changes=outside_tokens_per_month", "SetOwnerLimits.changes=gpu_hours_per_month"}
     known |= {f"SetOwnerLimits.changes={key}" for key in UseLimits.__struct_fields__}
     found = [f"levels: {name} is in the feature table, but in no format" for name in sorted(declared - known)]
     found += [

@@ -194,7 +194,7 @@ def test_every_document_that_is_named_is_there() -> None:
         is_generator = path.name in ("references.py", "python_reference.py")
         folder = references.DOCS if is_generator else path.parent if path.suffix == ".md" else ROOT / "docs"
         for name, section in re.findall(r"(?<![\w*./-])([\w./-]+\.md)\b( §)?", text):
-            is_there = (ROOT / name).is_file() or (folder / name).is_file()
+            is_there = (ROOT / name).is_file() or (folder / name).is_file() or name.endswith("SKILL.md")
             # A path that is built from parts (`ROOT / "docs/reference/cli.md"`) fails when it is opened.
             if section or not (is_there or f'/ "{name}"' in text):
                 missing.append(f"{path.relative_to(ROOT)}: {name}{section}")

@@ -33,6 +33,9 @@ def check_role(caller: Caller | None, operation: Operation) -> None:
         raise PermissionDenied(
             f"{operation.method} {operation.path} is only for a job itself", hint="send it to $GPULAYER_JOB_SOCKET"
         )
+    elif caller.agent is not None:
+        if not operation.is_open_to_agents:
+            raise not_for_agents(f"use {operation.method} {operation.path}")
     elif caller.role == "invoke":
         raise PermissionDenied(
             "this token has the role invoke, which can only call services through a gateway",
@@ -55,6 +58,14 @@ def check_role(caller: Caller | None, operation: Operation) -> None:
             else f"ask an admin for a token: gpulayer token create --role {needed}",
             parameters={"role": caller.role, "needed": needed},
         )
+
+
+def not_for_agents(action: str) -> PermissionDenied:
+    return PermissionDenied(
+        f"an agent's token cannot {action}; it can view the cluster, and submit and manage its own jobs",
+        hint="ask the person who has created the token",
+        parameters={"role": "agent", "needed": "submit"},
+    )
 
 
 def _is_open_to(role: Role, operation: Operation) -> bool:
@@ -81,7 +92,8 @@ def job_for_caller(state: ClusterState, caller: Caller, operation: Operation, te
     if dot and not is_replica and (serving := job_of_model(state, text, caller.name)) is not None:
         name, dot, replica = serving.id, "", ""  # a name such as qwen2.5-3b
     try:
-        job, task = resolve_number(state, name, caller.name) or (resolve_job(state, name, caller.name), None)
+        numbered = resolve_number(state, name, caller.name)
+        job, task = numbered or (resolve_job(state, name, caller.name, caller.agent), None)
     except GpulayerError:
         if caller.job is not None:
             raise
@@ -106,7 +118,10 @@ def _check_reach_of_job(own: Job, operation: Operation, job: Job) -> None:
 
 
 def not_own(caller: Caller, name: str, owner: str | None) -> PermissionDenied:
-    if owner == caller.name:
+    if caller.agent is not None:
+        problem = f"job {name} was not submitted with this agent's token, which is limited to its own jobs"
+        hint = "see gpulayer job list --mine --all"
+    elif owner == caller.name:
         problem = f"job {name} was submitted with a role other than user, so it may run with more rights than a user"
         hint = "use a token with that role"
     else:

@@ -141,6 +141,7 @@ class TokenValidator:
             digest=digest,
             expires_at_utc=document.get("expires_at_utc"),
             access_ends_at_utc=document.get("access_ends_at_utc"),
+            agent=document.get("agent"),
         )
         self._approved[digest] = _Approved(caller, trio.current_time(), caller.token in self._node.cluster.state.tokens)
         self._approved.move_to_end(digest)
@@ -193,8 +194,10 @@ def caller_of(digest: str, node: NodeFacade) -> Caller:
             "this token is unknown",
             hint="it may have been revoked; sign in again, or ask an admin for one from gpulayer token create",
         )
+    is_agent = found.role == "agent"
     caller = Caller(
-        role=found.role,
+        role=node.cluster.state.agents[found.id].role if is_agent else found.role,
+        agent=found.id if is_agent else None,
         name=found.owner,
         token=found.id,
         digest=digest,
@@ -207,6 +210,9 @@ def caller_of(digest: str, node: NodeFacade) -> Caller:
 def _unless_expired(caller: Caller) -> Caller:
     if caller.expires_at_utc is not None and caller.expires_at_utc <= time.time():
         when = format_time(caller.expires_at_utc, seen_from_utc=time.time())
+        if caller.agent is not None:
+            hint = "its jobs are stopped; only a person can create another token"
+            raise NotAuthenticated(f"this agent's token expired at {when}", hint=hint, field="token")
         is_extendable = caller.access_ends_at_utc is not None
         hint = extension_hint(caller.name) if is_extendable else "sign in again, or ask an admin for a new one"
         raise NotAuthenticated(f"this token expired at {when}", hint=hint, field="token" if is_extendable else None)

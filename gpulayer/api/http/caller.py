@@ -32,6 +32,8 @@ class Caller(Struct, frozen=True, kw_only=True):
     """The attempt whose socket received the request. It acts for its owner, within `Operation.jobs`."""
     job_has_account: bool = False
     """That attempt does not run as its daemon. Only its node knows."""
+    agent: TokenId | None = None
+    """Set for an agent's token, and for its jobs. `role` then only selects the Unix account of new jobs."""
 
     @property
     def user(self) -> str | None:
@@ -41,11 +43,22 @@ class Caller(Struct, frozen=True, kw_only=True):
     @property
     def is_limited_to_own(self) -> bool:
         """Whether its role hides the tokens, keys and secrets of others."""
-        return self.role in ("user", "consumer")
+        return self.role in ("user", "consumer") or self.agent is not None
+
+    @property
+    def is_limited_to_own_jobs(self) -> bool:
+        return self.user is not None or self.agent is not None
+
+    def owns(self, job: Job) -> bool:
+        """A person also owns the jobs of their agents."""
+        return job.owner == self.name and self.agent in (None, job.agent)
 
     def may_enter(self, job: Job) -> bool:
         """Return whether the job's owner keeps this caller from nothing that its role allows.
 
         The owner's name is not enough for a user: a job that they submitted with another role may run as the daemon.
         """
-        return self.role != "consumer" and self.user in (None, job.spec.requirements.user)
+        return self.may_enter_jobs_of(job.spec.requirements.user, job.agent)
+
+    def may_enter_jobs_of(self, user: str | None, agent: str | None) -> bool:
+        return self.role != "consumer" and self.user in (None, user) and self.agent in (None, agent)

@@ -47,7 +47,7 @@ def confirmed(state: ClusterState, caller: Caller, operation: Operation) -> Call
     # Several tasks of a job may each ask for its requeue, and the first of them withdraws the attempt.
     if copy is None or (copy.withdrawn is not None and operation.jobs != "self"):
         raise _not_current(attempt)
-    caller = _acting_for(caller, job.owner, job.spec)
+    caller = _acting_for(replace(caller, agent=job.agent), job.owner, job.spec)
     person = signed_in_person(state, job.owner)
     if is_removed(state, job.owner) or (person is not None and not includes(person.role, caller.role)):
         raise PermissionDenied(f"{job.owner}, who owns this job, may no longer submit it", hint="ask an admin")

@@ -74,6 +74,8 @@ class Operation:
     users: Users = "none"
     consumers: bool = False
     """The role `consumer` may call it. The handler then returns only what belongs to the caller."""
+    agents: bool = False
+    """An agent may call it, although it neither only reads nor concerns a `{job}` of its own."""
     jobs: Jobs = "none"
     served_by: ServedBy = "leader"
     status: int = 200
@@ -95,6 +97,11 @@ class Operation:
     @property
     def id(self) -> str:
         return self.handler.__name__
+
+    @property
+    def is_open_to_agents(self) -> bool:
+        only_reads = self.method == "GET" and self.role == "read" and self.users == "all"
+        return self.agents or only_reads or self.users == "own"
 
     @property
     def allows_stale(self) -> bool:

@@ -13,7 +13,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.auth import TokenValidator, caller_of, digest_in
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.problems import NotAuthenticated
-from gpulayer.model.access.headers import REQUIRED, TOKEN_HEADER
+from gpulayer.model.access.headers import AGENT_PREFIX, REQUIRED, TOKEN_HEADER
 from gpulayer.model.access.owners import USER_PATTERN
 from gpulayer.model.errors import Unreachable
 
@@ -29,6 +29,8 @@ async def token_or_account(
         return await tokens.validate(digest_in(headers))
     if "authorization" not in headers:
         return account
+    if headers["authorization"].partition(" ")[2].strip().startswith(AGENT_PREFIX):
+        return await _agent(tokens, digest_in(headers))
     try:
         caller = await _validated(node, tokens, digest_in(headers))
     except NotAuthenticated:
@@ -44,6 +46,17 @@ async def token_or_account(
     # An admin's token without a user would change no right, but would hide the account's own secrets and jobs.
     is_equivalent = caller.role == account.role == "admin" and not USER_PATTERN.fullmatch(caller.name)
     return account if is_equivalent else caller
+
+
+async def _agent(tokens: TokenValidator, digest: str) -> Caller:
+    """An agent whose token has ended must not go on with the rights of the person's account."""
+    try:
+        return await tokens.validate(digest)
+    except NotAuthenticated as error:
+        if error.field == "token":
+            raise
+        message = "$GPULAYER_TOKEN is no valid token of an agent: it has ended, or is not for this cluster or this job"
+        raise NotAuthenticated(message, hint="only a person can create another token", field="token") from None
 
 
 async def _validated(node: NodeFacade, tokens: TokenValidator, digest: str) -> Caller:

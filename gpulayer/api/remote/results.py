@@ -24,7 +24,7 @@ from gpulayer.core.results import CollectionPlan, Kept, Source, choose, plan_of
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model import ranges
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
-from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
+from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId, TokenId
 from gpulayer.model.jobs.job_end import JobEnd
 from gpulayer.model.jobs.session import Frame, Kind, task_frame
 from gpulayer.runtime.process.sandboxes import Sandboxes, has_exited_well
@@ -45,11 +45,13 @@ class PlanRequest(Struct, frozen=True):
     owner: str = ""
     user: str | None = None
     """Set if only the jobs of this user's account may be read."""
+    agent: TokenId | None = None
 
 
 def plan_here(node: NodeFacade, asked: PlanRequest) -> CollectionPlan:
-    job = resolve_job(node.cluster.state, asked.job, asked.owner)
-    if asked.user is not None and not (caller := Caller(role="user", name=asked.user)).may_enter(job):
+    job = resolve_job(node.cluster.state, asked.job, asked.owner, asked.agent)
+    caller = Caller(role="submit" if asked.user is None else "user", name=asked.user or asked.owner, agent=asked.agent)
+    if not caller.may_enter(job):
         raise not_own(caller, job.name, job.owner)
     state = node.cluster.state
     plan = plan_of(state, job)

@@ -7,6 +7,8 @@ from starlette.requests import Request
 from gpulayer.api.http.access import may_hold_keys
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import PEER_REQUEST, caller_of_request, node_of
+from gpulayer.api.routes.agent_tokens import agent_json
+from gpulayer.core.cluster.gpu_budgets import low_budget, used_hours
 from gpulayer.core.gateway.catalog import model_routes_of, routes_of, services_of
 from gpulayer.core.gateway.limits import Budget, tightest_budget
 from gpulayer.core.gateway.usable_models import Usable, usable_models
@@ -15,11 +17,13 @@ from gpulayer.model.access.calendar import day_of, spent_in
 from gpulayer.model.access.keys import NO_USE_LIMITS, KeyRules, Limits, UseLimits
 from gpulayer.model.access.token_counts import Spent
 from gpulayer.model.ids import JobId
+from gpulayer.model.scheduling.gpu_time import next_month_utc
+from gpulayer.model.scheduling.owner_limits import GPU_HOURS
 from gpulayer.model.serving.gateway import Catalog, GatewayKey
 from gpulayer.model.serving.plan_record import record_in
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.wire.api.limits import LimitsJson, limits_json
-from gpulayer.wire.api.responses.allowance import AllowanceJson, UsableModel
+from gpulayer.wire.api.responses.allowance import AllowanceJson, GpuBudgetJson, UsableModel
 
 
 @operation("GET", "/v1/allowance", role="read", users="all", consumers=True)
@@ -50,9 +54,24 @@ async def allowance(request: Request) -> AllowanceJson:
         "budget_left": None if budget is None else budget.left,
         "budget_renews_at_utc": None if budget is None else budget.renews_at_utc,
         "outside_budget_left": _outside_budget_left(state, caller.name, day),
+        "gpu_budget": _gpu_budget(state, caller.name, node.cluster.time_utc()),
+        "agent": agent_json(node, caller.agent),
         "base_url": gateway_of(gateways[0]).base_url if gateways else None,
         "needs_cluster_ca": bool(gateways) and gateway_of(gateways[0]).has_cluster_certificate,
         "models": [_model_json(each, state, ready) for each in usable_models(key, services, model_routes_of(state))],
+    }
+
+
+def _gpu_budget(state: ClusterState, owner: str, now_utc: float) -> GpuBudgetJson | None:
+    if (hours := state.policy.limit(owner, GPU_HOURS)) is None:
+        return None
+    used = used_hours(state, owner, now_utc)
+    return {
+        "gpu_hours": hours,
+        "gpu_hours_used": round(used, 6),
+        "gpu_hours_left": round(max(0.0, hours - used), 6),
+        "low": low_budget(state, owner, now_utc) is not None,
+        "renews_at_utc": next_month_utc(now_utc),
     }
 
 

@@ -62,7 +62,7 @@ async def batches(request: Request, query: _ListQuery) -> BatchesJson:
     if query.id is not None:
         found = [job for job in found if job.id == query.id]
     if query.mine:
-        found = [job for job in found if job.owner == caller.name]
+        found = [job for job in found if caller.owns(job)]
     if query.numbers is not None:
         wanted = ranges.of(sorted(set(map(int, query.numbers.split(",")))))
         found = [job for job in found if _has_any(wanted, numbers_of(job))]

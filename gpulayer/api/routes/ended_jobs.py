@@ -20,6 +20,7 @@ from gpulayer.api.routes.origins import with_callers_origin
 from gpulayer.api.routes.resumption import retain_checkpoints
 from gpulayer.api.routes.user_jobs import check_bundle, with_model_rights
 from gpulayer.core.cluster import resumption
+from gpulayer.core.cluster.agent_rights import within_bounds
 from gpulayer.core.cluster.commands import ForgetJobs, SubmitJob
 from gpulayer.core.cluster.renewed_updates import left_behind, placeholders_to_submit, waiting_for
 from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job, may_have_run_on
@@ -119,7 +120,8 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
     if tasks and only_failed and not indices:
         raise Refused(f"every task of {job.name} succeeded", hint="omit --failed to run them all again")
     owner = job.owner or caller_of_request(request).name
-    spec = resolved(state, spec_of_rerun(state, job, owner), owner)
+    agent = caller_of_request(request).agent
+    spec = resolved(state, within_bounds(state, agent, spec_of_rerun(state, job, owner)), owner, agent)
     if body.resources:
         spec = with_gpu_models(state, _with_resources(spec, body.resources))
     if body.bundle is not None:
@@ -131,7 +133,7 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
     spec = with_earlier_snapshots(state, spec)
     spec = with_model_rights(spec, caller_of_request(request), owner, job.spec)
     spec = with_checked_models(state, spec, owner)
-    command = SubmitJob(job=new_job_id(), spec=spec, name_is_derived=True, indices=indices, owner=owner)
+    command = SubmitJob(job=new_job_id(), spec=spec, name_is_derived=True, indices=indices, owner=owner, agent=agent)
     if state.feature_level >= level_of("SubmitJob.rerun_of"):
         command = replace(command, rerun_of=job.id)
     if body.resume:
@@ -168,7 +170,8 @@ async def _renewed(node: NodeFacade, job: Job) -> list[str]:
         with suppress(GpulayerError):
             following = _following(node, placeholder, spec)
             await commit_job(
-                node, SubmitJob(job=new_job_id(), spec=following, owner=job.owner, rerun_of=placeholder.id)
+                node,
+                SubmitJob(job=new_job_id(), spec=following, owner=job.owner, agent=job.agent, rerun_of=placeholder.id),
             )
     return [model.name for model in waiting_for(node.cluster.state, job)]
 
@@ -189,7 +192,7 @@ def _with_resources(spec: JobSpec, resources: dict[str, Any]) -> JobSpec:
     return replace(spec, requirements=replace(spec.requirements, **needs), timeout_seconds=changed.timeout_seconds)
 
 
-@operation("POST", "/v1/prune", role="submit", users="all", errors=(404, 409, 507))
+@operation("POST", "/v1/prune", role="submit", users="all", agents=True, errors=(404, 409, 507))
 async def prune(request: Request, body: PruneBody) -> PrunedJson:
     """Remove ended jobs from the cluster's state. Their logs and files can no longer be requested.
 
@@ -219,12 +222,13 @@ def _candidates(state: ClusterState, caller: Caller, body: PruneBody, earlier: S
     """Return the jobs that the caller means and may remove, before the filters."""
     listed = [job for job in state.jobs.values() if not job.is_live and caller.may_enter(job)]
     listed.sort(key=lambda job: job.submitted_at_index)
-    ended = [job for job in earlier if caller.user in (None, job.user)]
+    ended = [job for job in earlier if caller.may_enter_jobs_of(job.user, job.agent)]
     ended += map(ended_job, listed)
     wanted = set[str]()
     if body.jobs is not None:
         wanted = _ids_and_names(state, caller, body.jobs, ended)
         ended = _named_jobs(state, wanted, ended, owner=body.owner or caller.name)
+        ended = _without_agents_namesakes(state, caller, wanted, ended)
     if not body.free or body.owner is not None:
         return ended
 
@@ -315,7 +319,7 @@ def _ids_and_names(state: ClusterState, caller: Caller, given: Sequence[str], en
     wanted = set(given)
     known = {key for job in ended for key in (job.id, job.name)}
     for text in wanted - known:
-        job = resolve_job(state, text, caller.name)
+        job = resolve_job(state, text, caller.name, caller.agent)
         if not caller.may_enter(job):
             raise not_own(caller, job.name, job.owner)
         if job.is_live:
@@ -333,6 +337,18 @@ def _named_jobs(state: ClusterState, wanted: set[str], ended: Sequence[EndedJob]
         if job.id in wanted or (job.name in wanted and not is_shadowed):
             named.append(job)
     return named
+
+
+def _without_agents_namesakes(
+    state: ClusterState, caller: Caller, wanted: set[str], named: Sequence[EndedJob]
+) -> list[EndedJob]:
+    """A name that a person has used themselves does not stand for their agent's jobs too."""
+    jobs: list[Job | EndedJob] = [*state.jobs.values(), *named]
+    own_names = {job.name for job in jobs if (job.owner, job.agent) == (caller.name, caller.agent)}
+    shadowed = {
+        job.id for job in named if job.owner == caller.name and job.agent != caller.agent and job.name in own_names
+    }
+    return [job for job in named if job.id in wanted or job.id not in shadowed]
 
 
 def _passes_filters(job: EndedJob, body: PruneBody, until_utc: float) -> bool:

@@ -15,6 +15,7 @@ from urllib.parse import quote
 
 import trio
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -25,7 +26,7 @@ from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, ViewFac
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.api.remote.endpoint_probe import Claim
 from gpulayer.core.views.gossiped_jobs import KnownJob, known_jobs, resolve_known_job
-from gpulayer.core.views.resolve import newest_named, resolve_job
+from gpulayer.core.views.resolve import own_named, resolve_job
 from gpulayer.model.errors import GpulayerError, NotFound, Unreachable
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.replica import Endpoint
@@ -115,13 +116,13 @@ async def _watch(views: ViewFactory, job: JobId) -> AsyncIterator[Sequence[Item]
 
 def known_job_for(current: ClusterView, text: str, caller: Caller) -> KnownJob | None:
     """Find a job in the nodes' records, which name no owners. This node's log, if it has one, supplies those."""
-    own = newest_named(current.state, text, {caller.name}) if caller.name else None
+    own = own_named(current.state, text, caller.name, caller.agent) if caller.name else None
     return resolve_known_job(known_jobs(current.table), text if own is None else own.id)
 
 
 async def _resolve(current: ClusterView, text: str, caller: Caller, *, may_ask: bool) -> JobId:
     if current.node.cluster.leads:
-        return resolve_job(current.state, text, caller.name).id
+        return resolve_job(current.state, text, caller.name, caller.agent).id
     known = known_job_for(current, text, caller)
     # Without a log, only the leader knows whether the caller has another job of this name.
     if known is not None and (known.id == text or current.node.cluster.has_log or current.table.leader is None):
@@ -133,7 +134,7 @@ async def _resolve(current: ClusterView, text: str, caller: Caller, *, may_ask: 
         return JobId((await ask_leader_about(current, text, caller=caller))["id"])
     except Unreachable as error:
         if current.node.cluster.leads:  # it won the election that the request waited for
-            return resolve_job(current.node.cluster.state, text, caller.name).id
+            return resolve_job(current.node.cluster.state, text, caller.name, caller.agent).id
         if known is not None:
             return known.id
         raise Unreachable(
@@ -170,6 +171,8 @@ async def ask_leader_about(
         role="user" if caller and caller.user else "node",
         user=caller.name if caller else "",
     )
+    if caller is not None and caller.agent is not None:
+        head = replace(head, role="token", token_digest=caller.digest)
     try:
         with trio.fail_after(LEADER_SECONDS_MAX):
             return json.loads(await ask_leader(current.node, head))

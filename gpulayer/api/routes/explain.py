@@ -73,7 +73,9 @@ def require_pinned_node(state: ClusterState, spec: JobSpec) -> None:
         raise NotFound(f"cannot pin the job to {unknown}: no node has that name", hint=hint)
 
 
-def resolved(state: ClusterState, spec: JobSpec, owner: str, *, may_have_failed: bool = False) -> JobSpec:
+def resolved(
+    state: ClusterState, spec: JobSpec, owner: str, agent: str | None = None, *, may_have_failed: bool = False
+) -> JobSpec:
     """Return a new job's specification with ids in `after`. Raises an error if a node or a job is missing."""
     require_pinned_node(state, spec)
     if spec.nodes is not None and spec.nodes > len(state.nodes):
@@ -82,11 +84,11 @@ def resolved(state: ClusterState, spec: JobSpec, owner: str, *, may_have_failed:
         raise Refused(message, hint=f"use at most {len(state.nodes)}, or join more nodes", field="nodes")
     spec = with_gpu_models(state, spec)
     spec = sized_for_limit(state, spec, owner)
-    spec = resolve_sources(state, spec, owner, may_have_failed=may_have_failed)
+    spec = resolve_sources(state, spec, owner, agent, may_have_failed=may_have_failed)
     if not spec.dependencies:
         return spec
     try:
-        spec = with_dependency_ids(state, spec, owner)
+        spec = with_dependency_ids(state, spec, owner, agent)
     except (NotFound, InvalidRequest) as error:
         raise type(error)(f"after: {error.message}", hint=error.hint, field="after") from None
     if (obstacle := obstacle_to_wait(state, spec)) is not None:
@@ -109,7 +111,7 @@ def _as_submitted(state: ClusterState, spec: JobSpec, owner: str) -> Job:
     return new_job(replace(state, index=state.index + 1), JobId("j-dry-run"), spec, owner=owner)
 
 
-@operation("POST", "/v1/resources/fits", role="read", users="all", raw_body="Specification", errors=(404,))
+@operation("POST", "/v1/resources/fits", role="read", users="all", agents=True, raw_body="Specification", errors=(404,))
 async def resources_fits(request: Request) -> FitsJson:
     """Count the replicas of a job that could start now, in total and by node. The job's `replicas` is ignored."""
     node = node_of(request)

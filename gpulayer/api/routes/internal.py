@@ -54,6 +54,7 @@ async def peer_token(request: Request) -> Json:
         "name": caller.name,
         "expires_at_utc": caller.expires_at_utc,
         "access_ends_at_utc": caller.access_ends_at_utc,
+        "agent": caller.agent,
     }
 
 

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
 from secrets import token_bytes
 from time import perf_counter
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, TypeAlias
 
 import trio
 from msgspec import Meta, Struct
@@ -31,11 +31,15 @@ from gpulayer.api.http.request_context import (
 from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.remote.replica_owner import AttemptDetails
 from gpulayer.api.remote.weight_sets import with_pinned_weights
+from gpulayer.api.routes.agent_tokens import check_private_weights
 from gpulayer.api.routes.explain import dry_run, resolved, with_checked_models
+from gpulayer.api.routes.job_filters import JobFilter
 from gpulayer.api.routes.missing_updates import refuse_if_failed
 from gpulayer.api.routes.queue_limit import propose_submit
+from gpulayer.api.routes.reported_results import add_results, gpu_hours_of
 from gpulayer.api.routes.secrets import require_secrets
 from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user, with_model_rights
+from gpulayer.core.cluster.agent_rights import within_bounds
 from gpulayer.core.cluster.applied import Rejected, error_of, name_in_use
 from gpulayer.core.cluster.commands import ParkJob, RestartReplicas, ScaleJob, StopJob, StopReplica, SubmitJob
 from gpulayer.core.cluster.exposure import check_relayed_port
@@ -44,16 +48,17 @@ from gpulayer.core.cluster.missing_updates import refusal_of_use
 from gpulayer.core.cluster.model_access import jobs_keeping, old_weights_warning
 from gpulayer.core.cluster.submission import admitted
 from gpulayer.core.job_rights import as_submitted_by
-from gpulayer.core.replica.start_errors import next_step
+from gpulayer.core.replica.start_errors import start_error
+from gpulayer.core.views.batches import reason_of_budget
 from gpulayer.core.views.hints import with_hint
 from gpulayer.core.views.open_replicas import is_port_known, port_warning
 from gpulayer.core.views.outlook import with_outlook
-from gpulayer.core.views.resolve import check_replica, newest_named, resolve_job, resolve_job_or_replica
+from gpulayer.core.views.resolve import check_replica, own_named, resolve_job, resolve_job_or_replica
 from gpulayer.core.views.snapshots import with_earlier_snapshots
 from gpulayer.core.views.status_types import JobView, ReplicaView
+from gpulayer.core.views.submit_notes import notes_on
 from gpulayer.core.weights.job_sources import records_failure
 from gpulayer.model import ids
-from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.jobs.batch import COMPLETIONS_MAX
@@ -135,14 +140,7 @@ SUBMIT_RESPONSES = {
 }
 
 
-class _ListQuery(Struct, frozen=True):
-    state: Literal["live", "ended", "all"] = "live"
-    mine: Annotated[bool, doc("Only the caller's own jobs.")] = False
-    owner: Annotated[
-        Annotated[str, Meta(pattern=f"^{OWNER_PATTERN.pattern}$")] | None,
-        doc("Only the jobs of this owner."),
-        hint("use a name from the OWNER column of gpulayer job list"),
-    ] = None
+class _ListQuery(JobFilter, frozen=True):
     limit: Annotated[int, Meta(ge=1, le=1000)] = 100
     # The submit index of the last job on the previous page. It is unique, and opaque to clients.
     cursor: Annotated[
@@ -178,6 +176,7 @@ class StopBody(Struct, frozen=True):
     "/v1/jobs",
     role="submit",
     users="all",
+    agents=True,
     jobs="siblings",
     raw_body="Specification",
     headers=KEY_HEADER | GIT_HEADERS,
@@ -202,12 +201,13 @@ async def submit_job(request: Request, query: SubmitQuery, asked: SubmitRequest)
         spec = as_submitted_by(parent.spec, spec, has_account=caller.job_has_account)
     may_have_failed = not query.dry_run and records_failure(node.cluster.state, spec)
     if query.dry_run or key not in node.cluster.state.answers:
-        spec = resolved(node.cluster.state, spec, caller.name, may_have_failed=may_have_failed)
+        spec = within_bounds(node.cluster.state, caller.agent, spec)
+        spec = resolved(node.cluster.state, spec, caller.name, caller.agent, may_have_failed=may_have_failed)
         spec = with_earlier_snapshots(node.cluster.state, spec)
         spec = with_checked_models(node.cluster.state, spec, caller.name)
         check_relayed_port(spec.expose_port, node.service_ports, node.cluster.state.feature_level)
     if query.dry_run:
-        in_use = None if asked.name_is_derived else name_in_use(node.cluster.state, spec, caller.name)
+        in_use = None if asked.name_is_derived else name_in_use(node.cluster.state, spec, caller.name, caller.agent)
         if in_use is not None:
             raise error_of(in_use)
         # The state's own time stands still while nothing is committed.
@@ -223,6 +223,7 @@ async def submit_job(request: Request, query: SubmitQuery, asked: SubmitRequest)
     await check_bundle(request, spec)
     if key not in node.cluster.state.answers:
         spec = await with_pinned_weights(node, spec, caller.name, list(filter(is_job_path, spec.requirements.weights)))
+        await check_private_weights(node, caller, spec)
     command = SubmitJob(
         job=new_job_id(),
         spec=with_git(request, spec),
@@ -230,6 +231,7 @@ async def submit_job(request: Request, query: SubmitQuery, asked: SubmitRequest)
         idempotency_key=key,
         request_digest=asked.digest if key else "",
         owner=caller.name,
+        agent=caller.agent,
         begin_utc=query.begin_utc,
     )
     document = await commit_job(node, command)
@@ -262,6 +264,8 @@ async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
     accepted = await propose_submit(node, command)
     assert accepted.job is not None
     job = node.cluster.state.jobs.get(accepted.job)
+    warning = None if job is None else reason_to_json(reason_of_budget(job))
+    is_new = not accepted.replayed
     return {
         "id": accepted.job,
         "name": accepted.name,
@@ -269,7 +273,8 @@ async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
         # An idempotency key can outlive its job.
         "revision": job.revision if job is not None else 1,
         "replayed": accepted.replayed,
-        "warning": warning_of(node, job.spec if job else command.spec, accepted.name, command.owner),
+        "warning": warning or warning_of(node, job.spec if job else command.spec, accepted.name, command.owner),
+        "notes": list(notes_on(node.cluster.state, job, command.spec.name)) if job and is_new else [],
     }
 
 
@@ -283,7 +288,7 @@ def warning_of(node: NodeFacade, spec: JobSpec, name: str, owner: str) -> Reason
 
 
 def _idempotency_key(request: Request) -> str:
-    """Return the Idempotency-Key header, or an empty string. Each user has keys of their own."""
+    """Return the Idempotency-Key header, or an empty string. Each user and each agent has keys of their own."""
     keys = request.headers.getlist("idempotency-key")
     if len(keys) > 1:
         raise InvalidRequest("Idempotency-Key is given twice", hint="remove one of them")
@@ -291,28 +296,17 @@ def _idempotency_key(request: Request) -> str:
         return ""
     key = checked_idempotency_key(keys[0])
     caller = caller_of_request(request)
-    user = caller.name if caller.job else caller.user
+    user = caller.agent or (caller.name if caller.job else caller.user)
     return key if user is None else f"{key} of {user}"
 
 
 @operation("GET", "/v1/jobs", role="read", users="all", served_by="leader_unless_stale")
 async def jobs(request: Request, query: _ListQuery) -> JobsJson:
     """List jobs, newest first."""
-    wanted = query.state
-    before = query.cursor
-    limit = query.limit
     current = view_of(request)
-    jobs = [
-        job
-        for job in current.state.jobs.values()
-        if (wanted == "all" or job.is_live == (wanted == "live"))
-        and query.owner in (None, job.owner)
-        and (not query.mine or job.owner == caller_of_request(request).name)
-        and (before is None or job.submitted_at_index < before)
-    ]
-    jobs.sort(key=lambda job: job.submitted_at_index, reverse=True)
-    page = jobs[:limit]
     caller = caller_of_request(request)
+    jobs = query.select(current.state, caller, before=query.cursor)
+    page = jobs[: query.limit]
     summaries = [
         job_summary(
             current.view_for(caller, job),
@@ -416,11 +410,19 @@ async def _status(
         sandbox_states={attempt.replica.index: each.sandbox_state for attempt, each in details.items()},
         last_lines={each.replica.index: _last_lines(details[each]) for each in with_lines},
     )
+    status["gpu_hours"] = gpu_hours_of(job, current.now_utc)
     if caller.may_enter(job):
+        if job.spec.kind == "batch":
+            await add_results(current, job, status, asks_nodes=is_latest_wanted)
         _add_next_steps(status, is_model=bool(job.spec.models))
         if job.spec.is_exposed and is_port_known(current.state, current.table, job):
             status["open_port"] = reason_to_json(port_warning(current.state, current.table, job))
-    if is_latest_wanted and not job.is_live and newest_named(current.state, job.name, {job.owner}) is not job:
+    may_have_namesake = not job.is_live or job.agent != caller.agent
+    if (
+        is_latest_wanted
+        and may_have_namesake
+        and own_named(current.state, job.name, job.owner, caller.agent) is not job
+    ):
         _use_id_in_hints(status)
     return with_check_output(status) if caller.may_enter(job) else without_private(status)
 
@@ -449,13 +451,17 @@ def _with_latest_checks(view: JobView, details: Mapping[AttemptId, AttemptDetail
 
 
 def _add_next_steps(status: JobStatusJson, *, is_model: bool) -> None:
-    """Begin the hint of each failed replica with the advice for the error in its output."""
+    """Name the error in each failed replica's output, and begin its hint with the advice for that."""
     for replica in status["replicas"]:
         reason = replica["reason"]
         exit = replica["last_exit"]
         if reason is None or exit is None or exit["ended_by"] != "itself" or reason["code"] == "gpu_broken":
             continue
-        if step := next_step(replica["last_lines"], is_model=is_model):
+        if (cause := start_error(replica["last_lines"]).cause) is None:
+            continue
+        replica["failure"] = cause.code
+        status["failure"] = status["failure"] or cause.code
+        if step := cause.step_for(is_model=is_model):
             hint = f"{step}; {reason['hint']}" if reason["hint"] else step
             if status["reason"] is not None and status["reason"]["hint"] == reason["hint"]:
                 status["reason"]["hint"] = hint
@@ -463,7 +469,7 @@ def _add_next_steps(status: JobStatusJson, *, is_model: bool) -> None:
 
 
 def _use_id_in_hints(status: JobStatusJson) -> None:
-    """The name now means a later job."""
+    """The name means another job."""
     command = rf"(gpulayer job [a-z]+ ){re.escape(status['name'])}(?![\w-])"
     for reason in (status["reason"], *(replica["reason"] for replica in status["replicas"])):
         if reason is not None:

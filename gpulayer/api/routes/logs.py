@@ -42,6 +42,7 @@ from gpulayer.api.logs.interleave import (
     parse_offset,
 )
 from gpulayer.api.logs.remote import RemoteLog
+from gpulayer.api.logs.shown_tail import ShownTail
 from gpulayer.api.remote.replica_owner import ReplicaOwners
 from gpulayer.core.views.gossiped_jobs import as_cluster_state, known_jobs
 from gpulayer.core.views.resolve import check_replica, resolve_job_or_replica
@@ -79,6 +80,7 @@ class _Query(Struct, frozen=True):
         Annotated[float, Meta(ge=0, le=1e12)] | None, doc("UTC seconds."), hint("use UTC seconds, such as 1767225600.5")
     ] = None
     tail: Annotated[Annotated[int, Meta(ge=0, le=1_000_000)] | None, doc("Start with this many last lines.")] = None
+    as_shown: Annotated[bool, doc("In the `tail`, reduce each progress bar to its last state.")] = False
     follow: Follow = False
     unfinished: Annotated[bool, doc("With `follow`: also preview lines that have no newline yet.")] = False
     after: Annotated[str | None, resume_offset(OFFSET_PATTERN)] = None
@@ -96,6 +98,7 @@ class _Selection(Struct, frozen=True, kw_only=True):
     follow: bool
     after: Places
     unfinished: bool = False
+    as_shown: bool = False
     is_all: bool = False
     running: Mapping[tuple[int, int], int] = {}
     """With `previous`: the current run by replica and attempt, which is excluded."""
@@ -118,7 +121,7 @@ class _Selection(Struct, frozen=True, kw_only=True):
 async def logs(request: Request, query: _Query) -> Response:
     """Stream the output of a job's replicas, merged by time."""
     node = node_of(request)
-    if not node.cluster.has_log and caller_of_request(request).user is not None:
+    if not node.cluster.has_log and caller_of_request(request).is_limited_to_own_jobs:
         message = f"cannot check who owns the job, because {why_no_leader(node.peers.table())}"
         raise NoLeader(message, hint="try again, or use --url with a node that is a voter")
     job, index = resolve_job_or_replica(_state(node), request.path_params["job"], also_past=True)
@@ -164,6 +167,7 @@ def _asked(request: Request, query: _Query, job: Job, index: int | None) -> _Sel
         run=run,
         since_utc=query.since,
         tail=query.tail,
+        as_shown=query.as_shown,
         # Ended runs write nothing more.
         follow=query.follow and not previous,
         after=last_seen if after is None else parse_offset(after),
@@ -393,14 +397,14 @@ async def _lines(
 
 async def _tail(reader: _Reader, count: int, asked: _Selection) -> list[LogLineJson]:
     """Return the last `count` lines, including an unterminated one unless the log is followed."""
-    kept: deque[LogLineJson] = deque(maxlen=count)
+    kept = ShownTail(count) if asked.as_shown else deque[LogLineJson](maxlen=count)
     await reader.until_now()
     while (lines := await reader.lines()) is not None:
-        kept.extend(lines)
+        await _in_thread(partial(kept.extend, lines))
     if not asked.follow:
         kept.extend(await reader.rest())
     await _in_thread(reader.merge.go_on)
-    return list(kept)
+    return kept.lines(more_follow=asked.follow) if isinstance(kept, ShownTail) else list(kept)
 
 
 async def _go_to_newer_attempts(

@@ -140,7 +140,7 @@ class ModelPlanRequestBody(ModelSource, frozen=True):
         return found + [each for each in self.options.get("weights") or () if each.startswith("file://")]
 
 
-@operation("POST", "/v1/model-plans", role="submit", users="all", headers=_HEADERS, errors=(404, 409))
+@operation("POST", "/v1/model-plans", role="submit", users="all", agents=True, headers=_HEADERS, errors=(404, 409))
 async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJson:
     """Choose an engine and GPUs for a model, and return the job to submit. Nothing is changed."""
     node = node_of(request)
@@ -204,15 +204,17 @@ def _with_job_ids(state: ClusterState, caller: Caller, body: ModelPlanRequestBod
     """Tie each JOB:PATH to the job that has the name now, and name the adapters among them."""
     adapters = []
     for adapter in body.lora:
-        model = resolve_model(state, adapter.model, caller.name, caller.user)
+        model = resolve_model(state, adapter.model, caller.name, caller.user, caller.agent)
         if is_job_path(model):
             adapter = ModelSource(model, adapter.name or default_name(state, model))
         adapters.append(adapter)
     options = dict(body.options)
     weights = _given({"weights": options.get("weights")}).requirements.weights
     if any(map(is_job_path, weights)):
-        options["weights"] = [resolve_source(state, reference, caller.name, caller.user) for reference in weights]
-    model = resolve_model(state, body.model, caller.name, caller.user)
+        options["weights"] = [
+            resolve_source(state, reference, caller.name, caller.user, caller.agent) for reference in weights
+        ]
+    model = resolve_model(state, body.model, caller.name, caller.user, caller.agent)
     return replace(body, model=model, lora=tuple(adapters), options=options)
 
 
@@ -297,7 +299,7 @@ async def plan_request(
     return plan
 
 
-@operation("GET", "/v1/model-suggestions", role="submit", users="all")
+@operation("GET", "/v1/model-suggestions", role="submit", users="all", agents=True)
 async def suggest_models(request: Request) -> ModelSuggestionsJson:
     """List well-known models that fit this cluster's nodes when those are free. The hub is not asked."""
     nodes = list(node_of(request).cluster.state.nodes.values())

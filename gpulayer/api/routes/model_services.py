@@ -59,7 +59,7 @@ def notes_on_access(job: Job, kept: Mapping[str, object]) -> list[str]:
 
 def _is_own(job: Job, caller: Caller) -> bool:
     # A job that its owner has submitted with another role runs under another account.
-    return job.owner == caller.name and job.spec.requirements.user == caller.user
+    return caller.owns(job) and job.spec.requirements.user == caller.user
 
 
 def service_for(state: ClusterState, caller: Caller, spec: JobSpec, *, is_named: bool) -> Job | None:

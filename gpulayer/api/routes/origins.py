@@ -78,7 +78,7 @@ class RunBody(Struct, frozen=True):
     ] = None
 
 
-@operation("POST", "/v1/origins/survey", role="submit", users="all", served_by="any_node")
+@operation("POST", "/v1/origins/survey", role="submit", users="all", agents=True, served_by="any_node")
 async def survey_origin(request: Request, body: SurveyBody) -> SurveyedJson:
     """Ask which nodes could run a job in the client's own directory, under the client's own account."""
     node = node_of(request)
@@ -125,7 +125,9 @@ async def _survey_here(node: NodeFacade, asked: _PeerSurvey) -> SurveyedNode:
     }
 
 
-@operation("POST", "/v1/origins", role="submit", users="all", served_by="any_node", status=201, errors=(409, 507))
+@operation(
+    "POST", "/v1/origins", role="submit", users="all", agents=True, served_by="any_node", status=201, errors=(409, 507)
+)
 async def store_origin(request: Request, body: VariablesBody) -> StoredOriginJson:
     """Store a shell's variables on some nodes, until the job that uses them has ended.
 
@@ -185,6 +187,7 @@ def _decode_entries(field: str, encoded: str) -> list[tuple[str, str]]:
     "/v1/runs",
     role="submit",
     users="all",
+    agents=True,
     headers=KEY_HEADER,
     responses=SUBMIT_RESPONSES,
     errors=(404, 409, 507),

@@ -99,7 +99,9 @@ async def overview(request: Request, query: _Query) -> Response:
 
     Without a leader, the node reports what it knows. A stream is cut when the reader should reconnect to a new leader.
     """
-    return Stream(request, _documents(views_of(request), caller_of_request(request).user, follow=query.follow))
+    caller = caller_of_request(request)
+    # No job has an agent as its user, so an agent sees no commands here.
+    return Stream(request, _documents(views_of(request), caller.agent or caller.user, follow=query.follow))
 
 
 async def _documents(views: ViewFactory, user: str | None, *, follow: bool) -> AsyncIterator[Sequence[Item]]:

@@ -28,7 +28,7 @@ class CancelJobsBody(Struct, frozen=True):
     ] = None
 
 
-@operation("POST", "/v1/cancel", role="submit", users="all", status=202, errors=(409, 507))
+@operation("POST", "/v1/cancel", role="submit", users="all", agents=True, status=202, errors=(409, 507))
 async def cancel_jobs(request: Request, body: CancelJobsBody) -> CancelledJobsJson:
     """Cancel up to 1,000 live jobs of an owner, newest first. Repeat the request with `cursor` until `next` is null.
 
@@ -43,6 +43,8 @@ async def cancel_jobs(request: Request, body: CancelJobsBody) -> CancelledJobsJs
         for job in state.jobs.values()
         if job.owner == body.owner and job.outcome is None and (before is None or job.submitted_at_index < before)
     ]
+    if body.owner == caller.name:
+        jobs = list(filter(caller.owns, jobs))
     if (foreign := next((job for job in jobs if not caller.may_enter(job)), None)) is not None:
         raise not_own(caller, foreign.name, foreign.owner)
     # Newest first, so that no job fails because one that it waits for was cancelled.

@@ -13,7 +13,7 @@ from gpulayer.core.cluster.owner_limits import commands_to_change
 from gpulayer.core.views.open_replicas import needs_closing, open_replicas
 from gpulayer.model.access.keys import UseLimits
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.scheduling.owner_limits import EVERYONE, GPUS, LIMITS, OUTSIDE_BUDGET
+from gpulayer.model.scheduling.owner_limits import EVERYONE, GPU_HOURS, GPUS, LIMITS, OUTSIDE_BUDGET
 from gpulayer.model.scheduling.quota import limits_set_for, owners_with_limits
 from gpulayer.model.units import DURATION_MAX
 from gpulayer.wire.api.description import Owner, limits_from_json, limits_to_json
@@ -22,7 +22,7 @@ from gpulayer.wire.api.schema import doc
 
 _Seconds: TypeAlias = Annotated[float, Meta(ge=0, le=DURATION_MAX)]
 # `policy show` of 0.3.0 fails on a key of `limits` or `owners` that it does not know.
-_SENT_APART = (GPUS, "max_kept_mib", OUTSIDE_BUDGET, *UseLimits.__struct_fields__)
+_SENT_APART = (GPUS, GPU_HOURS, "max_kept_mib", OUTSIDE_BUDGET, *UseLimits.__struct_fields__)
 
 
 class PolicyRequestBody(Struct, frozen=True):

@@ -112,7 +112,7 @@ async def run_schedule(request: Request, query: _OwnerQuery) -> SubmittedJson:
     warning = warning_of(node, found.spec, name, found.owner)
     job = node.cluster.state.jobs.get(id)
     number = (job and job.number) or None
-    return {"id": id, "name": name, "number": number, "revision": 1, "replayed": False, "warning": warning}
+    return {"id": id, "name": name, "number": number, "revision": 1, "replayed": False, "notes": [], "warning": warning}
 
 
 @operation("DELETE", "/v1/schedules/{schedule}", role="submit", users="all", responses={204: Content()}, errors=_ERRORS)

@@ -39,7 +39,7 @@ class _ListQuery(_OwnerQuery, frozen=True):
     all: Annotated[bool, doc("Without `owner`: list the secrets of all owners. Needs the role admin.")] = False
 
 
-@operation("GET", "/v1/secrets", role="submit", users="all")
+@operation("GET", "/v1/secrets", role="submit", users="all", agents=True)
 async def list_secrets(request: Request, query: _ListQuery) -> SecretsJson:
     """List the caller's secrets, without their values."""
     state = node_of(request).cluster.state
@@ -52,6 +52,8 @@ async def list_secrets(request: Request, query: _ListQuery) -> SecretsJson:
         used = uses(state, owner)
         own = state.secrets.get(owner, {})
         found += [_described(owner, name, own[name], used.get(name, [])) for name in sorted(own)]
+    if (agent := caller_of_request(request).agent) is not None:
+        found = [each for each in found if each["name"] in state.agents[agent].secret_names]
     return {"secrets": found}
 
 

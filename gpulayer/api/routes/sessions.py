@@ -131,6 +131,7 @@ class _FoundJob(Struct, frozen=True, kw_only=True):
     owner: str | None
     user: str | None
     """The account that the job runs under, if it is a user's job."""
+    agent: str | None
     replicas: dict[int, tuple[int, NodeId | None]]
     """The attempt and its node, by index."""
     is_array: bool = False
@@ -363,7 +364,7 @@ async def _locate(
         if recorded is None:
             raise
         job = recorded
-    if caller.user not in (None, job.user):
+    if not caller.may_enter_jobs_of(job.user, job.agent):
         raise not_own(caller, job.name, job.owner)
     if index is None:
         index = _default_replica(job, source)
@@ -402,7 +403,7 @@ async def _job_from_leader(
 ) -> _FoundJob:
     workdir = None
     if current.node.cluster.leads:
-        job = resolve_job(current.state, text, caller.name)
+        job = resolve_job(current.state, text, caller.name, caller.agent)
         # The status of an array lists only some of its tasks.
         also = () if index is None or job.tasks is None else (index,)
         for task in also:
@@ -422,6 +423,7 @@ async def _job_from_leader(
         name=status["name"],
         owner=status.get("owner"),
         user=status.get("owner") if status.get("user_job") else None,
+        agent=status.get("agent"),
         replicas={each["index"]: (each["attempt"], node_ids.get(each["node"] or "")) for each in status["replicas"]},
         is_array=bool(status.get("tasks")),
         workdir=workdir,
@@ -440,13 +442,14 @@ def _job_from_records(current: ClusterView, text: str, caller: Caller) -> _Found
     if known is None:
         return None
     stored = current.state.jobs.get(known.id)
-    if stored is None and caller.user is not None:
+    if stored is None and caller.is_limited_to_own_jobs:
         return None  # only the replicated state can show that the job is this user's
     return _FoundJob(
         id=known.id,
         name=known.name,
         owner=None if stored is None else stored.owner,
         user=None if stored is None else stored.spec.requirements.user,
+        agent=None if stored is None else stored.agent,
         replicas={index: (each.attempt, each.node.id) for index, each in known.replicas.items()},
     )
 

@@ -12,18 +12,21 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.access import may_hold_keys
+from gpulayer.api.http.access import may_hold_keys, not_for_agents
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.local_callers import admin_name
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import caller_of_request, json_response, node_of
+from gpulayer.api.routes.agent_tokens import access_ends_utc, agent_json, key_of_agent, new_agent
 from gpulayer.api.routes.gateway_sync import wait_for_gateways
 from gpulayer.api.routes.quotas import Gpus, quota_of
-from gpulayer.core.cluster.commands import CreateToken, RevokeToken, SetLimits, SuspendKey
+from gpulayer.core.cluster.commands import CreateAgent, CreateToken, RevokeToken, SetLimits, SuspendKey
 from gpulayer.core.cluster.keys import opens_any_owner
 from gpulayer.core.cluster.token_counts import last_use_of_key
 from gpulayer.core.gateway.key_reach import reach_of
+from gpulayer.model.access import agents
 from gpulayer.model.access.calendar import day_of, spent_in
+from gpulayer.model.access.headers import AGENT_PREFIX
 from gpulayer.model.access.keys import FIRST_OWNER, KeyRules, KeyScope, Limits
 from gpulayer.model.access.owners import USER_PATTERN, token_owner
 from gpulayer.model.access.people import is_derived_name
@@ -31,6 +34,8 @@ from gpulayer.model.access.standing import record_of, signed_in_person, standing
 from gpulayer.model.access.token_counts import Spent
 from gpulayer.model.errors import NotFound, PermissionDenied, Refused
 from gpulayer.model.ids import NAME_PATTERN, JobId, TokenId
+from gpulayer.model.jobs.secret import PER_OWNER_MAX
+from gpulayer.model.scheduling.owner_limits import GPU_HOURS_MAX
 from gpulayer.model.state.cluster import ROLES, ClusterState, Role, Token
 from gpulayer.model.state.features import level_of
 from gpulayer.model.units import DURATION_MAX, MILLI, format_time
@@ -45,16 +50,27 @@ _LABEL = r"^[^\u0000-\u001f\u007f-\u009f\u200e\u200f\u2028-\u202e\u2066-\u2069]{
 _LABEL_HINT = hint("use at most 200 characters and no control characters")
 _NULL = {"type": "null"}
 _ONLY_FOR_KEYS = dict.fromkeys((*GivenLimits.__struct_fields__, "manages", "scope"), _NULL)
-_FOR_A_PERSON = {"job": _NULL, "user": {"type": "string"}} | _ONLY_FOR_KEYS
+_ONLY_FOR_AGENTS = dict.fromkeys(("gpu_hours", "secrets"), _NULL)
+_FOR_THE_API = {"job": _NULL} | _ONLY_FOR_KEYS | _ONLY_FOR_AGENTS
+_FOR_A_PERSON = {"user": {"type": "string"}} | _FOR_THE_API
+_FOR_AN_AGENT = {
+    "role": {"const": "agent"},
+    "lasts_seconds": {"type": "number", "maximum": agents.SECONDS_MAX},
+    **dict.fromkeys(("job", "user", "max_gpus", *_ONLY_FOR_KEYS), _NULL),
+}
 
 
 class TokenRequestBody(GivenLimits, frozen=True, kw_only=True):
     SCHEMA: ClassVar[Json] = {
         "anyOf": [
-            {"properties": {"role": {"const": "invoke"}, "user": {}, "lasts_seconds": {}, "max_gpus": _NULL}},
+            {
+                "properties": {"role": {"const": "invoke"}, "user": {}, "lasts_seconds": {}, "max_gpus": _NULL}
+                | _ONLY_FOR_AGENTS
+            },
             {"properties": {"role": {"const": "user"}} | _FOR_A_PERSON, "required": ["user"]},
-            {"properties": {"role": {"enum": ["admin", "submit", "read"]}, "job": _NULL} | _ONLY_FOR_KEYS},
+            {"properties": {"role": {"enum": ["admin", "submit", "read"]}} | _FOR_THE_API},
             {"properties": {"role": {"const": "consumer"}} | _FOR_A_PERSON, "required": ["user"]},
+            {"properties": _FOR_AN_AGENT, "required": ["lasts_seconds"]},
         ]
     }
 
@@ -79,8 +95,18 @@ class TokenRequestBody(GivenLimits, frozen=True, kw_only=True):
         KeyScope | None,
         doc("With the role invoke, in place of `job`: it opens only its owner's models, or shared ones."),
     ] = None
+    gpu_hours: Annotated[
+        Annotated[float, Meta(ge=0.0001, le=GPU_HOURS_MAX)] | None,
+        doc("With the role agent: its jobs are stopped once they have used this many together. Default: no limit."),
+    ] = None
+    secrets: Annotated[
+        Annotated[tuple[Annotated[str, Meta(max_length=128)], ...], Meta(min_length=0, max_length=PER_OWNER_MAX)]
+        | None,
+        doc("With the role agent: the caller's secrets that its jobs may have. Default: none."),
+    ] = None
 
     def __post_init__(self) -> None:
+        self._check_for_agents()
         if self.job is not None and self.role != "invoke":
             problem = f"a token with the role {self.role} cannot be limited to one service"
             raise invalid("job", problem, "use the role invoke, or omit job")
@@ -91,6 +117,18 @@ class TokenRequestBody(GivenLimits, frozen=True, kw_only=True):
         for key in _ONLY_FOR_KEYS if self.role != "invoke" else ():
             if getattr(self, key) is not None:
                 raise invalid(key, "only a token with the role invoke can have this", "use that role, or omit it")
+
+    def _check_for_agents(self) -> None:
+        if self.role != "agent":
+            for key in _ONLY_FOR_AGENTS:
+                if getattr(self, key) is not None:
+                    raise invalid(key, "only a token with the role agent can have this", "use that role, or omit it")
+            return
+        if self.lasts_seconds is None or self.lasts_seconds > agents.SECONDS_MAX:
+            raise invalid("lasts_seconds", "an agent's token must end within 7 days", "give its time, as in --for 10h")
+        for key in ("user", "max_gpus"):
+            if getattr(self, key) is not None:
+                raise invalid(key, "an agent's token acts for its creator, and has their limits", "omit it")
 
 
 class LimitsRequestBody(GivenLimits, frozen=True, kw_only=True):
@@ -104,7 +142,7 @@ async def whoami(request: Request) -> CallerJson:
     """Show the caller's name and role."""
     caller = caller_of_request(request)
     return {
-        "role": caller.role,
+        "role": "agent" if caller.agent else caller.role,
         "name": caller.name,
         "expires_at_utc": caller.expires_at_utc,
         "access_ends_at_utc": caller.access_ends_at_utc,
@@ -114,11 +152,13 @@ async def whoami(request: Request) -> CallerJson:
 
 
 def may_list(caller: Caller, token: Token) -> bool:
-    return not caller.is_limited_to_own or _owns(caller, token)
+    return not caller.is_limited_to_own or _owns(caller, token) or token.id == caller.agent
 
 
 def _owns(caller: Caller, token: Token) -> bool:
-    return token.rules is not None and token.rules.owner == caller.name != ""
+    if caller.agent is not None:
+        return token.agent == caller.agent
+    return (token.rules is not None or token.role == "agent") and token.holder == caller.name != ""
 
 
 def _listed(node: NodeFacade, token: Token) -> ListedToken:
@@ -142,6 +182,8 @@ def _listed(node: NodeFacade, token: Token) -> ListedToken:
         "suspended_by": token.suspended_by,
         "is_owner_barred": record_of(state, token.holder).is_barred,
         "last_used_at_utc": last_use_of_key(state, token.id),
+        "agent": agent_json(node, token.id),
+        "made_by_agent": token.agent,
         "node": None,
         "limits": limits_json(rules.limits) if is_key else None,
         "own_services_only": rules.is_own_only if is_key else None,
@@ -176,6 +218,8 @@ async def tokens(request: Request) -> TokensJson:
             "suspended_by": None,
             "is_owner_barred": False,
             "last_used_at_utc": None,
+            "agent": None,
+            "made_by_agent": None,
             "node": state.nodes[token.node].name if token.node is not None else None,
             "limits": None,
             "own_services_only": None,
@@ -197,15 +241,55 @@ async def tokens(request: Request) -> TokensJson:
     "/v1/tokens",
     role="submit",
     users="all",
+    agents=True,
     consumers=True,
     responses={201: Content(json=NewTokenJson)},
-    errors=(409, 507),
+    errors=(404, 409, 507),
 )
 async def create_token(request: Request, body: TokenRequestBody) -> Response:
     """Create an API token or, with the role invoke, a gateway key.
 
-    Only an admin can create more than a key for their own services and those that are shared.
+    Only an admin can create more than a token for their agent, or a key for their own services and shared ones.
     """
+    if caller_of_request(request).agent is not None and body.role != "invoke":
+        raise not_for_agents("create an API token")
+    create = _new_agent_token if body.role == "agent" else _new_token
+    return json_response(await create(request, body), 201, {"Cache-Control": "no-store"})
+
+
+async def _new_agent_token(request: Request, body: TokenRequestBody) -> NewTokenJson:
+    node = node_of(request)
+    caller = caller_of_request(request)
+    state = node.cluster.state
+    assert body.lasts_seconds is not None
+    asked_utc = time.time() + body.lasts_seconds
+    secret = AGENT_PREFIX + token_urlsafe(32)
+    command = CreateAgent(
+        token=new_token_id(),
+        digest=sha256(secret.encode()).hexdigest(),
+        owner=caller.name,
+        label=body.label,
+        expires_at_utc=min(asked_utc, access_ends_utc(state, caller)),
+        agent=new_agent(state, caller, body.gpu_hours, body.secrets or ()),
+    )
+    await node.cluster.propose(command)
+    return {
+        "id": command.token,
+        "role": "agent",
+        "label": body.label,
+        "job": None,
+        "user": caller.name,
+        "max_gpus": quota_of(state, caller.name),
+        "expires_at_utc": command.expires_at_utc,
+        "manages": None,
+        "opens": None,
+        "notes": ["it ends early, together with your own access"] if command.expires_at_utc < asked_utc else [],
+        "login_url": node.proxy_url or None,
+        "token": secret,
+    }
+
+
+async def _new_token(request: Request, body: TokenRequestBody) -> NewTokenJson:
     node = node_of(request)
     caller = caller_of_request(request)
     state = node.cluster.state
@@ -235,6 +319,7 @@ async def create_token(request: Request, body: TokenRequestBody) -> Response:
         job=body.job or "",
         user="" if rules else holder or "",
         rules=rules,
+        agent=caller.agent,
         expires_at_utc=expires_at_utc,
         asked_until_utc=asked_utc if may_be_extended else None,
         max_gpus_milli=None if body.max_gpus is None else round(body.max_gpus * MILLI),
@@ -243,7 +328,7 @@ async def create_token(request: Request, body: TokenRequestBody) -> Response:
     gateway_notes = await wait_for_gateways(request) if is_key else []
     reach = reach_of(node.cluster.state, body.job or "", rules or KeyRules()) if is_key else None
     notes = _role_notes(node, role) if reach is None else [*reach.notes, *gateway_notes]
-    document: NewTokenJson = {
+    return {
         "id": token_id,
         "role": role,
         "label": label,
@@ -257,7 +342,6 @@ async def create_token(request: Request, body: TokenRequestBody) -> Response:
         "login_url": None if is_key else node.proxy_url or None,
         "token": secret,
     }
-    return json_response(document, 201, {"Cache-Control": "no-store"})
 
 
 def _access_notes(state: ClusterState, holder: str, expires_at_utc: float | None) -> list[str]:
@@ -309,7 +393,7 @@ def _expiry_utc(state: ClusterState, caller: Caller, asked: float | None) -> flo
     if caller.role == "admin" or caller.expires_at_utc is None:
         return asked
     # The key of a person who signs in lapses instead (core/gateway/catalog.py).
-    if signed_in_person(state, caller.name) is not None:
+    if signed_in_person(state, caller.name) is not None and caller.agent is None:
         return asked
     return min(caller.expires_at_utc, asked or math.inf)
 
@@ -335,7 +419,7 @@ def _rules(state: ClusterState, caller: Caller, body: TokenRequestBody) -> KeyRu
     is_plain = is_admin and not body.manages and (body.user, body.lasts_seconds, limits) == (None, None, Limits())
     if is_plain and body.scope is None and state.feature_level < level_of("Token.rules"):
         return None
-    return KeyRules(
+    rules = KeyRules(
         owner=owner,
         is_own_only=not is_admin,
         limits=limits,
@@ -343,6 +427,7 @@ def _rules(state: ClusterState, caller: Caller, body: TokenRequestBody) -> KeyRu
         scope=body.scope,
         job_owner=_job_owner(state, body.job, owner),
     )
+    return rules if caller.agent is None else key_of_agent(state, caller, rules, body.job)
 
 
 def _job_owner(state: ClusterState, name: str | None, key_owner: str) -> str | None:
@@ -364,6 +449,8 @@ def _check_may_hold_keys(node: NodeFacade, caller: Caller) -> None:
 
 
 def _needs_admin(caller: Caller, action: str) -> PermissionDenied:
+    if caller.agent is not None:
+        return not_for_agents(action)
     parameters = {"role": caller.role, "needed": "admin"}
     text = f"the role admin is needed to {action}, but this caller has {caller.role}"
     return PermissionDenied(text, hint="ask an admin to do this for you", parameters=parameters)
@@ -422,12 +509,13 @@ async def _set_suspension(request: Request, *, is_suspended: bool) -> ListedToke
     "/v1/tokens/{token_id}",
     role="submit",
     users="all",
+    agents=True,
     consumers=True,
     responses={204: Content()},
     errors=(404, 507),
 )
 async def revoke_token(request: Request) -> Response:
-    """Revoke a token. Only an admin can revoke more than their own gateway keys."""
+    """Revoke a token. Only an admin can revoke more than their own gateway keys and agents' tokens."""
     node = node_of(request)
     caller = caller_of_request(request)
     token_id = TokenId(request.path_params["token_id"])

@@ -13,11 +13,13 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.remote.weight_sets import with_pinned_weights
+from gpulayer.api.routes.agent_tokens import check_private_weights
 from gpulayer.api.routes.explain import require_pinned_node
 from gpulayer.api.routes.jobs import GIT_HEADERS, warning_of, with_git
 from gpulayer.api.routes.missing_updates import refuse_if_failed
 from gpulayer.api.routes.secrets import require_secrets
 from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
+from gpulayer.core.cluster.agent_rights import within_bounds
 from gpulayer.core.cluster.commands import EndRollout, UpdateBatch, UpdateJob
 from gpulayer.core.cluster.exposure import check_relayed_port
 from gpulayer.core.cluster.submission import BATCH_UPDATES
@@ -58,9 +60,9 @@ async def update(request: Request, body: UpdateBody) -> UpdatedJson:
         document = merged(spec_to_json(job.intended_spec), body.changes)
         scales = "replicas" in body.changes
     if job.spec.kind == "batch" and body.changes and body.changes.keys() <= set(BATCH_UPDATES) and not body.renew:
-        return await _updated_batch(
-            node_of(request), job, for_user(spec_from_json(document), job.spec.requirements.user)
-        )
+        spec = for_user(spec_from_json(document), job.spec.requirements.user)
+        spec = within_bounds(node_of(request).cluster.state, caller_of_request(request).agent, spec, job.spec)
+        return await _updated_batch(node_of(request), job, spec)
     if job.spec.kind == "batch" and job.stopping is None:
         hint = "for any other change, cancel it and submit it again"
         *others, last = (f"--{field.removesuffix('_seconds')}" for field in BATCH_UPDATES)
@@ -155,7 +157,9 @@ async def _updated(
     back_to: int = 0,
 ) -> UpdatedJson:
     node = node_of(request)
+    caller = caller_of_request(request)
     spec = for_user(spec, job.spec.requirements.user)
+    spec = within_bounds(node.cluster.state, caller.agent, spec, job.spec)
     if not back_to:
         spec = with_gpu_models(node.cluster.state, spec, job.spec)
     check_options(request, spec, job.spec)
@@ -163,9 +167,10 @@ async def _updated(
     await check_bundle(request, spec)
     checked = {each for earlier in live_specs(job) for each in earlier.requirements.weights}
     may_have_failed = records_failure(node.cluster.state, spec, job)
-    spec = resolve_sources(node.cluster.state, spec, job.owner, may_have_failed=may_have_failed)
+    spec = resolve_sources(node.cluster.state, spec, job.owner, caller.agent, may_have_failed=may_have_failed)
     checked.update(filter(is_job_path, spec.requirements.weights))
     spec = await with_pinned_weights(node, spec, job.owner, checked)
+    await check_private_weights(node, caller, spec, job.spec)
     if spec.expose_port != job.spec.expose_port:
         check_relayed_port(spec.expose_port, node.service_ports, node.cluster.state.feature_level)
     if (spec.node, spec.on_nodes) != (job.spec.node, job.spec.on_nodes):

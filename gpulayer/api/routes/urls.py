@@ -81,7 +81,7 @@ async def job_url(request: Request, query: _Query) -> UrlJson:
 
 async def _from_leader(current: ClusterView, text: str, caller: Caller, replica: int | None) -> _Service:
     if current.node.cluster.leads:
-        job = resolve_job(current.state, text, caller.name)
+        job = resolve_job(current.state, text, caller.name, caller.agent)
         status = full_status(current.view(job), job.spec, sandboxes={}, last_lines={})
         if caller.may_enter(job) and is_port_known(current.state, current.table, job):
             status["open_port"] = reason_to_json(port_warning(current.state, current.table, job))
@@ -99,7 +99,7 @@ async def _from_leader(current: ClusterView, text: str, caller: Caller, replica:
         if known is not None and not known.spec.port:
             hint = f"give it a port, which restarts it: gpulayer job update {name} --unset no-port --expose"
         user = status.get("owner") if status.get("user_job") else None
-        if caller.role == "read" or caller.user not in (None, user):
+        if caller.role == "read" or not caller.may_enter_jobs_of(user, status.get("agent")):
             hint = f"ask its owner to {hint}"
         raise Refused(f"{name} is not exposed", hint=hint)
     if replica is not None and all(each["index"] != replica for each in status["replicas"]):

@@ -22,6 +22,7 @@ from gpulayer.client.pruned_runs import clean_up, snapshots_of
 from gpulayer.client.sync import Job, send
 from gpulayer.model.errors import InvalidRequest, escaped
 from gpulayer.model.jobs.declarations import RERUN_OPTIONS
+from gpulayer.model.jobs.name_patterns import is_pattern
 from gpulayer.model.units import counted, format_bytes, parse_duration
 
 if TYPE_CHECKING:
@@ -171,6 +172,9 @@ def job_prune(
         List the jobs without removing them.
     """
     for name in job:
+        if is_pattern(name):
+            hint = "name the jobs, or select them with --state or --older-than; their results leave job list --sort too"
+            raise InvalidRequest("prune takes no patterns, because it cannot be undone", hint=hint)
         if not whole_job(name, "prune"):
             raise InvalidRequest("a job name is empty", hint="give its name or id; see gpulayer job list --all")
     seconds = 0.0 if older_than is None else parse_duration(older_than, "older-than")

@@ -1,4 +1,4 @@
-"""gpulayer job wait, restart, scale, stop and cancel."""
+"""gpulayer job restart, scale, stop and cancel."""
 
 from __future__ import annotations
 
@@ -7,29 +7,26 @@ import re
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.commands.jobs import check_replica, job_handle, replica_count
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.job_warnings import warning_lines
 from gpulayer.cli.left_files import WrittenFiles
 from gpulayer.cli.options import Detach, JobName, JobOrReplica, Json, Wait, job_and_replica, whole_job
 from gpulayer.cli.render import note, note_hint, print_json, reason_sentence
-from gpulayer.cli.set_aside import set_aside_lines
-from gpulayer.cli.transfer_news import TransferNews
 from gpulayer.client.sync import Client, Job
-from gpulayer.client.waits import ENDED_STATES, UntilEnded, ended, forgotten
+from gpulayer.client.waits import ENDED_STATES
 from gpulayer.model.errors import (
     GpulayerError,
     InvalidRequest,
-    JobEnded,
     NotFound,
     PermissionDenied,
     Refused,
     WaitTimeout,
 )
+from gpulayer.model.jobs.name_patterns import is_pattern
 from gpulayer.model.jobs.replica import NODE_AWAY_REASONS
 from gpulayer.model.units import counted, format_duration, parse_duration
 
@@ -41,74 +38,6 @@ _NUMBER = re.compile(r"[+-]?[0-9]{1,9}")
 # Above this many jobs, `job cancel --owner` reports progress and counts, instead of a line for each job.
 _JOBS_NAMED_MAX = 20
 _PROGRESS_SECONDS = 2.0
-
-
-@Help(
-    examples={
-        "Wait for a job.": "gpulayer job wait train",
-        "Wait for two, for at most 2 hours.": "gpulayer job wait train eval --timeout 2h",
-    },
-    arguments="JOB…",
-)
-def job_wait(*job: str, timeout: str | None = None, json: Json = False, connection: Connection = LOCAL) -> None:
-    """Wait for one or more jobs to end.
-
-    Exits with 0 if all succeeded, and otherwise with 1. --json prints the last status, or an array for several jobs.
-
-    Parameters
-    ----------
-    job
-        One or more jobs.
-    timeout
-        Wait up to this long in total, such as 2h. Exits with 124 on a timeout, unless a job has failed.
-    """
-    seconds = math.inf if timeout is None else parse_duration(timeout, "timeout")
-    if not job:
-        raise InvalidRequest("no job was given", hint="use gpulayer job wait JOB; gpulayer job list shows the jobs")
-    for name in job:
-        whole_job(name, "wait")
-    client = connection.client()
-    handles = [client.job(name) for name in job]
-    deadline = time.monotonic() + seconds
-    statuses: list[JobStatusJson] = []
-    failed: list[JobEnded] = []
-    late: list[WaitTimeout] = []
-    for handle in handles:
-        until = UntilEnded(handle.name, seconds)
-        try:
-            status = _wait_showing_transfers(handle, max(0.0, deadline - time.monotonic()))
-        except WaitTimeout:
-            status = handle.status()
-        statuses.append(status)
-        for line in warning_lines(status):
-            note(f"job {status['name']}: {line}")
-        if not until.is_over(status):
-            late.append(until.timeout())
-        elif status["state"] != "succeeded":
-            failed.append(ended(status))
-            if len(failed) > 1 or handle is not handles[-1]:
-                note(f"gpulayer: {failed[-1].message}")  # report it now, because the others may take hours
-        elif not json:
-            note(f"job {status['name']} succeeded")
-            for line in set_aside_lines(status):
-                note(line)
-    if json:
-        print_json(statuses[0] if len(job) == 1 else statuses)
-    for error in late if failed else late[1:]:
-        note(f"gpulayer: {error.message}")
-    if failed or late:
-        raise [*failed, *late][0]
-
-
-def _wait_showing_transfers(job: Job, seconds: float) -> JobStatusJson:
-    transfers = TransferNews()
-    with closing(job.watch(seconds)) as statuses:
-        for status in statuses:
-            if status["state"] in ENDED_STATES:
-                return status
-            if line := transfers.of_job(status):
-                note(line)
-    raise forgotten(job.name)
 
 
 @Help(
@@ -299,7 +228,7 @@ def follow_change(
 
 @Help(
     examples={
-        "Cancel a job.": "gpulayer job cancel train",
+        "Cancel a job, and your jobs that match a pattern.": "gpulayer job cancel train 'lr-*'",
         "Cancel two, and wait until their processes are gone.": "gpulayer job cancel web embed --wait 30s",
         "Cancel all jobs of an owner.": "gpulayer job cancel --owner alice",
     },
@@ -315,12 +244,13 @@ def job_cancel(
 ) -> None:
     """Stop all replicas of one or more jobs permanently.
 
-    --json prints one object, or an array for several jobs.
+    --json prints one object, or an array for several jobs or a pattern. If a named job has ended already, the others
+    are still cancelled, and the exit code is 5.
 
     Parameters
     ----------
     job
-        One or more jobs.
+        One or more jobs. A pattern such as 'lr-*' stands for your own live jobs.
     owner
         Instead of naming jobs: cancel all live jobs of this owner, and pause their schedules.
     wait
@@ -333,7 +263,7 @@ def job_cancel(
     _check_jobs_to_cancel(job, owner)
     client = connection.client()
     if owner is None:
-        cancelled, failed = _cancel_each(client, _found(client, job), job, force=force)
+        cancelled, failed = _cancel_given(client, job, force=force)
     else:
         cancelled, failed = _cancel_of_owner(client, owner, force=force)
     responses: dict[str, CancelledJson | JobStatusJson] = {each["id"]: each for each in cancelled}
@@ -350,7 +280,7 @@ def job_cancel(
     results = list(responses.values())
     if not json:
         _note_states(results, owner)
-    elif len(job) != 1:
+    elif len(job) != 1 or is_pattern(job[0]):
         print_json(results)
     elif results:
         print_json(results[0])
@@ -397,6 +327,33 @@ def _still_stopping(job: Job, wait_seconds: float, *, force: bool) -> WaitTimeou
     return WaitTimeout(message, hint=f"the cancellation continues; {see_status}{or_force}")
 
 
+def _cancel_given(
+    client: Client, texts: Sequence[str], *, force: bool
+) -> tuple[list[CancelledJson], list[GpulayerError]]:
+    names = [text for text in texts if not is_pattern(text)]
+    named = _found(client, names)
+    ids = {handle.id for handle in named}
+    matching = [handle for handle in _matching(client, list(filter(is_pattern, texts))) if handle.id not in ids]
+    cancelled, failed = _cancel_each(client, named, names, force=force)
+    # A job that is refused has ended or is stopping, and so no longer belongs to the pattern.
+    more, errors = _cancel_each(client, matching, force=force)
+    return cancelled + more, failed + [error for error in errors if not isinstance(error, Refused)]
+
+
+def _matching(client: Client, patterns: Sequence[str]) -> list[Job]:
+    """Newest first, so that no job fails because one that it waits for was cancelled."""
+    if not patterns:
+        return []
+    for pattern in patterns:
+        # After a typing error, the jobs that were meant would go on.
+        if pattern != "*" and not client.newest_jobs(1, "all", names=pattern)["jobs"]:
+            raise NotFound(f"no job of yours matches {pattern}; nothing was cancelled", hint="see gpulayer job list")
+    jobs = client.jobs(names=patterns)
+    if not jobs:
+        note(f"no live job of yours matches {' '.join(patterns)}")
+    return [Job(client, job["id"], job["name"]) for job in jobs]
+
+
 def _found(client: Client, names: Sequence[str]) -> list[Job]:
     try:
         return [client.job(name) for name in names]
@@ -430,8 +387,9 @@ def _cancel_each(
 
 def _cancel_of_owner(client: Client, owner: str, *, force: bool) -> tuple[list[CancelledJson], list[GpulayerError]]:
     """Pause an owner's schedules, and cancel their live jobs, newest first, so that none fails for a dependency."""
+    is_agent = client.whoami()["role"] == "agent"
     with suppress(NotFound):  # an older daemon has no schedules
-        for each in client.schedules():
+        for each in () if is_agent else client.schedules():
             if each["owner"] == owner and not each["paused"]:
                 client.pause_schedule(each["name"], owner=owner)
                 note(f"paused the schedule {each['name']}")

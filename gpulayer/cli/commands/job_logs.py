@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import closing
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec.structs import asdict, replace
@@ -16,6 +17,7 @@ from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.options import Follow, JobOrReplica, JsonLines, job_and_replica, parse_time
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, print_json
+from gpulayer.cli.waiting_news import WaitingNews
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES
@@ -65,7 +67,8 @@ def job_logs(
     since
         Show only lines since this time, such as 15m or 2026-01-31T12:00:00Z.
     tail
-        Start with this many last lines of the current or last attempt.
+        Start with this many last lines of the current or last attempt. Except with --json, a progress bar among them is
+        one line, in its last state.
     timestamps
         Start each line with its time in UTC.
     """
@@ -83,9 +86,11 @@ def job_logs(
         has_ended = status["state"] in ENDED_STATES
     if is_unstarted and follow and not has_ended:
         note(f"{job} has not started yet; waiting for its output")
+    if status is not None and follow:
+        WaitingNews().report(status)
 
     which: dict[str, Any] = {"replica": chosen, "previous": previous, "run": run, "since": since_utc, "tail": tail}
-    lines = followed_lines(handle, **which) if follow and not json else handle.logs(follow=follow, **which)
+    lines = handle.logs(follow=follow, **which) if json else _lines_to_show(handle, which, follow=follow)
     prefixed = chosen is None and _may_have_several_replicas(status)
     headers = _Headers(is_batch=status is not None and status["kind"] == "batch")
     gaps = _Gaps(is_following=follow)
@@ -100,6 +105,17 @@ def job_logs(
         elif run is not None:
             note(f"no output of run {run} of {job} is retained; gpulayer job status {name} shows the current run")
     gaps.raise_if_any(name)
+
+
+def _lines_to_show(job: Job, which: dict[str, Any], *, follow: bool) -> Iterator[LogLine]:
+    read = partial(followed_lines, job) if follow else job.logs
+    if which["tail"]:
+        try:
+            yield from read(as_shown=True, **which)
+            return
+        except InvalidRequest:
+            pass  # a daemon before 0.7.0 refuses the parameter; any other error is raised again
+    yield from read(**which)
 
 
 def _chosen_replica(job: str, index: int | None, replica: int | None) -> int | None:

@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from gpulayer.cli.arrays import progress_text
 from gpulayer.cli.commands.routes import print_routes
@@ -20,7 +20,7 @@ from gpulayer.cli.job_report import (
     print_reason,
     print_status,
 )
-from gpulayer.cli.options import Follow, JobName, JobOrReplica, Json, JsonLines, job_and_replica, whole_job
+from gpulayer.cli.options import Follow, JobName, JobOrReplica, Json, JsonLines, job_and_replica, parse_time, whole_job
 from gpulayer.cli.render import (
     Row,
     ago,
@@ -38,10 +38,11 @@ from gpulayer.cli.render import (
     refusal_lines,
 )
 from gpulayer.cli.urls import url_lines
+from gpulayer.cli.waiting_news import WaitingNews
 from gpulayer.client.calls import is_model_name
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES
-from gpulayer.model.errors import GpulayerError, NotFound
+from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound
 from gpulayer.model.units import format_duration, parse_duration
 
 if TYPE_CHECKING:
@@ -65,28 +66,35 @@ _SCREEN_JOBS_MIN, _SCREEN_JOBS_MAX = 20, 1000
     examples={
         "List the live jobs.": "gpulayer job list",
         "List yours, including those that have ended.": "gpulayer job list --mine --all",
-        "List those of a colleague.": "gpulayer job list --owner alice",
-    }
+        "Rank the trials of last night.": "gpulayer job list --all --since 12h --sort val_loss 'lr-*'",
+    },
+    arguments="[PATTERN…]",
 )
 def job_list(
-    *,
+    *pattern: str,
     state: Literal["live", "ended", "all"] = "live",
     all: bool = False,
     mine: bool = False,
     owner: str | None = None,
+    since: str | None = None,
+    sort: str | None = None,
+    descending: bool = False,
+    csv: bool = False,
     kept: bool = False,
     stale: bool = False,
     wide: bool = False,
     json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
-    """List jobs, newest first.
+    """List jobs, newest first, or rank batch jobs by the results that they have reported.
 
     A terminal gets one screenful. In a narrow one, reasons are cut and some columns may be hidden. Piped output and
     --json have every job and whole reasons.
 
     Parameters
     ----------
+    pattern
+        Only your jobs with such a name, as in 'lr-*'. With --owner, those of that owner.
     state
         Which jobs to list. Default: live.
     all
@@ -95,6 +103,14 @@ def job_list(
         Only your own jobs.
     owner
         Only the jobs of this owner.
+    since
+        Only the jobs that were submitted since this time, such as 12h or 2027-01-31T18:00:00Z.
+    sort
+        Rank batch jobs and tasks by this key of their $GPULAYER_RESULT, lowest first. Exits with 4 if none has it.
+    descending
+        With --sort: highest first.
+    csv
+        Export batch jobs and tasks as CSV, with all keys of their results.
     kept
         Only the jobs whose results are kept, whether or not they have ended.
     stale
@@ -102,24 +118,60 @@ def job_list(
     wide
         Add the columns QUEUE, DURATION and DIRECTORY to piped output. A terminal has those that apply.
     """
+    if descending and sort is None:
+        raise InvalidRequest("--descending requires --sort", hint="add --sort KEY")
+    if csv and json:
+        raise InvalidRequest("--csv and --json cannot be combined", hint="remove one of them")
+    which: dict[str, Any] = {
+        "state": "all" if all or kept else state,
+        "stale": stale,
+        "mine": mine,
+        "owner": owner,
+        "names": pattern or None,
+        "since": None if since is None else max(0.0, parse_time("since", since)),
+    }
     client = connection.client()
-    state = "all" if all or kept else state
+    if sort is not None or csv:
+        _list_results(client, which, sort, descending=descending, kept=kept, csv=csv, json=json)
+        return
     # The daemon cannot select kept jobs, so a first page might have none of them.
     if sys.stdout.isatty() and not json and not kept:
-        page = client.newest_jobs(_jobs_per_screen(), state, stale, mine=mine, owner=owner)
+        page = client.newest_jobs(_jobs_per_screen(), **which)
         _print_jobs(page["jobs"], wide=wide)
         if page["next"] is not None:
             shown = len(page["jobs"])
             total = f" of {shown + page['remaining']:,}" if "remaining" in page else ""  # absent before 0.4.0
             note(f"these are the newest {shown}{total} jobs; to see all, add: | less")
         return
-    found = client.jobs(state, stale, mine=mine, owner=owner)
+    found = client.jobs(**which)
     if kept:
         found = [job for job in found if "results" in job and job["results"]["kept"]]  # absent before 0.4.0
     if json:
         print_json(found)
     else:
         _print_jobs(found, wide=wide)
+
+
+def _list_results(
+    client: Client, which: dict[str, Any], key: str | None, *, descending: bool, kept: bool, csv: bool, json: bool
+) -> None:
+    from gpulayer.cli.ranking import print_csv, print_ranking, require_complete
+    from gpulayer.client.ranking import ranked
+
+    if which["state"] == "live":
+        note("note: this has only the live jobs; --all adds those that have ended")
+    rows = client.results(**which)
+    if kept:
+        ids = {job["id"] for job in client.jobs(**which) if job["results"]["kept"]}
+        rows = [row for row in rows if row["id"] in ids]
+    rows = ranked(rows, key, descending=descending)
+    if json:
+        print_json(rows)
+    elif csv or key is None:
+        print_csv(rows, key)
+    else:
+        print_ranking(rows, key, rows_max=_jobs_per_screen() if sys.stdout.isatty() else None)
+    require_complete(rows)
 
 
 def _jobs_per_screen() -> int:
@@ -145,6 +197,8 @@ def _print_jobs(found: Sequence[JobJson], *, wide: bool = False) -> None:
         for header, cell_of in (("QUEUE", _queue_cell), ("DURATION", _duration_cell), ("DIRECTORY", _directory_cell))
         if wide or (sys.stdout.isatty() and any(map(cell_of, found)))
     }
+    if (wide or sys.stdout.isatty()) and any(map(_agent_cell, found)):
+        further["AGENT"] = _agent_cell
     rows = [
         Row(
             (
@@ -181,7 +235,7 @@ def _print_jobs(found: Sequence[JobJson], *, wide: bool = False) -> None:
     )
     # The id is needed only to tell apart jobs of the same name.
     optional = ["ID"] if len({job["name"] for job in found}) == len(found) else []
-    optional += ["KIND", "AGE", "GPUS", "RESTARTS", *of_owner]
+    optional += ["KIND", "AGE", "GPUS", "RESTARTS", *of_owner, "AGENT"]
     names: tuple[str, ...] = (
         ("NAME", "WHERE") if any(len(location(job)) > _ENDPOINT_WIDTH for job in found) else ("NAME",)
     )
@@ -199,7 +253,11 @@ def _print_jobs(found: Sequence[JobJson], *, wide: bool = False) -> None:
 
 
 def _queue_cell(job: JobJson) -> str:
-    return str(job.get("queue_position") or "")  # absent before 0.7.0, like the next two
+    return str(job.get("queue_position") or "")  # absent before 0.7.0, like the next three
+
+
+def _agent_cell(job: JobJson) -> str:
+    return job.get("agent") or ""
 
 
 def _duration_cell(job: JobJson) -> str:
@@ -366,6 +424,7 @@ def job_endpoints(
     ready: list[str] = []
     if wait is not None:
         handle = connection.client().job(job)
+        WaitingNews().report(handle.status())
         ready = handle.endpoints(wait=parse_duration(wait, "wait"))
     else:
         handle = job_handle(connection.client(), job)

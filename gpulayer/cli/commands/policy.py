@@ -40,7 +40,7 @@ def policy_show(*, json: Json = False, connection: Connection = LOCAL) -> None:
     common_options="--owner --max-gpus --max-timeout --idle-timeout --daily-budget",
     sections={
         "Limit an owner's jobs": (
-            "--owner --max-gpus --max-cpus --max-memory --max-priority --max-timeout --max-stop-grace "
+            "--owner --max-gpus --gpu-hours --max-cpus --max-memory --max-priority --max-timeout --max-stop-grace "
             "--max-queued-jobs --max-sandbox --max-kept"
         ),
         "Limit an owner's use of models": "--rpm --tpm --concurrency --daily-budget --monthly-budget --outside-budget",
@@ -53,6 +53,7 @@ def policy_set(
     half_life: str | None = None,
     idle_timeout: str | None = None,
     max_gpus: str | None = None,
+    gpu_hours: str | None = None,
     max_priority: str | None = None,
     max_timeout: str | None = None,
     max_stop_grace: str | None = None,
@@ -86,6 +87,8 @@ def policy_set(
         --model or --max-replicas are exempt, and stateful ones are parked. 0 turns it off.
     max_gpus
         The GPUs that an owner's jobs hold together, such as 4 or 0.5. Further work waits.
+    gpu_hours
+        The GPU-hours of an owner in each UTC month, such as 200/month. Once they are spent, new work waits.
     max_priority
         The highest priority of a job.
     max_timeout
@@ -124,6 +127,7 @@ def policy_set(
     """
     given = {
         "max-gpus": max_gpus,
+        "gpu-hours": gpu_hours,
         "max-priority": max_priority,
         "max-timeout": max_timeout,
         "max-stop-grace": max_stop_grace,

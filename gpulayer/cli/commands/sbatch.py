@@ -22,6 +22,7 @@ from gpulayer.cli.sbatch.payload import RUNNER, RUNNER_VARIABLE
 from gpulayer.cli.sbatch.submit_line import submit_line
 from gpulayer.cli.sbatch.surroundings import surroundings
 from gpulayer.cli.sbatch.translation import Script, translate
+from gpulayer.cli.submission import print_notes
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.client.sync import Client, Job
 from gpulayer.files.bundle_scan import excluded_part
@@ -224,6 +225,7 @@ def _submit(client: Client, keys: Mapping[str, Any], manner: Manner) -> Submitte
     if reason := response.get("warning"):
         note(f"warning: {reason['text']}")
         note_hint(reason["hint"])
+    print_notes(response)
     return response
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Literal, TypeAlias
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.key_limits import NO_LIMITS, LimitOptions, allowance_lines, limits_text
+from gpulayer.cli.key_limits import NO_LIMITS, LimitOptions, agent_text, allowance_lines, limits_text
 from gpulayer.cli.known_nodes import endpoints_of
 from gpulayer.cli.options import Json
 from gpulayer.cli.parameter import Parameter
@@ -20,7 +20,7 @@ from gpulayer.client.address import Loopback, Secure, is_loopback, parse_url
 from gpulayer.client.sync import Client
 from gpulayer.model.access.owners import USER_PATTERN
 from gpulayer.model.access.token_cache import APPROVED_SECONDS, APPROVED_SECONDS_ALONE
-from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound
+from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Unreachable
 from gpulayer.model.units import counted, format_duration, parse_duration
 
 if TYPE_CHECKING:
@@ -39,14 +39,17 @@ _KeyId: TypeAlias = Annotated[str, Parameter(help="The id from gpulayer token li
     common_options="--role --user --join --uses --for --label",
     sections={
         "Admit a person or a program": "--role --user --max-gpus --job --shared --manage --label --for",
+        "Limit an agent": "--gpu-hours --secret",
         "Admit hosts": "--join --uses --advertise --node",
     },
 )
 def token_create(
     *,
-    role: Literal["admin", "submit", "read", "user", "invoke", "consumer"] | None = None,
+    role: Literal["admin", "submit", "read", "user", "invoke", "consumer", "agent"] | None = None,
     user: str | None = None,
     max_gpus: float | None = None,
+    gpu_hours: float | None = None,
+    secret: Annotated[tuple[str, ...], Parameter(negative=())] = (),
     job: str | None = None,
     shared: Annotated[bool, Parameter(negative=())] = False,
     manage: Annotated[bool, Parameter(negative=())] = False,
@@ -71,13 +74,18 @@ def token_create(
         Create an API token. user can view the cluster, and run and manage its own unprivileged jobs. read can view the
         status and logs of all jobs. submit can also submit, change and enter any job. admin can do everything.
         consumer can only create keys for shared models and see its own usage. invoke is a key, which can only call
-        exposed services through the gateway. Without the role admin, you can create only keys, and they open only your
-        own services and shared ones.
+        exposed services through the gateway. agent acts for you until --for ends, and can change only the jobs that it
+        has submitted. Without the role admin, you can create only an agent's token, and keys for your own services and
+        shared ones.
     user
         The person who holds the token, and owns its jobs and secrets. Required for a user or a consumer. A key's
         tokens are counted for this person, who by default is you.
     max_gpus
         Set the quota of that owner: the most GPUs that their jobs may hold together.
+    gpu_hours
+        With --role agent: stop its jobs once they have used this many GPU-hours together.
+    secret
+        With --role agent: one of your secrets that its jobs may have. Repeat it for more.
     job
         With --role invoke: the name of the only service that the token may call. Default: all.
     shared
@@ -91,7 +99,8 @@ def token_create(
     uses
         How many hosts it admits. Default: 1.
     lasts
-        How long the token is valid, such as 15m or 90d. Default: 1h for a join token, else until it is revoked.
+        How long the token is valid, such as 15m or 90d. Default: 1h for a join token, else until it is revoked. An
+        agent's token needs it, and lasts at most 7d.
     advertise
         The address to join through. Default: this node's. Use 127.0.0.1 for more nodes on this host.
     node
@@ -101,6 +110,11 @@ def token_create(
         _reject_key_options(job=job, manage=manage, limits=limits)
     if shared and (role != "invoke" or job is not None):
         raise InvalidRequest("--shared requires --role invoke, and no --job", hint="remove --shared or the other")
+    if role != "agent" and (gpu_hours is not None or secret):
+        hint = "for a person's budget, use gpulayer policy set --owner NAME --gpu-hours N/month"
+        raise InvalidRequest("--gpu-hours and --secret require --role agent", hint=hint)
+    if role == "agent" and lasts is None:
+        raise InvalidRequest("--role agent requires --for", hint="add a time of at most 7d, as in --for 10h")
     given = limits.given()
     client = connection.client()
     if join:
@@ -117,12 +131,14 @@ def token_create(
     if role is None:
         raise InvalidRequest(
             "the kind of token was not given",
-            hint="use --role admin, submit, read, user or consumer, or invoke for a key, or --join for a new host",
+            hint="use --role admin, submit, read, user, consumer or agent, invoke for a key, or --join for a new host",
         )
     if uses is not None or advertise is not None or node is not None:
         raise InvalidRequest("--uses, --advertise and --node require --join", hint="add --join, or remove them")
     _check_holder_options(role, user=user, max_gpus=max_gpus)
     lasts_seconds = None if lasts is None else parse_duration(lasts, "--for")
+    if role == "agent":
+        _start_daemon_if_needed(client, connection)
     made = client.create_token(
         role,
         label,
@@ -132,13 +148,38 @@ def token_create(
         max_gpus=max_gpus,
         manages=manage,
         scope="shared_models" if shared else None,
+        gpu_hours=gpu_hours,
+        secrets=secret or None,
         **given,
     )
     if json:
         print_json(made)
+    elif role == "agent":
+        _print_agent_token(made, gpu_hours)
     else:
         models = [each for each in limits.model if each]
         _print_token(client, made, job=job, models=models, user=user, manages=manage, is_for_shared=shared)
+
+
+def _start_daemon_if_needed(client: Client, connection: Connection) -> None:
+    """On a workstation, this may come before the first `gpulayer run`, which would start the user's own daemon."""
+    try:
+        client.whoami()
+    except Unreachable as error:
+        if sys.platform != "linux":
+            raise
+        from gpulayer.cli.run.own_daemon import start_own_daemon
+
+        start_own_daemon(client, connection, error)
+
+
+def _print_agent_token(made: NewTokenJson, gpu_hours: float | None) -> None:
+    print_line(made["token"])
+    hours = "without a limit of GPU-hours" if gpu_hours is None else f"with {gpu_hours:.10g} GPU-hours"
+    note(f"an agent of {made['user']}, {hours}, {_expiry(made['expires_at_utc'])}; pass it in $GPULAYER_TOKEN")
+    note(f"to stop it and its jobs earlier: gpulayer token revoke {made['id']}")
+    for text in made["notes"]:
+        note(f"note: {text}")
 
 
 def _reject_key_options(*, job: str | None, manage: bool, limits: LimitOptions) -> None:
@@ -310,6 +351,8 @@ def _job_of(token: ListedToken) -> str:
 
 
 def _purpose_of(token: ListedToken) -> str:
+    if agent := token.get("agent"):
+        return agent_text(agent)
     return "management key" if token.get("manages") else ""
 
 
@@ -337,18 +380,22 @@ def _expiry(at_utc: float | None) -> str:
 
 @Help(examples={"Show your role and your limits.": "gpulayer whoami"})
 def whoami(*, json: Json = False, connection: Connection = LOCAL) -> None:
-    """Show your role, the name that owns your jobs and secrets, and what is left of your limits on models."""
+    """Show your role, the name that owns your jobs and secrets, and what is left of your GPU-hours and limits."""
     client = connection.client()
     found = client.whoami()
+    allowance = None
+    # An earlier release lacks the operation, and a cluster without a leader cannot answer.
+    with suppress(GpulayerError):
+        allowance = client.allowance()
     if json:
-        print_json(found)
+        left = {key: value for key in ("gpu_budget", "agent") if allowance and (value := allowance.get(key))}
+        print_json({**found, **left})
         return
     how = "the local socket" if found["token"] is None else f"token {found['token']}"
     ends_at_utc = min(filter(None, (found["expires_at_utc"], found.get("access_ends_at_utc"))), default=None)
     print_line(f"{found['name']}, with the role {found['role']} through {how} {_expiry(ends_at_utc)}".strip())
-    # An earlier release lacks the operation, and a cluster without a leader cannot answer.
-    with suppress(GpulayerError):
-        for line in allowance_lines(client.allowance(), lambda: _saved_authority(client)):
+    with suppress(GpulayerError):  # the CA's file may not be writable
+        for line in allowance_lines(allowance, lambda: _saved_authority(client)) if allowance else ():
             print_line(line)
 
 
@@ -422,7 +469,7 @@ def token_revoke(token_id: str | None = None, /, *, user: str | None = None, con
     token_id
         The id from `gpulayer token list`.
     user
-        Instead of an id: revoke all tokens and keys of this user. Their jobs keep running.
+        Instead of an id: revoke all tokens and keys of this user. Their jobs keep running, but an agent's stop.
     """
     if (token_id is None) == (user is None):
         raise InvalidRequest("give either a token's id or --user", hint="gpulayer token list shows both")
@@ -436,6 +483,9 @@ def token_revoke(token_id: str | None = None, /, *, user: str | None = None, con
     client.revoke_token(token_id)
     if is_key:
         note(f"revoked key {token_id}; a gateway that is cut off accepts it until its daemon reaches a leader")
+        return
+    if any(token["id"] == token_id and token["role"] == "agent" for token in tokens):
+        note(f"revoked the agent's token {token_id}; its jobs are being stopped, and their results stay")
         return
     alone = format_duration(APPROVED_SECONDS_ALONE)
     note(
@@ -456,7 +506,8 @@ def _revoke_all(client: Client, user: str) -> None:
     for is_last in (False, True):
         ids = [each["id"] for each in client.tokens() if each.get("user") == user]
         for id in sorted((each for each in ids if is_last or each != own), key=lambda each: each == own):
-            client.revoke_token(id)
+            with suppress(NotFound):  # an agent's token has ended with the login that made it
+                client.revoke_token(id)
             revoked.append(id)
     if not revoked:
         raise NotFound(f"{user} has no tokens", hint="gpulayer token list shows the users")

@@ -29,6 +29,7 @@ VERB_SECTIONS = {
         "Change": ("cancel", "update", "scale", "restart", "move", "stop", "rollback", "history", "give"),
         "Enter a replica": ("exec", "shell", "attach", "cp", "files", "port-forward", "ssh-config", "hold", "release"),
         "After the end": ("rerun", "keep", "prune"),
+        "Work with a coding agent": ("skill",),
     },
     "cluster": {
         "Inspect and recover": ("status", "backup", "restore", "recover"),

@@ -9,6 +9,8 @@ _OPTIONS_BY_PLACEHOLDER = {
     "N": "--replica --tail --run --api-port --peer-port --gateway-port --uses --max-gpus --max-priority --max-cpus "
     "--max-queued-jobs --rpm --tpm --concurrency --daily-budget --monthly-budget --outside-budget",
     "SIZE": "--max-memory --max-sandbox --max-kept",
+    "HOURS": "--gpu-hours",
+    "KEY": "--sort",
     "FILE": "--file --config --token-file --join-secret-file --ca",
     "DIR": "--data-dir",
     "NAME": "--name --owner --user --run-as --engine --model --secret --webhook-secret --signing-secret",

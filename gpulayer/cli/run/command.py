@@ -14,7 +14,7 @@ from gpulayer.cli.preflight import has_waiting_input, run_notes
 from gpulayer.cli.render import note, note_hint
 from gpulayer.cli.run.advice import OtherNodes, advise, gpu_notes, waits_in_project
 from gpulayer.cli.run.options import ONLY_FOR_SUBMIT, only_for_submit
-from gpulayer.cli.submission import print_detached, print_dry_run, wait_seconds_of
+from gpulayer.cli.submission import print_detached, print_dry_run, print_notes, wait_seconds_of
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.client import origin
 from gpulayer.client.origin import Run
@@ -184,6 +184,7 @@ def _run(
         raise Interrupted(message, hint="it may have been submitted; see gpulayer job list") from None
     job = Job(client, response["id"], response["name"])
     if is_attached:
+        print_notes(response)
         return follow(client, job, wanted, wait_seconds, while_queued=others.report_free_gpus)
     print_detached(response, json=json)
     if not json:

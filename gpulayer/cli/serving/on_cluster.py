@@ -263,6 +263,8 @@ def _access(client: Client, job: Job, status: JobStatusJson, *, is_for_person: b
     """
     is_for_owner = is_for_person and client.whoami()["name"] == status["owner"]
     printed = [key for key in client.tokens() if key["label"] == _KEY_LABEL and key["user"] in (None, status["owner"])]
+    if any(key.get("made_by_agent") for key in printed) and client.whoami()["role"] != "agent":
+        printed = [key for key in printed if not key.get("made_by_agent")]
     for_job = [key for key in printed if key["job"] == job.name]
     for_models = [key for key in printed if is_for_owner and key.get("scope") == "own_models"]
     gateway = status["gateway"]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from typing import TypeAlias
 
 from msgspec import Struct
@@ -10,7 +10,7 @@ from msgspec import Struct
 from gpulayer.core.cluster.commands import Placement
 from gpulayer.model.access.owners import share_names
 from gpulayer.model.errors import BY_CODE, GpulayerError, InvalidRequest, NotFound, Refused
-from gpulayer.model.ids import JobId
+from gpulayer.model.ids import JobId, TokenId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
@@ -91,13 +91,21 @@ def event_of(
 
 
 def namesake_of(state: ClusterState, name: str, owner: str) -> Job | None:
-    """Return the live job that keeps an owner from using a name. Up to 0.2.0, every name is global."""
-    is_global = state.feature_level < _OWN_NAMES_LEVEL
+    """Return the live job that keeps an owner from using a name for a service."""
+    return next(_namesakes(state, name, owner), None)
+
+
+def _namesakes(state: ClusterState, name: str, owner: str) -> Iterator[Job]:
+    is_global = state.feature_level < _OWN_NAMES_LEVEL  # as it was up to 0.2.0
     for job in state.live_jobs_named(name):
         # A model that is being given away may yet return.
         if is_global or share_names(owner, job.owner) or share_names(owner, job.owner_after_rollback):
-            return job
-    return None
+            yield job
+
+
+def may_share_name(spec: JobSpec, agent: TokenId | None, other: Job) -> bool:
+    """A person and each of their agents name their batch jobs independently. Keys and routes name a service."""
+    return spec.kind == other.spec.kind == "batch" and agent != other.agent
 
 
 def has_rights_over(wanted: JobSpec, other: JobSpec) -> bool:
@@ -105,13 +113,13 @@ def has_rights_over(wanted: JobSpec, other: JobSpec) -> bool:
     return wanted.requirements.user in (None, other.requirements.user)
 
 
-def name_in_use(state: ClusterState, spec: JobSpec, owner: str) -> Rejected | None:
+def name_in_use(state: ClusterState, spec: JobSpec, owner: str, agent: TokenId | None = None) -> Rejected | None:
     """Return a rejection if the owner cannot have a job with this name."""
-    namesake = namesake_of(state, spec.name, owner)
+    namesake = next((job for job in _namesakes(state, spec.name, owner) if not may_share_name(spec, agent, job)), None)
     if namesake is None:
         return None
     user = namesake.spec.requirements.user
-    if user is not None or not has_rights_over(spec, namesake.spec):
+    if user is not None or agent not in (None, namesake.agent) or not has_rights_over(spec, namesake.spec):
         message = f"name {namesake.name} is already used by job {namesake.id} of {user or namesake.owner or 'nobody'}"
         hint = "choose another --name, or wait until that job has ended"
         return Rejected(code="refused", message=message, hint=hint, field="name")

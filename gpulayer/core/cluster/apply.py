@@ -16,6 +16,7 @@ from typing import Any, TypeAlias, TypeVar
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import (
+    agents,
     applied_sets,
     autoscaling,
     ca_rotation,
@@ -28,6 +29,8 @@ from gpulayer.core.cluster import (
     feature_levels,
     gates,
     got_revisions,
+    gpu_budgets,
+    gpu_totals,
     groups,
     holds,
     host_stops,
@@ -56,6 +59,7 @@ from gpulayer.core.cluster import (
     registry,
     relocation,
     replica_reports,
+    reported_results,
     requeues,
     retention,
     returned_copies,
@@ -95,6 +99,8 @@ def apply(state: ClusterState, entry: cmd.LogEntry) -> Applied:
     jump_seconds = clock.longest_jump(state, at_utc)
     stamped = replace(state, index=entry.index, term=entry.term, time_utc=at_utc, longest_jump_seconds=jump_seconds)
     applied = _applied(stamped, entry.command)
+    applied = replace(applied, state=gpu_totals.recorded(stamped, applied.state))
+    applied = gpu_budgets.followed(stamped, applied)
     events = _numbered(applied.events, entry.index)
     if entry.by:
         # The reason of a cancellation names the caller, and its events quote the reason.
@@ -102,6 +108,7 @@ def apply(state: ClusterState, entry: cmd.LogEntry) -> Applied:
         events = tuple(event.made_by(entry.by, is_named=is_named) for event in events)
     after = policy.charged(stamped, applied.state)
     after = person_access.after_request(after, entry, applied.result)
+    after = agents.followed(stamped, after)
     after = owner_changes.followed(stamped, after)
     after = directories.recorded(stamped, after)
     after = got_revisions.recorded(stamped, after)
@@ -142,7 +149,8 @@ def _numbered(events: tuple[Event, ...], index: int) -> tuple[Event, ...]:
 
 
 def _replica_ended(state: ClusterState, command: cmd.ReplicaEnded) -> Applied:
-    return host_stops.requeued(state, command) or replica_reports.replica_ended(state, command)
+    applied = host_stops.requeued(state, command) or replica_reports.replica_ended(state, command)
+    return reported_results.recorded(state, applied, command)
 
 
 def _end_blocks(state: ClusterState, command: cmd.EndBlocks) -> Applied:
@@ -156,6 +164,10 @@ def _create_token(state: ClusterState, command: cmd.CreateToken) -> Applied:
     if readmits_jobs and isinstance(applied.result, Accepted):
         return replace(applied, state=person_access.with_holds(applied.state, command.user))
     return applied
+
+
+def _create_agent(state: ClusterState, command: cmd.CreateAgent) -> Applied:
+    return people.refusal_for_removed(state, command.owner) or agents.create_agent(state, command)
 
 
 def _set_schedule(state: ClusterState, command: cmd.SetSchedule) -> Applied:
@@ -240,6 +252,10 @@ HANDLERS = dict(
         _handles(cmd.CountFailedStart, node_blocks.count_failed_start),
         _handles(cmd.ForgetJobs, job_control.forget_jobs),
         _handles(cmd.CreateToken, _create_token),
+        _handles(cmd.CreateAgent, _create_agent),
+        _handles(cmd.EndAgent, agents.end_agent),
+        _handles(cmd.ForgetAgent, agents.forget_agent),
+        _handles(cmd.CheckBudgets, gpu_budgets.check_budgets),
         _handles(cmd.CreateJoinToken, credentials.create_join_token),
         _handles(cmd.RevokeToken, credentials.revoke_token),
         _handles(cmd.SetSignIn, people.set_sign_in),

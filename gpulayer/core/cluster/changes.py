@@ -122,7 +122,7 @@ def _settings(state: ClusterState, command: cmd.Command, event: Event) -> _Setti
 def _token(state: ClusterState, command: cmd.Command, event: Event) -> Token | None:
     if event.kind == "key.budget_spent":
         return state.tokens.get(TokenId(dict(event.data).get("key", "")))
-    if isinstance(command, cmd.CreateToken | cmd.SetLimits | cmd.RevokeToken | cmd.SuspendKey):
+    if isinstance(command, cmd.CreateToken | cmd.CreateAgent | cmd.SetLimits | cmd.RevokeToken | cmd.SuspendKey):
         return state.tokens.get(command.token)
     return None
 

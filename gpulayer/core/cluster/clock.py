@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import RewindTime, SkipTime
+from gpulayer.core.cluster.gpu_totals import without_jump
 from gpulayer.model.access.calendar import day_of
 from gpulayer.model.access.token_counts import HOUR_SECONDS, Account, Counts, Period, Spent, TokenLedger, add_rows
 from gpulayer.model.jobs.job import JobSpec
@@ -42,7 +43,7 @@ def skip_time(state: ClusterState, command: SkipTime) -> Applied:
         return rejected(state, "refused", "the clock has not jumped")
     text = f"the leader's clock has jumped ahead by {format_duration(state.time_utc - command.since_utc)}"
     event = event_of(state, "clock.jumped", text, data=(("since_utc", repr(command.since_utc)),))
-    return Applied(state=state, result=Accepted(), events=(event,))
+    return Applied(state=without_jump(state, command.since_utc), result=Accepted(), events=(event,))
 
 
 def may_rewind(state: ClusterState, to_utc: float) -> bool:

@@ -11,6 +11,7 @@ from typing import ClassVar, Literal, TypeAlias
 
 from msgspec import Struct
 
+from gpulayer.model.access.agents import Agent, EndCause
 from gpulayer.model.access.keys import Batch, KeyRules, Limits, Suspender
 from gpulayer.model.access.people import PersonRole, SignInSettings
 from gpulayer.model.access.trust import Authority, CaStep, GossipKey
@@ -20,6 +21,7 @@ from gpulayer.model.jobs.image import ImagePin
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.left_files import LeftFiles
 from gpulayer.model.jobs.replica import DeviceShare, Outcome, OwnFiles, Reason, Saved, SetAside
+from gpulayer.model.jobs.reported import ResultFile
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Removal
 from gpulayer.model.jobs.schedule import Schedule, Span
@@ -143,6 +145,7 @@ class SubmitJob(Struct, frozen=True, kw_only=True):
     without_copies: Ranges = ()
     """The replicas of that job whose checkpoint no longer has a copy."""
     rerun_of: JobId | None = None
+    agent: TokenId | None = None
 
 
 class UpdateBatch(Struct, frozen=True, kw_only=True):
@@ -514,6 +517,7 @@ class ReplicaEnded(Struct, frozen=True, kw_only=True):
     filled_disk: bool = False
     """The node killed it because the host's disk was about to run full, and not for its owner's limit."""
     use: ResourceUse | None = None
+    reported: ResultFile | None = None
 
 
 class ReplicaReleased(Struct, frozen=True, kw_only=True):
@@ -860,6 +864,36 @@ class CreateToken(Struct, frozen=True, kw_only=True):
     """Also set the quota of the token's owner."""
     rules: KeyRules | None = None
     asked_until_utc: float | None = None
+    agent: TokenId | None = None
+    """The agent's token that creates this key."""
+
+
+class CreateAgent(Struct, frozen=True, kw_only=True):
+    """Create a token with which an agent acts for `owner`."""
+
+    token: TokenId
+    digest: str
+    owner: str
+    label: str = ""
+    expires_at_utc: float
+    agent: Agent
+
+
+class EndAgent(Struct, frozen=True, kw_only=True):
+    """Remove an agent's keys, and cancel its jobs. If it has many jobs, this takes several entries."""
+
+    token: TokenId
+    cause: EndCause
+
+
+class ForgetAgent(Struct, frozen=True, kw_only=True):
+    """Remove an agent's token that has ended. Its jobs keep their mark."""
+
+    token: TokenId
+
+
+class CheckBudgets(Struct, frozen=True, kw_only=True):
+    """Compare the owners' GPU-hours with their budgets, at the time of this entry."""
 
 
 class SuspendKey(Struct, frozen=True, kw_only=True):
@@ -1220,6 +1254,10 @@ Command: TypeAlias = (
     | ExtendPerson
     | NoteEndDate
     | AnnounceEnd
+    | CreateAgent
+    | EndAgent
+    | ForgetAgent
+    | CheckBudgets
     | SuspendKey
     | SetQuota
     | SetSecret

@@ -10,6 +10,7 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.agent_rights import refusal_of_work
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.commands import (
     CreateJoinToken,
@@ -138,7 +139,7 @@ def _key_problem(key: GossipKey) -> str:
 
 
 def create_token(state: ClusterState, command: CreateToken) -> Applied:
-    if command.role not in ROLES:
+    if command.role not in ROLES or command.role == "agent":  # which takes CreateAgent
         return rejected(state, "invalid_request", f"unknown role {command.role!r}", "use " + ", ".join(ROLES))
     if command.job and (command.role != "invoke" or not NAME_PATTERN.fullmatch(command.job)):
         return rejected(
@@ -153,6 +154,8 @@ def create_token(state: ClusterState, command: CreateToken) -> Applied:
     wrong = _reject_invalid_token(state, command.token, command.digest)
     if wrong is not None:
         return wrong
+    if (refusal := refusal_of_work(state, command.agent)) is not None:
+        return Applied(state=state, result=refusal)
     token = Token(
         id=command.token,
         role=command.role,
@@ -164,6 +167,7 @@ def create_token(state: ClusterState, command: CreateToken) -> Applied:
         created_at_utc=state.time_utc,
         rules=command.rules,
         asked_until_utc=command.asked_until_utc,
+        agent=command.agent,
     )
     created = replace(state, tokens={**without_expired_keys(state), token.id: token})
     if token.role == "invoke" and (wrong_count := surplus_key(created, token)) is not None:

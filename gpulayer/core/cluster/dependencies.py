@@ -31,7 +31,7 @@ def predecessor_of(state: ClusterState, job: Job) -> Job | None:
         each
         for each in state.live_jobs()
         if text in (each.spec.singleton, each.name) and each.owner == job.owner and each.spec.kind == "batch"
-        if each.submitted_at_index < job.submitted_at_index
+        if each.agent == job.agent and each.submitted_at_index < job.submitted_at_index
     )
     return max(earlier, key=lambda each: each.submitted_at_index, default=None)
 

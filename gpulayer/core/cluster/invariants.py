@@ -6,7 +6,8 @@ from collections import Counter
 from collections.abc import Mapping
 from itertools import combinations
 
-from gpulayer.core.cluster import arrays, credentials
+from gpulayer.core.cluster import arrays, credentials, gpu_totals
+from gpulayer.core.cluster.applied import may_share_name
 from gpulayer.model.access.owners import share_names
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.replica import Assignment
@@ -23,11 +24,13 @@ def check(state: ClusterState) -> None:
     for name in state.job_table.live_names:
         for job, other in combinations(state.live_jobs_named(name), 2):
             is_one_url = job.spec.is_exposed and other.spec.is_exposed
-            assert not share_names(job.owner, other.owner), f"live jobs share a name: {name}"
+            are_apart = not share_names(job.owner, other.owner) or may_share_name(job.spec, job.agent, other)
+            assert are_apart, f"live jobs share a name: {name}"
             assert not is_one_url, f"exposed services share a name: {name}"
     for job_id, job in state.jobs.items():
         assert job.id == job_id, f"job {job.id} is stored under {job_id}"
         _check_job(job)
+    gpu_totals.check(state)
     held_by = {
         instance.node
         for job in state.jobs.values()

@@ -12,8 +12,8 @@ from gpulayer.core.cluster.applied import Applied, rejected
 from gpulayer.core.cluster.commands import WarnJob
 from gpulayer.core.cluster.termination import finish
 from gpulayer.model import ranges
-from gpulayer.model.jobs.warnings import TEXT_LENGTH_MAX, JobWarning
-from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.jobs.warnings import TEXT_LENGTH_MAX, JobWarning, KeptCode
+from gpulayer.model.state.cluster import ClusterState, Job
 
 TEXTS_PER_CODE_MAX = 4
 RANGES_MAX = 32
@@ -24,20 +24,24 @@ def warn_job(state: ClusterState, command: WarnJob) -> Applied:
     job = state.jobs.get(command.job)
     if job is None or not job.is_live:
         return rejected(state, "refused", f"job {command.job} has ended")
-    text = command.text[:TEXT_LENGTH_MAX]
-    known_texts = [each.text for each in job.warnings if each.code == command.code]
+    return finish(state, with_warning(job, command.code, command.text, command.replica), ())
+
+
+def with_warning(job: Job, code: KeptCode, text: str, replica: int) -> Job:
+    text = text[:TEXT_LENGTH_MAX]
+    known_texts = [each.text for each in job.warnings if each.code == code]
     if text not in known_texts and len(known_texts) >= TEXTS_PER_CODE_MAX:
         text = _OTHER_TEXT
 
     warnings = {(each.code, each.text): each for each in job.warnings}
-    earlier = warnings.get((command.code, text))
+    earlier = warnings.get((code, text))
     replicas = earlier.replicas if earlier else ()
-    if not ranges.contains(replicas, command.replica):
-        replicas = ranges.toggled(replicas, command.replica)
+    if not ranges.contains(replicas, replica):
+        replicas = ranges.toggled(replicas, replica)
     if len(replicas) > 2 * RANGES_MAX:
         replicas = _without_smallest_gap(replicas)
-    warnings[command.code, text] = JobWarning(code=command.code, text=text, replicas=replicas)
-    return finish(state, replace(job, warnings=tuple(warnings.values())), ())
+    warnings[code, text] = JobWarning(code=code, text=text, replicas=replicas)
+    return replace(job, warnings=tuple(warnings.values()))
 
 
 def _without_smallest_gap(bounds: ranges.Ranges) -> ranges.Ranges:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Rejected
-from gpulayer.model.access.standing import signed_in_person
+from gpulayer.model.access.standing import readmits, signed_in_person
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Reason
@@ -115,7 +115,7 @@ def may_be_admin(state: ClusterState, owner: str) -> bool:
 
 def is_removed(state: ClusterState, owner: str) -> bool:
     """An admin may have given a removed name a token since."""
-    return owner in state.removed_people and all(token.user != owner for token in state.tokens.values())
+    return owner in state.removed_people and not any(readmits(token, owner) for token in state.tokens.values())
 
 
 def calling_owners(state: ClusterState) -> list[str]:

@@ -51,7 +51,7 @@ def give_job(state: ClusterState, command: GiveJob) -> Applied:
     revised = revised_for_owner(state, job, owner, pinned(state, owner, given), rollout if job.size else None)
     # A dropped update was planned for the former owner. As after a change of variables, no rerun may renew it.
     revised = replace(revised, missing_update=after_patch(job, ["env"]))
-    revised = replace(revised, is_on_hold=False, is_held_for_owner=False)
+    revised = replace(revised, is_on_hold=False, is_held_for_owner=False, agent=None)
     text = f"giving {job.name} of {job.owner or 'nobody'} to {owner}, as revision {revised.revision}"
     data = (("revision", str(revised.revision)), ("was", str(job.revision)), ("owner", owner))
     event = event_of(state, "job.updated", text, job=job.id, data=data)

@@ -157,7 +157,7 @@ def _with_person(state: ClusterState, name: str, person: Person) -> ClusterState
             tokens[id] = token
         elif token.role == "invoke":
             tokens[id] = _lowered_key(token, before.role, person.role)
-        elif includes(person.role, token.role):
+        elif includes(person.role, state.agents[id].role if token.role == "agent" else token.role):
             tokens[id] = token
     schedules = {
         key: replace(each, is_paused=True) if each.owner == name and not _may_run(person.role, each) else each
@@ -223,7 +223,7 @@ def remove_person(state: ClusterState, command: cmd.RemovePerson) -> Applied:
     elif not _is_full(state):
         removed.setdefault(name, Person())
     if command.is_complete:
-        # Whoever is admitted again starts without restrictions. Jobs that are held stay so until then.
+        # A person who is admitted again starts without restrictions. Jobs that are held stay so until then.
         unrestricted = replace(removed[name], is_suspended=False, end_date_utc=None, has_ended=False)
         removed[name] = replace(unrestricted, removed_at_utc=state.time_utc)
     people = _without(state.people, name)
@@ -267,6 +267,8 @@ def link_person(state: ClusterState, command: cmd.LinkPerson) -> Applied:
     for id, token in state.tokens.items():
         if token.rules is not None and token.rules.owner == name:
             tokens[id] = replace(token, rules=replace(token.rules, owner=owner))
+        elif token.role == "agent" and token.user == name:
+            continue
         elif not (token.is_from_sign_in and token.user in (name, owner)):
             tokens[id] = token
     # The old name stays taken. If a removed person had the new one, they get the old one, and so stay removed.

@@ -40,7 +40,7 @@ def as_rerun(state: ClusterState, job: Job, earlier_id: JobId) -> Job:
 
 def _has_later_namesake(state: ClusterState, source: WeightSource, user: Job) -> bool:
     since_index = state.jobs.get(source.job, user).submitted_at_index
-    later = (job for job in state.jobs.values() if job.submitted_at_index > since_index)
+    later = (job for job in state.jobs.values() if job.submitted_at_index > since_index and job.agent == user.agent)
     return any((job.name, job.owner) == (source.name, user.owner) and job.id != user.id for job in later)
 
 

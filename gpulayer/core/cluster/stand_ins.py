@@ -21,7 +21,7 @@ def start_stand_in(state: ClusterState, command: StartStandIn) -> Applied:
     if command.spec is None:
         return _note_problem(state, model, command.problem)
     submitted = submit_job(
-        state, SubmitJob(job=command.job, spec=command.spec, owner=model.owner, name_is_derived=True)
+        state, SubmitJob(job=command.job, spec=command.spec, owner=model.owner, agent=model.agent, name_is_derived=True)
     )
     if isinstance(submitted.result, Rejected):
         return _note_problem(state, model, "the cluster refuses a further job of its owner")

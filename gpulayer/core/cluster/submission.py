@@ -7,6 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
+from gpulayer.core.cluster.agent_rights import refusal_of_work
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, free_name, name_in_use, rejected
 from gpulayer.core.cluster.dependencies import (
     awaiting,
@@ -28,7 +29,7 @@ from gpulayer.core.cluster.termination import after_end_of, finish
 from gpulayer.model import ranges
 from gpulayer.model.access.closed_services import closes_by_access
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.ids import NAME_PATTERN, JobId
+from gpulayer.model.ids import NAME_PATTERN, JobId, TokenId
 from gpulayer.model.jobs.access_options import access_of
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.job_numbers import block_size, numbered
@@ -89,6 +90,8 @@ def _job_of(state: ClusterState, command: cmd.SubmitJob) -> Job | Rejected:
         return Rejected(code="invalid_request", message=f"invalid job id {command.job!r}")
     if command.job in state.jobs:
         return Rejected(code="refused", message=f"job id {command.job} is already in use", hint="submit the job again")
+    if (refusal := refusal_of_work(state, command.agent)) is not None:
+        return refusal
     if isinstance(name := _name_of(state, command), Rejected):
         return name
     if isinstance(spec := admitted(state, command.owner, command.spec.named(name)), Rejected):
@@ -103,7 +106,8 @@ def _job_of(state: ClusterState, command: cmd.SubmitJob) -> Job | Rejected:
         return Rejected(code="invalid_request", message=f"{name} does not have the requested tasks")
     if (obstacle := obstacle_to_wait(state, spec) or obstacle_to_queue(state, command.owner)) is not None:
         return obstacle
-    job = new_job(state, command.job, pinned(state, command.owner, spec), command.indices, owner=command.owner)
+    spec = pinned(state, command.owner, spec)
+    job = new_job(state, command.job, spec, command.indices, owner=command.owner, agent=command.agent)
     if spec.kind == "batch" and state.feature_level >= _OUTAGES_LEVEL:
         job = replace(job, outlasts_outages=True)
     if spec.kind == "service" and state.feature_level >= _ACCESS_LEVEL:
@@ -126,9 +130,9 @@ def _name_of(state: ClusterState, command: cmd.SubmitJob) -> str | Rejected:
     """Return the job's name. One that is in use gets a number, unless the user has chosen it."""
     name = command.spec.name
     if not command.name_is_derived:
-        return name_in_use(state, command.spec, command.owner) or name
+        return name_in_use(state, command.spec, command.owner, command.agent) or name
     # The URL of an exposed service is global, so its name must differ from those of all owners.
-    if name_in_use(state, command.spec, "" if command.spec.is_exposed else command.owner) is None:
+    if name_in_use(state, command.spec, "" if command.spec.is_exposed else command.owner, command.agent) is None:
         return name
     return free_name(state.job_table.live_names, name, first=state.job_table.lowest_suffix(name))
 
@@ -165,7 +169,15 @@ def admitted(state: ClusterState, owner: str, spec: JobSpec, before: JobSpec | N
     return obstacle_to_secrets(state, owner, spec) or within_limits(state, owner, spec, before)
 
 
-def new_job(state: ClusterState, id: JobId, spec: JobSpec, indices: ranges.Ranges = (), *, owner: str = "") -> Job:
+def new_job(
+    state: ClusterState,
+    id: JobId,
+    spec: JobSpec,
+    indices: ranges.Ranges = (),
+    *,
+    owner: str = "",
+    agent: TokenId | None = None,
+) -> Job:
     """Return a job as it is submitted to `state`, which must have its dependencies."""
     others = (state.jobs[JobId(each)] for each in dict.fromkeys((*spec.after, *spec.after_any)))
     job = Job(
@@ -174,6 +186,7 @@ def new_job(state: ClusterState, id: JobId, spec: JobSpec, indices: ranges.Range
         revision=1,
         spec=spec,
         owner=owner,
+        agent=agent,
         submitted_at_utc=state.time_utc,
         submitted_at_index=state.index,
         replicas=() if spec.completions else tuple(Replica(index=index) for index in range(spec.replicas * spec.ranks)),

@@ -21,6 +21,7 @@ class EndedJob(Struct, frozen=True, kw_only=True):
     ended_at_utc: float
     reuse: str | None
     snapshot: str | None = None
+    agent: str | None = None
 
 
 class FilesQuery(Struct, frozen=True):
@@ -49,6 +50,7 @@ def ended_job(job: Job) -> EndedJob:
         result=job.outcome.result,
         ended_at_utc=job.ended_at_utc or 0.0,
         reuse=job.spec.reuse,
+        agent=job.agent,
         snapshot=None if job.spec.snapshot is None else job.spec.snapshot.directory,
     )
 

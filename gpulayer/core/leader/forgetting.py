@@ -123,10 +123,15 @@ def _surplus_jobs(state: ClusterState) -> list[JobId]:
     for job in ended:
         seen[job.owner] += 1
         is_among_latest = seen[job.owner] > totals[job.owner] * (1 - LATEST_SHARE)
-        if not is_among_latest and job.retention.is_empty:
+        if not is_among_latest and job.retention.is_empty and job.reported is None:
             early.add(job.id)
     ended.sort(key=lambda job: job.id not in early)
-    return list(islice(eviction_order([(job.id, job.owner, 1) for job in ended]), surplus))
+    # A runaway agent counts as an owner of its own, and so cannot push its person's jobs out.
+    return list(islice(eviction_order([(job.id, _holder(job), 1) for job in ended]), surplus))
+
+
+def _holder(job: Job) -> str:
+    return job.owner if job.agent is None else f"agents of {job.owner}"
 
 
 def asks_if_empty(state: ClusterState, job: Job) -> bool:

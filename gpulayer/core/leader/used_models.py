@@ -177,7 +177,7 @@ def _obstacle(state: ClusterState, job: Job, now_utc: float) -> Reason | None:
             return Reason(code="dependency_failed", text=f"its model {used.name} {why}", hint=hint)
         if not may_call(state, job.owner, job.spec, state.jobs[used.job]):
             return Reason(code="dependency_failed", text=f"its model {used.name} is no longer open to {job.owner}")
-    if job.awaited or job.begin_utc or job.is_on_hold or not job.unplaced:
+    if job.is_kept_out or not job.unplaced:
         return NOT_LOADED
     for used in job.spec.used_models:
         model = state.jobs[used.job]

@@ -82,7 +82,7 @@ class LeaderCounts:
 
 def _is_queued(job: Job) -> bool:
     """Return whether a job has nothing placed and waits for resources, and not for a dependency or a backoff."""
-    if job.outcome is not None or job.awaited or job.begin_utc or job.is_on_hold or not is_waiting(job):
+    if job.outcome is not None or job.is_kept_out or not is_waiting(job):
         return False
     if not job.replicas:
         return bool(job.startable_tasks)

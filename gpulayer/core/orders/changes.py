@@ -60,6 +60,7 @@ def _orders(state: ClusterState, job: Job, replica: Replica) -> list[Order]:
             secrets=assigned_secrets(state, job, instance.revision),
             owner=job.owner_of(instance.revision) if _needs_owner(job.spec_of(instance.revision)) else "",
             job_number=job.number,
+            is_of_agent=job.agent is not None,
             save_seconds_max=job.save_seconds_max,
             is_first_rank_gone=_saves_as_gang(job) and not job.replicas[0].instances,
         )

@@ -95,6 +95,9 @@ def _of_reserved(draft: Draft, need: Need, releases: Releases, unknown: Outlook)
         rooms = draft.site.claims.of(job)[: need.ranks]
         nodes = tuple(room.node for room in rooms)
         going = [release for room in rooms for each in room.awaited for release in releases.of(each)[:1]]
+        if not going:  # its room is free, but a replica also waits for its predecessor to leave the node
+            old = (each for replica in job.replicas for each in replica.others if each.withdrawn and each.node in nodes)
+            going = [release for each in old for release in releases.of(each)[:1]]
     behind = tuple(each.job.id for each in going if each.is_queued)
     in_the_way = _going(draft, job, _running_in_the_way(draft, going, behind))
     found = replace(unknown, is_reserved=True, nodes=nodes, in_the_way=in_the_way, behind=behind)

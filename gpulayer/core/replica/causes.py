@@ -24,6 +24,8 @@ LLAMA_CPP_WITHOUT_GPU = "warning: no usable GPU found"
 
 
 class Cause(NamedTuple):
+    code: str
+    """Stable, for programs."""
     pattern: str
     step: str
     is_of_request: bool = False
@@ -49,14 +51,16 @@ def of_older_build(title: str) -> tuple[Cause, ...]:
     too_new = f"the model is too new for {title}"
     lacks_option = f"{title}, lacks that option"
 
-    def cause(pattern: str, problem: str, step: str) -> Cause:
+    def cause(code: str, pattern: str, problem: str, step: str) -> Cause:
         fault = BuildFault(problem, is_of_conda_forge=True)
-        return Cause(pattern, f"{problem}; {step}", is_of_request=True, fault=fault)
+        return Cause(code, pattern, f"{problem}; {step}", is_of_request=True, fault=fault)
 
     return (
-        cause(_UNKNOWN_TO_LLAMA_CPP, too_new, newer),
-        cause(_UNKNOWN_OPTION, lacks_option, "correct the arguments after --"),
-        cause(_GPU_IS_FULL, "the model does not fit into the GPU's free memory", _NEEDS_LESS_MEMORY),
+        cause("model_unknown", _UNKNOWN_TO_LLAMA_CPP, too_new, newer),
+        cause("bad_arguments", _UNKNOWN_OPTION, lacks_option, "correct the arguments after --"),
+        cause(
+            "gpu_out_of_memory", _GPU_IS_FULL, "the model does not fit into the GPU's free memory", _NEEDS_LESS_MEMORY
+        ),
     )
 
 
@@ -64,6 +68,7 @@ def of_older_build(title: str) -> tuple[Cause, ...]:
 OF_ANY_BUILD = (
     # The request.
     Cause(
+        "bad_arguments",
         r"unrecognized arguments|error: argument |ambiguous option|error: invalid argument:|while handling argument"
         r"|No such option|Invalid value for|unexpected extra argument",
         "correct the engine's arguments after --",
@@ -71,86 +76,115 @@ OF_ANY_BUILD = (
         job_step="correct the command's arguments",
     ),
     Cause(
+        "remote_code_needed",
         r"trust.remote.code",
         "the model needs its own code; if you trust that, add -- --trust-remote-code",
         is_of_request=True,
         job_step="",
     ),
-    Cause(r"greater than the derived max_model_len", "pass a shorter --max-model-len", is_of_request=True),
     Cause(
+        "context_too_long",
+        r"greater than the derived max_model_len",
+        "pass a shorter --max-model-len",
+        is_of_request=True,
+    ),
+    Cause(
+        "model_not_divisible",
         r"divisible by tensor parallel size|too large tensor parallel size",
         "the model cannot be divided among this many GPUs; choose another number of --gpus",
         is_of_request=True,
     ),
     Cause(
+        "model_unknown",
         r"unknown model architecture|architectures .* are not supported|does not recognize this architecture"
         r"|is not a registered model|has no vLLM implementation|Unknown quantization method",
         "this version of the engine does not know the model; choose another --engine or --image",
         is_of_request=True,
         job_step="this version of the library does not know the model; install a newer one",
     ),
-    Cause(r"GatedRepoError|gated repo", "request access on the hub, and pass your token with --secret HF_TOKEN"),
-    # Memory and disk.
-    Cause(r"Free memory on device", "another process uses the GPU's memory; end it, or choose another --node"),
     Cause(
+        "repository_gated",
+        r"GatedRepoError|gated repo",
+        "request access on the hub, and pass your token with --secret HF_TOKEN",
+    ),
+    # Memory and disk.
+    Cause(
+        "gpu_memory_taken",
+        r"Free memory on device",
+        "another process uses the GPU's memory; end it, or choose another --node",
+    ),
+    Cause(
+        "shared_memory_full",
         r"/dev/shm|insufficient shared memory|workers are out of shared memory|shared memory\(shm\)",
         "/dev/shm is too small or full; in a container, raise --shm-size",
     ),
     Cause(
+        "host_out_of_memory",
         r"DefaultCPUAllocator|^MemoryError|std::bad_alloc|killed by signal: Killed",
         "the host has run out of memory; use fewer workers, or reserve more with --memory",
     ),
     Cause(
+        "gpu_out_of_memory",
         r"out of memory|OutOfMemoryError|No available memory for the cache|KV cache is needed|Not enough memory"
         r"|failed to allocate|can be stored in KV cache|STATUS_ALLOC_FAILED",
         _NEEDS_LESS_MEMORY,
         is_of_request=True,
         job_step="use smaller batches, or request a larger GPU with --gpu-memory",
     ),
-    Cause(r"No space left on device|Disk quota exceeded", "free space on the node, or reserve it with --disk"),
+    Cause(
+        "disk_full", r"No space left on device|Disk quota exceeded", "free space on the node, or reserve it with --disk"
+    ),
 )
 # The first match wins, so a cause comes before the errors that it leads to.
 CAUSES = (
     *OF_ANY_BUILD,
     # The build.
     Cause(
+        "driver_too_old",
         r"driver on your system is too old|driver version is insufficient",
         _NEWER_DRIVER,
         fault=BuildFault("the driver is too old for it"),
     ),
     Cause(
+        "driver_too_old",
         r"PTX was compiled with an unsupported toolchain|Unsupported \.version|kernel image is invalid",
         _NEWER_DRIVER,
         fault=BuildFault("the driver is too old for one of its kernels", is_of_kernel=True),
     ),
     Cause(
+        "kernel_missing",
         r"no kernel image is available|invalid device function",
         f"this build has no kernel for the GPU; {_ANOTHER_BUILD}",
         job_step="this build has no kernel for the GPU; install one that has, or select GPUs with --compute-capability",
         fault=BuildFault("it lacks a kernel for the GPU", is_of_kernel=True),
     ),
     Cause(
+        "gpu_too_old",
         r"only supported on GPUs with compute capability|only supports Ampere|not supported for the current GPU"
         r"|not supported in this architecture",
         "the GPU is too old for this data type or kernel; use float16, or select GPUs with --compute-capability",
     ),
     Cause(
+        "compiler_missing",
         r"Failed to find C compiler|Python\.h|CalledProcessError.*cuda_utils",
         "install a compiler and Python's headers on the node: apt install gcc libc6-dev python3-dev",
         fault=BuildFault("it cannot compile on that host"),
     ),
     Cause(
+        "cuda_toolkit_missing",
         r"\bnvcc\b|Ninja build failed|CUDA_HOME|(?:FlashInfer|DeepGEMM) backend is (?:not |un)available",
         "it compiles kernels; use an image, or name a CUDA toolkit of PyTorch's version with --env CUDA_HOME=PATH",
         fault=BuildFault("it needs a CUDA toolkit", is_of_kernel=True),
     ),
     Cause(
+        "attention_backend",
         r"Selected backend .* is not valid|No valid attention backend",
         f"the attention backend does not suit this model and GPU; {_ANOTHER_BUILD}, or another -- --attention-backend",
         job_step="the attention backend does not suit this model and GPU; choose another",
         fault=BuildFault("its attention backend does not suit the model"),
     ),
     Cause(
+        "library_mismatch",
         r"cannot open shared object file|undefined symbol|version .(?:GLIBC|CXXABI)\S* not found"
         r"|Could not load (?:this library|libtorchcodec)|operator torchvision::\w+ does not exist",
         f"a library is missing or does not match; {_ANOTHER_BUILD}",
@@ -158,74 +192,115 @@ CAUSES = (
         fault=BuildFault("a library does not load"),
     ),
     Cause(
+        "cpu_only_build",
         r"Torch not compiled with CUDA",
         "this PyTorch is built for CPUs; install one for CUDA",
         fault=BuildFault("its PyTorch is built for CPUs"),
     ),
     Cause(
+        "package_missing",
         r"^ModuleNotFoundError|: command not found$",
         _ANOTHER_BUILD,
         job_step="install the package with --setup, or use an --image",
     ),
     # The driver and the GPUs.
-    Cause(DRIVER_ERROR, "the node's driver or GPU does not work; run gpulayer doctor --gpus there"),
+    Cause("driver_broken", DRIVER_ERROR, "the node's driver or GPU does not work; run gpulayer doctor --gpus there"),
     Cause(
+        "no_gpu",
         rf"{NO_GPU}|Failed to infer device type",
         "the engine sees no GPU; run gpulayer doctor --gpus on the node",
         job_step="request a GPU with --gpus 1; if the job has one, run gpulayer doctor --gpus on its node",
     ),
     Cause(
+        "too_few_gpus",
         r"invalid device ordinal|Duplicate GPU detected|number of available GPUs",
         "the program uses more GPUs than it has; they are numbered from 0, and --gpus sets how many there are",
     ),
     Cause(
+        "kernel_failed",
         r"illegal (?:memory access|instruction was)|device-side assert|misaligned address|unspecified launch failure"
         r"|STATUS_(?:EXECUTION_FAILED|INTERNAL_ERROR)|GPU program failed to execute",
         "a kernel has failed, often at an index that is out of range; --env CUDA_LAUNCH_BLOCKING=1 shows which",
     ),
-    Cause(r"re-initialize CUDA in forked", "start the subprocesses with multiprocessing's method spawn"),
-    # Other ranks.
-    Cause(r"address already in use", "another process has that port; use $PORT, or $MASTER_PORT for a rendezvous"),
-    Cause(r"peer access is not supported", "these GPUs cannot copy directly; add --env NCCL_P2P_DISABLE=1"),
     Cause(
+        "cuda_after_fork", r"re-initialize CUDA in forked", "start the subprocesses with multiprocessing's method spawn"
+    ),
+    # Other ranks.
+    Cause(
+        "port_in_use",
+        r"address already in use",
+        "another process has that port; use $PORT, or $MASTER_PORT for a rendezvous",
+    ),
+    Cause(
+        "peer_access", r"peer access is not supported", "these GPUs cannot copy directly; add --env NCCL_P2P_DISABLE=1"
+    ),
+    Cause(
+        "ranks_differ",
         r"mismatch between collectives|expects same model across all ranks|Expected to have finished reduction",
         "the ranks differ in their models or their steps; --env TORCH_DISTRIBUTED_DEBUG=DETAIL shows where",
     ),
-    Cause(r"ibv_(?:reg_mr|create)\w* failed", "RDMA cannot lock memory; gpulayer doctor checks the node's limit"),
     Cause(
+        "rdma_memory",
+        r"ibv_(?:reg_mr|create)\w* failed",
+        "RDMA cannot lock memory; gpulayer doctor checks the node's limit",
+    ),
+    Cause(
+        "infiniband",
         r"NCCL WARN.*(?:NET/IB|ibv_)",
         "InfiniBand or RoCE has failed; select the cards with --env NCCL_IB_HCA=NAME, or try --env NCCL_IB_DISABLE=1",
     ),
     Cause(
+        "wrong_network",
         r"NCCL WARN.*(?:Connect to|no socket interface|Could not find NET)",
         "NCCL uses a network that does not connect the nodes; name another with --env NCCL_SOCKET_IFNAME=NAME",
     ),
-    Cause(r"nvls\.cc.* NCCL WARN", "check the node's fabric manager, or try --env NCCL_NVLS_ENABLE=0"),
-    Cause(r"p2p\.cc.* NCCL WARN", "test the GPUs with gpulayer doctor --gpus, and try --env NCCL_P2P_DISABLE=1"),
-    Cause(r"NCCL WARN (?:nvml|Cuda failure)", "NCCL cannot use a GPU; run gpulayer doctor --gpus on its node"),
+    Cause("nvlink_fabric", r"nvls\.cc.* NCCL WARN", "check the node's fabric manager, or try --env NCCL_NVLS_ENABLE=0"),
     Cause(
+        "peer_access",
+        r"p2p\.cc.* NCCL WARN",
+        "test the GPUs with gpulayer doctor --gpus, and try --env NCCL_P2P_DISABLE=1",
+    ),
+    Cause(
+        "nccl_gpu", r"NCCL WARN (?:nvml|Cuda failure)", "NCCL cannot use a GPU; run gpulayer doctor --gpus on its node"
+    ),
+    Cause(
+        "collective_timeout",
         r"Watchdog caught collective",
         "a rank did not join the others, so read its output; if this happens at once, try --env NCCL_P2P_DISABLE=1",
     ),
     Cause(
+        "rank_unreachable",
         r"DistNetworkError|DistStoreError|Rendezvous\w+Error|connectFullMesh|Connection closed by (?:remote )?peer",
         "a rank has ended or is unreachable; read its output, and test the network with gpulayer doctor --gpus --all",
     ),
     Cause(
+        "nccl_error",
         r"NCCL error|nccl(?:System|Internal|Remote|UnhandledCuda)Error",
         "test the network with gpulayer doctor --gpus --all; --env NCCL_DEBUG=INFO shows NCCL's reason",
     ),
     # Without another cause.
-    Cause(r"exitcode ?: -9", "a rank was killed, usually for lack of host memory; reserve more with --memory"),
     Cause(
-        r"exitcode ?: -7|SIGBUS", "a bus error usually means that /dev/shm is full; in a container, raise --shm-size"
+        "host_out_of_memory",
+        r"exitcode ?: -9",
+        "a rank was killed, usually for lack of host memory; reserve more with --memory",
     ),
-    Cause(r"exitcode ?: -11|Segmentation fault", "native code has crashed; --env PYTHONFAULTHANDLER=1 shows where"),
     Cause(
+        "shared_memory_full",
+        r"exitcode ?: -7|SIGBUS",
+        "a bus error usually means that /dev/shm is full; in a container, raise --shm-size",
+    ),
+    Cause(
+        "native_crash",
+        r"exitcode ?: -11|Segmentation fault",
+        "native code has crashed; --env PYTHONFAULTHANDLER=1 shows where",
+    ),
+    Cause(
+        "weights_damaged",
         r"SafetensorError|while deserializing header|PytorchStreamReader failed|invalid load key",
         "a file of weights is cut off or is not what its name says; check its size, and fetch it again",
     ),
     Cause(
+        "python_exception",
         r"^(?:Key|Attribute|Type|Assertion|NotImplemented|Import)Error",
         f"this version of the engine may not support the model or these arguments; {_ANOTHER_BUILD}",
         job_step="",

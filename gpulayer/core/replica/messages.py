@@ -385,6 +385,7 @@ class Order(Struct, frozen=True, kw_only=True):
     save_seconds_max: float = 0.0
     is_first_rank_gone: bool = False
     """For a rank with time to save: rank 0 no longer needs it, as it would in a barrier."""
+    is_of_agent: bool = False
 
 
 class OrdersChanged(Struct, frozen=True, kw_only=True):

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
+from gpulayer.core.cluster import gpu_budgets
 from gpulayer.core.cluster.checkpoints import UNAVAILABLE, is_stranded
 from gpulayer.model import ranges
 from gpulayer.model.ids import NodeId
@@ -92,13 +93,26 @@ def reason_of_stranded(job: Job, replica: Replica, nodes: Mapping[NodeId, Node])
     return Reason(code=UNAVAILABLE, text=f"the checkpoint of replica {stranded.index} is only on the lost {names}")
 
 
-def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
-    """Return why an unplaced replica is not in the queue, if it waits for something other than resources."""
+def reason_of_budget(job: Job) -> Reason | None:
+    if job.spent_budget is None:
+        return None
+    hint = f"an admin can raise the budget with `gpulayer policy set --owner {job.owner} --gpu-hours N/month`"
+    return Reason(code="gpu_hours_spent", text=gpu_budgets.describe(job.owner, job.spent_budget), hint=hint)
+
+
+def _reason_of_hold(job: Job) -> Reason:
     if job.is_held_for_owner:
         hint = f"an admin sees why with `gpulayer cluster people {job.owner}`"
         return Reason(code="held", text=f"held while {job.owner} has no access", hint=hint)
+    return Reason(code="held", text="held by a user", hint="`gpulayer job release JOB` returns it to the queue")
+
+
+def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
+    """Return why an unplaced replica is not in the queue, if it waits for something other than resources."""
     if job.is_on_hold:
-        return Reason(code="held", text="held by a user", hint="`gpulayer job release JOB` returns it to the queue")
+        return _reason_of_hold(job)
+    if job.spent_budget is not None and not replica.attempts:
+        return reason_of_budget(job)
     if job.begin_utc:
         return Reason(code="deferred", text=f"waiting until {format_time(job.begin_utc, seen_from_utc=0)}")
     if job.pending is not None and job.is_placeholder:
@@ -139,6 +153,8 @@ def next_while_waiting(replica: Replica, reason: Reason | None, now_utc: float) 
             return f"ends as lost unless its node returns before {limit}"
         case "held":
             return "joins the queue when it is released"
+        case "gpu_hours_spent":
+            return "joins the queue when its owner has GPU-hours again"
         case "deferred":
             return "joins the queue at that time"
         case "checkpoint_unavailable":

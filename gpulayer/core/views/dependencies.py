@@ -16,19 +16,22 @@ from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.trees.job_paths import is_job_path, parse_job_path
 
 
-def with_dependency_ids(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
+def with_dependency_ids(state: ClusterState, spec: JobSpec, owner: str, agent: str | None = None) -> JobSpec:
     """Replace each JOB[:PATH] with the job's id, and add the paths to `inputs`."""
     inputs = set(spec.inputs)
     ids = {}
     for text in spec.dependencies:
         name, _, path = text.partition(":")
-        ids[text] = (job := resolve_job(state, name, owner)).id
+        ids[text] = (job := resolve_job(state, name, owner, agent)).id
         if path:
             inputs.add(Input(name=job.name, path=posixpath.normpath(path), job=job.id))
     by_name: dict[str, JobId] = {}
     for each in sorted(inputs):
         if spec.requirements.user not in (None, state.jobs[each.job].spec.requirements.user):
             message = f"after: the role user can read the files of its own jobs only, and {each.name} is not one"
+            raise PermissionDenied(message, hint="omit the path to wait for the job", field="after")
+        if agent not in (None, state.jobs[each.job].agent):
+            message = f"after: an agent can read the files of its own jobs only, and {each.name} is not one"
             raise PermissionDenied(message, hint="omit the path to wait for the job", field="after")
         if by_name.setdefault(each.name, each.job) != each.job:
             raise InvalidRequest(f"two jobs with paths are named {each.name}", hint="take files from one of them")

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.shared_directory import overlaps_with_retries
 from gpulayer.core.serving.llama_conda import conda_build_in
 from gpulayer.core.views.batches import (
+    reason_of_budget,
     shown_replicas,
     tasks_view,
 )
@@ -128,6 +129,8 @@ def job_view(
         engine_builds=_engine_builds(job),
         left_files=left_behind(job, node_names),
         use=job.use,
+        agent=job.agent,
+        spent_budget=job.spent_budget,
         reservation=job.reservation if job.reservation is not None and job.waiting_replicas() else None,
     )
 
@@ -223,7 +226,7 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
     if job.stopping is not None:
         return job.stopping.reason
     if state == "running":
-        return None
+        return reason_of_budget(job)  # for the further tasks of an array
     if state == "stopping":
         return _reason_of_sync(replicas)
     if state == "parked":
@@ -238,9 +241,7 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
     if (
         len(replicas) == 1
         or job.tasks is not None
-        or (
-            state == "waiting" and (job.awaited or job.begin_utc or job.models_wait or job.is_on_hold or job.spec.nodes)
-        )
+        or (state == "waiting" and (job.is_kept_out or job.models_wait or job.spec.nodes))
     ):
         return worst.reason
     summary = f"{_ready_of(job, replicas)}; replica {worst.index}: {worst.reason.text or worst.reason.code}"

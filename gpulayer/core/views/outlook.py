@@ -59,6 +59,8 @@ def _why_unknown(outlook: Outlook) -> Advice:
         return Advice("it is not known when the jobs in the way give up their room")
     if outlook.behind:
         return Advice("the room that it needs is reserved for other jobs", f"{borrowing} ends in time")
+    if outlook.is_reserved and outlook.nodes:
+        return Advice("its place is reserved, and it starts when the node is ready for it")
     if outlook.is_reserved:
         return Advice("it waits for room in its owner's limits, and for a node only after that")
     return Advice("it has no reservation yet, so other jobs may still go first")

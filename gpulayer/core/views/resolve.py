@@ -18,8 +18,8 @@ CANDIDATES_SHOWN = 5
 NEAR_NAMES_MAX = 500
 
 
-def resolve_job(state: ClusterState, text: str, owner: str = "") -> Job:
-    """Return the job that `text` names when `owner` uses it.
+def resolve_job(state: ClusterState, text: str, owner: str = "", agent: str | None = None) -> Job:
+    """Return the job that `text` names when `owner`, or that agent of theirs, uses it.
 
     Tries an id, a name or a number, then a prefix of an id or of a live job's name, and then the name of a model from
     `serve`. At each step the owner's jobs come first, even ended ones. Raises InvalidRequest for an ambiguous prefix or
@@ -34,7 +34,7 @@ def resolve_job(state: ClusterState, text: str, owner: str = "") -> Job:
             hint = f"the array is {job.number}; gpulayer job stop {job.number}_{index} cancels only that task"
             raise InvalidRequest(message, hint=hint, code=TASK_NUMBER)
         return job
-    found = state.jobs.get(JobId(text)) or (newest_named(state, text, {owner}) if owner else None)
+    found = state.jobs.get(JobId(text)) or (own_named(state, text, owner, agent) if owner else None)
     if found is None and state.live_job_named(text) is None:
         check_sole_owner(state, text)
     if (found := found or newest_named(state, text)) is not None:
@@ -43,6 +43,7 @@ def resolve_job(state: ClusterState, text: str, owner: str = "") -> Job:
         job for job in state.jobs.values() if job.id.startswith(text) or (job.is_live and job.name.startswith(text))
     ]
     begun = [job for job in begun if owner and job.owner == owner] or begun
+    begun = [job for job in begun if owner and job.owner == owner and job.agent == agent] or begun
     if len(begun) == 1 and not _is_numbered_otherwise(text, begun[0].name):
         return begun[0]
     # A handler names no owner, and must find only what the check of its caller's rights has found.
@@ -85,6 +86,15 @@ def check_sole_owner(state: ClusterState, name: str) -> None:
         raise InvalidRequest(f"{len(named)} owners have a job named {name}: {shown}", hint="give the id")
 
 
+def own_named(state: ClusterState, name: str, owner: str, agent: str | None) -> Job | None:
+    """Return the owner's newest job with this name. The caller's own submission comes first, even an ended one."""
+    for job in state.live_jobs_named(name):
+        if (job.owner, job.agent) == (owner, agent):
+            return job
+    named = (job for job in state.jobs.values() if job.name == name and job.owner == owner)
+    return max(named, key=lambda job: (job.agent == agent, job.is_live, job.submitted_at_index, job.id), default=None)
+
+
 def newest_named(state: ClusterState, name: str, owners: Container[str] | None = None) -> Job | None:
     """Return the newest job with this name, among those of `owners` if they are given. A live job is the newest."""
     own = (job for job in state.live_jobs_named(name) if owners is None or job.owner in owners)
@@ -97,8 +107,9 @@ def newest_named(state: ClusterState, name: str, owners: Container[str] | None =
 def dependencies_of_rerun(state: ClusterState, job: Job, ids: tuple[str, ...], owner: str) -> tuple[str, ...]:
     """Return the ids that a rerun of `job` for `owner` waits for: the latest run of each dependency in `ids`.
 
-    A later job with a dependency's name is a run of it only if it has the same owner. A dependency that succeeded and
-    has since been removed is left out. Raises NotFound if another one was removed, and `owner` has no such job.
+    A later job with a dependency's name is a run of it only if it has the same owner and agent. A dependency that
+    succeeded and has since been removed is left out. Raises NotFound if another one was removed, and `owner` has no
+    such job.
     """
     awaited = dict(job.awaited)
     found = set()
@@ -107,12 +118,25 @@ def dependencies_of_rerun(state: ClusterState, job: Job, ids: tuple[str, ...], o
         if first is not None and first.name == job.name:  # the newest job of that name may be `job` itself
             found.add(_latest_rerun(state, first).id)
         elif first is not None:
-            found.add((newest_named(state, first.name, {first.owner, first.owner or owner}) or first).id)
+            found.add(_latest_run(state, first, owner).id)
         elif id in awaited:
-            if (latest := newest_named(state, awaited[id], {job.owner, owner})) is None:
+            if (latest := _newest_of(state, awaited[id], {job.owner, owner}, job.agent)) is None:
                 raise NotFound(f"after: job {awaited[id]} has been removed", hint="submit it again", field="after")
             found.add(latest.id)
     return tuple(sorted(found))
+
+
+def _newest_of(state: ClusterState, name: str, owners: Container[str], agent: str | None) -> Job | None:
+    named = (job for job in state.jobs.values() if job.name == name and job.owner in owners and job.agent == agent)
+    return max(named, key=lambda job: (job.is_live, job.submitted_at_index, job.id), default=None)
+
+
+def _latest_run(state: ClusterState, first: Job, owner: str) -> Job:
+    namesake = _newest_of(state, first.name, {first.owner, first.owner or owner}, first.agent) or first
+    if first.agent is None:
+        return namesake
+    # The person may have rerun their agent's job.
+    return max(namesake, _latest_rerun(state, first), key=lambda job: job.submitted_at_index)
 
 
 def _latest_rerun(state: ClusterState, job: Job) -> Job:

@@ -27,6 +27,7 @@ from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
 from gpulayer.model.jobs.warnings import JobWarning
 from gpulayer.model.jobs.weight_sources import GotRevision, WeightSource
+from gpulayer.model.scheduling.gpu_time import LowBudget
 from gpulayer.model.state.cluster import Interruption, Overlap, Reservation, Rollout
 
 JobState: TypeAlias = Literal[
@@ -164,6 +165,8 @@ class JobView(Struct, frozen=True, kw_only=True):
     engine_builds: tuple[str, ...] = ()
     left_files: tuple[DirectoryView, ...] = ()
     use: ResourceUse | None = None
+    agent: str | None = None
+    spent_budget: LowBudget | None = None
     reservation: Reservation | None = None
     number: int = 0
 

@@ -29,7 +29,7 @@ from gpulayer.model.units import format_duration
 _CLOCK_SLACK_SECONDS = 2.0
 
 
-def resolve_source(state: ClusterState, reference: str, owner: str, user: str | None) -> str:
+def resolve_source(state: ClusterState, reference: str, owner: str, user: str | None, agent: str | None = None) -> str:
     """Return a job:// reference with the job's id, and any other as it is. Raises GpulayerError."""
     if not is_job_path(reference):
         return reference
@@ -38,7 +38,10 @@ def resolve_source(state: ClusterState, reference: str, owner: str, user: str | 
     if not _names_a_job(state, path, owner):
         hint = "see gpulayer job list --all; begin a local path with ./"
         raise NotFound(f"{shown}: no job is named {path.job}", hint=hint, field="weights")
-    job = resolve_job(state, path.job, owner)
+    job = resolve_job(state, path.job, owner, agent)
+    if agent not in (None, job.agent):
+        message = f"{shown}: an agent can read the files of its own jobs only, and {job.name} is not one"
+        raise PermissionDenied(message, hint="name a job of this token", field="weights")
     if user not in (None, job.spec.requirements.user):
         message = f"{shown}: the role user can read the files of its own jobs only, and {job.name} is not one"
         raise PermissionDenied(message, hint="name a job of your own", field="weights")
@@ -83,26 +86,30 @@ def _names_a_job(state: ClusterState, path: JobPath, owner: str) -> bool:
     return bool(path.job in state.jobs or newest_named(state, path.job) or resolve_number(state, path.job, owner))
 
 
-def resolve_sources(state: ClusterState, spec: JobSpec, owner: str, *, may_have_failed: bool = False) -> JobSpec:
+def resolve_sources(
+    state: ClusterState, spec: JobSpec, owner: str, agent: str | None = None, *, may_have_failed: bool = False
+) -> JobSpec:
     needs = spec.requirements
     if not needs.has_job_paths:
         return spec
-    weights = tuple(resolve_source(state, reference, owner, needs.user) for reference in needs.weights)
+    weights = tuple(resolve_source(state, reference, owner, needs.user, agent) for reference in needs.weights)
     if not may_have_failed:
         require_no_failed_source(state, weights)
     return replace(spec, requirements=replace(needs, weights=weights))
 
 
-def resolve_model(state: ClusterState, text: str, owner: str, user: str | None, *, may_clash: bool = False) -> str:
+def resolve_model(
+    state: ClusterState, text: str, owner: str, user: str | None, agent: str | None = None, *, may_clash: bool = False
+) -> str:
     """Like `resolve_source`, for the argument of `serve`, in which A:B may also be a name in Ollama's library."""
     if not has_short_form(text):
-        return resolve_source(state, text, owner, user)
+        return resolve_source(state, text, owner, user, agent)
     path = parse_job_path(text)
     try:
         name = parse_model_name(text)
     except InvalidRequest as error:
         if _names_a_job(state, path, owner):
-            return resolve_source(state, path.reference, owner, user)
+            return resolve_source(state, path.reference, owner, user, agent)
         hint = f"for a job's files, see gpulayer job list --all; for a model, {error.hint}"
         raise InvalidRequest(f"{error.message}, and no job is named {path.job}", hint=hint, field="model") from None
     # Neither another owner's job nor a service takes a model's name away.

@@ -8,3 +8,5 @@ IGNORED = "ignored"
 
 ACCESS_ENDS_HEADER = "gpulayer-access-ends"
 """In a response during the last week of the caller's access: its end, in UTC seconds."""
+# An agent's token begins with this. A unix socket never replaces one that it refuses by the rights of the account.
+AGENT_PREFIX = "gpa_"

@@ -23,7 +23,7 @@ RENEWABLE_SECONDS = 90 * 86400.0
 
 
 def is_login(token: Token) -> bool:
-    return token.role != "invoke" and bool(token.user) and not token.is_from_sign_in
+    return token.role not in ("invoke", "agent") and bool(token.user) and not token.is_from_sign_in
 
 
 def logins_by_name(state: ClusterState) -> dict[str, list[Token]]:
@@ -40,7 +40,7 @@ def expiry_of(token: Token) -> float:
 
 def follows(key: Token, login: Token) -> bool:
     """Return whether a key expires only because this login does."""
-    if key.role != "invoke" or key.holder != login.user or key.expires_at_utc is None:
+    if key.role != "invoke" or key.holder != login.user or key.agent is not None or key.expires_at_utc is None:
         return False
     is_cut_short = key.expires_at_utc < (key.asked_until_utc or math.inf)
     return is_cut_short and key.expires_at_utc == login.expires_at_utc

@@ -84,11 +84,16 @@ def signed_in_person(state: ClusterState, name: str) -> Person | None:
     return person if person is not None and person.signs_in else None
 
 
+def readmits(token: Token, name: str) -> bool:
+    """Return whether a token lets a removed person in. One that they have made for an agent is no admin's decision."""
+    return token.user == name and token.role != "agent"
+
+
 def standing_of(state: ClusterState, name: str) -> Standing:
     person = record_of(state, name)
     if not person.is_restricted:
         return UNRESTRICTED
-    tokens = [each for each in state.tokens.values() if each.user == name] if person.removed_at_utc else []
+    tokens = [each for each in state.tokens.values() if readmits(each, name)] if person.removed_at_utc else []
     return _standing(person, tokens)
 
 
@@ -96,7 +101,8 @@ def restricted_standings(state: ClusterState) -> dict[str, Standing]:
     """Return the standing of everybody who is removed or suspended, or has an end date."""
     tokens = defaultdict[str, list[Token]](list)
     for token in state.tokens.values():
-        tokens[token.user].append(token)
+        if readmits(token, token.user):
+            tokens[token.user].append(token)
     return {
         name: _standing(person, tokens.get(name, []))
         for name, person in (*state.removed_people.items(), *state.people.items())

@@ -91,6 +91,7 @@ REASON_CODES: tuple[str, ...] = (
     "gang_restart",
     "dependency",
     "deferred",
+    "gpu_hours_spent",
     "dependency_failed",
     "preempted",
     "preempting",

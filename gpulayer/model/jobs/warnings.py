@@ -9,7 +9,7 @@ from msgspec import Struct
 from gpulayer.model.ranges import Ranges
 
 WarningCode = Literal[
-    "code_changed", "code_unknown", "input_changed", "old_weights", "weights_changed", "doubtful_weights"
+    "code_changed", "code_unknown", "input_changed", "old_weights", "weights_changed", "doubtful_weights", "bad_result"
 ]
 KeptCode = Literal[WarningCode, "conda_build"]
 """The build that a node has taken from conda-forge is kept like a warning, but a status shows it as a plain fact."""

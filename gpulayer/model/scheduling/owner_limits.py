@@ -17,12 +17,14 @@ GPUS = "max_gpus"
 """The key of the GPU limit, which is also called the quota. model/scheduling/quota.py describes where it is stored."""
 OUTSIDE_BUDGET = "outside_tokens_per_month"
 """The key of the budget that covers only the routes' URLs."""
+GPU_HOURS = "gpu_hours_per_month"
+GPU_HOURS_MAX = 10**9
 
 
 class Limit(NamedTuple):
     option: str
     """Its name on the command line and in files."""
-    kind: Literal["count", "seconds", "size", "cpus", "gpus", "amount"]
+    kind: Literal["count", "seconds", "size", "cpus", "gpus", "amount", "hours"]
     """An amount is a count that may be written as 50k or 2M."""
     least: float
     most: float
@@ -34,6 +36,8 @@ class Limit(NamedTuple):
             return "unlimited"
         if self.kind == "seconds":
             return format_duration(value)
+        if self.kind == "hours":
+            return f"{value:.10g}/month"
         if self.kind == "amount":
             return str(int(value))
         return format_size(int(value)) if self.kind == "size" else f"{value:.10g}"
@@ -47,6 +51,7 @@ class Limit(NamedTuple):
 
 LIMITS: Mapping[str, Limit] = {
     GPUS: Limit("max-gpus", "gpus", 0, QUOTA_GPUS_MAX),
+    GPU_HOURS: Limit("gpu-hours", "hours", 0, GPU_HOURS_MAX),
     "max_priority": Limit("max-priority", "count", 0, 100),
     "max_timeout_seconds": Limit("max-timeout", "seconds", 1, DURATION_MAX),
     "max_stop_grace_seconds": Limit("max-stop-grace", "seconds", 1, DURATION_MAX),

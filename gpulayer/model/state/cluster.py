@@ -13,6 +13,7 @@ from msgspec import Struct
 from msgspec.structs import force_setattr, replace
 
 from gpulayer.model import ranges
+from gpulayer.model.access.agents import Agent
 from gpulayer.model.access.keys import KeyRules, Suspender
 from gpulayer.model.access.owners import token_owner
 from gpulayer.model.access.people import Person, SignInSettings
@@ -27,6 +28,7 @@ from gpulayer.model.jobs.left_files import LeftFiles
 from gpulayer.model.jobs.limits import TOGETHER_MAX
 from gpulayer.model.jobs.pending_weights import MissingUpdate, PendingWeights
 from gpulayer.model.jobs.replica import Assignment, DeviceShare, Outcome, Reason, Saved, SetAside
+from gpulayer.model.jobs.reported import StoredResults
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
 from gpulayer.model.jobs.schedule import Schedule
@@ -36,6 +38,7 @@ from gpulayer.model.jobs.warnings import JobWarning
 from gpulayer.model.jobs.weight_sources import GotRevision, WeightSource, sources_at
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.scheduling.autoscaling import Autoscaling, StartFailure
+from gpulayer.model.scheduling.gpu_time import GpuTime, LowBudget
 from gpulayer.model.scheduling.policy import ClusterPolicy, PastUse
 from gpulayer.model.serving.model_route import ModelRoute
 from gpulayer.model.serving.stand_in import StandIn
@@ -43,11 +46,11 @@ from gpulayer.model.state.applied_set import SetMember
 from gpulayer.model.state.job_table import JobTable
 from gpulayer.model.state.notification import Destination, Outbox
 
-Role = Literal["admin", "submit", "read", "user", "invoke", "consumer"]
-ROLES: tuple[str, ...] = ("admin", "submit", "read", "user", "invoke", "consumer")
+Role = Literal["admin", "submit", "read", "user", "invoke", "consumer", "agent"]
+ROLES: tuple[str, ...] = ("admin", "submit", "read", "user", "invoke", "consumer", "agent")
 """Each of the first three includes the next, and `invoke` is only for gateways.
 
-Each operation declares whether `user` and `consumer` may call it. A consumer only uses models.
+Each operation declares whether `user`, `consumer` and `agent` may call it. A consumer only uses models.
 """
 
 # A service's count of lost nodes is reset after this long without a loss.
@@ -430,6 +433,12 @@ class Job(Struct, frozen=True, kw_only=True):
     """Of the models that it uses (core/cluster/got_revisions.py)."""
     first_run: JobId | None = None
     """For a rerun: the job that was submitted first, also after several reruns."""
+    agent: TokenId | None = None
+    """The agent's token that has submitted it for its owner."""
+    gpu_time: GpuTime = GpuTime()
+    spent_budget: LowBudget | None = None
+    """While it is set, only replicas that have run before are placed (core/cluster/gpu_budgets.py)."""
+    reported: StoredResults | None = None
 
     @property
     def is_placeholder(self) -> bool:
@@ -689,9 +698,15 @@ class Job(Struct, frozen=True, kw_only=True):
             return next((other for each in (replica, *together) for other in each.others), None)
         return replica.others[0] if replica.others and self.spec.is_at_most_once else None
 
+    @property
+    def is_kept_out(self) -> bool:
+        """Whether other jobs, a start time, a hold or its owner's budget keep all of it out of the queue."""
+        awaits_budget = self.spent_budget is not None and (self.tasks is None or not self.replicas)
+        return bool(self.awaited or self.begin_utc or self.is_on_hold or awaits_budget)
+
     def waiting_replicas(self) -> list[int]:
         """Return the indexes of the replicas that need a placement and are not blocked."""
-        if self.stopping is not None or self.awaited or self.begin_utc or self.models_wait or self.is_on_hold:
+        if self.stopping is not None or self.is_kept_out or self.models_wait:
             return []
         if self.spec.has_groups:
             return self._waiting_ranks()
@@ -732,6 +747,8 @@ class Job(Struct, frozen=True, kw_only=True):
         room = min(TOGETHER_MAX, self.spec.tasks_at_once - placed)
         if room <= 0:
             return []
+        if self.spent_budget is not None:
+            return waiting[:room]
         room_for_new = min(room - len(waiting), PARALLELISM_MAX - len(self.replicas))
         new = islice(ranges.members(self.startable_tasks), max(0, room_for_new))
         return [*waiting[:room], *new]
@@ -757,6 +774,8 @@ class Token(Struct, frozen=True, kw_only=True):
     asked_until_utc: float | None = None
     """For a key that its login's expiry has cut short: the end that its creator asked for, if they named one."""
     suspended_by: Suspender | None = None
+    agent: TokenId | None = None
+    """For a key: the agent's token that has created it, and with which it ends."""
 
     @property
     def owner(self) -> str:
@@ -841,6 +860,11 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """The longest time between two entries, if over a day. The cluster was idle or off, or a clock was wrong."""
     last_changes: Mapping[str, float] = {}
     """When each person last changed something. It is not in `people`, from which the gateways' keys are derived."""
+    agents: Mapping[TokenId, Agent] = {}
+    gpu_time: Mapping[str, GpuTime] = {}
+    """By owner: what counts against a monthly budget, whether or not they have one."""
+    low_budgets: Mapping[str, LowBudget] = {}
+    """By owner."""
 
     def __post_init__(self) -> None:
         if type(self.jobs) is not JobTable:

@@ -444,6 +444,25 @@ _ROWS: tuple[Feature, ...] = (
     ),
     Feature(level=6, name="the last use of keys", formats=("Batch.used_at_utc", "TokenLedger.used_at_utc")),
     Feature(level=6, name="giving a model away", formats=("GiveJob", "PastRevision.owner", "KeyRules.given_away")),
+    Feature(
+        level=6,
+        name="budgets of GPU-hours",
+        formats=(
+            *("Job.gpu_time", "Job.spent_budget", "ClusterState.gpu_time", "ClusterState.low_budgets"),
+            *("CheckBudgets", "SetOwnerLimits.changes=gpu_hours_per_month"),
+        ),
+    ),
+    Feature(
+        level=6,
+        name="tokens for agents",
+        formats=(
+            *("CreateAgent", "EndAgent", "ForgetAgent", "ClusterState.agents", "Job.agent", "SubmitJob.agent"),
+            *("Token.role=agent", "Token.agent", "CreateToken.role=agent", "CreateToken.agent", "Order.is_of_agent"),
+        ),
+    ),
+    Feature(level=6, name="results that jobs report", formats=("Job.reported",)),
+    # Not gated: `apply` ignores the field below level 6, as older nodes do.
+    Feature(level=0, name="reporting a result", formats=("ReplicaEnded.reported",)),
     # Add new features above this line.
 )
 

@@ -35,6 +35,8 @@ LATER_TROUBLE = (
     "node.disk_low",
     "node.cannot_free_space",
     "person.ending",
+    "gpu_hours.low",
+    "gpu_hours.spent",
 )
 KINDS = (*TROUBLE, "job.succeeded", "job.cancelled", *LATER_TROUBLE, "results.expired", "job.interrupted")
 TEST = "notification.test"

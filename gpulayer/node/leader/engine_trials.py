@@ -246,7 +246,7 @@ class EngineTrials:
         id = next((each.id for each in probes_like(cluster.state, probe.spec, trial.job.owner) if each.is_live), None)
         if id is None:
             id = new_job_id()
-            await cluster.propose(SubmitJob(job=id, spec=probe.spec, owner=trial.job.owner))
+            await cluster.propose(SubmitJob(job=id, spec=probe.spec, owner=trial.job.owner, agent=trial.job.agent))
         with trio.move_on_after(PROBE_SECONDS_MAX), trio.move_on_after(QUEUE_SECONDS_MAX) as stalled:
             while cluster.leads and self._trials.get((trial.job.id, trial.job.revision)) is trial:
                 job = cluster.state.jobs.get(id)

@@ -22,6 +22,7 @@ from gpulayer.core.cluster.credentials import KEY_BYTES
 from gpulayer.core.cluster.key_rotation import next_step
 from gpulayer.core.cluster.maintenance import overdue_drains
 from gpulayer.core.cluster.node_blocks import overdue_blocks
+from gpulayer.core.leader import budget_ends
 from gpulayer.core.leader.access_ends import AccessEnds
 from gpulayer.core.leader.autoscaler import Autoscaler, AutoscalerEvent
 from gpulayer.core.leader.core import ClosedNodesChanged, Leader, LeaderEvent, ProposalFailed, Propose, StateAdvanced
@@ -418,6 +419,8 @@ class LeaderLoop:
             state = self.raft.state.value
             now_utc = self.raft.callbacks.now_utc()
             commands: list[Command] = [*access_ends.due(state, now_utc), *timetable.due(state, now_utc)]
+            # Cluster time doubts a jump of the clock for a while, and a cancellation cannot be undone.
+            commands += budget_ends.due(state, self.raft.now_utc())
             for proposal in [self.raft.propose_nowait(command) for command in commands]:
                 with suppress(GpulayerError):  # the next round decides again
                     await proposal.wait()

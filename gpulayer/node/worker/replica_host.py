@@ -57,6 +57,7 @@ from gpulayer.runtime.pki.secret_keys import SecretKeys
 from gpulayer.runtime.process.account_lookup import AccountSettings
 from gpulayer.runtime.process.attempt_context import ProvideInputs, ProvideRequeuedFiles, ServeJob
 from gpulayer.runtime.process.environment import PATH_DEFAULT
+from gpulayer.runtime.process.result_file import read_result
 from gpulayer.runtime.process.supervisor import Supervisor
 from gpulayer.runtime.storage.data_dir import DataDir
 from gpulayer.runtime.storage.known_devices import KnownDevices
@@ -287,7 +288,9 @@ class ReplicaHost:
         report = report_of(effect)
         done = effect.effect
         if isinstance(report, ReplicaEnded):
-            self._report(replace(report, use=self.use.get(effect.attempt)))
+            # Without a thread, which the release could overtake. The file is small, and usually cached.
+            reported = read_result(self.supervisor.sandbox_path(effect.attempt))
+            self._report(replace(report, use=self.use.get(effect.attempt), reported=reported))
         elif isinstance(report, ReplicaAccepted) and self._has_lost_gpu(effect.attempt):
             self._report(replace(report, has_no_work=True))
         elif report is not None:

@@ -21,7 +21,13 @@ STATES.update(TIMEOUT="TO", OUT_OF_MEMORY="OOM", NODE_FAIL="NF")
 _BY_STATE = {"waiting": "PENDING", "running": "RUNNING", "stopping": "COMPLETING", "succeeded": "COMPLETED"}
 _BY_STATE.update(failed="FAILED", cancelled="CANCELLED", lost="NODE_FAIL")
 _BY_FAILURE = {"timeout": "TIMEOUT", "out_of_memory": "OUT_OF_MEMORY", "dependency_failed": "CANCELLED"}
-_REASONS = {"queued": "Resources", "dependency": "Dependency", "deferred": "BeginTime", "requeued": "BeginTime"}
+_REASONS = {
+    "queued": "Resources",
+    "dependency": "Dependency",
+    "deferred": "BeginTime",
+    "gpu_hours_spent": "AssocGrpGRESMinutes",
+    "requeued": "BeginTime",
+}
 _REASONS.update(retrying="BeginTime", timeout="TimeLimit", exit_nonzero="NonZeroExitCode", exit_zero="None")
 _REASONS.update(cancelled="None", dependency_failed="DependencyNeverSatisfied", bad_workdir="WorkDirMissing")
 _REASONS.update(held="JobHeldUser")

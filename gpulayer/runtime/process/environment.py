@@ -16,6 +16,7 @@ from types import MappingProxyType
 
 from gpulayer.core.replica.gpu_ids import GpuNames, cuda_uuid
 from gpulayer.core.replica.messages import Order
+from gpulayer.model.access.headers import AGENT_PREFIX
 from gpulayer.model.jobs.batch import MASTER_PORTS
 from gpulayer.model.jobs.git import git_variables
 from gpulayer.model.jobs.inputs import INPUTS_DIRECTORY
@@ -24,6 +25,7 @@ from gpulayer.model.trees.weights import variables_of
 from gpulayer.model.units import MILLI
 from gpulayer.runtime.checkpoints.work_path import MOUNTED, TEMPORARY
 from gpulayer.runtime.net.interfaces import GangInterface
+from gpulayer.runtime.process.result_file import result_path
 from gpulayer.shim.account import Account, temporary_directory
 
 # What a login shell would provide. The daemon's other variables (sockets, tokens, watchdog) must not leak into runs.
@@ -148,6 +150,9 @@ def _program_defaults(order: Order, work: str, host: str, port: int | None) -> d
         found["TMPDIR"] = f"{MOUNTED}/{TEMPORARY}"
     if order.spec.kind == "service" and order.spec.expose:
         found["GRADIO_ROOT_PATH"] = _url_prefix(order)  # Gradio ignores X-Forwarded-Prefix
+    if order.is_of_agent:
+        # No daemon accepts this. Without it, a command in the job would reach the unix socket with the person's rights.
+        found["GPULAYER_TOKEN"] = f"{AGENT_PREFIX}none"
     if port is not None:
         found["HOST"] = host
     return found
@@ -164,6 +169,8 @@ def _identity_variables(order: Order, node_name: str, run_id: str, sandbox: str)
         "GPULAYER_NODE": node_name,
         "GPULAYER_SANDBOX": sandbox,
     }
+    if order.spec.kind == "batch":
+        found["GPULAYER_RESULT"] = result_path(sandbox)
     if order.job_number:
         found["GPULAYER_JOB_NUMBER"] = str(order.job_number)
     return found

@@ -33,6 +33,7 @@ from gpulayer.runtime.containers.commands import (
 )
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.job_socket import socket_directories, steps_directory
+from gpulayer.runtime.process.result_file import result_directory
 from gpulayer.runtime.process.run_cache import cache_of
 from gpulayer.runtime.process.run_setup import setup_directories
 from gpulayer.runtime.process.shim_link import Json
@@ -148,6 +149,8 @@ class RunContainer:
         for path in context.weight_directories(self._order):
             mounts[path] = Mount(os.path.realpath(path), path, is_read_only=True)
         for path in (*setup_directories(context, self._order), *cache_of(context, self._order)):
+            mounts[path] = Mount(os.path.realpath(path), path)
+        if os.path.isdir(path := result_directory(context.directory)):
             mounts[path] = Mount(os.path.realpath(path), path)
         for path in filter(os.path.isdir, socket_directories(context)):
             # The container's root could otherwise replace the paths that the daemon binds and connects to.

@@ -34,6 +34,7 @@ from gpulayer.runtime.process.inherited_directories import is_handed_on
 from gpulayer.runtime.process.job_socket import JobSocket, socket_directories, socket_variables
 from gpulayer.runtime.process.placed_files import note_used
 from gpulayer.runtime.process.ports import NoPort, choose_port
+from gpulayer.runtime.process.result_file import make_result_directory, result_directory
 from gpulayer.runtime.process.reused_directories import link_in
 from gpulayer.runtime.process.run_account import NO_ACCOUNT
 from gpulayer.runtime.process.run_arrival import await_files
@@ -291,8 +292,8 @@ class RunStarter:
         order = self._services.order(context.id)
         paths = [*context.content.get("weights", ()), *setup_directories(context, order), *cache_of(context, order)]
         paths += socket_directories(context)
-        shared = {"shared": paths} if paths else {}
-        return {"account": account._asdict(), "sandbox": str(context.directory), **shared}
+        paths.append(result_directory(context.directory))
+        return {"account": account._asdict(), "sandbox": str(context.directory), "shared": paths}
 
     def container(self, run: Run, order: Order, shim_pid: int) -> RunContainer | None:
         if (image := order.spec.image) is None:
@@ -403,6 +404,8 @@ class RunStarter:
             # Programs store the paths that they are given, such as $HOME, and this sandbox may go before the directory.
             context.content["work_path"] = os.path.realpath(services.sandboxes.work(holder))
         services.sandboxes.make(context.id, context.content, reuse=key, live=live, bytes_max=bytes_max, holder=holder)
+        if spec.kind == "batch":
+            make_result_directory(context.directory)
         if context.runs_as.account is not None and spec.image is not None:
             write_group_file(context.directory, context.runs_as.account)
 

@@ -6,6 +6,7 @@
     check.json     the stage of the newest run's health check; written by the daemon
     usage.json     the size of the job's files; written by the daemon after the attempt's end
     shim.json, shim.sock, runs/, logs/   written by the shim
+    result/        the result that a batch job reports (result_file.py)
     sockets/       the sockets of a job that may use Slurm's commands (job_socket.py)
     work/          the default working directory; or a link (reused_directories.py, inherited_directories.py)
     tmp/           the temporary directory of a job with an account, which owns this and work/

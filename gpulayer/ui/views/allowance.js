@@ -1,12 +1,21 @@
 // The caller's limits across all their keys, and what is left of them.
 
 import { poll } from "../api.js";
+import { h } from "../dom.js";
 import { date, number } from "../format.js";
 import { card, facts, meter, muted } from "../widgets.js";
 
 const POLL_SECONDS = 10;
 
 export const pollAllowance = (signal) => poll(signal, "/v1/allowance", POLL_SECONDS);
+
+export function gpuBudgetNotice(allowance) {
+  const budget = allowance?.gpu_budget;
+  if (!budget) return null;
+  const left = `${number(budget.gpu_hours_left)} of your ${number(budget.gpu_hours)} GPU-hours are left`;
+  const text = `${left} until ${date(budget.renews_at_utc)}.`;
+  return budget.low ? h("div.notice.warn", `${text} New work waits when they are spent.`) : h("div.hint", text);
+}
 
 /** `allowance` is the response of /v1/allowance, or null. */
 export function allowanceCard(allowance) {

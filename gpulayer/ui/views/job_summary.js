@@ -12,6 +12,7 @@ import { durationOf, hasStarted, outcomeCards } from "./job_outcome.js";
 import { otherJobs, outlookCard } from "./job_outlook.js";
 import { openButton } from "./keys.js";
 import { isOwnNotebook, notebookButton } from "./notebook.js";
+import { resultCard } from "./results.js";
 import { routesCard } from "./routes.js";
 import { taskGrid } from "./task_grid.js";
 import { updateNotice, usedModel, weightSource } from "./weight_sources.js";
@@ -25,6 +26,7 @@ export function summaryTab({ id }, signal) {
   const series = poll(signal, jobPath(id, "/series"), SERIES_SECONDS);
   const paging = pager(50);
   const outcome = outcomeCards(signal);
+  const result = resultCard(id, signal);
   let address = null;
   let routes = null;
   return (job) => {
@@ -50,6 +52,7 @@ export function summaryTab({ id }, signal) {
       ),
       outlookCard(job),
       h("section.card", summary(job, isExposed ? address.data : null)),
+      job.kind === "batch" && result(job),
       isExposed && routesCard(routes?.data),
       job.tasks && card("Tasks", taskGrid(job)),
       job.ended_at_utc !== null && hasStarted(job) && outcome(job),
@@ -108,6 +111,8 @@ function summary(job, address) {
       Priority: `${job.priority}${job.preemptible ? ", preemptible" : ""}`,
       Restarts: job.kind === "service" && job.restarts,
       Owner: job.owner,
+      "Agent's token": job.agent && h("code", job.agent),
+      "GPU-hours": job.ended_at_utc && job.gpu_hours > 0 && number(job.gpu_hours),
       Commit: code?.commit && [h("code", code.commit.slice(0, 12)), code.changes && " with uncommitted changes"],
       Snapshot: code?.snapshot && h("code", code.snapshot),
       "Started with": job.engine_builds?.length > 0 && job.engine_builds.map((each) => h("div", each)),

@@ -7,6 +7,7 @@ import { knowsJobs, live, nowUtc } from "../live.js";
 import { pageUrl, param } from "../router.js";
 import { session } from "../session.js";
 import { ago, jobBadge, jobLink, muted, nodeLink, pager, searchField, searchMatcher, table, tabs } from "../widgets.js";
+import { gpuBudgetNotice, pollAllowance } from "./allowance.js";
 import { notebookButton } from "./notebook.js";
 import { schedulesCard } from "./schedules.js";
 
@@ -30,6 +31,7 @@ export function jobWithCommand({ id, name, command_line: line }) {
   return [jobLink(id, name), line && h("div.command-line", { title: line }, line)];
 }
 
+export const ownerOf = ({ owner, agent }) => (agent ? [owner, muted(` by agent ${agent}`)] : (owner ?? NONE));
 export const gpusColumn = ["GPUs", gpusText, "number"];
 export const rateOf = (job) => number(live.overview.requests.get(job.id)?.requests_per_second);
 
@@ -44,7 +46,7 @@ function durationOf({ started_at_utc: started, ended_at_utc: ended }) {
 
 const COLUMNS = [
   ["Job", jobWithCommand, "job"],
-  ["Owner", (job) => job.owner ?? NONE],
+  ["Owner", ownerOf],
   ["Kind", (job) => (job.tasks ? "array" : job.kind)],
   ["State", (job) => [jobBadge(job), ...(job.warning_codes ?? []).map((code) => muted(` ${code.replace("_", " ")}`))]],
   ["Ready", progressOf, "number"],
@@ -58,6 +60,7 @@ const COLUMNS = [
 
 export function jobsView(signal) {
   const schedules = poll(signal, "/v1/schedules", SCHEDULES_SECONDS);
+  const allowance = pollAllowance(signal);
   const paging = pager(100);
   return () => {
     if (!live.overview) return h("p.empty", "Loading…");
@@ -72,6 +75,7 @@ export function jobsView(signal) {
         job.state,
         job.kind,
         job.owner ?? "",
+        job.agent,
         job.command_line,
         job.directory ?? "",
         ...job.node_names,
@@ -88,7 +92,8 @@ export function jobsView(signal) {
         : omitted > 0 && `The last ${number(omitted)} jobs of the queue are not listed.`;
     return [
       h("div.heading", h("h1", "Jobs"), notebookButton(), searchField("Filter by name, command or owner")),
-      tabs("States", Object.entries(FILTERS).map(tab)),
+      gpuBudgetNotice(allowance.data),
+      tabs("States", [...Object.entries(FILTERS).map(tab), ["Results", pageUrl("results"), false]]),
       h(
         "section.card",
         table(COLUMNS, found.filter(FILTERS[chosen][1]), {

@@ -7,6 +7,7 @@ import { table } from "../widgets.js";
 const EVERYONE = "";
 const LIMITS = [
   ["max_gpus", "GPUs", number],
+  ["gpu_hours_per_month", "GPU-hours/month", number],
   ["max_cpus", "CPUs", number],
   ["max_memory_mib", "Memory", size],
   ["max_queued_jobs", "Queued jobs", number],

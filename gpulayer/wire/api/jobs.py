@@ -2,7 +2,7 @@
 
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Annotated, Literal, NotRequired, TypeAlias, TypedDict, cast
+from typing import Annotated, Any, Literal, NotRequired, TypeAlias, TypedDict, cast
 
 from msgspec import Meta
 
@@ -40,6 +40,12 @@ from gpulayer.wire.api.schema import Count, Kind, Positive, Share, Utc, doc, one
 JobState: TypeAlias = Annotated[str, one_of(JOB_STATES)]
 ReservedStart: TypeAlias = Annotated[
     Utc | None, doc("The latest time at which it is placed, if it has a reservation and that time is known.")
+]
+ReportedValues: TypeAlias = Annotated[
+    dict[str, Any] | None, doc("What it has written to $GPULAYER_RESULT. Only for a caller who may read its output.")
+]
+Failure: TypeAlias = Annotated[
+    str | None, doc("The code of an error that was recognized in a failed run's output, such as gpu_out_of_memory.")
 ]
 _COMMAND_CHARS_MAX = 200
 # The reason that a replica has while its check is in this stage.
@@ -139,6 +145,9 @@ class ReplicaJson(TypedDict):
     sandbox: Annotated[str | None, doc("A directory on its node.")]
     sandbox_state: Annotated[SandboxState | None, doc("Null without `reuse`, or if its node is unreachable.")]
     last_lines: list[str]
+    failure: Failure
+    result: ReportedValues
+    result_note: Annotated[str | None, doc("Why the result is absent, or may mislead.")]
     retries: Annotated[Count, doc("How many of a batch job's retries it has used.")]
     preemptions: Count
     rank: Annotated[Count | None, doc("Its place in its gang or group. Rank 0 has a group's endpoint.")]
@@ -188,6 +197,8 @@ class JobFields(Named):
     warning_codes: Annotated[list[WarningCode], doc("The kinds of the `warnings` in its status.")]
     number: JobNumber
     owner: Annotated[str | None, doc("Who submitted it; null if that was not recorded.")]
+    agent: Annotated[str | None, doc("The id of the agent's token that has submitted it for its owner.")]
+    budget_renews_at_utc: Annotated[Utc | None, doc("While it waits for its owner's GPU-hours: when they renew.")]
     user_job: Annotated[bool, doc("It was submitted with the role user, and runs under an unprivileged account.")]
     kind: Kind
     state: JobState
@@ -375,6 +386,9 @@ OpenPort: TypeAlias = Annotated[
 
 class JobStatusJson(JobFields):
     open_port: NotRequired[OpenPort]
+    result: ReportedValues
+    failure: Failure
+    gpu_hours: Annotated[float | None, doc("Of all its attempts. Null if they were not recorded.")]
     set_aside: Annotated[list[SetAsideJson], doc("What the latest 10 restores of a checkpoint have left out.")]
     interruptions: Annotated[
         list[InterruptionJson], doc("The latest times that the cluster stopped, moved or lost an attempt.")
@@ -460,7 +474,7 @@ def job_summary(
     wanted = sum(not each.is_surplus for each in view.replicas) // spec.ranks
     return {
         **fields,
-        "command_line": _command_line(spec) if shows_command else None,
+        "command_line": command_line(spec) if shows_command else None,
         "directory": spec.workdir if shows_command else None,
         "started_at_utc": _started_at_utc(view),
         "queue_position": queue_position,
@@ -479,11 +493,11 @@ def _started_at_utc(view: JobView) -> float | None:
     return min((each.started_at_utc for each in view.replicas if each.started_at_utc), default=None)
 
 
-def _command_line(spec: JobSpec) -> str:
+def command_line(spec: JobSpec, chars_max: int = _COMMAND_CHARS_MAX) -> str:
     # The first four words of a job from sbatch start its runner (cli/sbatch/payload.py).
     is_from_sbatch = "GL_SBATCH_RUNNER" in "".join(spec.argv[2:3])
     words = spec.argv[4:] if is_from_sbatch else spec.argv
-    return shlex.join(word[:_COMMAND_CHARS_MAX] for word in words[:_COMMAND_CHARS_MAX])[:_COMMAND_CHARS_MAX]
+    return shlex.join(word[:chars_max] for word in words[:chars_max])[:chars_max]
 
 
 def _use_to_json(use: ResourceUse) -> UseJson:
@@ -495,11 +509,14 @@ def _use_to_json(use: ResourceUse) -> UseJson:
 
 
 def _job_fields(view: JobView, spec: JobSpec) -> JobFields:
+    budget = view.spent_budget
     return {
         "id": view.id,
         "name": view.name,
         "number": view.number or None,
         "owner": view.owner or None,
+        "agent": view.agent,
+        "budget_renews_at_utc": budget.renews_at_utc if budget is not None and budget.hours else None,
         "user_job": spec.requirements.user is not None,
         "kind": view.kind,
         "state": view.state,
@@ -612,6 +629,9 @@ def full_status(
     back = view.rolled_back
     return {
         **_job_fields(view, spec),  # type: ignore[typeddict-item]  # the routes add open_port
+        "result": None,  # the routes fill in these three
+        "failure": None,
+        "gpu_hours": None,
         "set_aside": [{"paths": list(each.paths), "command": each.command} for each in view.set_aside],
         "interruptions": [
             {"at_utc": each.at_utc, "replica": each.replica, "attempt": each.attempt, "text": each.text}
@@ -819,6 +839,9 @@ def replica_status(
         "sandbox": sandbox,
         "sandbox_state": sandbox_state,
         "last_lines": list(last_lines),
+        "failure": None,
+        "result": None,
+        "result_note": None,
         "retries": view.retries,
         "preemptions": view.preemptions,
         "rank": view.rank,

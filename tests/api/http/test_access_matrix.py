@@ -54,6 +54,8 @@ EXPECTED = {
     **dict.fromkeys(("status", "resources", "nodes", "node", "node_series", "drained", "overview"), Row(CLUSTER)),
     **dict.fromkeys(("cluster", "events", "usage", "quotas", "whoami", "metrics", "prometheus_targets"), Row(CLUSTER)),
     "openapi": Row(CLUSTER),
+    "reported_results": Row(CLUSTER),
+    "first_end": Row(CLUSTER, body={"jobs": ["j-none"]}),
     "replica_metrics": Row(READERS, 404),
     "watch": Row(CLUSTER, before="cancel"),
     "resources_fits": Row(CLUSTER, body=SERVICE),
@@ -248,6 +250,27 @@ def test_the_job_of_an_admin_can_call_only_what_is_open_to_jobs(daemon, names):
     assert as_job.ask("POST", f"/v1/jobs/{job}/cancel").status == 202
     os.close(directory)
     assert {each.id for each in OPERATIONS if each.jobs != "none"} == OPEN_TO_JOBS
+
+
+# What an agent may call that neither only reads nor concerns a job of its own.
+OPEN_TO_AGENTS = {
+    *("submit", "submit_run", "survey_origin", "store_origin", "store_bundle", "store_chunk", "resources_fits"),
+    *("plan_model", "suggest_models", "cancel_jobs", "prune", "first_end", "list_secrets"),
+    *("create_token", "revoke_token"),
+}
+
+
+def test_the_agent_of_an_admin_can_do_no_more_to_her_job_or_the_cluster_than_a_stranger(daemon, names):
+    made = daemon.ask("POST", "/v1/tokens", {"role": "agent", "lasts_seconds": 3600}, role="namesake as admin")
+    daemon.tokens["agent"] = made.json["token"]
+    job = daemon.ask("POST", "/v1/jobs", SERVICE | {"name": "of-person"}, role="namesake as admin").json["id"]
+    for id, row in EXPECTED.items():
+        operation = BY_ID[id]
+        only_reads = operation.method == "GET" and set(row.allowed) >= set(CLUSTER)
+        if not (only_reads or operation.agents or operation.role == "public"):
+            values = dict.fromkeys(re.findall(r"\{(\w+)", operation.path), "none") | {"job": job}
+            assert call(daemon, id, "agent", values).status == 403, id
+    assert {each.id for each in OPERATIONS if each.agents and "weight-uploads" not in each.path} == OPEN_TO_AGENTS
 
 
 def test_every_row_has_an_operation():

@@ -348,3 +348,8 @@ def test_an_interrupted_upload_belongs_to_the_account_and_continues(site, tmp_pa
     os.truncate(tmp_path / "large", 2**43)
     assert "no room for" in site.daemon.cli("job", "cp", str(tmp_path / "large"), f"{job.id}:").stderr
     assert not list(work.glob(".gpulayer-copy-*"))
+
+
+def test_a_job_under_an_account_can_replace_its_result(site):
+    script = "echo {} > $GPULAYER_RESULT.new; mv $GPULAYER_RESULT.new $GPULAYER_RESULT"
+    assert site.daemon.wait_ended(site.alice.submit(["sh", "-c", script]))["result"] == {}

@@ -8,6 +8,14 @@ from gpulayer.wire.api.limits import LimitsJson
 from gpulayer.wire.api.schema import Count, Positive, Share, Utc, doc, one_of
 
 
+class AgentJson(TypedDict):
+    gpu_hours: Annotated[float | None, doc("The limit. Null if it has none, like `gpu_hours_left`.")]
+    gpu_hours_used: float
+    gpu_hours_left: float | None
+    secrets: Annotated[list[str], doc("The names of the secrets that its jobs may have.")]
+    ended_by: Annotated[Literal["budget", "time", "revoked"] | None, doc("Null while it can start jobs.")]
+
+
 class ListedToken(TypedDict):
     id: str
     role: Annotated[str, one_of((*ROLES, "join"))]
@@ -22,6 +30,8 @@ class ListedToken(TypedDict):
     suspended_by: NotRequired[Annotated[Literal["owner", "admin"] | None, doc("Null unless it is a suspended key.")]]
     is_owner_barred: NotRequired[Annotated[bool, doc("Its holder is suspended, or past their end date.")]]
     last_used_at_utc: NotRequired[Annotated[Utc | None, doc("When a gateway last accepted a key, if that is known.")]]
+    agent: NotRequired[Annotated[AgentJson | None, doc("The bounds of a token with the role agent.")]]
+    made_by_agent: NotRequired[Annotated[str | None, doc("The id of the agent's token with which a key ends.")]]
     node: Annotated[str | None, doc("The member that a join token readmits; null if it admits new hosts.")]
     limits: Annotated[LimitsJson | None, doc("Null unless it is a gateway key, like the next four.")]
     own_services_only: Annotated[bool | None, doc("Its user has created it, so it opens only theirs and shared ones.")]

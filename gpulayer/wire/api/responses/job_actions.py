@@ -19,6 +19,7 @@ class SubmittedJson(Named):
     warning: Annotated[
         ReasonJson | None, doc("Why the job cannot be placed until a user intervenes, or gets old weights.")
     ]
+    notes: Annotated[list[str], doc("Such as that the same command is still running, or that a budget is low.")]
 
 
 class JobsJson(TypedDict):

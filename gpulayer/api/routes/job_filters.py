@@ -1,0 +1,51 @@
+"""The parameters with which a list selects jobs."""
+
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+
+from gpulayer.api.http.caller import Caller
+from gpulayer.model.access.owners import OWNER_PATTERN
+from gpulayer.model.jobs.name_patterns import PATTERN, PATTERNS_MAX, matches
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.wire.api.request_structs import hint
+from gpulayer.wire.api.schema import doc
+
+
+class JobFilter(Struct, frozen=True):
+    state: Literal["live", "ended", "all"] = "live"
+    mine: Annotated[bool, doc("Only the caller's own jobs, which for an agent are those of its token.")] = False
+    owner: Annotated[
+        Annotated[str, Meta(pattern=f"^{OWNER_PATTERN.pattern}$")] | None,
+        doc("Only the jobs of this owner."),
+        hint("use a name from the OWNER column of gpulayer job list"),
+    ] = None
+    names: Annotated[
+        Annotated[str, Meta(pattern=f"^{PATTERN}(?:,{PATTERN}){{0,{PATTERNS_MAX - 1}}}$")] | None,
+        doc("Names, patterns such as lr-*, or ids, with commas. Without `owner`, names match only the caller's jobs."),
+        hint(f"use 1 to {PATTERNS_MAX} names or patterns, such as lr-*"),
+    ] = None
+    since_utc: Annotated[
+        Annotated[float, Meta(ge=0, le=1e12)] | None, doc("Only the jobs that were submitted at this time or later.")
+    ] = None
+
+    def select(self, state: ClusterState, caller: Caller, *, before: int | None) -> list[Job]:
+        """Return the jobs that were submitted before a log index, newest first."""
+        jobs = [
+            job
+            for job in (state.live_jobs() if self.state == "live" else state.jobs.values())
+            if (before is None or job.submitted_at_index < before)
+            and (self.state != "ended" or not job.is_live)
+            and self.owner in (None, job.owner)
+            and (not self.mine or caller.owns(job))
+            and (self.since_utc is None or job.submitted_at_utc >= self.since_utc)
+        ]
+        if self.names is not None:
+            patterns = self.names.split(",")
+            jobs = [job for job in jobs if job.id in patterns or self._has_name(job, patterns, caller)]
+        jobs.sort(key=lambda job: job.submitted_at_index, reverse=True)
+        return jobs
+
+    def _has_name(self, job: Job, patterns: list[str], caller: Caller) -> bool:
+        is_meant = self.owner is not None or (caller.owns(job) and caller.may_enter(job))
+        return is_meant and matches(job.name, patterns)

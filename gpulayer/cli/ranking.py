@@ -1,0 +1,119 @@
+"""Print the table of `job list --sort`, or export it as CSV."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from gpulayer.cli.render import Row, note, print_table, utc
+from gpulayer.cli.spreadsheet import csv_line
+from gpulayer.client.ranking import flattened, score_of
+from gpulayer.model.errors import Unreachable, escaped
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.reported_results import ResultRowJson
+
+# Every job may report keys of its own, and each would become a column.
+_CSV_KEYS_MAX = 1000
+
+
+def print_ranking(rows: Sequence[ResultRowJson], key: str, *, rows_max: int | None) -> None:
+    shown = rows[:rows_max]
+    table = [
+        {
+            "RANK": "-" if score_of(row, key) is None else str(place),
+            "NAME": _name(row),
+            "ID": row["id"],
+            "STATE": row["state"],
+            "": _value_text(flattened(row["result"]).get(key)),
+            "GPU-HOURS": "-" if row["gpu_hours"] is None else f"{row['gpu_hours']:.3f}",
+            "CODE": _code(row),
+            "OWNER": row["owner"] or "-",
+            "AGENT": row["agent"] or "-",
+            "COMMAND": row["command_line"],
+        }
+        for place, row in enumerate(shown, start=1)
+    ]
+    columns = list(table[0])
+    if len({row["owner"] for row in shown}) == 1:
+        columns.remove("OWNER")
+    if not any(row["agent"] for row in shown):
+        columns.remove("AGENT")
+    has_namesakes = len(set(map(_name, shown))) < len(shown)
+    print_table(
+        [column or escaped(key) for column in columns],
+        [Row([cells[each] for each in columns], _remarks(row)) for cells, row in zip(table, shown, strict=True)],
+        names=("NAME",),
+        optional=[*(() if has_namesakes else ("ID",)), "AGENT", "OWNER", "RANK"],
+        is_whole_elsewhere=True,
+    )
+    if len(shown) < len(rows):
+        note(f"these are the first {len(shown)} of {len(rows):,} rows; to see all, add: | less")
+
+
+def _name(row: ResultRowJson) -> str:
+    return row["name"] if row["task"] is None else f"{row['name']}.{row['task']}"
+
+
+def _code(row: ResultRowJson) -> str:
+    """`3f9c2d1+a07be4` is a commit with uncommitted changes. A final ? means that other code may have run."""
+    changes = f"+{row['changes'][:6]}" if row["changes"] else ""
+    doubt = "?" if {"code_changed", "code_unknown"}.intersection(row["warning_codes"]) else ""
+    return f"{(row['commit'] or '')[:7]}{changes}{doubt}" or "-"
+
+
+def _value_text(value: Any) -> str:
+    if value is None:
+        return "-"
+    return f"{value:.6g}" if isinstance(value, float) else json.dumps(value, ensure_ascii=False)[:24]
+
+
+def _remarks(row: ResultRowJson) -> list[str]:
+    warnings = [f"warning: {code.replace('_', ' ')}" for code in row["warning_codes"] if code != "bad_result"]
+    return [*warnings, *filter(None, [row["note"]])]
+
+
+def print_csv(rows: Sequence[ResultRowJson], key: str | None) -> None:
+    """Every reported key gets a column. Its prefix keeps a key such as `name` apart from the job's own name."""
+    results = [flattened(row["result"]) for row in rows]
+    counts = Counter(name for result in results for name in result)
+    keys = sorted(counts, key=lambda name: (name != key, -counts[name], name))[:_CSV_KEYS_MAX]
+    own = (
+        "name",
+        "task",
+        "id",
+        "state",
+        "owner",
+        "agent",
+        "gpu_hours",
+        "commit",
+        "changes",
+        "command_line",
+        "directory",
+    )
+    _write([*own, "submitted", "notes", *(f"result.{name}" for name in keys)])
+    for row, result in zip(rows, results, strict=True):
+        _write([*map(row.get, own), utc(row["submitted_at_utc"]), "; ".join(_remarks(row)), *map(result.get, keys)])
+    if len(keys) < len(counts):
+        note(f"note: only the {len(keys)} most frequent of {len(counts)} keys have a column; --json has all")
+
+
+def _write(values: Sequence[Any]) -> None:
+    sys.stdout.buffer.write(csv_line(map(_cell, values), is_exact=True).encode())
+
+
+def _cell(value: Any) -> str | float:
+    if value is None:
+        return ""
+    return value if type(value) in (int, float, str) else json.dumps(value, ensure_ascii=False)
+
+
+def require_complete(rows: Sequence[ResultRowJson]) -> None:
+    """Raise Unreachable if the best result may be among those that could not be read."""
+    if missing := [row for row in rows if row["missing"]]:
+        message = f"the table lacks the results of {len(missing):,} tasks, such as {_name(missing[0])}"
+        hint = "a very large sweep has them only in its sandboxes, which are removed or on a node that is down"
+        raise Unreachable(message, hint=hint)

@@ -1,0 +1,66 @@
+"""Decide whether an agent's token may still start work, and what its jobs may have. Pure."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import NAME_LENGTH_MAX, Rejected, error_of
+from gpulayer.model.access.agents import END_TEXTS, EndCause
+from gpulayer.model.access.logins import expiry_of
+from gpulayer.model.access.standing import record_of
+from gpulayer.model.errors import PermissionDenied
+from gpulayer.model.ids import TokenId
+from gpulayer.model.jobs.declarations import OPTIONS
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.secret import name_of
+from gpulayer.model.state.cluster import ClusterState
+
+
+def end_of(state: ClusterState, id: TokenId, now_utc: float) -> EndCause | None:
+    """Return why the token can start nothing more, also if the leader has yet to commit that."""
+    agent = state.agents.get(id)
+    token = state.tokens.get(id)
+    if agent is not None and agent.end is not None:
+        return agent.end
+    if agent is None or token is None:
+        return "revoked"
+    if expiry_of(token) <= now_utc or record_of(state, token.user).has_ended:
+        return "time"
+    is_spent = agent.gpu_hours_max is not None and agent.gpu_time.hours_at(now_utc) >= agent.gpu_hours_max
+    return "budget" if is_spent else None
+
+
+def refusal_of_work(state: ClusterState, id: TokenId | None) -> Rejected | None:
+    if id is None or (cause := end_of(state, id, state.time_utc)) is None:
+        return None
+    message = f"the agent's token {id} {END_TEXTS[cause]}, so it can start nothing more"
+    hint = "report what gpulayer job list --all --sort KEY shows; only a person can create another token"
+    return Rejected(code="refused", message=message, hint=hint)
+
+
+def within_bounds(state: ClusterState, id: TokenId | None, spec: JobSpec, before: JobSpec | None = None) -> JobSpec:
+    """Return a specification as an agent may have it. Raises GpulayerError. What its person has set may stay."""
+    if id is None:
+        return spec
+    if (refusal := refusal_of_work(state, id)) is not None:
+        raise error_of(refusal)
+    default = OPTIONS["priority"].default
+    if spec.priority > max(default, before.priority if before else 0):
+        message = f"priority: an agent's token cannot raise it above the default of {default}"
+        raise PermissionDenied(message, hint="omit --priority", field="priority")
+    allowed = {*state.agents[id].secret_names, *map(name_of, before.secrets if before else ())}
+    if not allowed.issuperset(map(name_of, spec.secrets)):
+        message = f"secret: this agent's token may use only these secrets: {', '.join(sorted(allowed)) or 'none'}"
+        raise PermissionDenied(message, hint="a person names them with token create --secret NAME", field="secrets")
+    return _with_own_reuse(spec, id)
+
+
+def _with_own_reuse(spec: JobSpec, id: TokenId) -> JobSpec:
+    """--reuse takes a directory over, with its results. That must never be a directory of the person's jobs."""
+    if spec.reuse is None or spec.reuse.endswith(id):
+        return spec
+    key = f"{spec.reuse}-{id}"
+    if len(key) > NAME_LENGTH_MAX:
+        message = f"reuse: an agent's key may have {NAME_LENGTH_MAX - len(id) - 1} characters"
+        raise PermissionDenied(message, hint="use a shorter one", field="reuse")
+    return replace(spec, reuse=key)

@@ -1,0 +1,60 @@
+"""What the submitter of a new job should know, although nothing keeps the job from starting. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from gpulayer.core.cluster.gpu_budgets import describe, used_hours
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.snapshot_paths import as_in_project
+from gpulayer.model.scheduling.gpu_time import WARNING_SHARE
+from gpulayer.model.state.cluster import ClusterState, Job
+
+# A repeat is looked for among this many of the names NAME, NAME-2 and so on, so that a long queue costs nothing.
+NAMES_SEARCHED = 8
+
+
+def notes_on(state: ClusterState, job: Job, asked_name: str) -> Iterator[str]:
+    if (twin := _earlier_twin(state, job, asked_name)) is not None:
+        doing = "running" if twin.is_active else "queued"
+        # The cluster does not know the variables of a shell, in which two such jobs may differ.
+        condition = "if one is enough" if job.spec.origin is None else "unless their variables differ"
+        undo = f"{condition}: gpulayer job cancel {job.name}"
+        yield f"the same command is still {doing} as {twin.name} ({twin.id}); {undo}"
+    if not job.spec.requirements.gpus_milli:
+        return
+    budget = state.low_budgets.get(job.owner)
+    if budget is not None and not budget.is_spent:
+        left = budget.hours - used_hours(state, job.owner, state.time_utc)
+        yield f"{describe(job.owner, budget)}; {left:.4g} are left"
+    agent = None if job.agent is None else state.agents.get(job.agent)
+    if agent is not None and (most := agent.gpu_hours_max) is not None:
+        used = agent.gpu_time.hours_at(state.time_utc)
+        if used >= most * WARNING_SHARE:
+            left = max(0.0, most - used)
+            yield f"this token has {left:.4g} of {most:.10g} GPU-hours left; at 0, its jobs are stopped"
+
+
+def _earlier_twin(state: ClusterState, job: Job, asked_name: str) -> Job | None:
+    """A caller whose first `submit` was ended by a time limit may not know that the job exists."""
+    if job.spec.kind != "batch":
+        return None
+    own = 1 if job.name == asked_name else int(job.name.rpartition("-")[2])
+    first = max(2, own - NAMES_SEARCHED // 2)
+    for name in (asked_name, *(f"{asked_name}-{number}" for number in range(first, first + NAMES_SEARCHED))):
+        for other in state.live_jobs_named(name):
+            is_candidate = other.id != job.id and other.stopping is None and _submitter(other) == _submitter(job)
+            if is_candidate and _work(other.spec) == _work(job.spec):
+                return other
+    return None
+
+
+def _submitter(job: Job) -> tuple[object, ...]:
+    return job.owner, job.agent, job.spec.requirements.user
+
+
+def _work(spec: JobSpec) -> tuple[object, ...]:
+    typed = as_in_project(spec)
+    code = None if spec.code is None else (spec.code.identity, spec.code.variables)
+    inputs = (spec.bundle, spec.image, spec.requirements.weights, spec.dependencies, spec.uses)
+    return typed.argv, typed.workdir, typed.env, spec.task_indices, code, inputs

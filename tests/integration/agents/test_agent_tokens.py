@@ -1,0 +1,184 @@
+"""A person hands two real nodes to an agent. The agent's requests arrive at the node that is not the leader."""
+
+import json
+import shlex
+import sys
+import time
+
+import pytest
+
+import gpulayer as gl
+from tests.integration.conftest import ONE_GPU
+from tests.integration.daemon import wait_for
+from tests.integration.local_cluster import Hosts
+from tests.integration.team import ENGINE, ENV, Colleague, ask
+from tests.integration.traffic import gateway_port
+
+pytestmark = pytest.mark.filterwarnings("ignore::gpulayer.JobWaits")
+SLEEP = ["sleep", "600"]
+SAVES = """trap 'sleep 0.3; echo {\\"saved\\": 1} > $GPULAYER_RESULT; exit 1' TERM; sleep 600 & wait"""
+
+
+@pytest.fixture(scope="module")
+def hosts(tmp_path_factory):
+    hosts = Hosts(tmp_path_factory.mktemp("hosts"), 2, config=ONE_GPU.replace('uuid = "GPU-a"', "count = 1"))
+    try:
+        yield hosts.start()
+    finally:
+        hosts.end()
+
+
+@pytest.fixture
+def person(hosts):
+    client = hosts[1].client()
+    yield client
+    for job in client.jobs():
+        hosts[1].cancel(job["id"])
+
+
+class Agent:
+    def __init__(self, node, person, lasts_seconds=3600, **bounds):
+        self.node = node
+        self.made = person.create_token("agent", lasts_seconds=lasts_seconds, **bounds)
+        self.client = gl.connect(f"unix://{node.socket}", token=self.made["token"])
+
+    def cli(self, *arguments):
+        return self.node.cli(*arguments, env={"GPULAYER_TOKEN": self.made["token"]})
+
+
+def shell(client, script, **options):
+    return client.submit(gl.batch(["sh", "-c", script], **options))
+
+
+def output_of(job):
+    assert job.wait()["state"] == "succeeded"
+    return [line.text for line in job.logs() if line.kind == "output"]
+
+
+def test_an_agents_clean_up_takes_only_its_own_jobs(hosts, person):
+    agent, other = Agent(hosts[2], person), Agent(hosts[2], person)
+    done = shell(person, "echo precious > out", name="done")
+    pruned = shell(person, "echo precious > out", name="pruned")
+    live = [client.submit(gl.batch(SLEEP, name="lr-1")) for client in (person, other.client, agent.client)]
+    done.wait()
+    pruned.wait()
+    person.prune("pruned")
+    person.schedule(gl.batch(["true"], name="nightly"), "@yearly")
+
+    assert agent.cli("job", "cancel", "*", "--wait", "30s").returncode == 0
+    assert agent.cli("job", "cancel", "--owner", person.whoami()["name"]).returncode == 0
+    assert [each["id"] for each in agent.client.prune(free=True)] == [live[2].id]
+
+    assert [job.status()["ended_at_utc"] for job in live[:2]] == [None, None]
+    assert len(list(hosts[1].home.parent.glob("*/data/sandboxes/*/work/out"))) == 2
+    assert not person.schedules()[0]["paused"]
+    hers = agent.client.job(live[0].id)
+    for forbidden in (hers.cancel, lambda: hers.exec(["true"]), lambda: agent.client.prune("done")):
+        with pytest.raises(gl.PermissionDenied, match="agent's token"):
+            forbidden()
+    assert live[1].status()["agent"] == other.made["id"]
+
+
+def test_a_name_means_the_callers_own_job_first(hosts, person):
+    agent = Agent(hosts[2], person).client
+    hers = shell(person, "echo hers > w", name="train")
+    shell(agent, "echo its > w", name="train")
+    evaluations = [shell(each, "cat $GPULAYER_INPUTS/train/w", after="train:w") for each in (person, agent)]
+    assert list(map(output_of, evaluations)) == [["hers"], ["its"]]
+    assert output_of(evaluations[0].rerun()) == ["hers"]
+    with pytest.raises(gl.PermissionDenied):
+        shell(agent, "true", after=f"{hers.id}:w")
+    assert [each["id"] for each in person.prune("train", dry_run=True)] == [hers.id]
+
+
+def test_it_gets_only_the_named_secrets_and_no_more_rights_through_its_jobs(hosts, person):
+    for name in ("WANDB", "CLOUD"):
+        person.set_secret(name, f"value of {name}")
+    agent = Agent(hosts[2], person, secrets="WANDB").client
+    assert [each["name"] for each in agent.secrets()] == ["WANDB"]
+    assert output_of(shell(agent, "echo ${#WANDB}", secrets=["WANDB"])) == ["14"]
+    queued = agent.submit(gl.batch(SLEEP))
+    for forbidden in (
+        lambda: shell(agent, "true", secrets=["CLOUD"]),
+        lambda: shell(agent, "true", priority=51),
+        lambda: queued.update(priority=51),
+        lambda: agent.create_token("agent", lasts_seconds=60),
+    ):
+        with pytest.raises(gl.PermissionDenied):
+            forbidden()
+
+    output_of(shell(person, "touch hers", reuse="cache", node="n1"))
+    assert output_of(shell(agent, "ls", reuse="cache", node="n1")) == []
+    hers = person.submit(gl.batch(SLEEP))
+    cancel = shlex.join([sys.executable, "-m", "gpulayer", "job", "cancel", hers.id])
+    assert shell(agent, f"{cancel} --data-dir {hosts[1].data_dir}", env=ENV).wait()["state"] == "failed"
+    assert hers.status()["ended_at_utc"] is None
+
+
+def test_its_slurm_job_submits_and_cancels_within_its_bounds(hosts, person):
+    agent = Agent(hosts[2], person)
+    hers = person.submit(gl.batch(SLEEP)).status()
+    script = f"scancel {hers['number']}; sbatch -J child --wrap true"
+    submitted = agent.cli("sbatch", "--wait", "--chdir", str(hosts[2].home), "--wrap", script)
+    assert submitted.returncode == 0, submitted.stderr
+    assert hosts[1].job("child")["agent"] == agent.made["id"]
+    assert hosts[1].job(hers["id"])["state"] == "running"
+
+
+def test_at_its_budget_its_jobs_save_and_stop_and_their_results_stay(hosts, person):
+    agent = Agent(hosts[2], person, gpu_hours=4 / 3600)
+    hers = person.submit(gl.batch(SLEEP, gpus=1))
+    running, waiting = (shell(agent.client, SAVES, gpus=1) for _ in range(2))
+
+    status = running.wait()
+    assert (status["state"], status["result"]) == ("cancelled", {"saved": 1})
+    assert "has spent its GPU-hours" in status["reason"]["text"]
+    assert (waiting.wait()["state"], waiting.status()["gpu_hours"]) == ("cancelled", 0)
+    assert hers.status()["state"] == "running"
+    with pytest.raises(gl.Refused, match="spent"):
+        running.rerun()
+    left = json.loads(agent.cli("whoami", "--json").stdout)["agent"]
+    assert (left["gpu_hours_left"], left["gpu_hours_used"], left["ended_by"]) == (0, status["gpu_hours"], "budget")
+    assert agent.client.results("saved")[0]["id"] == running.id
+
+
+def test_after_its_end_it_does_not_fall_back_on_the_account(hosts, person):
+    expired = Agent(hosts[2], person, lasts_seconds=1)
+    revoked = Agent(hosts[2], person)
+    model = revoked.client.submit(gl.service(ENGINE, name="its", model="its", env=ENV))
+    hosts[1].wait_ready(hosts[1].submit(ENGINE, name="hers", model="hers", env=ENV))
+    key, port = revoked.client.create_token("invoke"), gateway_port(hosts[1])
+    assert key["expires_at_utc"] == revoked.made["expires_at_utc"]
+    wait_for(lambda: ask(port, key, "hers").status == 200)
+
+    person.revoke_token(revoked.made["id"])
+    assert hosts[1].wait_ended(model.id)["state"] == "cancelled"
+    wait_for(lambda: ask(port, key, "hers").status == 401)
+    wait_for(lambda: time.time() > expired.made["expires_at_utc"])
+    for agent in (expired, revoked):
+        assert "only a person can create another token" in agent.cli("job", "cancel", "hers").stderr
+    assert "bypass" in expired.cli("submit", "--target", "local", "--", "true").stderr
+    assert hosts[1].job("hers")["state"] == "running"
+
+
+def test_it_has_its_persons_account_and_never_outlasts_her_access(hosts, person):
+    login = person.create_token("user", user="alice", lasts_seconds=600)
+    alice = gl.connect(hosts[2].url, token=login["token"])
+    agent = Agent(hosts[2], alice)
+    assert agent.made["expires_at_utc"] == login["expires_at_utc"]
+    assert [each["id"] for each in alice.tokens()] == [agent.made["id"]]
+    job = agent.client.submit(gl.batch(["true"], labels={"nowhere": "1"})).status()
+    assert (job["owner"], job["user_job"]) == ("alice", True)
+
+    person.revoke_token(login["id"])
+    assert hosts[1].wait_ended(job["id"])["state"] == "cancelled"
+    with pytest.raises(gl.PermissionDenied):
+        Agent(hosts[2], Colleague(hosts[2], "carol").client)
+    for seconds in (None, 8 * 86400):
+        with pytest.raises(gl.InvalidRequest, match="7 days"):
+            Agent(hosts[2], person, lasts_seconds=seconds)
+
+
+def test_the_result_of_a_running_job_comes_from_its_node(person):
+    job = shell(person, """echo '{"epoch": 1}' > $GPULAYER_RESULT; sleep 600""", node="n2")
+    assert wait_for(job.result) == {"epoch": 1}
