@@ -12,6 +12,7 @@ from gpulayer.cli.render import Row, note, print_table, utc
 from gpulayer.cli.spreadsheet import csv_line
 from gpulayer.client.ranking import flattened, score_of
 from gpulayer.model.errors import Unreachable, escaped
+from gpulayer.model.units import counted
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.responses.reported_results import ResultRowJson
@@ -42,12 +43,14 @@ def print_ranking(rows: Sequence[ResultRowJson], key: str, *, rows_max: int | No
         columns.remove("OWNER")
     if not any(row["agent"] for row in shown):
         columns.remove("AGENT")
+    if all(cells["CODE"] == "-" for cells in table):
+        columns.remove("CODE")
     has_namesakes = len(set(map(_name, shown))) < len(shown)
     print_table(
         [column or escaped(key) for column in columns],
         [Row([cells[each] for each in columns], _remarks(row)) for cells, row in zip(table, shown, strict=True)],
         names=("NAME",),
-        optional=[*(() if has_namesakes else ("ID",)), "AGENT", "OWNER", "RANK"],
+        optional=["RANK", "OWNER", "GPU-HOURS"] if has_namesakes else ["ID", "RANK", "OWNER", "AGENT"],
         is_whole_elsewhere=True,
     )
     if len(shown) < len(rows):
@@ -114,6 +117,6 @@ def _cell(value: Any) -> str | float:
 def require_complete(rows: Sequence[ResultRowJson]) -> None:
     """Raise Unreachable if the best result may be among those that could not be read."""
     if missing := [row for row in rows if row["missing"]]:
-        message = f"the table lacks the results of {len(missing):,} tasks, such as {_name(missing[0])}"
+        message = f"the table lacks the results of {counted(len(missing), 'task')}, such as {_name(missing[0])}"
         hint = "a very large sweep has them only in its sandboxes, which are removed or on a node that is down"
         raise Unreachable(message, hint=hint)

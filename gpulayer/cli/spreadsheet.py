@@ -18,12 +18,19 @@ _MONTH = (
 _CONVERTED = re.compile(rf"(?:true|false|inf|infinity|nan) *|(?:{_MONTH})[-/., ]*[0-9][-/., 0-9:apm]*", re.IGNORECASE)
 # Where the list separator is a semicolon, a spreadsheet begins a cell after one, even between quotes.
 _AFTER_SEMICOLON = re.compile(r';(?=[ "]*[-=+@\uff1d\uff0b\uff0d\uff20])')
+# A script needs these as they are, and no spreadsheet converts them: a path, a digest, and a time with its zone.
+_PLAIN = re.compile(r"/[\w./ -]*|(?=.*[a-df])[0-9a-f]{12,}|\d{4}-\d\d-\d\dT[\d:.]+Z", re.ASCII)
 
 
 def csv_line(cells: Iterable[str | float], *, is_exact: bool = False) -> str:
-    """Return one record, with the line ending of RFC 4180. Numbers get 9 decimals, unless `is_exact`."""
-    number = str if is_exact else _number
-    return ",".join(_text(cell) if isinstance(cell, str) else number(cell) for cell in cells) + "\r\n"
+    """Return one record, with the line ending of RFC 4180. `is_exact` keeps numbers, paths and digests as they are."""
+    return ",".join(_cell(cell, is_exact) for cell in cells) + "\r\n"
+
+
+def _cell(value: str | float, is_exact: bool) -> str:
+    if isinstance(value, str):
+        return f'"{value}"' if is_exact and _PLAIN.fullmatch(value) else _text(value)
+    return str(value) if is_exact else _number(value)
 
 
 def _number(value: float) -> str:

@@ -350,8 +350,9 @@ class Client:
         by_id = {job.id: job for job in jobs}
         try:
             async with aclosing(self._follow(job_calls.first_end(by_id.values(), timeout))) as ends:
-                async for ended in ends:
-                    return by_id[ended["id"]]
+                async for news in ends:
+                    if news["ended"] is not None:
+                        return by_id[news["ended"]["id"]]
         except WaitTimeout:
             raise waits.none_has_ended(timeout) from None
         raise waits.forgotten(min(job.name for job in by_id.values()))

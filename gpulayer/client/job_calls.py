@@ -49,7 +49,7 @@ if TYPE_CHECKING:
         StoppedJson,
         UpdatedJson,
     )
-    from gpulayer.wire.api.responses.reported_results import EndedJobJson
+    from gpulayer.wire.api.responses.reported_results import FirstEndJson
     from gpulayer.wire.api.responses.specification import Specification
     from gpulayer.wire.api.responses.usage import JobSeriesJson
 
@@ -80,13 +80,13 @@ def result(self: Handle, task: int | None = None) -> Call[dict[str, Any] | None]
     return Call(path=status(self, task).path, read=read)
 
 
-def first_end(jobs: Iterable[Handle], timeout: float | None) -> Feed[EndedJobJson]:
+def first_end(jobs: Iterable[Handle], timeout: float | None) -> Feed[FirstEndJson]:
     return Feed(
         method="POST",
         path_after=lambda last: "/v1/first-end",
         body={"jobs": [job.id for job in jobs]},
         read=document,
-        is_last=lambda ended: True,
+        is_last=lambda news: news["ended"] is not None,
         is_resumed=True,
         seconds=seconds_at_most(timeout),
     )

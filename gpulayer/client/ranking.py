@@ -32,6 +32,8 @@ def flattened(result: Mapping[str, Any] | None) -> dict[str, Any]:
 
 def score_of(row: ResultRowJson, key: str) -> float | None:
     """Return the number by which a row is ranked. Any other value, such as the text "0.3", has no rank."""
+    if row["state"] == "succeeded" and not row["final"]:
+        return None  # the value is from an attempt that has failed or was interrupted
     value = flattened(row["result"]).get(key)
     return value if type(value) in (int, float) else None
 
@@ -57,4 +59,6 @@ def _nothing_to_rank(rows: Iterable[ResultRowJson], key: str) -> NotFound:
         hint = f"they have reported: {', '.join(f'{name!r:.80}' for name in keys[:_KEYS_NAMED_MAX])}"
     else:
         hint = "a job reports by writing a JSON object to the file $GPULAYER_RESULT"
-    return NotFound(f"none of these jobs has reported a number for {key!r:.80}", hint=hint, field="sort")
+    return NotFound(
+        f"no job whose output you can read here has reported a number for {key!r:.80}", hint=hint, field="sort"
+    )

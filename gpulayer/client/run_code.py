@@ -14,6 +14,7 @@ from gpulayer.client.programs import which
 from gpulayer.client.transport import Transport
 from gpulayer.files.code_record import Examiner, Record, Unknown, is_input, named_files, record
 from gpulayer.files.project import Project, project_of, settings_of
+from gpulayer.model.access.headers import AGENT_PREFIX
 from gpulayer.model.errors import InvalidRequest, NotFound, StorageFailed, escaped
 from gpulayer.model.jobs.code import Code, Snapshot, changed_text
 from gpulayer.model.jobs.job import JobSpec
@@ -77,10 +78,13 @@ def in_place(spec: JobSpec, variables: Mapping[str, str]) -> Prepared:
 def in_snapshot(spec: JobSpec, variables: Mapping[str, str], checkpoint: str | None) -> Prepared:
     """Make a snapshot of the project around the job's directory. Raises GpulayerError."""
     from gpulayer.files.snapshots.making import make_snapshot
+    from gpulayer.files.snapshots.plan import copy_likely_outputs
 
     directory = os.path.realpath(spec.workdir or "")
     try:
         project, plan = _planned(spec, directory, checkpoint)
+        if variables.get("GPULAYER_TOKEN", "").startswith(AGENT_PREFIX):
+            copy_likely_outputs(project.root, plan)
         original = _recorded(spec, variables, project, directory)
         assert original.record is not None
         code = original.record.code

@@ -329,8 +329,9 @@ class Client:
         by_id = {job.id: job for job in jobs}
         try:
             with closing(self._follow(job_calls.first_end(by_id.values(), timeout))) as ends:
-                for ended in ends:
-                    return by_id[ended["id"]]
+                for news in ends:
+                    if news["ended"] is not None:
+                        return by_id[news["ended"]["id"]]
         except WaitTimeout:
             raise waits.none_has_ended(timeout) from None
         raise waits.forgotten(min(job.name for job in by_id.values()))

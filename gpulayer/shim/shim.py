@@ -299,7 +299,10 @@ class Shim:
         times = [at for at in wanted if at is not None]
         if self._kill_at is not None and not self._is_killing:
             times.append(self._kill_at)
-        return max(min(times) - time.monotonic(), 0.0) if times else None
+        if not times:
+            return None
+        seconds = max(min(times) - time.monotonic(), 0.0)
+        return min(seconds, 86400.0)  # epoll takes at most 24 days, and a grace period may be longer
 
     def _take_signals(self) -> bool:
         numbers = set(os.read(self._wakeup_fd, 4096))

@@ -7,6 +7,7 @@ const MONTH =
   "|o[ck]t(?:ober)?|nov(?:ember)?|de[cz](?:ember)?";
 const CONVERTED = new RegExp(`^(?:(?:true|false|inf|infinity|nan) *|(?:${MONTH})[-/., ]*[0-9][-/., 0-9:apm]*)$`, "i");
 const AFTER_SEMICOLON = /;(?=[ "]*[-=+@\uff1d\uff0b\uff0d\uff20])/g;
+const PLAIN = /^(?:\/[\w./ -]*|(?=.*[a-df])[0-9a-f]{12,})$/;
 const UNPRINTABLE = /(?! )[\p{C}\p{Z}]/gu;
 const SHORT_ESCAPES = { "\t": "\\t", "\n": "\\n", "\r": "\\r" };
 
@@ -19,7 +20,7 @@ function escape(char) {
 function cell(value, isExact) {
   if (typeof value === "number") return isExact || Number.isInteger(value) ? String(value) : value.toFixed(9);
   const text = (value ?? "").replace(UNPRINTABLE, escape).replace(AFTER_SEMICOLON, ";'");
-  const staysText = !text || (/^[A-Za-z]/.test(text) && !CONVERTED.test(text));
+  const staysText = !text || (isExact && PLAIN.test(text)) || (/^[A-Za-z]/.test(text) && !CONVERTED.test(text));
   return `"${staysText ? "" : "'"}${text.replaceAll('"', '""')}"`;
 }
 

@@ -315,3 +315,18 @@ def test_an_admin_who_names_the_owner_updates_their_model(node):
         bob.submit(gl.model("org/Tiny-1.5", engine=engine, update=True, owner="ann"))
     with pytest.raises(gl.NotFound):
         node.client().submit(gl.model("org/Tiny-1.5", engine=engine, update=True, owner="bob", model="new"))
+
+
+def test_an_agents_model_is_not_its_persons_and_a_gated_one_needs_her_secret(node, hub):
+    person = node.client()
+    hub.add("org/gated", chat_model(), token="hf_of_person")
+    person.set_secret("HF_TOKEN", "hf_of_person")
+    try:
+        plain, trusted = (person.create_token("agent", lasts_seconds=600, secrets=each) for each in ([], ["HF_TOKEN"]))
+        request = "serve", "org/gated", "--detach"
+        assert "which this agent's token lacks" in node.cli(*request, "--token", plain["token"]).stderr
+        assert node.cli(*request, "--token", trusted["token"]).returncode == 0
+        assert "ends with the agent's token" in node.cli(*request).stderr
+        person.job("gated").cancel(wait=True)
+    finally:
+        person.remove_secret("HF_TOKEN")

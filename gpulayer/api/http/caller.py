@@ -49,6 +49,10 @@ class Caller(Struct, frozen=True, kw_only=True):
     def is_limited_to_own_jobs(self) -> bool:
         return self.user is not None or self.agent is not None
 
+    @property
+    def description(self) -> str:
+        return f"the agent {self.agent} of {self.name}" if self.agent else self.name or "a user"
+
     def owns(self, job: Job) -> bool:
         """A person also owns the jobs of their agents."""
         return job.owner == self.name and self.agent in (None, job.agent)

@@ -20,7 +20,7 @@ from gpulayer.api.routes.origins import with_callers_origin
 from gpulayer.api.routes.resumption import retain_checkpoints
 from gpulayer.api.routes.user_jobs import check_bundle, with_model_rights
 from gpulayer.core.cluster import resumption
-from gpulayer.core.cluster.agent_rights import within_bounds
+from gpulayer.core.cluster.agent_rights import as_rerun_by
 from gpulayer.core.cluster.commands import ForgetJobs, SubmitJob
 from gpulayer.core.cluster.renewed_updates import left_behind, placeholders_to_submit, waiting_for
 from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job, may_have_run_on
@@ -121,7 +121,8 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
         raise Refused(f"every task of {job.name} succeeded", hint="omit --failed to run them all again")
     owner = job.owner or caller_of_request(request).name
     agent = caller_of_request(request).agent
-    spec = resolved(state, within_bounds(state, agent, spec_of_rerun(state, job, owner)), owner, agent)
+    spec = as_rerun_by(state, agent, job, spec_of_rerun(state, job, owner), continues=only_failed)
+    spec = resolved(state, spec, owner, agent)
     if body.resources:
         spec = with_gpu_models(state, _with_resources(spec, body.resources))
     if body.bundle is not None:

@@ -526,7 +526,7 @@ async def cancel(request: Request, body: CancelBody) -> CancelledJson:
     """Stop all replicas of a job permanently."""
     node = node_of(request)
     job = resolve_job(node.cluster.state, request.path_params["job"])
-    text = f"cancelled by {caller_of_request(request).name or 'a user'}"
+    text = f"cancelled by {caller_of_request(request).description}"
     await node.cluster.propose(StopJob(job=job.id, reason=Reason(code="cancelled", text=text), force=body.force))
     now = node.cluster.state.jobs.get(job.id, job)
     state = view_of(request).view(now).state if now.outcome is None else now.outcome.result

@@ -30,7 +30,7 @@ class MoveBody(Struct, frozen=True):
         Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | None, doc("Required for a service with several replicas.")
     ] = None
     node: Annotated[
-        Annotated[str, Meta(max_length=253)] | None,
+        Annotated[str, Meta(min_length=1, max_length=253)] | None,
         doc("The node's name or id. With `empty`, the default is any node."),
     ] = None
     empty: Annotated[bool, doc("Start in an empty directory, and leave the files on their node.")] = False

@@ -50,7 +50,7 @@ async def cancel_jobs(request: Request, body: CancelJobsBody) -> CancelledJobsJs
     # Newest first, so that no job fails because one that it waits for was cancelled.
     jobs.sort(key=lambda job: job.submitted_at_index, reverse=True)
     page = jobs[:JOBS_PER_REQUEST]
-    reason = Reason(code="cancelled", text=f"cancelled by {caller.name or 'a user'}")
+    reason = Reason(code="cancelled", text=f"cancelled by {caller.description}")
     for start in range(0, len(page), JOBS_PER_ENTRY):
         ids = tuple(job.id for job in page[start : start + JOBS_PER_ENTRY])
         await node.cluster.propose(StopJobs(jobs=ids, reason=reason, force=body.force))

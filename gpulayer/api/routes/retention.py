@@ -7,9 +7,10 @@ from msgspec import Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
+from gpulayer.api.http.access import not_for_agents
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import BINARY, operation
-from gpulayer.api.http.request_context import body_of, node_of
+from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
 from gpulayer.api.remote import pruned_files
 from gpulayer.api.remote.retention import KEEP_PATH, LEFT_PATH, PATH, KeepQuery, Query, answer, obstacles_to_keep
 from gpulayer.core.cluster.commands import KeepResults
@@ -33,6 +34,8 @@ async def keep(request: Request, body: KeepBody) -> KeptJson:
     """Keep a job and its results until they are released, even when a disk runs full."""
     node = node_of(request)
     job = resolve_job(node.cluster.state, request.path_params["job"])
+    if not body.kept and caller_of_request(request).agent is not None:
+        raise not_for_agents("release results, which its person may have kept")
     command = KeepResults(job=job.id, kept=body.kept)
     require_level(node, command, node.cluster.state.feature_level)
     # Also a release asks the nodes, so that they survey their disks again.

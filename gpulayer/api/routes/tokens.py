@@ -20,6 +20,7 @@ from gpulayer.api.http.request_context import caller_of_request, json_response, 
 from gpulayer.api.routes.agent_tokens import access_ends_utc, agent_json, key_of_agent, new_agent
 from gpulayer.api.routes.gateway_sync import wait_for_gateways
 from gpulayer.api.routes.quotas import Gpus, quota_of
+from gpulayer.core.cluster import gpu_budgets
 from gpulayer.core.cluster.commands import CreateAgent, CreateToken, RevokeToken, SetLimits, SuspendKey
 from gpulayer.core.cluster.keys import opens_any_owner
 from gpulayer.core.cluster.token_counts import last_use_of_key
@@ -273,6 +274,9 @@ async def _new_agent_token(request: Request, body: TokenRequestBody) -> NewToken
         agent=new_agent(state, caller, body.gpu_hours, body.secrets or ()),
     )
     await node.cluster.propose(command)
+    notes = ["it ends early, together with your own access"] if command.expires_at_utc < asked_utc else []
+    if (budget := gpu_budgets.low_budget(state, caller.name, node.cluster.time_utc())) is not None:
+        notes.append(gpu_budgets.describe(caller.name, budget))
     return {
         "id": command.token,
         "role": "agent",
@@ -283,7 +287,7 @@ async def _new_agent_token(request: Request, body: TokenRequestBody) -> NewToken
         "expires_at_utc": command.expires_at_utc,
         "manages": None,
         "opens": None,
-        "notes": ["it ends early, together with your own access"] if command.expires_at_utc < asked_utc else [],
+        "notes": notes,
         "login_url": node.proxy_url or None,
         "token": secret,
     }

@@ -76,6 +76,8 @@ def job_wait(
     news = WaitingNews()
     for each in matching:
         news.report(each)
+    if any and not named and not matching:
+        _check_ended_matches(client, patterns, matching, must_exist=bool(job))
     if any:
         _wait_for_first(client, [*(handle.status() for handle in named), *matching], seconds, news, json=json)
         return

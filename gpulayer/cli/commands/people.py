@@ -66,6 +66,7 @@ def cluster_people(
 @Help(
     examples={
         "Give a colleague 90 days from now.": "gpulayer cluster extend-person alice --for 90d",
+        "Give her until a date.": "gpulayer cluster extend-person alice --until 2027-12-31",
         "Extend an admin's token.": "gpulayer cluster extend-person bob --until 2027-12-31 --login t-4c1d2e3f",
     }
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import shlex
 import sys
 import time
@@ -20,7 +21,7 @@ from gpulayer.client.address import Loopback, Secure, is_loopback, parse_url
 from gpulayer.client.sync import Client
 from gpulayer.model.access.owners import USER_PATTERN
 from gpulayer.model.access.token_cache import APPROVED_SECONDS, APPROVED_SECONDS_ALONE
-from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Unreachable
+from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, PermissionDenied, Unreachable
 from gpulayer.model.units import counted, format_duration, parse_duration
 
 if TYPE_CHECKING:
@@ -36,7 +37,7 @@ _KeyId: TypeAlias = Annotated[str, Parameter(help="The id from gpulayer token li
         "Let a colleague run jobs.": "gpulayer token create --role user --user alice --for 90d",
         "Create a key for the models.": "gpulayer token create --role invoke --label notebook",
     },
-    common_options="--role --user --join --uses --for --label",
+    common_options="--role --user --join --uses --for --gpu-hours",
     sections={
         "Admit a person or a program": "--role --user --max-gpus --job --shared --manage --label --for",
         "Limit an agent": "--gpu-hours --secret",
@@ -139,6 +140,8 @@ def token_create(
     lasts_seconds = None if lasts is None else parse_duration(lasts, "--for")
     if role == "agent":
         _start_daemon_if_needed(client, connection)
+        if "GPULAYER_JOB_ID" in os.environ and client.whoami()["token"] is None:
+            raise PermissionDenied("a job cannot create an agent's token", hint="create it in your own shell")
     made = client.create_token(
         role,
         label,
@@ -383,19 +386,17 @@ def whoami(*, json: Json = False, connection: Connection = LOCAL) -> None:
     """Show your role, the name that owns your jobs and secrets, and what is left of your GPU-hours and limits."""
     client = connection.client()
     found = client.whoami()
-    allowance = None
-    # An earlier release lacks the operation, and a cluster without a leader cannot answer.
-    with suppress(GpulayerError):
-        allowance = client.allowance()
     if json:
-        left = {key: value for key in ("gpu_budget", "agent") if allowance and (value := allowance.get(key))}
+        # Only an agent's call waits for the leader, as the check of its token does anyway.
+        left = {"agent": client.allowance()["agent"]} if found["role"] == "agent" else {}
         print_json({**found, **left})
         return
     how = "the local socket" if found["token"] is None else f"token {found['token']}"
     ends_at_utc = min(filter(None, (found["expires_at_utc"], found.get("access_ends_at_utc"))), default=None)
     print_line(f"{found['name']}, with the role {found['role']} through {how} {_expiry(ends_at_utc)}".strip())
-    with suppress(GpulayerError):  # the CA's file may not be writable
-        for line in allowance_lines(allowance, lambda: _saved_authority(client)) if allowance else ():
+    # An earlier release lacks the operation, and a cluster without a leader cannot answer.
+    with suppress(GpulayerError):
+        for line in allowance_lines(client.allowance(), lambda: _saved_authority(client)):
             print_line(line)
 
 

@@ -37,6 +37,10 @@ def with_keys_bound(state: ClusterState, job: Job) -> ClusterState:
     """Bind the keys that were created before their service to its owner."""
     if not job.spec.is_exposed:
         return state
+    # An agent's key for an earlier service of this name must not open its person's.
+    outdated = {id for id, key in state.tokens.items() if key.job == job.name and key.agent not in (None, job.agent)}
+    if outdated:
+        state = replace(state, tokens={id: key for id, key in state.tokens.items() if id not in outdated})
     bound = {
         id: replace(key, rules=replace(key.rules, job_owner=job.owner))
         for id, key in state.tokens.items()

@@ -51,7 +51,7 @@ def give_job(state: ClusterState, command: GiveJob) -> Applied:
     revised = revised_for_owner(state, job, owner, pinned(state, owner, given), rollout if job.size else None)
     # A dropped update was planned for the former owner. As after a change of variables, no rerun may renew it.
     revised = replace(revised, missing_update=after_patch(job, ["env"]))
-    revised = replace(revised, is_on_hold=False, is_held_for_owner=False, agent=None)
+    revised = replace(revised, is_on_hold=False, is_held_for_owner=False)
     text = f"giving {job.name} of {job.owner or 'nobody'} to {owner}, as revision {revised.revision}"
     data = (("revision", str(revised.revision)), ("was", str(job.revision)), ("owner", owner))
     event = event_of(state, "job.updated", text, job=job.id, data=data)
@@ -75,6 +75,8 @@ def roles_for_jobs(state: ClusterState, name: str, now_utc: float) -> set[str]:
 
 
 def obstacle_to_giving(state: ClusterState, job: Job, owner: str) -> Rejected | None:
+    if job.agent is not None:
+        return _refused(f"{job.name} ends with the agent's token {job.agent}", f"let {owner} serve the model instead")
     return _obstacle_in_job(state, job) or _obstacle_in_owner(state, job, owner) or _over_quota(state, job, owner)
 
 

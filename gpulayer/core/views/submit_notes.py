@@ -21,6 +21,10 @@ def notes_on(state: ClusterState, job: Job, asked_name: str) -> Iterator[str]:
         condition = "if one is enough" if job.spec.origin is None else "unless their variables differ"
         undo = f"{condition}: gpulayer job cancel {job.name}"
         yield f"the same command is still {doing} as {twin.name} ({twin.id}); {undo}"
+    for called in job.spec.used_models:
+        model = state.jobs.get(called.job)
+        if model is not None and model.agent not in (None, job.agent):
+            yield f"{called.name} is served by an agent, which may change or cancel it, and ends with the agent's token"
     if not job.spec.requirements.gpus_milli:
         return
     budget = state.low_budgets.get(job.owner)

@@ -15,6 +15,7 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 
@@ -32,6 +33,7 @@ LARGE_BYTES = 16 * 2**20
 COPIED_BYTES_MAX = 2**30
 ENTRIES_MAX = 100_000
 _PACKAGE_ENTRIES_MAX = 1000
+_WEIGHTS_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".h5", ".keras")
 # Python would take the bytecode of another version of a file with the same size and second.
 _NEVER_TAKEN = frozenset(
     (
@@ -68,6 +70,29 @@ def plan_of(root: str, outputs: tuple[str, ...], named: Collection[str], checkpo
     for path in named:
         planner.take_named(path)
     return planner.plan
+
+
+def copy_likely_outputs(root: str, plan: Plan) -> None:
+    """Copy the linked files that a trial may overwrite, such as an ignored best.pt, smallest first.
+
+    This is for an agent's snapshot. A person reads the list of shared files, and knows which of them matter.
+    """
+    sizes = {}
+    for path in plan.shared:
+        with suppress(OSError):
+            found = os.lstat(f"{root}/{path}")
+            is_likely = found.st_size < LARGE_BYTES or path.endswith(_WEIGHTS_SUFFIXES)
+            # A database is shared together with its journal.
+            is_database = path.endswith((*DATABASE_SUFFIXES, "-wal", "-shm", "-journal"))
+            if stat.S_ISREG(found.st_mode) and is_likely and not is_database and os.access(f"{root}/{path}", os.R_OK):
+                sizes[path] = found.st_size
+    left_bytes = COPIED_BYTES_MAX
+    for path in sorted(sizes, key=lambda path: sizes[path]):
+        left_bytes -= sizes[path]
+        if left_bytes >= 0:
+            del plan.links[path]
+            plan.copies.append(path)
+    plan.shared = [path for path in plan.shared if path.removesuffix("/") in plan.links]
 
 
 def _is_package_of_code(directory: str) -> bool:

@@ -69,7 +69,9 @@ class WaitingModel:
             body = await self._on_its_base(body, name, base)
         elif body.merge and is_job_path(body.model) and name + BASE_SUFFIX in job.spec.models:
             body = replace(body, unset=(*body.unset, "lora", "model"))  # the last training has left an adapter
-        caller = Caller(role="submit" if job.spec.requirements.user is None else "user", name=job.owner)
+        caller = Caller(
+            role="submit" if job.spec.requirements.user is None else "user", name=job.owner, agent=job.agent
+        )
         plan = await plan_request(self._node, caller, body)
         spec = plan["spec"] | plan["spec_additions"]
         if base is not None and name not in spec["model"]:

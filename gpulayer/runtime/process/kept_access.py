@@ -14,7 +14,8 @@ def owner_of(context: AttemptContext, order: Order) -> tuple[object, ...]:
     """Return the owner and account. Every key includes them, because a kept directory holds code."""
     account = context.runs_as.account
     uid = None if account is None else account.uid
-    return order.owner, order.spec.requirements.user, uid
+    whose = order.owner, order.spec.requirements.user, uid
+    return (*whose, "agent") if order.is_of_agent else whose
 
 
 def directory_key(whose: tuple[object, ...], *what: object) -> str:

@@ -70,7 +70,7 @@ async function allRows(signal) {
 }
 
 function ranked(rows, key, sign) {
-  const hasScore = (row) => typeof row.values.get(key) === "number";
+  const hasScore = (row) => typeof row.values.get(key) === "number" && (row.final || row.state !== "succeeded");
   const scored = rows.filter(hasScore).sort((a, b) => sign * (a.values.get(key) - b.values.get(key)));
   return [...scored.map((row, at) => ({ ...row, rank: at + 1 })), ...rows.filter((row) => !hasScore(row))];
 }

@@ -101,14 +101,19 @@ def test_it_gets_only_the_named_secrets_and_no_more_rights_through_its_jobs(host
     for forbidden in (
         lambda: shell(agent, "true", secrets=["CLOUD"]),
         lambda: shell(agent, "true", priority=51),
+        lambda: shell(agent, "true", stop_grace_seconds=3600),
+        lambda: queued.keep(False),
         lambda: queued.update(priority=51),
         lambda: agent.create_token("agent", lasts_seconds=60),
     ):
         with pytest.raises(gl.PermissionDenied):
             forbidden()
 
-    output_of(shell(person, "touch hers", reuse="cache", node="n1"))
-    assert output_of(shell(agent, "ls", reuse="cache", node="n1")) == []
+    kept = {"reuse": "k", "cache": "k", "node": "n1"}
+    output_of(shell(person, "touch hers $GPULAYER_CACHE/hers", **kept))
+    its = shell(agent, "find . $GPULAYER_CACHE -name hers", **kept)
+    assert output_of(its) == []
+    assert person.job(its.id).rerun().spec()["reuse"] not in ("k", its.spec()["reuse"])
     hers = person.submit(gl.batch(SLEEP))
     cancel = shlex.join([sys.executable, "-m", "gpulayer", "job", "cancel", hers.id])
     assert shell(agent, f"{cancel} --data-dir {hosts[1].data_dir}", env=ENV).wait()["state"] == "failed"
@@ -182,3 +187,28 @@ def test_it_has_its_persons_account_and_never_outlasts_her_access(hosts, person)
 def test_the_result_of_a_running_job_comes_from_its_node(person):
     job = shell(person, """echo '{"epoch": 1}' > $GPULAYER_RESULT; sleep 600""", node="n2")
     assert wait_for(job.result) == {"epoch": 1}
+
+
+def test_it_takes_over_neither_her_route_nor_her_later_service_nor_her_rerun(hosts, person):
+    agent = Agent(hosts[2], person).client
+    model = gl.service(SLEEP, name="routed", model="routed")
+    hers = person.submit(model)
+    person.set_route("prod", "routed")
+    hers.cancel(wait=True)
+    with pytest.raises(gl.PermissionDenied, match="the route prod"):
+        agent.submit(model)
+
+    app = gl.service(SLEEP, name="app", expose=True)
+    its = agent.submit(app)
+    key = agent.create_token("invoke", job="app", manages=True)
+    its.cancel(wait=True)
+    person.submit(app)
+    assert key["id"] not in [each["id"] for each in person.tokens()]
+    with pytest.raises(gl.PermissionDenied):
+        agent.create_token("invoke", job="app")
+
+    failed = shell(agent, "false")
+    failed.wait()
+    person.job(failed.id).rerun(failed=True)
+    with pytest.raises(gl.Refused, match="has already run"):
+        failed.rerun(failed=True)

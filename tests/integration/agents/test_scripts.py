@@ -117,3 +117,10 @@ def test_a_replacement_names_its_predecessor_and_not_limits_that_nobody_has_set(
     job.cancel(force=True)
     assert [(each["name"], each["how"]) for each in outlook["in_the_way"]] == [("slow", "stopping")]
     assert "limits" not in outlook["text"]
+
+
+def test_a_job_with_a_month_of_grace_is_stopped_in_order(daemon):
+    job = daemon.batch(["sh", "-c", "trap 'exit 7' TERM; echo up; sleep 600 & wait"], stop_grace_seconds=30 * 86400)
+    wait_for(lambda: daemon.output(job))
+    daemon.cancel(job)
+    assert daemon.wait_ended(job)["replicas"][0]["last_exit"]["code"] == 7

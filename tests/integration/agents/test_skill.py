@@ -7,10 +7,11 @@ import re
 import shlex
 import sys
 from contextlib import closing
+from pathlib import Path
 
 from tests.integration.conftest import ONE_GPU
 from tests.integration.daemon import Daemon
-from tests.integration.run.repository import commit
+from tests.integration.run.repository import commit, write
 from tests.integration.running import Project
 from tests.journeys.walk import FREE_PORTS, end_own_daemon, environment_of
 
@@ -18,6 +19,7 @@ TRAIN = """
 import sys, time
 while not os.path.exists(os.environ["GO"]):
     time.sleep(0.05)
+open("best.pt", "w").write("of a trial")
 report(val_loss=float(sys.argv[2]), accuracy=1 - float(sys.argv[2]))
 """
 
@@ -36,6 +38,7 @@ def test_every_command_of_the_skill_works_with_an_agents_token(tmp_path):
 
 def follow_skill(project, go):
     skill = project.cli("job", "skill")[1].decode()
+    write(project.directory, {".gitignore": "*.pt", "best.pt": "hers"})
     head = commit(project.directory, {"train.py": re.search(r"```python\n(.*?)```", skill, re.S)[1] + TRAIN})
     code, token, errors = project.cli("token", "create", "--role", "agent", "--gpu-hours", "40", "--for", "10h")
     assert code == 0, errors
@@ -55,4 +58,8 @@ def follow_skill(project, go):
     assert "lr-1e-3\n" in outputs
     rows = list(csv.DictReader(io.StringIO(outputs[-1])))
     assert [row["name"] for row in rows] == ["seeds", "lr-3e-4", "lr-1e-3", "seeds", "seeds"]
-    assert {row["commit"].lstrip("'") for row in rows} == {head}
+    assert {row["commit"] for row in rows} == {head}
+    assert [Path(each, "best.pt").read_text() for each in (project.directory, rows[0]["directory"])] == [
+        "hers",
+        "of a trial",
+    ]

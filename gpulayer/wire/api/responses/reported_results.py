@@ -32,3 +32,7 @@ class ResultRowsJson(TypedDict):
 
 class EndedJobJson(Named):
     state: Annotated[str, doc("succeeded, failed, cancelled or lost.")]
+
+
+class FirstEndJson(TypedDict):
+    ended: Annotated[EndedJobJson | None, doc("Null in the first document, if all jobs are live.")]
