@@ -100,8 +100,8 @@ def _value(kind: Any, text: str) -> str | int | None:
 
 def syntax_of(name: str, where: str) -> Syntax | None:
     if name == "submit":
-        from gpulayer.cli.job_options import FLAGS
-        from gpulayer.cli.submission import submit
+        from gpulayer.cli.jobs.job_options import FLAGS
+        from gpulayer.cli.jobs.submission import submit
 
         return _syntax_with_job_options(submit, FLAGS)
     if name == "run":

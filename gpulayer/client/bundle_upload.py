@@ -15,9 +15,9 @@ from gpulayer.client.bundle_source import BundleSource, UploadProgress
 from gpulayer.client.calls import Call
 from gpulayer.client.transport import IdleConnections, Transport
 from gpulayer.client.upload_node import UploadNode, retried
-from gpulayer.files.bundle_pack import PackedBundle
-from gpulayer.files.bundle_scan import scan
-from gpulayer.files.git_tree import git_state
+from gpulayer.files.transfers.bundle_pack import PackedBundle
+from gpulayer.files.transfers.bundle_scan import scan
+from gpulayer.files.transfers.git_tree import git_state
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
 from gpulayer.model.jobs.git import GIT_HEADER
 from gpulayer.model.trees.bundle import UPLOAD_NODE_LOST

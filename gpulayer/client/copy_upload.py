@@ -11,9 +11,9 @@ from typing import cast
 
 from gpulayer.client.session import Session
 from gpulayer.client.transfer import Opener, Transfer
-from gpulayer.files.resume_frames import Held, packed, read_held
-from gpulayer.files.staging import is_interruption, is_worth_keeping, kept_note
-from gpulayer.files.tree_copy import CopiedEntry, explained, frames_of, name_of
+from gpulayer.files.transfers.resume_frames import Held, packed, read_held
+from gpulayer.files.transfers.staging import is_interruption, is_worth_keeping, kept_note
+from gpulayer.files.transfers.tree_copy import CopiedEntry, explained, frames_of, name_of
 from gpulayer.model.errors import Refused, Unreachable
 from gpulayer.model.jobs.session import Copied, Frame, Kind
 from gpulayer.model.meter import Meter

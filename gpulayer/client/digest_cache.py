@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 
 from gpulayer.files.atomic import atomic_write
-from gpulayer.files.weight_scan import Hashed
+from gpulayer.files.weights.weight_scan import Hashed
 from gpulayer.model.trees.weights import Reference, key_of
 from gpulayer.system.files import PRIVATE_DIRECTORY_MODE
 from gpulayer.system.host import home

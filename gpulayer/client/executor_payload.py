@@ -16,9 +16,9 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from gpulayer.client.sync import Job
-from gpulayer.files.bundle_scan import scan
-from gpulayer.files.ignore_rules import refusal
-from gpulayer.files.windows_checkout import Converted, with_line_feeds
+from gpulayer.files.transfers.bundle_scan import scan
+from gpulayer.files.transfers.ignore_rules import refusal
+from gpulayer.files.transfers.windows_checkout import Converted, with_line_feeds
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.trees.bundle import BundleEntry
 

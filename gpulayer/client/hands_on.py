@@ -16,12 +16,12 @@ from gpulayer.client.exec_result import ExecResult
 from gpulayer.client.session import Session
 from gpulayer.client.transfer import OnTransfer, Opener, Transfer
 from gpulayer.client.waits import seconds_at_most
-from gpulayer.files.collection import CollectionReceiver
-from gpulayer.files.resume_frames import held_frames
-from gpulayer.files.staging import Staging, kept_note
-from gpulayer.files.tree_copy import name_of
-from gpulayer.files.tree_receiver import TreeReceiver, directory_for
-from gpulayer.files.tree_stream import STANDARD_OUTPUT, StreamReceiver, is_stream_destination, not_one_file
+from gpulayer.files.transfers.collection import CollectionReceiver
+from gpulayer.files.transfers.resume_frames import held_frames
+from gpulayer.files.transfers.staging import Staging, kept_note
+from gpulayer.files.transfers.tree_copy import name_of
+from gpulayer.files.transfers.tree_receiver import TreeReceiver, directory_for
+from gpulayer.files.transfers.tree_stream import STANDARD_OUTPUT, StreamReceiver, is_stream_destination, not_one_file
 from gpulayer.model.errors import Refused, Unreachable, WaitTimeout
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Collected, Copied, Frame, Kind, malformed
 from gpulayer.model.meter import Meter

@@ -184,7 +184,7 @@ def _source(key: str, source: _Path, notes: list[str]) -> dict[str, Any]:
 
     if not _is_path(source):
         return {"model": _remote_model(key, text(key, source))}
-    from gpulayer.files.local_models import describe_local
+    from gpulayer.files.serving.local_models import describe_local
 
     given = path(key, source)
     try:
@@ -266,7 +266,7 @@ def weights(self: object) -> Call[list[WeightsJson]]:
 def pull_weights(self: object, source: _Path, nodes: str | Iterable[str] = ()) -> Call[PulledJson]:
     """Begin to fetch "hf://ORG/NAME" or a local directory to these nodes, or to all. `weights()` shows the progress."""
     from gpulayer.client.validation import path
-    from gpulayer.files.weight_scan import reference_of
+    from gpulayer.files.weights.weight_scan import reference_of
     from gpulayer.wire.options.arguments import texts
 
     reference = reference_of(path("source", source))

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from gpulayer.client import calls
 from gpulayer.client.programs import which
 from gpulayer.client.transport import Transport
-from gpulayer.files.code_record import Examiner, Record, Unknown, is_input, named_files, record
-from gpulayer.files.project import Project, project_of, settings_of
+from gpulayer.files.jobs.code_record import Examiner, Record, Unknown, is_input, named_files, record
+from gpulayer.files.jobs.project import Project, project_of, settings_of
 from gpulayer.model.access.headers import AGENT_PREFIX
 from gpulayer.model.errors import InvalidRequest, NotFound, StorageFailed, escaped
 from gpulayer.model.jobs.code import Code, Snapshot, changed_text

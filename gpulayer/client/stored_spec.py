@@ -37,8 +37,8 @@ def stored_spec(
         call = with_bundle(call, transport, report, check_cancelled)
     spec = cast(Specification, call.body)
     if source is not None and not sends:
-        from gpulayer.files.bundle_pack import PackedBundle
-        from gpulayer.files.bundle_scan import scan
+        from gpulayer.files.transfers.bundle_pack import PackedBundle
+        from gpulayer.files.transfers.bundle_scan import scan
 
         entries = scan(source.directory, source.script, without=source.without)
         spec["bundle"] = PackedBundle(source.directory, entries).digest

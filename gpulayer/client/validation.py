@@ -45,7 +45,7 @@ def _weights(key: str, value: Any) -> tuple[str, ...]:
 
 
 def _weight_reference(key: str, value: Any) -> str:
-    from gpulayer.files.weight_scan import means_job_path, reference_of
+    from gpulayer.files.weights.weight_scan import means_job_path, reference_of
     from gpulayer.model.trees.job_paths import parse_job_path
 
     text = path(key, value)

@@ -19,8 +19,8 @@ from gpulayer.client.calls import Call, document, post
 from gpulayer.client.digest_cache import DigestCache
 from gpulayer.client.transport import IdleConnections, Transport
 from gpulayer.client.upload_node import UploadNode, retried
-from gpulayer.files.pack_stream import pack_pieces
-from gpulayer.files.weight_scan import directory_of, hashed, opened, sizes_in
+from gpulayer.files.weights.pack_stream import pack_pieces
+from gpulayer.files.weights.weight_scan import directory_of, hashed, opened, sizes_in
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused, Unreachable
 from gpulayer.model.state.features import level_of
 from gpulayer.model.trees.packs import is_worth_packing, packed
@@ -176,7 +176,7 @@ class _Upload:
     def _pass(self, key: str, file: File, offset: int) -> int:
         """Have a node on this host copy a file by itself, and return how far that has got."""
         if sys.platform == "linux":
-            from gpulayer.files.passed_files import offered  # other commands start faster without it
+            from gpulayer.files.transfers.passed_files import offered  # other commands start faster without it
 
             known = self._cache.files.get(file.path)
             path = f"/v1/weight-uploads/{key}/{file.digest}/copy"

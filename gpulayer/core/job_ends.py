@@ -1,7 +1,7 @@
 """Find the jobs that may have overwritten the results of an ended job in its working directory. Pure.
 
-files/changed_results.py compares their times with those of the files. An unrelated job leads to a refusal, so it counts
-only for the time in which it is known to have run.
+files/jobs/changed_results.py compares their times with those of the files. An unrelated job leads to a refusal, so it
+counts only for the time in which it is known to have run.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from gpulayer.core.base import Tick
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, Result
 from gpulayer.core.cluster.apply import apply
 from gpulayer.core.cluster.commands import Command, CommitPlan, LogEntry
-from gpulayer.core.cluster.feature_levels import rejection
+from gpulayer.core.cluster.nodes.feature_levels import rejection
 from gpulayer.core.consensus import messages as raft
 from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.core import Consensus

@@ -18,9 +18,9 @@ import structlog
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.remote.whole_backup import WholeBackup
+from gpulayer.api.nodes.whole_backup import WholeBackup
 from gpulayer.core.cluster.commands import Announce
-from gpulayer.core.cluster.troubles import BACKUP_TROUBLE, is_announced
+from gpulayer.core.cluster.monitoring.troubles import BACKUP_TROUBLE, is_announced
 from gpulayer.files.atomic import NewFile, remove_abandoned
 from gpulayer.model.errors import GpulayerError
 from gpulayer.node.backup_config import BackupConfig

@@ -9,7 +9,7 @@ from pathlib import Path
 import structlog
 
 from gpulayer.core.cluster.commands import AdmitNode, CreateCluster, FoundTrust, RaiseFeatureLevel
-from gpulayer.core.cluster.feature_levels import members_of
+from gpulayer.core.cluster.nodes.feature_levels import members_of
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from gpulayer.node.config import Config

@@ -6,7 +6,7 @@ import structlog
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.remote.bundle_copies import find_holders, replicate
+from gpulayer.api.transfers.bundle_copies import find_holders, replicate
 from gpulayer.core.bundle_holders import COPIES, needed_bundles
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId

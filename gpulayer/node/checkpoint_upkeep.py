@@ -14,8 +14,8 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from gpulayer.api.checkpoints.checkpoints import REPLICAS_MAX, Query, ask_about
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.routes.checkpoints import REPLICAS_MAX, Query, ask_about
 from gpulayer.core.replica.checkpoint_fate import Standing, is_place
 from gpulayer.core.replica.checkpoint_files import QUIET_SECONDS_MIN, CheckpointEntry, quiet_seconds
 from gpulayer.core.replica.unfinished_saves import Settled
@@ -31,7 +31,7 @@ from gpulayer.runtime.checkpoints.store import Name, stored_name
 from gpulayer.runtime.checkpoints.tree import Changed, Damaged, Tree
 from gpulayer.runtime.checkpoints.work_path import move_back_abandoned
 from gpulayer.runtime.net.blob_links import LinkBroken
-from gpulayer.runtime.process.sandboxes import attempt_id
+from gpulayer.runtime.process.sandbox.sandboxes import attempt_id
 from gpulayer.runtime.ticks import next_tick
 
 log = structlog.get_logger()

@@ -26,14 +26,14 @@ from gpulayer.api.components.replicas import LocalReplicas
 from gpulayer.api.http.application import make_app, make_job_app, make_peer_app
 from gpulayer.api.http.server import BoundSockets, serve, serve_job_socket
 from gpulayer.api.http.to_leader import ask_node
-from gpulayer.api.remote.inputs import provide_inputs
-from gpulayer.api.remote.requeued_files import provide_requeued_files
-from gpulayer.api.remote.result_streams import serve_results
-from gpulayer.api.remote.usage_gaps import keep_filling_gaps
+from gpulayer.api.scheduling.usage_gaps import keep_filling_gaps
+from gpulayer.api.slurm.requeued_files import provide_requeued_files
+from gpulayer.api.transfers.inputs import provide_inputs
+from gpulayer.api.transfers.result_streams import serve_results
 from gpulayer.core.consensus.configuration import Config as LogConfig
 from gpulayer.core.consensus.messages import Message, SendSnapshot
 from gpulayer.core.gateway.traffic import TrafficTotals
-from gpulayer.core.leader.node_loss import while_away
+from gpulayer.core.leader.nodes.node_loss import while_away
 from gpulayer.core.orders.messages import RegistryLearned
 from gpulayer.files.atomic import atomic_write
 from gpulayer.model.ids import AttemptId, NodeId
@@ -90,7 +90,7 @@ from gpulayer.runtime.net.peer_sockets import PeerSockets
 from gpulayer.runtime.observe.lag import LagMonitor
 from gpulayer.runtime.pki.keystore import TrustFiles
 from gpulayer.runtime.pki.secret_keys import open_version
-from gpulayer.runtime.process.environment import with_user
+from gpulayer.runtime.process.start.environment import with_user
 from gpulayer.runtime.storage.chunk_store import ChunkStore
 from gpulayer.runtime.storage.data_dir import DataDir, Membership, membership
 from gpulayer.runtime.storage.event_store import EventStore

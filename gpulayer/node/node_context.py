@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 
-from gpulayer.core.leader.node_loss import MemberView, member_view
+from gpulayer.core.leader.nodes.node_loss import MemberView, member_view
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.nodes.address import Address

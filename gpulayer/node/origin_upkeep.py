@@ -10,8 +10,8 @@ import trio
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import BINARY
 from gpulayer.api.http.to_leader import ask_leader
-from gpulayer.api.routes.origins import USES_PATH
-from gpulayer.core.cluster.origins import OriginUse, is_needless, uses_of
+from gpulayer.api.jobs.origins import USES_PATH
+from gpulayer.core.cluster.jobs.origins import OriginUse, is_needless, uses_of
 from gpulayer.model.errors import GpulayerError, NotFound
 from gpulayer.runtime.ticks import next_tick
 from gpulayer.wire.peer.messages import RequestHead

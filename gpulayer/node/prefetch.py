@@ -1,6 +1,6 @@
 """Fetch inputs and checkpoints while their jobs wait, and remove those that no job needs.
 
-core/leader/prefetch.py chooses the nodes.
+core/leader/jobs/prefetch.py chooses the nodes.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ import structlog
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.remote.inputs import provide_inputs
-from gpulayer.api.remote.weight_sets import ask
-from gpulayer.api.routes.prefetch import ORDERS_PATH, live_jobs
-from gpulayer.core.leader.prefetch import Prefetch, prefetches
+from gpulayer.api.transfers.inputs import provide_inputs
+from gpulayer.api.transfers.prefetch import ORDERS_PATH, live_jobs
+from gpulayer.api.weights.weight_sets import ask
+from gpulayer.core.leader.jobs.prefetch import Prefetch, prefetches
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.meter import Meter, MeterReader

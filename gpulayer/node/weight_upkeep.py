@@ -8,7 +8,7 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.remote.weight_sets import ask, holders_of, manifest_of, token_of
+from gpulayer.api.weights.weight_sets import ask, holders_of, manifest_of, token_of
 from gpulayer.core.weights.transfers import Task
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import NodeId

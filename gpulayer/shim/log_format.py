@@ -1,4 +1,4 @@
-"""Define the format of logs/NNNNNNNN.log, which the shim writes and runtime/process/replica_logs.py reads.
+"""Define the format of logs/NNNNNNNN.log, which the shim writes and runtime/process/sandbox/replica_logs.py reads.
 
     segment = segment header, record*
     segment header = magic "gpulog\\r\\n", version u16, header bytes u16, 0 u32, offset u64, opened_at_ns u64

@@ -25,9 +25,9 @@ from random import Random
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.submission import new_job
-from gpulayer.core.leader.plan_check import difference
-from gpulayer.core.leader.plan_commands import as_command
+from gpulayer.core.cluster.jobs.submission import new_job
+from gpulayer.core.leader.scheduling.plan_check import difference
+from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.placement.explainer import Explainer
 from gpulayer.core.placement.plan import PLACEMENTS_MAX, RULES, Placed, Planner
 from gpulayer.core.replicated_state import PlanMade

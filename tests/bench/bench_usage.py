@@ -7,7 +7,7 @@ from random import Random
 
 from msgspec.structs import replace
 
-from gpulayer.api.routes.usage import report
+from gpulayer.api.scheduling.usage import report
 from gpulayer.core.cluster.apply import apply
 from gpulayer.core.cluster.commands import LogEntry
 from gpulayer.core.usage.meter import hold_changes

@@ -20,7 +20,7 @@ from random import Random
 
 from msgspec.structs import replace
 
-from gpulayer.core.leader import planning
+from gpulayer.core.leader.scheduling import planning
 from gpulayer.model.nodes.record import Load
 from tests.core.cluster.states import batch, service
 from tests.sim.pool import World, model

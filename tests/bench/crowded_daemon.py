@@ -22,7 +22,7 @@ from gpulayer.api.http.application import make_app
 from gpulayer.cli.app import main
 from gpulayer.core.cluster import commands
 from gpulayer.core.cluster.apply import apply
-from gpulayer.core.leader.plan_commands import as_command
+from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.placement.plan import Planner
 from gpulayer.core.views.node_table import make_table
 from gpulayer.model.errors import Unreachable

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.apply import apply
 from gpulayer.core.cluster.commands import AdmitNode, CreateCluster, LogEntry, ReplicaEnded, SubmitJob
-from gpulayer.core.leader.plan_commands import as_command
+from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.placement.plan import Planner
 from gpulayer.core.placement.view import View
 from gpulayer.model.jobs.job import JobSpec, Requirements

@@ -21,9 +21,9 @@ from typing import NamedTuple, Protocol
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.apply import Accepted, apply
 from gpulayer.core.cluster.commands import Command, CommitPlan, LogEntry, Placement, ReplicaReleased
-from gpulayer.core.leader.autoscaler import Autoscaler, AutoscalerEvent, LoadObserved
 from gpulayer.core.leader.core import StateAdvanced
-from gpulayer.core.leader.node_reports import node_report
+from gpulayer.core.leader.nodes.node_reports import node_report
+from gpulayer.core.leader.services.autoscaler import Autoscaler, AutoscalerEvent, LoadObserved
 from gpulayer.gateway.service import HELD_MAX, STALLED_SECONDS
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import ReplicaStatus

@@ -19,7 +19,7 @@ from gpulayer.cli.argv import (
     with_globals_last,
 )
 from gpulayer.cli.commands.node_maintenance import why_left
-from gpulayer.cli.job_options import request_from_keys
+from gpulayer.cli.jobs.job_options import request_from_keys
 from gpulayer.model.errors import InvalidRequest
 from tests.configs import clean_environment
 from tests.wording import pin

@@ -7,7 +7,7 @@ import pytest
 from cyclopts import CycloptsError
 
 from gpulayer.cli.errors import Interrupted, SubmitFailed, guarded
-from gpulayer.cli.follow import exit_code_of
+from gpulayer.cli.jobs.follow import exit_code_of
 from gpulayer.model import errors
 
 

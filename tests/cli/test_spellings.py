@@ -12,8 +12,8 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from gpulayer.cli import app
-from gpulayer.cli.job_file import with_file
-from gpulayer.cli.job_options import FLAGS, request_from_keys
+from gpulayer.cli.jobs.job_file import with_file
+from gpulayer.cli.jobs.job_options import FLAGS, request_from_keys
 from gpulayer.cli.options import parse_time
 from gpulayer.client import system_daemon
 from gpulayer.core.views.resolve import resolve_node

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.cli import submission
 from gpulayer.cli.commands.jobs import job_list
 from gpulayer.cli.commands.nodes import node_list
 from gpulayer.cli.commands.resources import resources_list
 from gpulayer.cli.commands.status import SERVICES_SHOWN_MAX, print_cluster
+from gpulayer.cli.jobs import submission
 from gpulayer.core.placement.capacity import node_capacity
 from gpulayer.model.nodes.node import Block
 from gpulayer.wire.api.nodes import node_to_json, resources_to_json

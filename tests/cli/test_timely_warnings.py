@@ -7,7 +7,7 @@ import time
 import pytest
 
 import gpulayer as gl
-from gpulayer.cli.preflight import option_notes
+from gpulayer.cli.jobs.preflight import option_notes
 from tests.configs import clean_environment
 from tests.fakes.kfd import FakeKfd
 from tests.integration.conftest import cluster  # noqa: F401

@@ -5,8 +5,8 @@ import pytest
 
 import gpulayer as gl
 from gpulayer.api.http.application import openapi_document
-from gpulayer.cli.job_file import with_file
-from gpulayer.cli.job_options import request_from_keys
+from gpulayer.cli.jobs.job_file import with_file
+from gpulayer.cli.jobs.job_options import request_from_keys
 from gpulayer.client.requests import changes_of
 from gpulayer.core.replica import command_lint
 from gpulayer.model.errors import InvalidRequest

@@ -24,7 +24,7 @@ from gpulayer.client.discovery import find_address
 from gpulayer.client.http_common import CONNECT_SECONDS_MAX, not_connected
 from gpulayer.client.logins import Login, fingerprint, logins_directory, read_logins, save
 from gpulayer.core.cluster.commands import RaiseFeatureLevel
-from gpulayer.core.cluster.feature_levels import members_of
+from gpulayer.core.cluster.nodes.feature_levels import members_of
 from gpulayer.runtime.pki import x509
 from tests.client.own_home import SECONDS_MAX, cli
 from tests.client.own_home import home as home

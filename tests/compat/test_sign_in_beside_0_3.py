@@ -4,7 +4,7 @@ import httpx
 import pytest
 
 import gpulayer as gl
-from gpulayer.cli.sign_in import has_single_sign_on
+from gpulayer.cli.access.sign_in import has_single_sign_on
 from gpulayer.client.address import parse_url
 from gpulayer.client.transport import Transport
 from tests.compat.release import upgrade

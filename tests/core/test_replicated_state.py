@@ -13,7 +13,7 @@ from gpulayer.core.consensus.core import Consensus
 from gpulayer.core.consensus.log import Base, Log
 from gpulayer.core.consensus.messages import ReadWanted, Received, Send
 from gpulayer.core.consensus.settings import Profile
-from gpulayer.core.leader.plan_commands import as_command
+from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.placement.plan import plan
 from gpulayer.core.replicated_state import (
     Advanced,

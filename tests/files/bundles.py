@@ -1,7 +1,7 @@
 """Make, pack and store small trees."""
 
-from gpulayer.files.bundle_pack import PackedBundle
-from gpulayer.files.bundle_scan import scan
+from gpulayer.files.transfers.bundle_pack import PackedBundle
+from gpulayer.files.transfers.bundle_scan import scan
 
 
 def tree(root, files):

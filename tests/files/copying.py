@@ -2,8 +2,8 @@
 
 from contextlib import closing
 
-from gpulayer.files.tree_copy import frames_of, name_of
-from gpulayer.files.tree_receiver import TreeReceiver
+from gpulayer.files.transfers.tree_copy import frames_of, name_of
+from gpulayer.files.transfers.tree_receiver import TreeReceiver
 
 
 def receive(frames, destination, **options):

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from gpulayer.cli.job_file import with_file
-from gpulayer.cli.job_options import request_from_keys
+from gpulayer.cli.jobs.job_file import with_file
+from gpulayer.cli.jobs.job_options import request_from_keys
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.job import JobSpec
 

@@ -12,14 +12,14 @@ import pytest
 import gpulayer as gl
 from gpulayer.client.pruned_runs import clean_up
 from gpulayer.client.run_code import in_snapshot
-from gpulayer.files.bundle_scan import scan
-from gpulayer.files.code_check import check_code
+from gpulayer.files.jobs.code_check import check_code
 from gpulayer.files.snapshots import outputs
 from gpulayer.files.snapshots.making import record_job, repeat_snapshot
 from gpulayer.files.snapshots.manifest import edited_files
 from gpulayer.files.snapshots.plan import LARGE_BYTES
+from gpulayer.files.transfers.bundle_scan import scan
 from gpulayer.model.jobs.code import Snapshot
-from gpulayer.runtime.process.run_code import with_snapshot_variables
+from gpulayer.runtime.process.start.code import with_snapshot_variables
 from tests.integration.run.repository import commit, git, write
 
 

@@ -32,13 +32,13 @@ TABLES = {
         "one replica": "only_a_final_failure",
         "idle shell": "a_shell_stops_only",
     },
-    "core/cluster/test_left_files.py": {"earlier directories": "a_keep_has_precedence"},
-    "core/cluster/test_outages.py": {"loses power": "only_a_batch_that_may_run_again"},
-    "core/cluster/test_returned_copies.py": {
+    "core/cluster/services/test_left_files.py": {"earlier directories": "a_keep_has_precedence"},
+    "core/cluster/nodes/test_outages.py": {"loses power": "only_a_batch_that_may_run_again"},
+    "core/cluster/services/test_returned_copies.py": {
         "shuts down": "who_waits_for_a_reboot",
         "returns": "the_service_with_the_files_stays",
     },
-    "core/cluster/test_awaited_files.py": {"files are arriving": "only_a_higher_priority_takes"},
+    "core/cluster/jobs/test_awaited_files.py": {"files are arriving": "only_a_higher_priority_takes"},
     "core/replica/test_checkpoint_fate.py": {"verified successor": "a_sandbox_loses_its_checkpoint_only"},
     "core/replica/test_unfinished_saves.py": {"save was cut off": "the_last_file_decides"},
     "sim/test_used_models.py": {"need room": "an_owners_idle_model_stops_only"},

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from gpulayer.files import bundle_scan
-from gpulayer.files.bundle_pack import PackedBundle
+from gpulayer.files.transfers import bundle_scan
+from gpulayer.files.transfers.bundle_pack import PackedBundle
 from gpulayer.model.jobs.signals import SIGNAL_NAMES
 from gpulayer.system import files
 from tests import authorities

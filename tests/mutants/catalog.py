@@ -102,7 +102,7 @@ GUARDS = (
     ),
     Mutant(
         name="lowered-role-keeps-its-tokens",
-        file="core/cluster/people.py",
+        file="core/cluster/access/people.py",
         old="elif includes(person.role, token.role):",
         new="else:",
         test="sign_in/test_people.py::test_a_lower_role_also_holds_for_older_tokens_keys_and_schedules",
@@ -118,7 +118,7 @@ GUARDS = (
     ),
     Mutant(
         name="consumer-sees-all-usage",
-        file="api/routes/token_usage.py",
+        file="api/gateway/token_usage.py",
         old="if only_owner not in (None, owner):",
         new="if False:",
         test="integration/users/test_team.py::test_a_consumer_sees_and_changes_only_their_own_keys_and_usage",
@@ -126,7 +126,7 @@ GUARDS = (
     ),
     Mutant(
         name="user-reaches-others-secrets",
-        file="api/routes/secrets.py",
+        file="api/access/secrets.py",
         old='.role != "admin":',
         new='.role not in ("admin", "user"):',
         test="integration/users/test_shared_cluster.py::test_a_user_neither_lists_nor_removes_the_secrets_of_another",
@@ -166,7 +166,7 @@ GUARDS = (
     ),
     Mutant(
         name="user-lifts-an-admins-limits",
-        file="api/routes/tokens.py",
+        file="api/access/tokens.py",
         old="key.rules and key.rules.is_own_only and _owns",
         new="key.rules and _owns",
         test="api/http/test_own_keys.py::test_a_user_cannot_lift_the_limits_that_an_admin_has_set",
@@ -174,7 +174,7 @@ GUARDS = (
     ),
     Mutant(
         name="join-token-is-not-used-up",
-        file="core/cluster/registry.py",
+        file="core/cluster/nodes/registry.py",
         old="uses_left=token.uses_left - 1",
         new="uses_left=token.uses_left",
         test="hosts/test_joining.py::test_a_token_that_is_used_up_lets_nobody_else_in",
@@ -183,7 +183,7 @@ GUARDS = (
     ),
     Mutant(
         name="copy-leaves-the-sandbox",
-        file="files/tree_copy.py",
+        file="files/transfers/tree_copy.py",
         old="if os.path.commonpath((root, resolved)) == root:",
         new="if True:",
         test="integration/entering/test_sessions.py::test_files_are_copied_in_both_directions_and_stay_inside",
@@ -207,7 +207,7 @@ GUARDS = (
     ),
     Mutant(
         name="gossip-key-is-not-retired",
-        file="core/cluster/key_rotation.py",
+        file="core/cluster/nodes/key_rotation.py",
         old="if not ring.keys or state.feature_level",
         new="if True or state.feature_level",
         test="integration/cluster/test_membership.py::test_only_the_join_secret_admits_a_host_and_its_gossip_key_is_retired_when_it_leaves",
@@ -233,7 +233,7 @@ GUARDS = (
     ),
     Mutant(
         name="submit-applies-admin-sections",
-        file="api/routes/description.py",
+        file="api/description/description.py",
         old='not in KINDS_OF_JOBS and caller.role != "admin":',
         new='not in KINDS_OF_JOBS and caller.role == "user":',
         test="api/http/test_access_matrix.py::test_apply_gives_no_role_more_than_the_sections_own_operations",
@@ -241,7 +241,7 @@ GUARDS = (
     ),
     Mutant(
         name="submit-prunes-admin-sections",
-        file="api/routes/description.py",
+        file="api/description/description.py",
         old="if change.wanted.kind not in KINDS_OF_JOBS and",
         new="if change.after and change.wanted.kind not in KINDS_OF_JOBS and",
         test="api/http/test_access_matrix.py::test_apply_gives_no_role_more_than_the_sections_own_operations",
@@ -249,7 +249,7 @@ GUARDS = (
     ),
     Mutant(
         name="submit-exports-webhooks",
-        file="api/routes/description_export.py",
+        file="api/description/description_export.py",
         old='if caller.role == "admin":',
         new="if caller.user is None:",
         test="api/http/test_access_matrix.py::test_apply_gives_no_role_more_than_the_sections_own_operations",
@@ -257,7 +257,7 @@ GUARDS = (
     ),
     Mutant(
         name="submit-applies-for-another-owner",
-        file="api/routes/description_reader.py",
+        file="api/description/description_reader.py",
         old='owner != caller.name and caller.role != "admin":',
         new='owner != caller.name and caller.role == "user":',
         test="api/http/test_access_matrix.py::test_apply_gives_no_role_more_than_the_sections_own_operations",
@@ -268,20 +268,20 @@ GUARDS = (
         file="model/scheduling/policy.py",
         old="self.limits.get(owner, {}).get(key, self.limits.get(EVERYONE, {}).get(key, LIFTED))",
         new="self.limits.get(owner, self.limits.get(EVERYONE, {})).get(key, LIFTED)",
-        test="core/cluster/test_owner_limits.py::test_an_exception_changes_only_that_limit_of_that_owner",
+        test="core/cluster/scheduling/test_owner_limits.py::test_an_exception_changes_only_that_limit_of_that_owner",
         fails_at='limits_in_effect(cluster, "ann") == common | {key',
     ),
     Mutant(
         name="an-exception-undoes-the-others",
-        file="core/cluster/owner_limits.py",
+        file="core/cluster/scheduling/owner_limits.py",
         old="{**state.policy.limits.get(owner, {}), **changes}",
         new="changes",
-        test="core/cluster/test_owner_limits.py::test_an_exception_changes_only_that_limit_of_that_owner",
+        test="core/cluster/scheduling/test_owner_limits.py::test_an_exception_changes_only_that_limit_of_that_owner",
         fails_at="common | {other: 20}",
     ),
     Mutant(
         name="new-weights-rebind-a-target",
-        file="core/cluster/route_bindings.py",
+        file="core/cluster/gateway/route_bindings.py",
         old="elif old is not None and target in names_in(old):",
         new="elif False:",
         test="integration/models/test_inference.py::test_a_later_model_of_another_owner_captures_no_target",
@@ -292,7 +292,7 @@ GUARDS = (
         file="model/serving/model_route.py",
         old="if each.owner == binding.owner]",
         new="if each.owner in (stored.owners or ())]",
-        test="core/cluster/test_route_bindings.py::test_the_owner_of_one_target_cannot_capture_another",
+        test="core/cluster/gateway/test_route_bindings.py::test_the_owner_of_one_target_cannot_capture_another",
         fails_at="assert site.reached()",
     ),
     Mutant(
@@ -305,7 +305,7 @@ GUARDS = (
     ),
     Mutant(
         name="user-sees-others-commands",
-        file="api/routes/jobs.py",
+        file="api/jobs/jobs.py",
         old="else without_private(status)",
         new="else status",
         test="integration/users/test_privacy.py::test_arguments_variables_and_output_stay_private_while_jobs_wait_run_fail_and_end",
@@ -396,7 +396,7 @@ JOBS = (
     ),
     Mutant(
         name="input-is-left-out-silently",
-        file="api/remote/inputs.py",
+        file="api/transfers/inputs.py",
         old="for path in paths[:SKIPPED_LISTED_MAX]]",
         new="for path in paths[:0]]",
         test="integration/jobs/test_results.py::test_an_input_that_cannot_be_copied_is_skipped_and_named",
@@ -404,7 +404,7 @@ JOBS = (
     ),
     Mutant(
         name="secret-misses-the-job",
-        file="runtime/process/run_starter.py",
+        file="runtime/process/start/starter.py",
         old="secrets=self.secrets(order),",
         new="secrets={},",
         test="integration/users/test_shared_cluster.py::test_a_secret_reaches_only_its_owners_job_and_no_file_or_command_line",
@@ -412,7 +412,7 @@ JOBS = (
     ),
     Mutant(
         name="bundle-is-not-unpacked",
-        file="runtime/process/run_bundle.py",
+        file="runtime/process/start/bundle.py",
         old="provide_bundle, digest, self._work)",
         new="provide_bundle, digest, None)",
         test="integration/jobs/test_setup.py::test_a_setup_sees_the_bundle_and_runs_again_in_a_reused_sandbox",
@@ -428,7 +428,7 @@ JOBS = (
     ),
     Mutant(
         name="sandbox-is-not-reused",
-        file="runtime/process/run_starter.py",
+        file="runtime/process/start/starter.py",
         old="reuse=key, live=live",
         new="reuse=None, live=live",
         test="integration/jobs/test_setup.py::test_a_setup_sees_the_bundle_and_runs_again_in_a_reused_sandbox",
@@ -436,7 +436,7 @@ JOBS = (
     ),
     Mutant(
         name="batch-is-not-retried",
-        file="core/cluster/termination.py",
+        file="core/cluster/jobs/termination.py",
         old="retried(state, job) if job.spec.retries else (job, ())",
         new="job, ()",
         test="integration/jobs/test_batch.py::test_an_attached_batch_shows_each_attempt",
@@ -444,7 +444,7 @@ JOBS = (
     ),
     Mutant(
         name="failed-dependency-is-ignored",
-        file="core/cluster/termination.py",
+        file="core/cluster/jobs/termination.py",
         old='if ended.outcome.result == "succeeded" or ended.id not in dependent.spec.after:',
         new="if True:",
         test="integration/jobs/test_batch.py::test_dependents_follow_the_outcome_and_prune_removes_only_ended_jobs",
@@ -460,7 +460,7 @@ JOBS = (
     ),
     Mutant(
         name="gang-has-no-common-port",
-        file="runtime/process/environment.py",
+        file="runtime/process/start/environment.py",
         old='"MASTER_PORT": str(gang.master_port),',
         new='"MASTER_PORT": str(gang.master_port + rank),',
         test="integration/placement/test_placement_options.py::test_the_ranks_of_a_gang_get_a_node_each_and_start_again_together",
@@ -492,7 +492,7 @@ JOBS = (
     ),
     Mutant(
         name="container-runs-as-root",
-        file="runtime/process/run_container.py",
+        file="runtime/process/start/container.py",
         old="return replace(engine, account=self._context.runs_as.account)",
         new="return engine",
         test="containers/test_podman.py::test_a_container_runs_as_its_owner_with_a_secret_that_is_on_no_disk",
@@ -516,7 +516,7 @@ JOBS = (
     ),
     Mutant(
         name="leave-abandons-a-checkpoint",
-        file="api/routes/leave.py",
+        file="api/nodes/leave.py",
         old="if saved := next(checkpoints.left_on(state, leaving), None):",
         new="if saved := None:",
         test="integration/checkpoints/test_checkpoint_faults.py::test_leave_waits_until_a_checkpoint_is_on_another_node",
@@ -524,15 +524,15 @@ JOBS = (
     ),
     Mutant(
         name="rank-starts-before-its-gang",
-        file="core/cluster/gates.py",
+        file="core/cluster/jobs/gates.py",
         old='if all(each.gate != "closed"',
         new='if any(each.gate != "closed"',
-        test="core/cluster/test_gates.py::test_the_gates_of_a_gang_open_together_when_its_last_rank_is_prepared",
+        test="core/cluster/jobs/test_gates.py::test_the_gates_of_a_gang_open_together_when_its_last_rank_is_prepared",
         fails_at='["closed", "prepared"]',
     ),
     Mutant(
         name="backup-omits-schedules",
-        file="api/remote/whole_backup.py",
+        file="api/nodes/whole_backup.py",
         old="for each in state.schedules.values())",
         new="for each in state.schedules.values() if False)",
         test="integration/cluster/test_whole_backup.py::test_a_whole_backup_has_the_bundle_of_every_holder",
@@ -540,7 +540,7 @@ JOBS = (
     ),
     Mutant(
         name="backup-omits-earlier-revisions",
-        file="api/remote/whole_backup.py",
+        file="api/nodes/whole_backup.py",
         old="for past in job.past]",
         new="for past in job.past[:0]]",
         test="integration/cluster/test_whole_backup.py::test_a_whole_backup_has_the_bundle_of_every_holder",
@@ -556,7 +556,7 @@ JOBS = (
     ),
     Mutant(
         name="older-copy-is-restored",
-        file="core/cluster/checkpoints.py",
+        file="core/cluster/checkpoints/checkpoints.py",
         old="is_same = copy.is_final and",
         new="is_same =",
         test="integration/checkpoints/test_last_save.py::test_a_moved_job_restores_its_last_save_and_not_the_periodic_copy",
@@ -573,7 +573,7 @@ SERVICES = (
         file="model/state/hosts.py",
         old="for node in (named, own):",
         new="for node in (named,):",
-        test="core/cluster/test_directories.py::test_a_drain_stops_it_and_it_gets_its_gpu_back_before_the_queue",
+        test="core/cluster/services/test_directories.py::test_a_drain_stops_it_and_it_gets_its_gpu_back_before_the_queue",
         fails_at="n-b is free",
     ),
     Mutant(
@@ -603,7 +603,7 @@ SERVICES = (
     ),
     Mutant(
         name="rollback-changes-nothing",
-        file="api/routes/updates.py",
+        file="api/services/updates.py",
         old="job, earlier.spec, body,",
         new="job, job.spec, body,",
         test="integration/jobs/test_bundles.py::test_an_update_rolls_out_new_files_on_every_node_and_a_rollback_restores_the_old",
@@ -627,7 +627,7 @@ SERVICES = (
     ),
     Mutant(
         name="cordon-is-ignored",
-        file="core/cluster/maintenance.py",
+        file="core/cluster/nodes/maintenance.py",
         old="if CORDONED in node.marks:",
         new="if True:",
         test="integration/placement/test_placement_options.py::test_a_closed_node_takes_no_job_until_it_is_reopened",
@@ -635,7 +635,7 @@ SERVICES = (
     ),
     Mutant(
         name="pre-stop-is-skipped",
-        file="runtime/process/run_starter.py",
+        file="runtime/process/start/starter.py",
         old="pre_stop=None if effect.is_setup else order.spec.pre_stop,",
         new="pre_stop=None,",
         test="integration/jobs/test_pre_stop.py::test_the_pre_stop_command_runs_once_for_each_stop_and_survives_the_daemon",
@@ -644,7 +644,7 @@ SERVICES = (
     ),
     Mutant(
         name="hold-is-refused",
-        file="core/cluster/holds.py",
+        file="core/cluster/jobs/holds.py",
         old='if job.spec.kind == "batch":',
         new="if True:",
         test="integration/jobs/test_hold.py::test_a_held_replica_is_fixed_by_hand_across_daemon_restarts",
@@ -652,7 +652,7 @@ SERVICES = (
     ),
     Mutant(
         name="recovery-needs-no-consent",
-        file="api/routes/recovery.py",
+        file="api/nodes/recovery.py",
         old="if body.confirmed:",
         new="if True:",
         test="integration/cluster/test_quorum_loss.py::test_of_two_nodes_one_votes_and_the_other_goes_on_alone_by_a_persons_word",
@@ -660,7 +660,7 @@ SERVICES = (
     ),
     Mutant(
         name="job-sees-no-gpu",
-        file="runtime/process/environment.py",
+        file="runtime/process/start/environment.py",
         old='{"CUDA_VISIBLE_DEVICES": names,',
         new='{"CUDA_VISIBLE_DEVICES": "",',
         test="integration/devices/test_gpus.py::test_a_gpu_is_given_by_uuid_and_in_the_order_of_the_bus",
@@ -676,7 +676,7 @@ SERVICES = (
     ),
     Mutant(
         name="update-loses-its-gpu",
-        file="core/cluster/updates.py",
+        file="core/cluster/services/updates.py",
         old="finish(state, inheriting(state, job), events)",
         new="finish(state, job, events)",
         test="sim/test_pool.py::test_a_replacement_inherits_the_gpu_from_a_queue_of_higher_priority",
@@ -693,15 +693,15 @@ SERVICES = (
     ),
     Mutant(
         name="a-due-time-runs-twice",
-        file="core/cluster/schedules.py",
+        file="core/cluster/jobs/schedules.py",
         old="if found.is_paused or command.due_utc != found.next_utc:",
         new="if found.is_paused:",
-        test="core/leader/test_timetable.py::test_a_due_time_runs_once_when_two_leaders_propose_it",
+        test="core/leader/jobs/test_timetable.py::test_a_due_time_runs_once_when_two_leaders_propose_it",
         fails_at="(1, [1])",
     ),
     Mutant(
         name="prune-removes-what-it-adopted",
-        file="core/cluster/set_members.py",
+        file="core/cluster/description/set_members.py",
         old="elif not member.is_created or is_theirs:",
         new="elif is_theirs:",
         test="integration/apply/test_sets.py::test_prune_removes_only_what_the_set_has_created_or_adopted",
@@ -709,7 +709,7 @@ SERVICES = (
     ),
     Mutant(
         name="prune-removes-a-colleagues-service",
-        file="core/cluster/set_members.py",
+        file="core/cluster/description/set_members.py",
         old="(files.is_named and share_names(set_owner, files.owner))",
         new="files.is_admin",
         test="integration/apply/test_sets.py::test_two_people_with_directories_of_one_name_prune_only_their_own",
@@ -726,7 +726,7 @@ SERVICES = (
     ),
     Mutant(
         name="a-handover-does-not-wait",
-        file="api/routes/description_handovers.py",
+        file="api/description/description_handovers.py",
         old="if all(_can_take_over(",
         new="if all(True or _can_take_over(",
         test="integration/apply/test_taking_effect.py::test_a_new_service_is_ready_before_it_takes_over_a_name",
@@ -734,7 +734,7 @@ SERVICES = (
     ),
     Mutant(
         name="users-get-the-daemons-hub-token",
-        file="api/remote/weight_sets.py",
+        file="api/weights/weight_sets.py",
         old='("" if is_user else None)',
         new="None",
         test="serving/test_weights.py::test_a_gated_model_is_only_for_owners_with_access",
@@ -766,7 +766,7 @@ SERVICES = (
     ),
     Mutant(
         name="every-new-key-manages",
-        file="api/routes/tokens.py",
+        file="api/access/tokens.py",
         old="manages=bool(body.manages),",
         new="manages=True,",
         test="serving/test_management_paths.py::test_only_a_key_that_was_created_to_manage_opens_a_management_path",
@@ -843,15 +843,15 @@ DISK = "integration/node/test_disk_budget.py::"
 DATA = (
     Mutant(
         name="second-resume-loses-the-checkpoint",
-        file="core/cluster/resumption.py",
+        file="core/cluster/checkpoints/resumption.py",
         old="each.job or earlier.id",
         new="earlier.id",
-        test="core/cluster/test_resumption.py::test_a_job_that_ended_before_it_started_passes_the_checkpoint_on",
+        test="core/cluster/checkpoints/test_resumption.py::test_a_job_that_ended_before_it_started_passes_the_checkpoint_on",
         fails_at='job("j-c").replica(0).checkpoints',
     ),
     Mutant(
         name="windows-ships-gits-carriage-returns",
-        file="files/git_tree.py",
+        file="files/transfers/git_tree.py",
         old="has_added_returns and not is_meant",
         new="False",
         test="laptops/test_without_linux.py::test_a_checkout_with_the_settings_of_windows_has_the_digest_of_one_on_linux",
@@ -899,7 +899,7 @@ DATA = (
     ),
     Mutant(
         name="checkpoint-path-changes",
-        file="runtime/process/run_work_path.py",
+        file="runtime/process/start/work_path.py",
         old='key = f"{order.job_name}.',
         new='key = f"{context.id}.',
         test=f"{TRUST}test_paths_stay_valid_under_a_daemon_that_may_not_mount",
@@ -907,10 +907,10 @@ DATA = (
     ),
     Mutant(
         name="another-owner-resumes",
-        file="core/cluster/resumption.py",
+        file="core/cluster/checkpoints/resumption.py",
         old="!= (job.owner, job.spec.requirements.user)",
         new="!= (earlier.owner, job.spec.requirements.user)",
-        test="core/cluster/test_resumption.py::test_another_owner_or_account_cannot_take_a_checkpoint",
+        test="core/cluster/checkpoints/test_resumption.py::test_another_owner_or_account_cannot_take_a_checkpoint",
         fails_at='"another owner" in',
     ),
     Mutant(
@@ -933,7 +933,7 @@ DATA = (
     ),
     Mutant(
         name="results-go-silently",
-        file="api/remote/retention.py",
+        file="api/transfers/retention_requests.py",
         old="await node.cluster.propose(command)",
         new="pass",
         test=f"{DISK}test_caches_go_first_and_then_the_results_of_the_owner_who_holds_most",
@@ -961,15 +961,15 @@ DATA = (
         file="core/views/needed_files.py",
         old="if files.is_needed:",
         new="if False:",
-        test="core/cluster/test_left_files.py::test_an_earlier_directory_is_needed_until_it_is_known_not_to_be",
+        test="core/cluster/services/test_left_files.py::test_an_earlier_directory_is_needed_until_it_is_known_not_to_be",
         fails_at=".cost is cost",
     ),
     Mutant(
         name="a-removal-overtakes-a-keep",
-        file="core/cluster/retention.py",
+        file="core/cluster/jobs/retention.py",
         old="if job is not None and job.is_kept:",
         new="if False:",
-        test="core/cluster/test_retention.py::test_a_removal_never_overtakes_a_keep",
+        test="core/cluster/jobs/test_retention.py::test_a_removal_never_overtakes_a_keep",
         fails_at="Rejected",
     ),
     Mutant(
@@ -994,7 +994,7 @@ QUEUE = (
     ),
     Mutant(
         name="exclusive-node-is-shared",
-        file="core/cluster/plans.py",
+        file="core/cluster/scheduling/plans.py",
         old="if node.id in (held.used if needs.exclusive else held.exclusive):",
         new="if False:",
         test="core/placement/test_exclusive.py::test_a_stale_plan_puts_nothing_beside_an_exclusive_job",
@@ -1034,7 +1034,7 @@ QUEUE = (
     ),
     Mutant(
         name="cache-is-shared-by-owners",
-        file="runtime/process/run_cache.py",
+        file="runtime/process/start/cache.py",
         old="directory_key(owner_of(context, order), what)",
         new="directory_key((), what)",
         test="integration/jobs/test_caches.py::test_each_account_has_its_own_cache_also_without_a_home",
@@ -1050,7 +1050,7 @@ QUEUE = (
     ),
     Mutant(
         name="one-gateway-confirms-for-all",
-        file="core/leader/unlistings.py",
+        file="core/leader/gateway/unlistings.py",
         old="if all(each in self._by_node",
         new="if any(each in self._by_node",
         test="integration/models/test_wakes.py::test_a_victim_stops_when_every_gateway_has_unlisted_it_and_the_wake_is_shown",
@@ -1066,7 +1066,7 @@ QUEUE = (
     ),
     Mutant(
         name="plan-records-no-traffic",
-        file="core/leader/plan_commands.py",
+        file="core/leader/scheduling/plan_commands.py",
         old="return replace(command, inputs=digest, view=recorded)",
         new="return replace(command, inputs=digest, view=view.recorded(only=()))",
         test="sim/test_reservations.py::test_another_node_repeats_each_plan_from_the_view_that_it_records",
@@ -1074,7 +1074,7 @@ QUEUE = (
     ),
     Mutant(
         name="old-cluster-gets-reservations",
-        file="core/leader/plan_commands.py",
+        file="core/leader/scheduling/plan_commands.py",
         old="    if made.feature_level < RESERVATIONS_LEVEL:  # only released commands",
         new="    if False:",
         test="sim/test_reservations.py::test_below_level_3_the_search_writes_only_released_commands",
@@ -1106,7 +1106,7 @@ QUEUE = (
     ),
     Mutant(
         name="derived-name-hides-blocked",
-        file="api/routes/jobs.py",
+        file="api/jobs/jobs.py",
         old="job.spec if job else command.spec, accepted.name",
         new="command.spec, command.spec.name",
         test="integration/placement/test_outlook.py::test_a_job_that_can_never_start_is_accepted_with_a_warning_and_reserves_nothing",
@@ -1117,12 +1117,12 @@ QUEUE = (
         file="model/scheduling/quota.py",
         old="default = state.policy.limit(owner, GPUS)",
         new="default = None",
-        test="core/cluster/test_owner_limits.py::test_a_plan_from_before_a_gpu_limit_for_everyone_places_only_what_is_within_it",
+        test="core/cluster/scheduling/test_owner_limits.py::test_a_plan_from_before_a_gpu_limit_for_everyone_places_only_what_is_within_it",
         fails_at='len(cluster.of("ann")) == 1',
     ),
     Mutant(
         name="user-cancels-an-administrators-jobs",
-        file="api/routes/owner_jobs.py",
+        file="api/jobs/owner_jobs.py",
         old="if not caller.may_enter(job)",
         new="if False",
         test="integration/node/test_many_jobs.py::test_a_user_cancels_only_the_jobs_that_they_submitted_as_a_user",
@@ -1130,7 +1130,7 @@ QUEUE = (
     ),
     Mutant(
         name="cancel-takes-every-owners-jobs",
-        file="api/routes/owner_jobs.py",
+        file="api/jobs/owner_jobs.py",
         old="job.owner == body.owner and ",
         new="",
         test="integration/node/test_many_jobs.py::test_a_terminal_gets_a_screenful_and_one_command_cancels_all_jobs_of_an_owner",

@@ -23,7 +23,7 @@ from gpulayer.api.components.peers import PeerAnswer
 from gpulayer.api.components.replicas import AuditReport
 from gpulayer.api.http.application import make_app, make_peer_app
 from gpulayer.api.http.server import BoundSockets, bind_sockets, serve
-from gpulayer.api.routes.jobs import new_job_id
+from gpulayer.api.jobs.jobs import new_job_id
 from gpulayer.core.cluster.commands import (
     AdmitNode,
     Command,
@@ -46,7 +46,7 @@ from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.node.rpc.peer_http import BulkRequests, PeerApi
 from gpulayer.runtime.net.frame_stream import FrameStream, Limits
 from gpulayer.runtime.pki.keystore import TrustFiles
-from gpulayer.runtime.process.sandboxes import Sandboxes
+from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
 from gpulayer.runtime.watch import Watch
 from gpulayer.shim.log_writer import LogWriter
 from gpulayer.wire.peer.messages import RequestHead

@@ -5,10 +5,10 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.access.credentials import create_token
 from gpulayer.core.cluster.applied import Rejected
 from gpulayer.core.cluster.commands import CreateToken
-from gpulayer.core.cluster.credentials import create_token
-from gpulayer.core.cluster.keys import surplus_key
+from gpulayer.core.cluster.gateway.keys import surplus_key
 from gpulayer.core.gateway.catalog import keys_of
 from gpulayer.model.access.keys import KEY_MODELS_MAX, LIMIT_MAX, KeyRules, Limits, UseLimits
 from gpulayer.model.scheduling.policy import ClusterPolicy

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from gpulayer.api.routes.playground import ChatBody, completion_request
+from gpulayer.api.gateway.playground import ChatBody, completion_request
 from gpulayer.wire.chat_events import part_of_line
 
 pytestmark = pytest.mark.full

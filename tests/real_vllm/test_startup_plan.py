@@ -3,7 +3,7 @@
 import pytest
 
 from gpulayer.core.serving.engines import BUILT_IN
-from gpulayer.runtime.process.run_cache import COMPILERS
+from gpulayer.runtime.process.start.cache import COMPILERS
 
 pytestmark = pytest.mark.full
 

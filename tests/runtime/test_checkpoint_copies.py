@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry
-from gpulayer.files.staging import Staging
+from gpulayer.files.transfers.staging import Staging
 from gpulayer.runtime.checkpoints import transfer
 from gpulayer.runtime.checkpoints.store import CheckpointStore, parsed_name
 from gpulayer.runtime.checkpoints.transfer import DAMAGED, CheckpointOffer, Request, Wanted

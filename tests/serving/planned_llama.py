@@ -5,8 +5,8 @@ import subprocess
 from contextlib import contextmanager, suppress
 
 from gpulayer.core.serving.engines import BUILT_IN
-from gpulayer.files.gguf_header import read_metadata
-from gpulayer.files.model_shapes import shape_of_gguf
+from gpulayer.files.serving.gguf_header import read_metadata
+from gpulayer.files.serving.model_shapes import shape_of_gguf
 from tests.core.serving.sizes import model
 from tests.integration.daemon import wait_for
 from tests.own_ports import free_port

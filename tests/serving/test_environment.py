@@ -9,7 +9,7 @@ import pytest
 
 from gpulayer.node.config import UpOptions
 from gpulayer.node.config_loader import load_config
-from gpulayer.runtime.process.environment import with_user
+from gpulayer.runtime.process.start.environment import with_user
 from tests.integration.conftest import TWO_GPUS, DaemonMaker
 from tests.integration.gpus import SLEEP
 from tests.serving.replica_env import variables, without_user

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from gpulayer.core.leader.duplicate_replicas import KNOWN_SECONDS
+from gpulayer.core.leader.jobs.duplicate_replicas import KNOWN_SECONDS
 from tests.integration.daemon import wait_for
 from tests.integration.local_cluster import Hosts
 from tests.integration.programs import serve, sh

@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from gpulayer.files import passed_files
-from gpulayer.files.weight_scan import stamp_of
+from gpulayer.files.transfers import passed_files
+from gpulayer.files.weights.weight_scan import stamp_of
 from gpulayer.model.trees.weights import File
 from gpulayer.runtime.weights.upload_file import UploadFile
 from tests.integration.daemon import Daemon

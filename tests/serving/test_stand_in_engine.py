@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from gpulayer.files.model_shapes import shape_of_config
+from gpulayer.files.serving.model_shapes import shape_of_config
 from tests.core.serving.sizes import gpus, model, sized
 from tests.serving.stand_in_engine import check_start, parse, refusal_of
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from gpulayer.files.model_shapes import shape_of_config
+from gpulayer.files.serving.model_shapes import shape_of_config
 from tests.core.serving.corpus import config_of, needs_data
 from tests.core.serving.sizes import CPU, gpus, model, sized
 from tests.real_vllm.process import Rejected, python_of, running

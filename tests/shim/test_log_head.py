@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from gpulayer.runtime.process import replica_logs
+from gpulayer.runtime.process.sandbox import replica_logs
 from gpulayer.shim.log_format import STDERR, STDOUT
 from gpulayer.shim.log_writer import SEGMENT_BYTES_MIN, LogWriter
 

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from gpulayer.api.logs.interleave import LogMerge, SelectedLog, parse_offset
-from gpulayer.runtime.process.replica_logs import (
+from gpulayer.runtime.process.sandbox.replica_logs import (
     LINE_BYTES_MAX,
     Cursor,
     LogLine,

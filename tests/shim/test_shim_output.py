@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from gpulayer.runtime.process import replica_logs
+from gpulayer.runtime.process.sandbox import replica_logs
 from gpulayer.shim import log_format
 
 

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Rejected
-from gpulayer.core.cluster.renewed_updates import placeholders_to_submit
-from gpulayer.core.cluster.source_jobs import failed_sources
+from gpulayer.core.cluster.weights.renewed_updates import placeholders_to_submit
+from gpulayer.core.cluster.weights.source_jobs import failed_sources
 from gpulayer.core.weights.job_sources import obstacle_to_weights, records_failure, source_of
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.serving.plan_record import VARIABLE, PlanRecord

@@ -1,6 +1,6 @@
 """Simulate a registry, the hosts' container engines, and users whose jobs have images.
 
-`Engine` stands in for runtime/process/run_image.py. It asserts that all runs of a revision have the same content.
+`Engine` stands in for runtime/process/start/image.py. It asserts that all runs of a revision have the same content.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from functools import partial
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import ImagePulled
-from gpulayer.core.cluster.images import RETRY_SECONDS
+from gpulayer.core.cluster.jobs.images import RETRY_SECONDS
 from gpulayer.core.replica.messages import PullProgressed, StartRefused
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.image import Containers, ImagePin, image_key
 from gpulayer.model.jobs.replica import Reason
-from gpulayer.runtime.process.run_image import REPORT_AGAIN_SECONDS
+from gpulayer.runtime.process.start.image import REPORT_AGAIN_SECONDS
 from tests.core.cluster.batch_invariants import draw_batch
 from tests.core.cluster.engines import update
 from tests.core.cluster.states import submit

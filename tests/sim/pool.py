@@ -17,9 +17,9 @@ from gpulayer.core.cluster.apply import apply, check
 from gpulayer.core.cluster.commands import CommitPlan, CreateCluster, LogEntry, ReplicaEnded, ReplicaReleased
 from gpulayer.core.gateway.catalog import catalog_of
 from gpulayer.core.gateway.load import LoadMeter
-from gpulayer.core.leader.autoscaler import Autoscaler, LoadObserved
 from gpulayer.core.leader.core import ClosedNodesChanged, Leader, StateAdvanced
-from gpulayer.core.leader.node_reports import node_report
+from gpulayer.core.leader.nodes.node_reports import node_report
+from gpulayer.core.leader.services.autoscaler import Autoscaler, LoadObserved
 from gpulayer.core.replica import drain
 from gpulayer.gateway.worker import EARLY_REPORT_SECONDS
 from gpulayer.model.jobs.replica import Exit, Outcome, Reason, ReplicaStatus

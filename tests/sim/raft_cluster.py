@@ -12,7 +12,7 @@ from functools import lru_cache, partial
 
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.commands import LogEntry
-from gpulayer.core.cluster.recovery import recovered_state
+from gpulayer.core.cluster.nodes.recovery import recovered_state
 from gpulayer.core.consensus.core import Consensus
 from gpulayer.core.consensus.messages import (
     Append,
@@ -36,7 +36,7 @@ from gpulayer.core.consensus.rollback_guard import DiskHeld, HighWaterMarks
 from gpulayer.core.consensus.settings import Profile
 from gpulayer.core.consensus.startup import StoredLog, judge_log, resume
 from gpulayer.core.gossip.messages import MemberChanged, SetSelf
-from gpulayer.core.leader.voter_selection import (
+from gpulayer.core.leader.nodes.voter_selection import (
     Candidate,
     ChangeCommitted,
     ChangeDeclined,

@@ -20,7 +20,7 @@ from gpulayer.core.cluster.commands import (
     StopDrained,
 )
 from gpulayer.core.consensus.log import Entry
-from gpulayer.core.leader.node_loss import (
+from gpulayer.core.leader.nodes.node_loss import (
     BLOCKED_LOST_AFTER,
     BLOCKED_ROUNDS,
     BRAKE_NODES,
@@ -30,8 +30,8 @@ from gpulayer.core.leader.node_loss import (
     LOST_AFTER_SECONDS,
     SILENT_ROUNDS,
 )
-from gpulayer.core.leader.plan_check import can_be_checked, difference
-from gpulayer.core.leader.voter_selection import ChangeVoters
+from gpulayer.core.leader.nodes.voter_selection import ChangeVoters
+from gpulayer.core.leader.scheduling.plan_check import can_be_checked, difference
 from gpulayer.core.orders.changes import all_orders
 from gpulayer.core.orders.messages import OrderStamp
 from gpulayer.core.orders.subscriber import CURRENT_SECONDS, PAUSE_SECONDS_MAX

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster import lost_nodes
 from gpulayer.core.cluster.commands import CordonNode, DrainNode, StopJob
 from gpulayer.core.cluster.instances import reset_replica, with_replica
+from gpulayer.core.cluster.nodes import lost_nodes
 from gpulayer.core.replica.messages import AttemptEffect, StopRun
 from gpulayer.model.jobs.replica import Reason
 from tests.core.cluster.states import batch, service

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Rejected
-from gpulayer.core.cluster.renewed_updates import placeholders_to_submit
+from gpulayer.core.cluster.weights.renewed_updates import placeholders_to_submit
 from gpulayer.model.jobs.schedule import Schedule
 from tests.core.cluster.states import CANCELLED, batch, submit
 from tests.sim.fine_tuning import DAY, OWNER, Study, placeholder
@@ -20,7 +20,7 @@ SCHEDULE = Schedule(owner=OWNER, spec=SCORE, cron="0 0 * * *", timezone="UTC", n
 @pytest.fixture(autouse=True)
 def rare_polls(monkeypatch):
     """The leader's polls make up for lost reports, and none is lost here."""
-    monkeypatch.setattr("gpulayer.core.leader.planning.TRAFFIC_POLL_SECONDS", 3600)
+    monkeypatch.setattr("gpulayer.core.leader.scheduling.planning.TRAFFIC_POLL_SECONDS", 3600)
 
 
 @pytest.mark.randomized

@@ -11,7 +11,7 @@ import itertools
 import pytest
 
 from gpulayer.core.cluster.commands import CordonNode, StopJob, UncordonNode
-from gpulayer.core.cluster.outages import PATIENCE_SECONDS
+from gpulayer.core.cluster.nodes.outages import PATIENCE_SECONDS
 from gpulayer.core.views.node_table import make_table
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec

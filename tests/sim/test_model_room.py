@@ -14,7 +14,7 @@ HOUR, DAY = 3600.0, 86400.0
 @pytest.fixture(autouse=True)
 def rare_polls(monkeypatch):
     """The leader's polls make up for lost reports, and none is lost here."""
-    monkeypatch.setattr("gpulayer.core.leader.planning.TRAFFIC_POLL_SECONDS", 30 * DAY)
+    monkeypatch.setattr("gpulayer.core.leader.scheduling.planning.TRAFFIC_POLL_SECONDS", 30 * DAY)
 
 
 def lab(*sizes, **gpus_by_model):

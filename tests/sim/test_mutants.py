@@ -13,7 +13,7 @@ from gpulayer.core.consensus.durable import Durable
 from gpulayer.core.gossip.core import Gossip
 from gpulayer.core.gossip.merge import RumourMerger
 from gpulayer.core.gossip.suspicion import Suspicions
-from gpulayer.core.leader.node_loss import LossDetector
+from gpulayer.core.leader.nodes.node_loss import LossDetector
 from gpulayer.core.membership.access_control import AccessControl
 from gpulayer.core.orders.subscriber import OrderSubscriber
 from gpulayer.model.jobs.job import JobSpec

@@ -4,7 +4,7 @@ import pytest
 
 from gpulayer.core.cluster.commands import CommitPlan, Defragment, MakeRoom, SetQuota
 from gpulayer.core.leader.core import ClosedNodesChanged
-from gpulayer.core.leader.plan_check import can_be_checked, difference
+from gpulayer.core.leader.scheduling.plan_check import can_be_checked, difference
 from gpulayer.core.placement.draft import Draft
 from gpulayer.core.placement.explainer import Explainer
 from gpulayer.core.placement.plan import Planner

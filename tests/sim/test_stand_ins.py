@@ -4,7 +4,7 @@ import pytest
 
 from gpulayer.core.cluster.commands import ParkJob, StopJob
 from gpulayer.core.gateway.catalog import services_of
-from gpulayer.core.leader.stand_ins import PROBLEM_SECONDS
+from gpulayer.core.leader.serving.stand_ins import PROBLEM_SECONDS
 from gpulayer.model.jobs.origin import Origin
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.record import Load

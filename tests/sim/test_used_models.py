@@ -18,7 +18,7 @@ HOUR = 3600
 @pytest.fixture(autouse=True)
 def rare_polls(monkeypatch):
     """The leader's polls make up for lost reports, and none is lost here."""
-    monkeypatch.setattr("gpulayer.core.leader.planning.TRAFFIC_POLL_SECONDS", HOUR)
+    monkeypatch.setattr("gpulayer.core.leader.scheduling.planning.TRAFFIC_POLL_SECONDS", HOUR)
 
 
 def use(world, name, models, seconds=600, owner="", **options):

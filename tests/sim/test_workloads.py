@@ -8,11 +8,11 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster import scaling
 from gpulayer.core.cluster.applied import Applied
 from gpulayer.core.cluster.apply import HANDLERS
 from gpulayer.core.cluster.commands import Command, CordonNode, DrainNode, ScaleJob, StopJob
 from gpulayer.core.cluster.instances import with_job
+from gpulayer.core.cluster.services import scaling
 from gpulayer.core.consensus.messages import TransferWanted
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec

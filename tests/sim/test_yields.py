@@ -20,7 +20,7 @@ import pytest
 from gpulayer.core.cluster.apply import check
 from gpulayer.core.cluster.commands import CommitPlan
 from gpulayer.core.consensus.messages import TransferWanted
-from gpulayer.core.leader.autoscaler import SETTLE_SECONDS
+from gpulayer.core.leader.services.autoscaler import SETTLE_SECONDS
 from gpulayer.model.ids import JobId
 from gpulayer.model.serving.gateway import ServiceLoad
 from gpulayer.wire.peer.messages import LoadReported

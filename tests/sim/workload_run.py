@@ -19,14 +19,13 @@ from msgspec.structs import replace
 from gpulayer.core.agent.core import Agent
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.commands import Command, FilesArrived, FilesFound, Reconcile, ReplicaPrepared
-from gpulayer.core.cluster.maintenance import overdue_drains
-from gpulayer.core.cluster.node_blocks import overdue_blocks
+from gpulayer.core.cluster.nodes.maintenance import overdue_drains
+from gpulayer.core.cluster.nodes.node_blocks import overdue_blocks
 from gpulayer.core.consensus.messages import ReadWanted
 from gpulayer.core.diagnosis.outage import ALONE_NODES_MAX
 from gpulayer.core.gossip.messages import MemberChanged, RecordChanged
-from gpulayer.core.leader.autoscaler import Autoscaler, LoadObserved
 from gpulayer.core.leader.core import ClosedNodesChanged, Leader, ProposalFailed, Propose, StateAdvanced
-from gpulayer.core.leader.node_loss import (
+from gpulayer.core.leader.nodes.node_loss import (
     FailoverPauseChanged,
     GiveLease,
     HostProbed,
@@ -38,8 +37,9 @@ from gpulayer.core.leader.node_loss import (
     ProbeHost,
     member_view,
 )
-from gpulayer.core.leader.node_reports import node_report
-from gpulayer.core.leader.voter_selection import ChangeVoters
+from gpulayer.core.leader.nodes.node_reports import node_report
+from gpulayer.core.leader.nodes.voter_selection import ChangeVoters
+from gpulayer.core.leader.services.autoscaler import Autoscaler, LoadObserved
 from gpulayer.core.orders.leader_discovery import LeaderSearch
 from gpulayer.core.orders.lease import Leases
 from gpulayer.core.orders.messages import (
@@ -503,7 +503,7 @@ class Obeying:
         self.publish()
 
     def _perform(self, effect: AttemptEffect) -> None:
-        """A run waits at its gate, as in runtime/process/run_gate.py."""
+        """A run waits at its gate, as in runtime/process/start/gate.py."""
         attempt, is_withdrawn = effect.attempt, self.is_withdrawn(effect.attempt)
         is_gated = isinstance(effect.effect, StartRun) and not is_withdrawn
         if is_gated and (gate := self.orders[attempt].assignment.gate) != "open":

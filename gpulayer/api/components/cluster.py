@@ -125,5 +125,5 @@ class Cluster(Protocol):
         ...
 
     async def recover(self) -> None:
-        """Continue with this node's log as the only voter. api/routes/recovery.py checks the preconditions."""
+        """Continue with this node's log as the only voter. api/nodes/recovery.py checks the preconditions."""
         ...

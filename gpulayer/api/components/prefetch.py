@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gpulayer.core.leader.prefetch import Prefetch
+from gpulayer.core.leader.jobs.prefetch import Prefetch
 from gpulayer.model.ids import JobId
 from gpulayer.runtime.drive import now
 

@@ -22,7 +22,11 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from gpulayer.api.access import owner_changes, people, person_access, secrets, sign_in, tokens
+from gpulayer.api.checkpoints import checkpoints, resumption
 from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.description import described_models, description, description_export
+from gpulayer.api.gateway import allowance, gateway_sync, model_routes, playground, recent_requests, token_usage, urls
 from gpulayer.api.http.access import check_role, job_for_caller
 from gpulayer.api.http.auth import TokenValidator, caller_of, digest_in
 from gpulayer.api.http.caller import ACTOR, Caller
@@ -40,74 +44,38 @@ from gpulayer.api.http.socket_tokens import is_token_required, token_or_account
 from gpulayer.api.http.standings import Standings, depends_on_standing
 from gpulayer.api.http.to_leader import ELECTION_SECONDS, POLL_SECONDS, NoLeader, forward, may_elect
 from gpulayer.api.http.upload_relay import UPLOAD_HEADERS, other_upload_node, relay_upload
-from gpulayer.api.remote.leaders_view import catch_up_with_leader
-from gpulayer.api.routes import (
-    allowance,
-    audit,
-    batches,
-    bundles,
-    ca,
-    checkpoints,
-    cluster,
-    connectivity,
-    described_models,
-    description,
-    description_export,
-    directories,
+from gpulayer.api.jobs import (
     ended_jobs,
-    endpoints,
-    events,
-    explain,
-    gateway_sync,
     holds,
-    internal,
     job_ends,
     jobs,
-    join_tokens,
-    leave,
-    liveness,
     logs,
-    metrics,
-    missing_updates,
-    model_plans,
-    model_routes,
-    moves,
-    new_files,
-    nodes,
-    notebooks,
-    notifications,
     origins,
-    overview,
-    owner_changes,
     owner_jobs,
-    people,
-    person_access,
-    playground,
-    policy,
-    prefetch,
-    prometheus_discovery,
-    quotas,
-    recent_requests,
-    recovery,
-    replica_metrics,
     reported_results,
-    results,
-    resumption,
-    retention,
     schedules,
-    secrets,
-    series,
     sessions,
-    sign_in,
-    status,
-    steps,
-    token_usage,
-    tokens,
-    updates,
-    urls,
-    usage,
-    weights,
 )
+from gpulayer.api.monitoring import (
+    audit,
+    connectivity,
+    events,
+    metrics,
+    notifications,
+    overview,
+    prometheus_discovery,
+    replica_metrics,
+    series,
+    status,
+)
+from gpulayer.api.nodes import ca, cluster, internal, join_tokens, leave, liveness, nodes, recovery
+from gpulayer.api.scheduling import explain, policy, quotas, usage
+from gpulayer.api.scheduling.leaders_view import catch_up_with_leader
+from gpulayer.api.services import directories, endpoints, moves, notebooks, updates
+from gpulayer.api.serving import model_plans
+from gpulayer.api.slurm import batches, steps
+from gpulayer.api.transfers import bundles, new_files, prefetch, results, retention
+from gpulayer.api.weights import missing_updates, weights
 from gpulayer.core.fair_slots import FairSlots
 from gpulayer.model.access.headers import ACCESS_ENDS_HEADER, IGNORED, TOKEN_HEADER
 from gpulayer.model.access.logins import NOTICE_SECONDS

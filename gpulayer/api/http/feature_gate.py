@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.core.cluster.commands import StopJob
-from gpulayer.core.cluster.feature_levels import rejection
+from gpulayer.core.cluster.nodes.feature_levels import rejection
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec

@@ -10,14 +10,14 @@ from msgspec.structs import replace
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import Operation
-from gpulayer.core.cluster.model_access import is_removed
+from gpulayer.core.cluster.serving.model_access import is_removed
 from gpulayer.model.access.people import includes
 from gpulayer.model.access.standing import signed_in_person
 from gpulayer.model.errors import PermissionDenied
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.state.cluster import ClusterState
-from gpulayer.runtime.process.sandboxes import attempt_id
+from gpulayer.runtime.process.sandbox.sandboxes import attempt_id
 from gpulayer.wire.peer.messages import RequestHead
 
 

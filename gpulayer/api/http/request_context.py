@@ -17,9 +17,9 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.outlooks import Outlooks
 from gpulayer.api.http.problems import JSON
-from gpulayer.api.remote.endpoint_probe import EndpointProber
-from gpulayer.api.remote.replica_owner import ReplicaOwners
-from gpulayer.core.cluster.checkpoints import drain_awaits_copy
+from gpulayer.api.jobs.replica_owner import ReplicaOwners
+from gpulayer.api.services.endpoint_probe import EndpointProber
+from gpulayer.core.cluster.checkpoints.checkpoints import drain_awaits_copy
 from gpulayer.core.placement.capacity import NodeUsage, capacities_of
 from gpulayer.core.placement.explainer import Explainer
 from gpulayer.core.placement.refusal_text import KEEPS_ROOM

@@ -12,9 +12,9 @@ from collections.abc import Iterable, Sequence
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.jobs.replica_owner import LOGS_PATH, NODES_AT_A_TIME_MAX, ReplicaOwners
 from gpulayer.api.logs.interleave import REPLICAS_MAX
 from gpulayer.api.logs.remote import RemoteLog
-from gpulayer.api.remote.replica_owner import LOGS_PATH, NODES_AT_A_TIME_MAX, ReplicaOwners
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import NodeId
 

@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from gpulayer.api.logs.remote import ExactnessJson, RemoteLog, exactness
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.runtime.process.replica_logs import (
+from gpulayer.runtime.process.sandbox.replica_logs import (
     Cursor,
     Kind,
     LogLine,

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import trio
 import trio.lowlevel
 
-from gpulayer.runtime.process.replica_logs import Cursor, LogReader
+from gpulayer.runtime.process.sandbox.replica_logs import Cursor, LogReader
 
 # Each reader holds a file descriptor, and with it the disk space of a deleted segment.
 KEPT_MAX = 64

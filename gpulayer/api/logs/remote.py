@@ -1,6 +1,6 @@
 """Buffer the fetched lines of a log on another node, so that the merge can read it like a file.
 
-This module does no I/O. It builds the next request for api/routes/internal.py and consumes the response.
+This module does no I/O. It builds the next request for api/nodes/internal.py and consumes the response.
 """
 
 from base64 import b64decode, b64encode
@@ -8,7 +8,7 @@ from collections import deque
 from typing import Annotated, TypedDict
 
 from gpulayer.model.ids import AttemptId, NodeId
-from gpulayer.runtime.process.replica_logs import Cursor, LogLine, Unavailable
+from gpulayer.runtime.process.sandbox.replica_logs import Cursor, LogLine, Unavailable
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.schema import doc
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from gpulayer.core.replica.start_errors import SEARCHED_LINES, with_errors
 from gpulayer.core.views.terminal_text import as_displayed
 from gpulayer.model.ids import AttemptId
-from gpulayer.runtime.process.replica_logs import LogLine, last_lines
+from gpulayer.runtime.process.sandbox.replica_logs import LogLine, last_lines
 
 LAST_LINES = 20
 LAST_LINE_CHARS_MAX = 2000

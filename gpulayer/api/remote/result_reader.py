@@ -1,4 +1,4 @@
-"""The process that reads one path from many sandboxes of this node, and writes the frames of files/collection.py.
+"""The process that reads one path from many sandboxes, and writes the frames of files/transfers/collection.py.
 
 Standard input is the request in JSON. The sandbox of a job with an account is read by a child with that account, which
 sees no other sandbox. The daemon keeps the sandboxes in place (result_streams.py).
@@ -15,15 +15,15 @@ from typing import Any
 
 import msgspec
 
-from gpulayer.files.changed_results import checked
-from gpulayer.files.resume_frames import packed
-from gpulayer.files.tree_copy import Alias, frames_of, inside, name_of
+from gpulayer.files.jobs.changed_results import checked
+from gpulayer.files.transfers.resume_frames import packed
+from gpulayer.files.transfers.tree_copy import Alias, frames_of, inside, name_of
 from gpulayer.model.errors import GpulayerError, NotFound
 from gpulayer.model.jobs.job_end import JobEnd
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, Kind, task_frame
 from gpulayer.runtime.checkpoints.work_path import alias_of
 from gpulayer.runtime.process.local_end import local_end
-from gpulayer.runtime.process.sandbox_account import account_in, enter_sandbox
+from gpulayer.runtime.process.sandbox.sandbox_account import account_in, enter_sandbox
 
 _output = open(1, "wb", buffering=PAYLOAD_BYTES_MAX, closefd=False)  # noqa: SIM115
 

@@ -19,16 +19,16 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 
 from gpulayer.api.sessions.listing import list_directory
-from gpulayer.files.changed_results import checked
-from gpulayer.files.resume_frames import batched, held_frames, packed, read_held
-from gpulayer.files.staging import Staging
-from gpulayer.files.tree_copy import Alias, frames_of, inside, name_of
-from gpulayer.files.tree_receiver import TreeReceiver, directory_for
+from gpulayer.files.jobs.changed_results import checked
+from gpulayer.files.transfers.resume_frames import batched, held_frames, packed, read_held
+from gpulayer.files.transfers.staging import Staging
+from gpulayer.files.transfers.tree_copy import Alias, frames_of, inside, name_of
+from gpulayer.files.transfers.tree_receiver import TreeReceiver, directory_for
 from gpulayer.model.errors import GpulayerError, Refused, Unreachable
 from gpulayer.model.jobs.job_end import JobEnd
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, FrameReader, Kind
 from gpulayer.runtime.checkpoints.work_path import alias_of
-from gpulayer.runtime.process.sandbox_account import enter_sandbox
+from gpulayer.runtime.process.sandbox.sandbox_account import enter_sandbox
 
 # The session that a client has lost may take this long to end here.
 LOCK_SECONDS_MAX = 15.0

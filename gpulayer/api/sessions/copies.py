@@ -14,9 +14,9 @@ from pathlib import Path
 
 import trio
 
-from gpulayer.api.remote.result_streams import start_helper
 from gpulayer.api.sessions.account_copy import CopyIo, CopyRequest, serve_copy
 from gpulayer.api.sessions.copy_stream import CopyStream, in_thread
+from gpulayer.api.transfers.result_streams import start_helper
 from gpulayer.model.errors import BY_CODE, NotFound, Refused
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, FrameReader, Kind
 from gpulayer.runtime.checkpoints.store import CheckpointStore

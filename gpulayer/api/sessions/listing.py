@@ -1,4 +1,4 @@
-"""List one directory of a replica, under the rules of a copy (files/tree_copy.py). Blocks."""
+"""List one directory of a replica, under the rules of a copy (files/transfers/tree_copy.py). Blocks."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from contextlib import suppress
 from itertools import islice
 from typing import NamedTuple
 
-from gpulayer.files.tree_copy import Alias, explained, inside
-from gpulayer.files.tree_reader import DIRECTORY_FLAGS
+from gpulayer.files.transfers.tree_copy import Alias, explained, inside
+from gpulayer.files.transfers.tree_reader import DIRECTORY_FLAGS
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.session import Frame, Kind
 

@@ -22,13 +22,13 @@ from urllib.parse import quote, urlencode
 import structlog
 from msgspec import Struct
 
+from gpulayer.api.access.tokens import new_token_id
 from gpulayer.api.components.cluster import Cluster
-from gpulayer.api.routes.tokens import new_token_id
 from gpulayer.api.sign_in.provider import ProviderFailed, connect
 from gpulayer.core import id_claims
+from gpulayer.core.cluster.access.people import name_of, obstacle_to_sign_in
 from gpulayer.core.cluster.applied import error_of
 from gpulayer.core.cluster.commands import SignIn, WithdrawRole
-from gpulayer.core.cluster.people import name_of, obstacle_to_sign_in
 from gpulayer.model.access.people import CLIENT_SECRET_NAME, CLIENT_SECRET_OWNER, SignInSettings
 from gpulayer.model.errors import NotFound, PermissionDenied
 from gpulayer.model.state.cluster import ClusterState

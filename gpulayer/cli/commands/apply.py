@@ -15,7 +15,7 @@ from gpulayer.cli.errors import DIFFERS
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import Json
 from gpulayer.cli.render import note, print_json, print_line
-from gpulayer.cli.upload_progress import UploadPrinter
+from gpulayer.cli.transfers.upload_progress import UploadPrinter
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import parse_duration
 

@@ -10,11 +10,11 @@ from contextlib import closing, suppress
 
 import httpx
 
-from gpulayer.cli.chat_input import messages_of
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.model_access import ModelAccess, access_to, access_to_model, way_to
 from gpulayer.cli.render import note
+from gpulayer.cli.serving.chat_input import messages_of
+from gpulayer.cli.serving.model_access import ModelAccess, access_to, access_to_model, way_to
 from gpulayer.cli.serving.start import ModelStart
 from gpulayer.cli.serving.without_daemon import access_of, local_models
 from gpulayer.client.sync import Client

@@ -287,7 +287,7 @@ def _network_findings(daemon: _Daemon) -> Iterator[Finding]:
 
 
 def _disk_use(disk: DiskJson, node: NodeJson | None) -> Finding:
-    from gpulayer.cli.disk_use import disk_parts, disk_summary
+    from gpulayer.cli.transfers.disk_use import disk_parts, disk_summary
     from gpulayer.model.nodes.finding import Finding
 
     text = f"{disk_summary(disk)}; used by {disk_parts(disk)}"

@@ -11,12 +11,12 @@ from gpulayer.cli.commands.job_control import wait_limit
 from gpulayer.cli.commands.jobs import job_handle
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.job_options import add_job_options, given_keys, python_arguments
+from gpulayer.cli.jobs.job_options import add_job_options, given_keys, python_arguments
 from gpulayer.cli.options import JobName, Json, whole_job
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, note_hint, print_json, print_line, reason_sentence
 from gpulayer.cli.run.rerun import rerun_from_here
-from gpulayer.cli.upload_progress import UploadPrinter
+from gpulayer.cli.transfers.upload_progress import UploadPrinter
 from gpulayer.client import cluster_calls, job_calls
 from gpulayer.client.pruned_runs import clean_up, snapshots_of
 from gpulayer.client.sync import Job, send
@@ -108,7 +108,7 @@ def job_rerun(
             note(f"warning: {reason_sentence(response['warning'])}")
             note_hint(response["warning"]["hint"])
         return 0
-    from gpulayer.cli.follow import until_ended, until_ready
+    from gpulayer.cli.jobs.follow import until_ended, until_ready
 
     again = Job(client, response["id"], response["name"])
     if run is not None:
@@ -119,7 +119,7 @@ def job_rerun(
     if spec.get("checkpoint") and not resume:
         note("note: it starts without a checkpoint; --resume continues from that of the earlier job")
     if spec.get("interactive"):
-        from gpulayer.cli.terminal_job import TerminalJob
+        from gpulayer.cli.jobs.terminal_job import TerminalJob
 
         return TerminalJob(client, again, is_new=True).follow(wait_seconds)
     if spec["kind"] == "batch":

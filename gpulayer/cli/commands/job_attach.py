@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
+from gpulayer.cli.jobs.terminal_job import TerminalJob
 from gpulayer.cli.options import JobOrReplica, job_and_replica
-from gpulayer.cli.terminal_job import TerminalJob
 from gpulayer.model.errors import Refused
 from gpulayer.system.host import IS_LINUX, needs_linux
 

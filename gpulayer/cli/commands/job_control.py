@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from gpulayer.cli.commands.jobs import check_replica, job_handle, replica_count
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.left_files import WrittenFiles
+from gpulayer.cli.jobs.left_files import WrittenFiles
 from gpulayer.cli.options import Detach, JobName, JobOrReplica, Json, Wait, job_and_replica, whole_job
 from gpulayer.cli.render import note, note_hint, print_json, reason_sentence
 from gpulayer.client.sync import Client, Job
@@ -216,12 +216,12 @@ def follow_change(
     try:
         note(summary)
         if not detach:
-            from gpulayer.cli.follow import until_ready
+            from gpulayer.cli.jobs.follow import until_ready
 
             until_ready(job, wait_seconds, restarts_forever=False, json=json, before=before, revision=revision)
     except KeyboardInterrupt:
         # The change was accepted, but following it had not begun.
-        from gpulayer.cli.follow import left_running
+        from gpulayer.cli.jobs.follow import left_running
 
         raise left_running(job, before, revision) from None
 

@@ -15,8 +15,8 @@ from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.progress_bar import ProgressBar
 from gpulayer.cli.render import note, print_json
 from gpulayer.client.sync import Job
-from gpulayer.files.tree_copy import is_excluded, name_of
-from gpulayer.files.tree_stream import is_standard_output
+from gpulayer.files.transfers.tree_copy import is_excluded, name_of
+from gpulayer.files.transfers.tree_stream import is_standard_output
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.jobs.session import CopyProgress
 from gpulayer.model.units import counted

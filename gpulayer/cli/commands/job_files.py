@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 from gpulayer.cli.commands.job_control import follow_change, wait_limit
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.left_files import command_lines
+from gpulayer.cli.jobs.left_files import command_lines
 from gpulayer.cli.options import Detach, JobOrReplica, Json, Wait, job_and_replica
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import Row, ago, note, print_json, print_table

@@ -13,11 +13,11 @@ from msgspec.structs import asdict, replace
 from gpulayer.cli.commands.jobs import check_replica
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.log_printer import LogPrinter, followed_lines
+from gpulayer.cli.jobs.log_printer import LogPrinter, followed_lines
+from gpulayer.cli.jobs.waiting_news import WaitingNews
 from gpulayer.cli.options import Follow, JobOrReplica, JsonLines, job_and_replica, parse_time
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, print_json
-from gpulayer.cli.waiting_news import WaitingNews
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES

@@ -10,9 +10,9 @@ import tempfile
 from contextlib import closing
 from pathlib import Path
 
-from gpulayer.cli import ssh_server
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
+from gpulayer.cli.jobs import ssh_server
 from gpulayer.cli.options import job_and_replica
 from gpulayer.cli.render import note, print_line
 from gpulayer.cli.systemd_unit import own_command

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.job_warnings import warning_lines
+from gpulayer.cli.jobs.job_warnings import warning_lines
+from gpulayer.cli.jobs.set_aside import set_aside_lines
+from gpulayer.cli.jobs.waiting_news import WaitingNews
 from gpulayer.cli.options import Json, whole_job
 from gpulayer.cli.render import note, print_json, print_line
-from gpulayer.cli.set_aside import set_aside_lines
-from gpulayer.cli.transfer_news import TransferNews
-from gpulayer.cli.waiting_news import WaitingNews
+from gpulayer.cli.transfers.transfer_news import TransferNews
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES, UntilEnded, ended, forgotten
 from gpulayer.model.errors import InvalidRequest, JobEnded, NotFound, WaitTimeout

@@ -9,17 +9,19 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Literal
 
-from gpulayer.cli.arrays import progress_text
 from gpulayer.cli.commands.routes import print_routes
 from gpulayer.cli.commands.status import print_events
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.gateway.urls import url_lines
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.job_report import (
+from gpulayer.cli.jobs.arrays import progress_text
+from gpulayer.cli.jobs.job_report import (
     is_same_reason,
     print_outlook,
     print_reason,
     print_status,
 )
+from gpulayer.cli.jobs.waiting_news import WaitingNews
 from gpulayer.cli.options import Follow, JobName, JobOrReplica, Json, JsonLines, job_and_replica, parse_time, whole_job
 from gpulayer.cli.render import (
     Row,
@@ -37,8 +39,6 @@ from gpulayer.cli.render import (
     reason_text,
     refusal_lines,
 )
-from gpulayer.cli.urls import url_lines
-from gpulayer.cli.waiting_news import WaitingNews
 from gpulayer.client.calls import is_model_name
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES
@@ -155,7 +155,7 @@ def job_list(
 def _list_results(
     client: Client, which: dict[str, Any], key: str | None, *, descending: bool, kept: bool, csv: bool, json: bool
 ) -> None:
-    from gpulayer.cli.ranking import print_csv, print_ranking, require_complete
+    from gpulayer.cli.jobs.ranking import print_csv, print_ranking, require_complete
     from gpulayer.client.ranking import ranked
 
     if which["state"] == "live":

@@ -12,7 +12,7 @@ from pathlib import Path
 from gpulayer.cli.commands.systemd import disable_unit, scope_of_daemon
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.left_files import note_staying_files
+from gpulayer.cli.jobs.left_files import note_staying_files
 from gpulayer.cli.render import note
 from gpulayer.client.address import Address, UnixSocket
 from gpulayer.client.discovery import find_address

@@ -10,11 +10,11 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from gpulayer.cli.access.sign_in import has_single_sign_on, sign_in
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.known_nodes import endpoints_of
 from gpulayer.cli.options import Json
 from gpulayer.cli.render import Row, note, print_json, print_table
-from gpulayer.cli.sign_in import has_single_sign_on, sign_in
 from gpulayer.client import cluster_calls, logins, people_calls
 from gpulayer.client.address import Secure, Trust, behind_proxy, https_url, parse_url
 from gpulayer.client.logins import Login, as_logged_in, forget, read_logins, save

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, TypedDict
 
 from gpulayer.cli.connection import LOCAL, Connection
-from gpulayer.cli.disk_use import disk_summary
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.known_nodes import refresh
 from gpulayer.cli.layout import shortened
@@ -21,6 +20,7 @@ from gpulayer.cli.render import (
     print_wrapped,
     reason_sentence,
 )
+from gpulayer.cli.transfers.disk_use import disk_summary
 from gpulayer.model.units import counted, format_duration, format_size
 
 if TYPE_CHECKING:

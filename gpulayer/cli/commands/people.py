@@ -6,11 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Annotated, TypeAlias
 
-from gpulayer.cli.connection import LOCAL, Connection
-from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.options import Json
-from gpulayer.cli.parameter import Parameter
-from gpulayer.cli.people_report import (
+from gpulayer.cli.access.people_report import (
     belonging_lines,
     local_time,
     note_all,
@@ -19,6 +15,10 @@ from gpulayer.cli.people_report import (
     print_people,
     print_person,
 )
+from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.help.declaration import Help
+from gpulayer.cli.options import Json
+from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, print_json
 from gpulayer.client.sync import Client, request_json
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.limit_options import KEY_OF_OPTION, limit_of, written_limit
 from gpulayer.cli.options import Json
 from gpulayer.cli.render import note, print_json, print_line
+from gpulayer.cli.scheduling.limit_options import KEY_OF_OPTION, limit_of, written_limit
 from gpulayer.client.sync import Client
 from gpulayer.model.access.people import NAME_SUFFIX
 from gpulayer.model.errors import GpulayerError, InvalidRequest

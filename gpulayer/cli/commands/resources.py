@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from gpulayer.cli.commands.nodes import accepts_replicas, away_sentences, free_of, short_names
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, request_from_keys
+from gpulayer.cli.jobs.job_options import FLAGS, add_job_options, given_keys, request_from_keys
 from gpulayer.cli.options import Json
 from gpulayer.cli.render import Row, note, print_json, print_line, print_table, print_wrapped, refusal_lines
 from gpulayer.model.errors import InvalidRequest
@@ -378,7 +378,7 @@ add_job_options(resources_list, only=_FIT_KEYS)
 
 def _print_fits(keys: Mapping[str, Any], file: str | None, connection: Connection, *, json: bool) -> None:
     if file is not None:
-        from gpulayer.cli.job_file import with_file
+        from gpulayer.cli.jobs.job_file import with_file
 
         keys = {key: value for key, value in with_file(file, keys, takes_times=True).items() if key in _FIT_KEYS}
     request = request_from_keys({**keys, "command": ["true"]})

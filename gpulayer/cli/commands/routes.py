@@ -8,11 +8,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.gateway.url_options import certificates_in
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import Json
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import Row, note, print_json, print_table
-from gpulayer.cli.url_options import certificates_in
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.serving.url_target import is_url, parsed_url
 from gpulayer.model.units import format_latency, parse_duration

@@ -4,7 +4,7 @@ from typing import Any
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.job_options import add_job_options, declare_like
+from gpulayer.cli.jobs.job_options import add_job_options, declare_like
 from gpulayer.cli.run import command as run_command
 from gpulayer.cli.run.options import JOB_FLAGS
 from gpulayer.model.jobs.options import GROUP_TITLES

@@ -13,8 +13,9 @@ from msgspec.structs import replace
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.job_options import request_from_keys
-from gpulayer.cli.preflight import secret_notes
+from gpulayer.cli.jobs.job_options import request_from_keys
+from gpulayer.cli.jobs.preflight import secret_notes
+from gpulayer.cli.jobs.submission import print_notes
 from gpulayer.cli.render import note, note_hint, print_line, print_now
 from gpulayer.cli.sbatch.mode import WARNING
 from gpulayer.cli.sbatch.options import Given, merged, parse_arguments, parse_directives, submit_keys
@@ -22,11 +23,10 @@ from gpulayer.cli.sbatch.payload import RUNNER, RUNNER_VARIABLE
 from gpulayer.cli.sbatch.submit_line import submit_line
 from gpulayer.cli.sbatch.surroundings import surroundings
 from gpulayer.cli.sbatch.translation import Script, translate
-from gpulayer.cli.submission import print_notes
-from gpulayer.cli.upload_progress import UploadPrinter
+from gpulayer.cli.transfers.upload_progress import UploadPrinter
 from gpulayer.client.sync import Client, Job
-from gpulayer.files.bundle_scan import excluded_part
 from gpulayer.files.text import TEXT_BYTES_MAX, decode_text, read_text
+from gpulayer.files.transfers.bundle_scan import excluded_part
 from gpulayer.model import ranges
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.system.files import is_rooted, with_slashes
@@ -94,7 +94,7 @@ def sbatch(*arguments: str, connection: Connection = LOCAL) -> int:
     if arguments == ("--commands",):
         if sys.platform != "linux":
             raise needs_linux("gpulayer sbatch --commands")
-        from gpulayer.cli.slurm_path import install
+        from gpulayer.cli.sbatch.slurm_path import install
 
         print_line(str(install()))
         return 0
@@ -144,7 +144,7 @@ def submit(arguments: Sequence[str], connection: Connection, manner: Manner) -> 
 
 def follow(submitted: Submitted) -> int:
     """Show the job's output until it has ended, and return its exit code."""
-    from gpulayer.cli.follow import until_ended
+    from gpulayer.cli.jobs.follow import until_ended
 
     os.dup2(2, 1)  # scripts read the job's id from stdout
     spec = submitted.spec

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from cyclopts import Parameter
 from msgspec.structs import replace
 
-from gpulayer.cli.check_options import check_keys
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.job_options import FLAGS, add_job_options, flags_turned_off, given_keys, python_arguments
+from gpulayer.cli.jobs.check_options import check_keys
+from gpulayer.cli.jobs.job_options import FLAGS, add_job_options, flags_turned_off, given_keys, python_arguments
+from gpulayer.cli.jobs.submission import is_local, submit_request, wait_seconds_of
 from gpulayer.cli.render import note, print_json, print_line
 from gpulayer.cli.serving import on_cluster, without_daemon
 from gpulayer.cli.serving.planning import planned, without_update
-from gpulayer.cli.submission import is_local, submit_request, wait_seconds_of
 from gpulayer.client.model_calls import ModelRequest, model_request
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import InvalidRequest, Refused
@@ -136,7 +136,7 @@ def serve(
     keys = given_keys(options) | flags_turned_off(options)
     wait_seconds = wait_seconds_of(wait, detach=detach)
     if file is not None:
-        from gpulayer.cli.job_file import with_file
+        from gpulayer.cli.jobs.job_file import with_file
 
         keys = with_file(file, keys)
     given = python_arguments(keys) | ({"check": check} if (check := check_keys(keys)) else {})
@@ -182,7 +182,7 @@ add_job_options(serve, unlisted=UNLISTED, default_texts=DEFAULTS)
 def _serve_locally(
     request: ModelRequest, connection: Connection, wait_seconds: float | None, *, dry_run: bool, json: bool
 ) -> int:
-    from gpulayer.cli.local_run import local_client
+    from gpulayer.cli.jobs.local_run import local_client
 
     if (nodes := request.body["options"].get("nodes") or 1) > 1:
         hint = "start a daemon with `gpulayer up`, or remove the option"
@@ -249,7 +249,7 @@ def _print_plan(plan: ModelPlanJson, *, json: bool) -> int:
         return 0
     import tomlkit
 
-    from gpulayer.cli.job_file import job_file_of
+    from gpulayer.cli.jobs.job_file import job_file_of
 
     for line in (
         *(f"# {each}" for each in plan["explanation"]),

@@ -9,7 +9,6 @@ from gpulayer.cli.commands.nodes import NODE_HEADERS, is_troubled, node_cells, p
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import Follow, Json, JsonLines
-from gpulayer.cli.outlook import start_by_text
 from gpulayer.cli.render import (
     Row,
     job_state,
@@ -23,6 +22,7 @@ from gpulayer.cli.render import (
     reason_text,
     utc,
 )
+from gpulayer.cli.scheduling.outlook import start_by_text
 from gpulayer.model.units import format_duration
 
 if TYPE_CHECKING:

@@ -1,11 +1,11 @@
-"""gpulayer submit, as cyclopts sees it. cli/submission.py has its options and does the work."""
+"""gpulayer submit, as cyclopts sees it. cli/jobs/submission.py has its options and does the work."""
 
 from typing import Any
 
-from gpulayer.cli import submission
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.job_options import add_job_options, declare_like
+from gpulayer.cli.jobs import submission
+from gpulayer.cli.jobs.job_options import add_job_options, declare_like
 from gpulayer.model.jobs.options import GROUP_TITLES
 
 

@@ -11,8 +11,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Literal, TypeAlias
 
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.gateway.key_limits import NO_LIMITS, LimitOptions, agent_text, allowance_lines, limits_text
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.key_limits import NO_LIMITS, LimitOptions, agent_text, allowance_lines, limits_text
 from gpulayer.cli.known_nodes import endpoints_of
 from gpulayer.cli.options import Json
 from gpulayer.cli.parameter import Parameter
@@ -401,7 +401,7 @@ def whoami(*, json: Json = False, connection: Connection = LOCAL) -> None:
 
 
 def _saved_authority(client: Client) -> str:
-    from gpulayer.cli.model_access import ModelAccess  # it loads ssl, which most commands do not need
+    from gpulayer.cli.serving.model_access import ModelAccess  # it loads ssl, which most commands do not need
 
     return ModelAccess("", authority=client.ca_pem()).save_authority()
 

@@ -5,12 +5,13 @@ import shlex
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any
 
-from gpulayer.cli.check_options import CHECK_OPTIONS, check_keys, validate_change
 from gpulayer.cli.commands.job_control import follow_change, wait_limit
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.gateway.urls import lines_after_update
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.job_file import with_file
-from gpulayer.cli.job_options import (
+from gpulayer.cli.jobs.check_options import CHECK_OPTIONS, check_keys, validate_change
+from gpulayer.cli.jobs.job_file import with_file
+from gpulayer.cli.jobs.job_options import (
     FLAGS,
     add_job_options,
     flags_turned_off,
@@ -18,14 +19,13 @@ from gpulayer.cli.job_options import (
     python_arguments,
     request_from_keys,
 )
-from gpulayer.cli.left_files import WrittenFiles
+from gpulayer.cli.jobs.left_files import WrittenFiles
+from gpulayer.cli.jobs.preflight import STATEFUL_CONTAINER, comma_notes, secret_notes
 from gpulayer.cli.options import Detach, JobName, Json, Wait, whole_job
 from gpulayer.cli.parameter import Parameter
-from gpulayer.cli.pending_weights import wait_for_weights
-from gpulayer.cli.preflight import STATEFUL_CONTAINER, comma_notes, secret_notes
 from gpulayer.cli.render import Row, ago, note, note_hint, print_json, print_table, reason_sentence
-from gpulayer.cli.upload_progress import UploadPrinter
-from gpulayer.cli.urls import lines_after_update
+from gpulayer.cli.transfers.upload_progress import UploadPrinter
+from gpulayer.cli.weights.pending_weights import wait_for_weights
 from gpulayer.client.requests import JobRequest, as_limit_of_stateful, changes_of
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest

@@ -9,9 +9,9 @@ from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Any, NamedTuple
 
-from gpulayer.files.environments import is_environment
 from gpulayer.files.text import read_text
 from gpulayer.files.toml import TomlFile, line_of, parse_toml
+from gpulayer.files.transfers.environments import is_environment
 from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.jobs.check import OPTIONS as CHECK_OPTIONS

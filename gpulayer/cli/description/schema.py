@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from gpulayer.cli.job_file import TYPES
-from gpulayer.cli.job_options import FLAGS
-from gpulayer.cli.limit_options import KEY_OF_OPTION
+from gpulayer.cli.jobs.job_file import TYPES
+from gpulayer.cli.jobs.job_options import FLAGS
+from gpulayer.cli.scheduling.limit_options import KEY_OF_OPTION
 from gpulayer.model.state.notification import KINDS
 from gpulayer.wire.api.fields import Json
 

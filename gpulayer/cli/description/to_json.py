@@ -10,14 +10,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from gpulayer.cli.check_options import check_keys
 from gpulayer.cli.description.files import WHOSE, DescribedObject, Files, too_large
 from gpulayer.cli.description.models import DescribedModel, planned_jobs
-from gpulayer.cli.job_file import TYPES, job_keys
-from gpulayer.cli.job_options import python_arguments, request_from_keys
-from gpulayer.cli.limit_options import KEY_OF_OPTION, limit_of
+from gpulayer.cli.gateway.url_options import certificates_in
+from gpulayer.cli.jobs.check_options import check_keys
+from gpulayer.cli.jobs.job_file import TYPES, job_keys
+from gpulayer.cli.jobs.job_options import python_arguments, request_from_keys
 from gpulayer.cli.render import note
-from gpulayer.cli.url_options import certificates_in
+from gpulayer.cli.scheduling.limit_options import KEY_OF_OPTION, limit_of
 from gpulayer.client.model_calls import ModelRequest, model_request
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client

@@ -10,8 +10,8 @@ import tomlkit
 
 from gpulayer.cli.description.files import WHOSE
 from gpulayer.cli.description.to_json import DIGEST_PREFIX, DURATIONS, NO_BUNDLE, SWITCHES
-from gpulayer.cli.job_file import job_file_of
-from gpulayer.cli.limit_options import written_limit
+from gpulayer.cli.jobs.job_file import job_file_of
+from gpulayer.cli.scheduling.limit_options import written_limit
 from gpulayer.client.bundle_source import script_in
 from gpulayer.model.scheduling.owner_limits import LIMITS
 from gpulayer.model.units import format_exact_duration

@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from gpulayer.cli.connection import Connection
 from gpulayer.cli.errors import Interrupted
-from gpulayer.cli.job_options import given_keys, request_from_keys
-from gpulayer.cli.preflight import has_waiting_input, run_notes
+from gpulayer.cli.jobs.job_options import given_keys, request_from_keys
+from gpulayer.cli.jobs.preflight import has_waiting_input, run_notes
+from gpulayer.cli.jobs.submission import print_detached, print_dry_run, print_notes, wait_seconds_of
 from gpulayer.cli.render import note, note_hint
 from gpulayer.cli.run.advice import OtherNodes, advise, gpu_notes, waits_in_project
 from gpulayer.cli.run.options import ONLY_FOR_SUBMIT, only_for_submit
-from gpulayer.cli.submission import print_detached, print_dry_run, print_notes, wait_seconds_of
-from gpulayer.cli.upload_progress import UploadPrinter
+from gpulayer.cli.transfers.upload_progress import UploadPrinter
 from gpulayer.client import origin
 from gpulayer.client.origin import Run
 from gpulayer.client.programs import NOT_EXECUTABLE, NOT_FOUND
@@ -79,7 +79,7 @@ def run(
     typed = given_keys({**options, "command": command, "begin": begin, "timezone": timezone})
     keys = typed
     if file is not None:
-        from gpulayer.cli.job_file import with_file
+        from gpulayer.cli.jobs.job_file import with_file
 
         keys = with_file(file, typed, takes_times=True)
     _check(keys)

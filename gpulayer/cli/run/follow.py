@@ -11,8 +11,8 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING, NoReturn
 
 from gpulayer.cli.errors import NO_JOB_EXIT_CODE, Interrupted
-from gpulayer.cli.job_warnings import warning_lines
-from gpulayer.cli.progress import BatchProgress
+from gpulayer.cli.jobs.job_warnings import warning_lines
+from gpulayer.cli.jobs.progress import BatchProgress
 from gpulayer.cli.render import note, note_hint, reason_code
 from gpulayer.cli.run.onlooker import looking_on
 from gpulayer.cli.run.relay import Ending, Relay, handling
@@ -53,13 +53,13 @@ def follow(
     """Follow a job that this process has just submitted, and return its exit code. `tasks` is for a partial rerun."""
     spec = run.request.spec
     if spec.interactive:
-        from gpulayer.cli.terminal_job import TerminalJob
+        from gpulayer.cli.jobs.terminal_job import TerminalJob
 
         return TerminalJob(client, job, is_new=True).follow(wait_seconds)
     try:
         if run.streams is not None:
             return attach(client, job, run.streams, wait_seconds, is_new=True, while_queued=while_queued)
-        from gpulayer.cli.follow import until_ended
+        from gpulayer.cli.jobs.follow import until_ended
 
         tasks = tasks or ranges.count(spec.task_indices) or None
         shows_output = tasks is None or tasks <= _MERGED_TASKS_MAX
@@ -274,7 +274,7 @@ def _exit_code(job: Job, status: JobStatusJson, relay: Relay) -> int:
     if reason and reason["code"] in ("bad_command", "bad_workdir"):  # their hints are about sandboxes
         note(f"gpulayer: {reason['text']}")
         return NOT_EXECUTED_EXIT_CODE if reason["code"] == "bad_command" else NO_JOB_EXIT_CODE
-    from gpulayer.cli.follow import exit_code_of
+    from gpulayer.cli.jobs.follow import exit_code_of
 
     relay.output.end_line()
     for line in () if relay.received else replica["last_lines"]:  # of a setup command

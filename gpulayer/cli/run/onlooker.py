@@ -6,7 +6,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from gpulayer.cli.progress import BatchProgress
+from gpulayer.cli.jobs.progress import BatchProgress
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import GpulayerError
 

@@ -1,6 +1,6 @@
 """The options of `submit` that `run` takes too."""
 
-from gpulayer.cli.job_options import FLAGS
+from gpulayer.cli.jobs.job_options import FLAGS
 from gpulayer.model.errors import InvalidRequest
 
 _NEED_A_SANDBOX = ("bundle", "image", "shm_size", "pull", "reuse", "checkpoint_every")

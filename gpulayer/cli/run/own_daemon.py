@@ -23,8 +23,8 @@ from gpulayer.client.address import UnixSocket, is_loopback
 from gpulayer.client.sync import Client, connect_as_account, transport_of
 from gpulayer.client.system_daemon import no_access
 from gpulayer.core.serving import conda_settings
-from gpulayer.files.environments import is_environment
 from gpulayer.files.own_daemon_record import is_own_daemon
+from gpulayer.files.transfers.environments import is_environment
 from gpulayer.model.errors import GpulayerError, Refused, Unreachable
 from gpulayer.model.locations import (
     API_PORT,

@@ -8,7 +8,7 @@ from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from gpulayer.cli.job_options import FLAGS
+from gpulayer.cli.jobs.job_options import FLAGS
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.wire.options.lists import REPEATED
 

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 from gpulayer.cli.sbatch.nodes import Cluster, Node
 from gpulayer.cli.sbatch.options import Options
 from gpulayer.cli.sbatch.translation import Surroundings, needs_cluster
-from gpulayer.files.bundle_scan import Exclusions
-from gpulayer.files.environments import is_environment
 from gpulayer.files.text import read_text
+from gpulayer.files.transfers.bundle_scan import Exclusions
+from gpulayer.files.transfers.environments import is_environment
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.system.files import with_slashes
 from gpulayer.system.host import IS_LINUX

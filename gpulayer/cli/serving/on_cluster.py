@@ -7,14 +7,14 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from gpulayer.cli.errors import Interrupted
-from gpulayer.cli.model_access import ModelAccess, access_to, access_to_own_models, access_without_key
-from gpulayer.cli.pending_weights import wait_for_weights
-from gpulayer.cli.preflight import secret_notes
+from gpulayer.cli.gateway.urls import open_port_lines, url_lines
+from gpulayer.cli.jobs.preflight import secret_notes
 from gpulayer.cli.render import note, print_json, print_line
+from gpulayer.cli.serving.model_access import ModelAccess, access_to, access_to_own_models, access_without_key
 from gpulayer.cli.serving.report import dropped_json, print_access
 from gpulayer.cli.serving.start import ModelStart, StartFailed
-from gpulayer.cli.upload_progress import UploadPrinter
-from gpulayer.cli.urls import open_port_lines, url_lines
+from gpulayer.cli.transfers.upload_progress import UploadPrinter
+from gpulayer.cli.weights.pending_weights import wait_for_weights
 from gpulayer.client.model_calls import update_for
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job

@@ -7,8 +7,8 @@ import shlex
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from gpulayer.cli.model_access import ModelAccess
 from gpulayer.cli.render import note, print_json, print_line
+from gpulayer.cli.serving.model_access import ModelAccess
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from gpulayer.cli.outlook import OutlookNews
 from gpulayer.cli.render import reason_code, reason_sentence
+from gpulayer.cli.scheduling.outlook import OutlookNews
 from gpulayer.cli.serving.progress import pending_instance, step_of, transfers_of
 from gpulayer.cli.serving.steps import Step, Steps
 from gpulayer.client.logs import LogLine

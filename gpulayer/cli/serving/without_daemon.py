@@ -11,8 +11,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from gpulayer.cli.connection import Connection
-from gpulayer.cli.model_access import ModelAccess
 from gpulayer.cli.render import note
+from gpulayer.cli.serving.model_access import ModelAccess
 from gpulayer.cli.serving.report import print_access
 from gpulayer.cli.serving.start import ModelStart, StartFailed
 from gpulayer.client.sync import Client, Job, connect_as_account

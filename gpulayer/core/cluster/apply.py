@@ -15,69 +15,64 @@ from typing import Any, TypeAlias, TypeVar
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster import (
-    agents,
-    applied_sets,
-    autoscaling,
-    ca_rotation,
-    changes,
-    checkpoints,
-    clock,
-    credentials,
-    directories,
-    eviction,
-    feature_levels,
+from gpulayer.core.cluster import commands as cmd
+from gpulayer.core.cluster.access import agents, credentials, owner_changes, people, person_access, secrets
+from gpulayer.core.cluster.applied import Accepted, Applied, Rejected
+from gpulayer.core.cluster.checkpoints import checkpoints
+from gpulayer.core.cluster.description import applied_sets
+from gpulayer.core.cluster.gateway import keys, model_routes, token_counts
+from gpulayer.core.cluster.instances import with_job
+from gpulayer.core.cluster.invariants import check
+from gpulayer.core.cluster.jobs import (
     gates,
-    got_revisions,
-    gpu_budgets,
-    gpu_totals,
-    groups,
     holds,
-    host_stops,
-    idle_gpus,
     images,
     interruptions,
     job_control,
     job_warnings,
-    job_weights,
-    keys,
-    left_files,
-    lost_nodes,
-    maintenance,
-    making_room,
-    missing_updates,
-    model_routes,
-    moves,
-    node_blocks,
-    notifications,
-    owner_changes,
-    owner_limits,
-    people,
-    person_access,
-    plans,
-    policy,
-    registry,
     relocation,
     replica_reports,
     reported_results,
     requeues,
     retention,
+    schedules,
+    submission,
+)
+from gpulayer.core.cluster.monitoring import changes, notifications
+from gpulayer.core.cluster.nodes import (
+    ca_rotation,
+    clock,
+    eviction,
+    feature_levels,
+    host_stops,
+    lost_nodes,
+    maintenance,
+    node_blocks,
+    registry,
+    shutdowns,
+)
+from gpulayer.core.cluster.scheduling import (
+    gpu_budgets,
+    gpu_totals,
+    idle_gpus,
+    making_room,
+    moves,
+    owner_limits,
+    plans,
+    policy,
+)
+from gpulayer.core.cluster.scheduling.claims import with_claims
+from gpulayer.core.cluster.services import (
+    autoscaling,
+    directories,
+    groups,
+    left_files,
     returned_copies,
     scaling,
-    schedules,
-    secrets,
-    shutdowns,
-    stand_ins,
-    submission,
-    token_counts,
     updates,
-    used_models,
 )
-from gpulayer.core.cluster import commands as cmd
-from gpulayer.core.cluster.applied import Accepted, Applied, Rejected
-from gpulayer.core.cluster.claims import with_claims
-from gpulayer.core.cluster.instances import with_job
-from gpulayer.core.cluster.invariants import check
+from gpulayer.core.cluster.serving import got_revisions, stand_ins, used_models
+from gpulayer.core.cluster.weights import job_weights, missing_updates
 from gpulayer.model.access.people import ROLES_WITH_JOBS
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.event import Event

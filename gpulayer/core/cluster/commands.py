@@ -442,7 +442,7 @@ class CommitPlan(Struct, frozen=True, kw_only=True):
     """Commit a plan made from the state at `based_on`. apply() drops the placements that are no longer valid.
 
     A job in `together` loses all its placements if it loses one. The remaining fields let other nodes reproduce the
-    plan (core/leader/plan_check.py).
+    plan (core/leader/scheduling/plan_check.py).
     """
 
     based_on: int

@@ -6,8 +6,10 @@ from collections import Counter
 from collections.abc import Mapping
 from itertools import combinations
 
-from gpulayer.core.cluster import arrays, credentials, gpu_totals
+from gpulayer.core.cluster.access import credentials
 from gpulayer.core.cluster.applied import may_share_name
+from gpulayer.core.cluster.jobs import arrays
+from gpulayer.core.cluster.scheduling import gpu_totals
 from gpulayer.model.access.owners import share_names
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.replica import Assignment

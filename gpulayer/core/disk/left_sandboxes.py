@@ -1,7 +1,7 @@
 """Tell a node which of its sandboxes may have files that a service has left behind. Pure.
 
 The leader describes the service (core/views/standings.py), because only the node knows which sandboxes it has.
-core/cluster/left_files.py has the record that results.
+core/cluster/services/left_files.py has the record that results.
 """
 
 from __future__ import annotations

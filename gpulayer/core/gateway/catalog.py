@@ -9,7 +9,7 @@ from hashlib import blake2b
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.model_access import calling_owners, may_be_admin
+from gpulayer.core.cluster.serving.model_access import calling_owners, may_be_admin
 from gpulayer.core.gateway.gpu_holders import describe_holders
 from gpulayer.core.gateway.tunnels import with_way
 from gpulayer.core.serving.engines import BUILT_IN

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.model_access import calling_owners
+from gpulayer.core.cluster.serving.model_access import calling_owners
 from gpulayer.core.gateway.limits import BATCH_ROWS_MAX, STALE_SECONDS, Bucket, bucket_for
 from gpulayer.model.access.keys import (
     NO_USE_LIMITS,

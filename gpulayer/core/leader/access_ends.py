@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from typing import TypeAlias
 
+from gpulayer.core.cluster.access.person_access import LEVEL, has_room_for
 from gpulayer.core.cluster.commands import AnnounceEnd, NoteEndDate
-from gpulayer.core.cluster.person_access import LEVEL, has_room_for
 from gpulayer.model.access.logins import coming_ends, logins_by_name
 from gpulayer.model.access.standing import record_of, restricted_standings
 from gpulayer.model.state.cluster import ClusterState

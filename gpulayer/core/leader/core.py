@@ -14,11 +14,11 @@ from msgspec import Struct
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.commands import Command
 from gpulayer.core.leader.duties import Duties
-from gpulayer.core.leader.forgetting import Forgetting
-from gpulayer.core.leader.node_changes import OBSERVED_SECONDS
-from gpulayer.core.leader.node_reports import NodeReported
-from gpulayer.core.leader.planning import Planning
-from gpulayer.core.leader.reports import LoadObserved
+from gpulayer.core.leader.gateway.reports import LoadObserved
+from gpulayer.core.leader.jobs.forgetting import Forgetting
+from gpulayer.core.leader.nodes.node_changes import OBSERVED_SECONDS
+from gpulayer.core.leader.nodes.node_reports import NodeReported
+from gpulayer.core.leader.scheduling.planning import Planning
 from gpulayer.core.placement.plan import Planner
 from gpulayer.core.placement.view import View
 from gpulayer.core.placement.what_if import WhatIf

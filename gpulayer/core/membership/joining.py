@@ -1,6 +1,6 @@
 """Validate the addresses in a join request, and choose the names in a node's certificate.
 
-core/cluster/registry.py checks the token and the node name, because every voter must repeat those checks.
+core/cluster/nodes/registry.py checks the token and the node name, because every voter must repeat those checks.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.secrets import assigned_secrets
+from gpulayer.core.cluster.access.secrets import assigned_secrets
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.job import JobSpec

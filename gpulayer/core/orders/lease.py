@@ -1,7 +1,7 @@
 """Track the leases that let at-most-once replicas (`--stop-after`) run without contact with the leader. Pure.
 
 The node renews its lease every second. Each run's shim holds the lease, and stops the run on expiry even without a
-daemon. core/leader/node_loss.py decides when the replica may be rescheduled. All instants come from a clock that
+daemon. core/leader/nodes/node_loss.py decides when the replica may be rescheduled. All instants come from a clock that
 advances during suspend.
 """
 

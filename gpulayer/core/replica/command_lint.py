@@ -1,7 +1,7 @@
 """Detect common mistakes in a job's command, and suggest fixes. docs/reference/jobs.md lists them.
 
 Pure. The inputs are the command, how its run ended, or its live processes. Findings appear as notes at submission
-(cli/preflight.py), as hints (reasons.py) and in port probe results (runtime/checks/listening_port.py).
+(cli/jobs/preflight.py), as hints (reasons.py) and in port probe results (runtime/checks/listening_port.py).
 
 Only the submitter sees the notes, but every user sees a job's hints. Those name programs, and never quote arguments.
 

@@ -1,6 +1,6 @@
 """Name, build and recognize the JupyterLab that each person can have. Pure.
 
-For example, alice asks for a notebook. api/routes/notebooks.py stores a random *seed* as her secret, and submits the
+For example, alice asks for a notebook. api/services/notebooks.py stores a random *seed* as her secret, and submits the
 service notebook-alice. Its node installs JupyterLab as it does an engine, and runs runtime/weights/notebook_server.py.
 That script and the leader each derive Jupyter's token from the seed, so no operation returns a secret's value.
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.core.cluster import gpu_budgets
-from gpulayer.core.cluster.checkpoints import UNAVAILABLE, is_stranded
+from gpulayer.core.cluster.checkpoints.checkpoints import UNAVAILABLE, is_stranded
+from gpulayer.core.cluster.scheduling import gpu_budgets
 from gpulayer.model import ranges
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.image import IMAGE_FAILURES

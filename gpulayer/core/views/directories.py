@@ -7,7 +7,7 @@ from typing import Literal, TypeAlias
 
 from msgspec import Struct
 
-from gpulayer.core.cluster.left_files import copy_command, held_directories, lost_directories, restore_command
+from gpulayer.core.cluster.services.left_files import copy_command, held_directories, lost_directories, restore_command
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.left_files import LeftFiles

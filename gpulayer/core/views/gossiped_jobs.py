@@ -22,8 +22,8 @@ from gpulayer.model.state.cluster import ClusterState, Job, Replica, Tasks
 class KnownReplica(Struct, frozen=True, kw_only=True):
     """The instance that stands for a replica: the oldest ready one on a live node, else the newest.
 
-    That matches the leader's choice (core/leader/duplicate_replicas.py): an old instance serves until it is told to
-    stop, because its successor may still be rolled back.
+    That matches the leader's choice (core/leader/jobs/duplicate_replicas.py): an old instance serves until it is told
+    to stop, because its successor may still be rolled back.
     """
 
     attempt: int

@@ -12,7 +12,7 @@ from types import MappingProxyType
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.shared_directory import overlaps_with_retries
+from gpulayer.core.cluster.jobs.shared_directory import overlaps_with_retries
 from gpulayer.core.serving.llama_conda import conda_build_in
 from gpulayer.core.views.batches import (
     reason_of_budget,

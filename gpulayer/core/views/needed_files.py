@@ -27,8 +27,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TypeAlias
 
-from gpulayer.core.cluster import checkpoints
-from gpulayer.core.cluster.left_files import held_directories, lost_directories
+from gpulayer.core.cluster.checkpoints import checkpoints
+from gpulayer.core.cluster.services.left_files import held_directories, lost_directories
 from gpulayer.core.disk.needs import Need, Place
 from gpulayer.core.results import plan_of
 from gpulayer.model.ids import JobId, NodeId
@@ -153,5 +153,5 @@ def _requeued_from(job: Job, replica: Replica) -> Saved | None:
     saved = replica.requeued_from
     if saved is None or job.spec.kind == "batch":
         return saved
-    # Only a service's very next attempt starts with those files (core/cluster/requeues.py).
+    # Only a service's very next attempt starts with those files (core/cluster/jobs/requeues.py).
     return saved if saved.attempt == replica.attempts else None

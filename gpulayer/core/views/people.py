@@ -10,7 +10,7 @@ from typing import Literal, TypeAlias
 
 from msgspec import Struct
 
-from gpulayer.core.cluster.token_counts import last_use_of_key
+from gpulayer.core.cluster.gateway.token_counts import last_use_of_key
 from gpulayer.model.access.logins import coming_ends, expiry_of, logins_by_name
 from gpulayer.model.access.owners import USER_PATTERN
 from gpulayer.model.access.people import PERSON_ROLES, Person, PersonRole

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 
-from gpulayer.core.cluster.checkpoints import is_stranded
+from gpulayer.core.cluster.checkpoints.checkpoints import is_stranded
 from gpulayer.core.views.addresses import gateway_of
 from gpulayer.core.views.open_replicas import open_port
 from gpulayer.core.views.status_types import JobView, ReplicaView

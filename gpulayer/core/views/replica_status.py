@@ -7,9 +7,9 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.outages import has_default_times, shared_directory_seconds
-from gpulayer.core.cluster.shared_directory import is_shared
-from gpulayer.core.cluster.shutdowns import wait_seconds
+from gpulayer.core.cluster.jobs.shared_directory import is_shared
+from gpulayer.core.cluster.nodes.outages import has_default_times, shared_directory_seconds
+from gpulayer.core.cluster.nodes.shutdowns import wait_seconds
 from gpulayer.core.views import stateful
 from gpulayer.core.views.batches import (
     checkpoint_view,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from gpulayer.core.cluster.left_files import LEVEL, held_directories
+from gpulayer.core.cluster.services.left_files import LEVEL, held_directories
 from gpulayer.core.disk.left_sandboxes import RevisionFiles, ServiceFiles
 from gpulayer.core.disk.needs import Need
 from gpulayer.core.disk.results import Standing

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from gpulayer.core.cluster.shutdowns import stateful_wait_seconds
+from gpulayer.core.cluster.nodes.shutdowns import stateful_wait_seconds
 from gpulayer.core.serving.notebooks import is_notebook
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.directories import missing_files_texts

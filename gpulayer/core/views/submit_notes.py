@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from gpulayer.core.cluster.gpu_budgets import describe, used_hours
+from gpulayer.core.cluster.scheduling.gpu_budgets import describe, used_hours
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.snapshot_paths import as_in_project
 from gpulayer.model.scheduling.gpu_time import WARNING_SHARE

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster import missing_updates
-from gpulayer.core.cluster.dependencies import earlier_users
 from gpulayer.core.cluster.instances import describe_outcome
-from gpulayer.core.cluster.source_jobs import outcome_for
+from gpulayer.core.cluster.jobs.dependencies import earlier_users
+from gpulayer.core.cluster.weights import missing_updates
+from gpulayer.core.cluster.weights.source_jobs import outcome_for
 from gpulayer.core.results import plan_of
 from gpulayer.core.views.resolve import newest_named, resolve_job, resolve_number
 from gpulayer.model import ranges

@@ -6,7 +6,7 @@ import os
 import re
 from collections.abc import Sequence
 
-from gpulayer.files.project import is_among_outputs
+from gpulayer.files.jobs.project import is_among_outputs
 from gpulayer.files.snapshots.manifest import Manifest
 from gpulayer.model.jobs.code import is_source
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from gpulayer.files.project import has_output_name
+from gpulayer.files.jobs.project import has_output_name
 from gpulayer.files.snapshots.making import copy_file
 from gpulayer.files.snapshots.manifest import Manifest, read_manifest, stamp_of, write_manifest
 from gpulayer.model.jobs.code import OWN_DIRECTORY, Snapshot, is_source

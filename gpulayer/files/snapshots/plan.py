@@ -19,11 +19,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 
-from gpulayer.files.environments import is_environment
-from gpulayer.files.git_tree import tracked_paths
-from gpulayer.files.held_files import STAGING_PREFIX
-from gpulayer.files.ignore_rules import Rules, is_ignored, is_spared, rules_in
-from gpulayer.files.project import DATABASE_SUFFIXES, has_output_name
+from gpulayer.files.jobs.project import DATABASE_SUFFIXES, has_output_name
+from gpulayer.files.transfers.environments import is_environment
+from gpulayer.files.transfers.git_tree import tracked_paths
+from gpulayer.files.transfers.held_files import STAGING_PREFIX
+from gpulayer.files.transfers.ignore_rules import Rules, is_ignored, is_spared, rules_in
 from gpulayer.model.errors import InvalidRequest, escaped
 from gpulayer.model.jobs.code import OWN_DIRECTORY, is_source
 from gpulayer.model.jobs.origin import MARKER_PREFIX

@@ -32,7 +32,7 @@ class Authority(WithSecrets, frozen=True, kw_only=True):
 
 
 class CaRotation(Struct, frozen=True, kw_only=True):
-    """The progress of replacing the CA. core/cluster/ca_rotation.py describes the steps."""
+    """The progress of replacing the CA. core/cluster/nodes/ca_rotation.py describes the steps."""
 
     step: CaStep
     other: Authority | None

@@ -722,7 +722,7 @@ class JobFields(Struct, frozen=True, kw_only=True):
         ),
     ] = "missing"
     image_pin: ImagePin | None = None
-    """Not an option: committed once, when the first node has the image (core/cluster/images.py)."""
+    """Not an option: committed once, when the first node has the image (core/cluster/jobs/images.py)."""
     secrets: Annotated[
         tuple[str, ...],
         option(
@@ -735,11 +735,11 @@ class JobFields(Struct, frozen=True, kw_only=True):
     ] = ()
     """Sorted by variable."""
     secret_pins: tuple[tuple[str, int], ...] = ()
-    """Not an option: each secret's name, with the index of this revision's version (core/cluster/secrets.py)."""
+    """Not an option: each secret's name, with the index of this revision's version (core/cluster/access/secrets.py)."""
     inputs: tuple[Input, ...] = ()
     """Not an option: the paths that a request gave in `after` and `after_any`."""
     used_models: tuple[UsedModel, ...] = ()
-    """Not an option: what `uses` meant at the submit (core/cluster/model_access.py)."""
+    """Not an option: what `uses` meant at the submit (core/cluster/serving/model_access.py)."""
     git: str | None = None
     """Not an option: the state of the bundle's directory (model/jobs/git.py)."""
     indices: Annotated[

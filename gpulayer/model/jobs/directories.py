@@ -1,4 +1,4 @@
-"""Name the working directories of a service's replicas. core/cluster/directories.py has their rules."""
+"""Name the working directories of a service's replicas. core/cluster/services/directories.py has their rules."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Validate the gateway and autoscaling options of one service.
 
-Conflicts between services are checked in core/cluster/exposure.py.
+Conflicts between services are checked in core/cluster/gateway/exposure.py.
 """
 
 from __future__ import annotations

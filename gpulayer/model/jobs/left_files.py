@@ -1,4 +1,4 @@
-"""Describe a directory that a service's replica no longer uses. core/cluster/left_files.py has the rules."""
+"""Describe a directory that a service's replica no longer uses. core/cluster/services/left_files.py has the rules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A specification that waits for the files of other jobs (core/cluster/job_weights.py)."""
+"""A specification that waits for the files of other jobs (core/cluster/weights/job_weights.py)."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class PendingWeights(Struct, frozen=True, kw_only=True):
 
 
 class MissingUpdate(Struct, frozen=True, kw_only=True):
-    """The weights that a model's owner has asked for have not come (core/cluster/missing_updates.py)."""
+    """The weights that a model's owner has asked for have not come (core/cluster/weights/missing_updates.py)."""
 
     reason: Reason
     refuses_until_utc: float | None

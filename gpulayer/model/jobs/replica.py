@@ -223,7 +223,7 @@ class Gang(Struct, frozen=True, kw_only=True):
 
 
 class Saved(Struct, frozen=True, kw_only=True):
-    """A place that has a replica's checkpoint (core/cluster/checkpoints.py)."""
+    """A place that has a replica's checkpoint (core/cluster/checkpoints/checkpoints.py)."""
 
     node: NodeId
     attempt: int
@@ -285,7 +285,7 @@ class Assignment(Struct, frozen=True, kw_only=True):
     which clears this.
     """
     leaving: bool = False
-    """The service replica must move (core/cluster/eviction.py), and keeps running until its replacement is ready."""
+    """The service replica must move (core/cluster/nodes/eviction.py), and runs until its replacement is ready."""
     start_failed: bool = False
     """It failed to start, and that was counted as a failure of its node."""
     device_fault: Reason | None = None
@@ -308,9 +308,9 @@ class Assignment(Struct, frozen=True, kw_only=True):
     borrowed_from: JobId | None = None
     """It uses room that is reserved for this job, which may preempt it or make it yield, at any priority."""
     makes_room_for: JobId | None = None
-    """It moves to another node, so that this job fits (core/cluster/moves.py)."""
+    """It moves to another node, so that this job fits (core/cluster/scheduling/moves.py)."""
     gate: Literal["open", "closed", "prepared"] = "open"
-    """The command starts only when this is open (core/cluster/gates.py)."""
+    """The command starts only when this is open (core/cluster/jobs/gates.py)."""
     checkpoints: tuple[Saved, ...] = ()
     """Where to find the checkpoint that it starts with, best first."""
     first_rank: Saved | None = None
@@ -324,11 +324,11 @@ class Assignment(Struct, frozen=True, kw_only=True):
     requeued_from: tuple[tuple[int, Saved], ...] = ()
     """The sandboxes whose working directories it starts with, each with its replica. A later one's files win."""
     own_files: Literal["", "asked", "none", "from_start", "from_use"] = ""
-    """Set while it competes with another instance (core/cluster/returned_copies.py)."""
+    """Set while it competes with another instance (core/cluster/services/returned_copies.py)."""
     is_on_loopback: bool = False
     """Its node's gateway is the only way to it (model/access/closed_services.py)."""
     awaits_files: bool = False
-    """Its inputs or its checkpoint are on their way, so its GPUs are only reserved (core/cluster/gates.py)."""
+    """Its inputs or its checkpoint are on their way, so its GPUs are only reserved (core/cluster/jobs/gates.py)."""
     first_rank_source: Saved | None = None
     """Where rank 0 looks first for its checkpoint, so that this rank can fetch its files at the same time."""
     planned_save_seconds: float = 0.0

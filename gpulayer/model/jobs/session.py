@@ -41,11 +41,11 @@ class Kind(IntEnum):
     END = 6
     """JSON: the result, or an `error` with its `status`."""
     PLAN = 7
-    """JSON: the size of a collection (files/collection.py)."""
+    """JSON: the size of a collection (files/transfers/collection.py)."""
     TASK = 8
     """JSON: the task whose tree follows, or the `tasks` that have a `problem`."""
     HELD = 9
-    """Compressed JSON: the files that the receiver has from an interrupted copy (files/resume_frames.py)."""
+    """Compressed JSON: the files that the receiver has from an interrupted copy (files/transfers/resume_frames.py)."""
     PACKED = 10
     """Compressed ENTRY frames, only for a receiver that holds files."""
 
@@ -128,7 +128,7 @@ class Collected(TypedDict):
 
 
 def warning_in(eof: Frame) -> str:
-    """Return the warning at the end of a tree (files/changed_results.py), or an empty text."""
+    """Return the warning at the end of a tree (files/jobs/changed_results.py), or an empty text."""
     return eof.fields(warning=str)[0] if eof.payload else ""
 
 

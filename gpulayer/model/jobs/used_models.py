@@ -1,4 +1,4 @@
-"""The models that a batch names with `--uses`, and how they are kept loaded for it (core/leader/used_models.py)."""
+"""The models that a batch job names with `--uses`, and how they stay loaded (core/leader/serving/used_models.py)."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ EndCause: TypeAlias = Literal[
 
 HOLD_SECONDS = 600.0
 DRAIN_SECONDS = 300.0
-# The catalog must fit in one peer frame. core/cluster/exposure.py bounds its size with these limits.
+# The catalog must fit in one peer frame. core/cluster/gateway/exposure.py bounds its size with these limits.
 CATALOG_BYTES_MAX = 1_100_000
 EXPOSED_MAX = 256
 MODELS_MAX = 512

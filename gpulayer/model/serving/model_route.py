@@ -16,7 +16,7 @@ WEIGHT_MAX = 1_000_000
 
 
 class Binding(Struct, frozen=True, kw_only=True):
-    """What a target meant when an admin named it (core/cluster/route_bindings.py)."""
+    """What a target meant when an admin named it (core/cluster/gateway/route_bindings.py)."""
 
     target: str
     """As it is written in the route: NAME or NAME@OWNER."""

@@ -1,6 +1,6 @@
 """Describe a stand-in: the job that serves a GGUF model on a CPU while the model waits for a GPU. Pure.
 
-It is a job of its own, so the model keeps its place in the queue. core/leader/stand_ins.py starts and ends it.
+It is a job of its own, so the model keeps its place in the queue. core/leader/serving/stand_ins.py starts and ends it.
 """
 
 from __future__ import annotations

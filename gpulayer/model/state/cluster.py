@@ -110,16 +110,16 @@ class Replica(Struct, frozen=True, kw_only=True):
     requeued_from: Saved | None = None
     """The sandbox of its latest requeued attempt, with whose files its later attempts start."""
     outage: Reason | None = None
-    """Why the last of `lost` is unreachable, if the replica waits for that instance (core/cluster/outages.py)."""
+    """Why the last of `lost` is unreachable, if the replica waits for that instance (core/cluster/nodes/outages.py)."""
     directory: Directory | None = None
-    """The most recent working directory of a service that may have files of its own (core/cluster/directories.py)."""
+    """A service's latest working directory that may have files of its own (core/cluster/services/directories.py)."""
     next_start: NextStart | None = None
     left: tuple[LeftFiles, ...] = ()
-    """The earlier directories of a service's replica, oldest first (core/cluster/left_files.py)."""
+    """The earlier directories of a service's replica, oldest first (core/cluster/services/left_files.py)."""
     unlisted_attempts: ranges.Ranges = ()
     """The attempts whose directories were released, and dropped from `left` to bound its size."""
     unstarted_attempts: tuple[int, ...] = ()
-    """The latest attempts that are known to have executed nothing (core/cluster/shared_directory.py)."""
+    """The latest attempts that are known to have executed nothing (core/cluster/jobs/shared_directory.py)."""
 
     @property
     def awaited_instance(self) -> Assignment | None:
@@ -185,7 +185,7 @@ class Tasks(Struct, frozen=True, kw_only=True):
     failed: ranges.Ranges = ()
     cancelled: ranges.Ranges = ()
     records: tuple[Replica, ...] = ()
-    """The tasks that ended last, oldest first (core/cluster/arrays.py)."""
+    """The tasks that ended last, oldest first (core/cluster/jobs/arrays.py)."""
     attempts: int = 0
     """The attempts of all ended tasks."""
     most_attempts: int = 0
@@ -294,7 +294,7 @@ def without_claims(claims: Iterable[Claim], nodes: Iterable[NodeId]) -> tuple[Cl
 
 
 class AwaitedTasks(Struct, frozen=True, kw_only=True):
-    """The tasks of an array that still wait for a job in `spec.after_each` (core/cluster/dependencies.py)."""
+    """The tasks of an array that still wait for a job in `spec.after_each` (core/cluster/jobs/dependencies.py)."""
 
     job: JobId
     name: str
@@ -302,7 +302,7 @@ class AwaitedTasks(Struct, frozen=True, kw_only=True):
 
 
 class Interruption(Struct, frozen=True, kw_only=True):
-    """The cluster has stopped, moved or given up an attempt (core/cluster/interruptions.py)."""
+    """The cluster has stopped, moved or given up an attempt (core/cluster/jobs/interruptions.py)."""
 
     at_utc: float
     replica: int
@@ -375,7 +375,7 @@ class Job(Struct, frozen=True, kw_only=True):
     begin_utc: float = 0.0
     """If set, it stays out of the queue until the leader has seen this time."""
     resumes: JobId | None = None
-    """The ended job whose checkpoints it started with (core/cluster/resumption.py)."""
+    """The ended job whose checkpoints it started with (core/cluster/checkpoints/resumption.py)."""
     retention: Retention = Retention()
     reservation: Reservation | None = None
     """It counts only while the job has waiting replicas."""
@@ -391,13 +391,13 @@ class Job(Struct, frozen=True, kw_only=True):
     closes_by_access: bool = False
     """It is a service that was submitted or updated at level 6 or later (model/access/closed_services.py)."""
     outlasts_outages: bool = False
-    """It is a batch from feature level 4 or later, and so has the times of core/cluster/outages.py."""
+    """It is a batch from feature level 4 or later, and so has the times of core/cluster/nodes/outages.py."""
     save_seconds_max: float = 0.0
     """How long after the stop signal it may still write a save (model/jobs/save_time.py)."""
     interruptions: tuple[Interruption, ...] = ()
     """The latest ones, oldest first."""
     overlaps: tuple[Overlap, ...] = ()
-    """The latest ones, oldest first (core/cluster/shared_directory.py)."""
+    """The latest ones, oldest first (core/cluster/jobs/shared_directory.py)."""
     warnings: tuple[JobWarning, ...] = ()
     use: ResourceUse | None = None
     """Of the attempts that have ended one of its replicas."""
@@ -430,14 +430,14 @@ class Job(Struct, frozen=True, kw_only=True):
     weight_sources: tuple[WeightSource, ...] = ()
     """Those of its retained revisions, oldest first."""
     got_revisions: tuple[GotRevision, ...] = ()
-    """Of the models that it uses (core/cluster/got_revisions.py)."""
+    """Of the models that it uses (core/cluster/serving/got_revisions.py)."""
     first_run: JobId | None = None
     """For a rerun: the job that was submitted first, also after several reruns."""
     agent: TokenId | None = None
     """The agent's token that has submitted it for its owner."""
     gpu_time: GpuTime = GpuTime()
     spent_budget: LowBudget | None = None
-    """While it is set, only replicas that have run before are placed (core/cluster/gpu_budgets.py)."""
+    """While it is set, only replicas that have run before are placed (core/cluster/scheduling/gpu_budgets.py)."""
     reported: StoredResults | None = None
 
     @property
@@ -575,7 +575,7 @@ class Job(Struct, frozen=True, kw_only=True):
         return next((past.spec for past in self.past if past.number == revision), self.spec)
 
     def owner_of(self, revision: int) -> str:
-        """Return whose secrets and caches a revision's instances use (core/cluster/owner_changes.py)."""
+        """Return whose secrets and caches a revision's instances use (core/cluster/access/owner_changes.py)."""
         for past in self.past:
             if past.number == revision and past.owner is not None:
                 return past.owner

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 from msgspec.structs import replace
 
-# Keys of `Event.data`, which core/cluster/changes.py adds.
+# Keys of `Event.data`, which core/cluster/monitoring/changes.py adds.
 TOPIC = "topic"
 """Marks a change. The feed keeps the newest changes of each topic, however many other events follow."""
 CHANGES = "changes"

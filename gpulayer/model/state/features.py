@@ -33,7 +33,7 @@ class Feature(Struct, frozen=True, kw_only=True):
 
 
 _ROWS: tuple[Feature, ...] = (
-    # Not gated: these are written only when every member has pinned the level (core/cluster/feature_levels.py).
+    # Not gated: these are written only when every member has pinned the level (core/cluster/nodes/feature_levels.py).
     Feature(level=0, name="raising the level", formats=("CreateCluster.feature_level", "RaiseFeatureLevel")),
     Feature(level=0, name="level check on join", formats=("JoinNode.supported_level",)),
     Feature(level=0, name="join secrets", formats=("JoinRequest.secret_proof", "JoinAccepted.secret_proof")),

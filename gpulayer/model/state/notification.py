@@ -83,7 +83,7 @@ class Details(Struct, frozen=True, kw_only=True):
 
 
 class Trouble(Struct, frozen=True, kw_only=True):
-    """A problem that can end (core/cluster/troubles.py)."""
+    """A problem that can end (core/cluster/monitoring/troubles.py)."""
 
     kind: str
     """That of the notice which reported it."""

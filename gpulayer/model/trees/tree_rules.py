@@ -1,4 +1,4 @@
-"""The one rule that keeps a copied tree inside its directory. files/tree_writer.py enforces it. Pure.
+"""The one rule that keeps a copied tree inside its directory. files/transfers/tree_writer.py enforces it. Pure.
 
 A tree is a sequence of entries with relative paths. It is safe to create in an empty directory if:
 

@@ -17,7 +17,7 @@ import trio
 
 from gpulayer.api.components.metrics import JobSeries
 from gpulayer.api.http.problems import JSON
-from gpulayer.api.routes.series import JOB_ROWS_PATH
+from gpulayer.api.monitoring.series import JOB_ROWS_PATH
 from gpulayer.core.activity.history import STEP_SECONDS, STEPS_MAX, History
 from gpulayer.core.activity.merge import JOBS_MAX, JobTotals, RowsGiven, RowsWanted, newest_common_step, rows_for
 from gpulayer.core.activity.rows import Row

@@ -10,7 +10,7 @@ from gpulayer.api.components.cluster import LogMember, LogStatus
 from gpulayer.api.http.caller import ACTOR
 from gpulayer.core.cluster.applied import Accepted, error_of
 from gpulayer.core.cluster.commands import Command
-from gpulayer.core.cluster.feature_levels import REFUSAL_CODE, rejection
+from gpulayer.core.cluster.nodes.feature_levels import REFUSAL_CODE, rejection
 from gpulayer.core.placement.explainer import Verdict
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import AttemptId, NodeId

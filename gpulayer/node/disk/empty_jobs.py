@@ -1,4 +1,4 @@
-"""Report the ended jobs that left no files, so that the cluster forgets those first (core/leader/forgetting.py).
+"""Report the ended jobs that left no files, so that the cluster forgets those first (core/leader/jobs/forgetting.py).
 
 The leader asks only when its list is getting long. Neither a job's end nor the disk budget waits for a search.
 """
@@ -14,7 +14,7 @@ import structlog
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.remote.retention import Query, to_leader
+from gpulayer.api.transfers.retention_requests import Query, to_leader
 from gpulayer.core.cluster.commands import NoteEmptyJobs
 from gpulayer.core.disk.results import EndedSandbox, Standings
 from gpulayer.model.errors import GpulayerError

@@ -19,7 +19,7 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.remote.retention import standings_of
+from gpulayer.api.transfers.retention_requests import standings_of
 from gpulayer.core.cluster.commands import ReleaseLeftFiles
 from gpulayer.core.disk import budget
 from gpulayer.core.disk.arrivals import ArrivalCosts, Claim

@@ -1,7 +1,8 @@
 """Report the directories that services have left on this node, and delete those that their owners have discarded.
 
-core/cluster/left_files.py has the record. Each pass compares it with the disk, so a report that is lost is repeated.
-Neither a replica's start nor the disk budget waits for a search: a sandbox counts as needed until it is searched.
+core/cluster/services/left_files.py has the record. Each pass compares it with the disk, so a report that is lost is
+repeated. Neither a replica's start nor the disk budget waits for a search: a sandbox counts as needed until it is
+searched.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ from gpulayer.core.disk.results import EndedSandbox, Standings, may_be_discarded
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.jobs.left_files import LeftFiles
 from gpulayer.node.disk import records
-from gpulayer.runtime.process.inherited_directories import is_handed_on
-from gpulayer.runtime.process.placed_files import has_been_used
-from gpulayer.runtime.process.sandboxes import Sandboxes
+from gpulayer.runtime.process.sandbox.inherited_directories import is_handed_on
+from gpulayer.runtime.process.sandbox.placed_files import has_been_used
+from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
 from gpulayer.runtime.storage.own_files import own_files
 
 # In one pass. A search takes at most 2 seconds, and the next pass follows at once.

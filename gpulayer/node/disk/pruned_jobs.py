@@ -13,7 +13,7 @@ import msgspec
 
 from gpulayer.core.disk.pruning import EndedJob
 from gpulayer.files.atomic import atomic_write
-from gpulayer.runtime.process.sandboxes import Sandboxes
+from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
 
 _FILE = "pruned.json"
 

@@ -12,12 +12,12 @@ from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.to_leader import ask_leader
-from gpulayer.api.remote.retention import Query, standings_of, to_leader
-from gpulayer.api.remote.weight_sets import needed_by
-from gpulayer.api.routes.bundles import NEEDED_PATH
+from gpulayer.api.transfers.bundles import NEEDED_PATH
+from gpulayer.api.transfers.retention_requests import Query, standings_of, to_leader
+from gpulayer.api.weights.weight_sets import needed_by
 from gpulayer.core.bundle_holders import needed_bundles
 from gpulayer.core.cluster.commands import AnnounceDisk, KeepResults, NoteLeftFiles, ReleaseLeftFiles, RemoveResults
-from gpulayer.core.cluster.retention import describe_removal
+from gpulayer.core.cluster.jobs.retention import describe_removal
 from gpulayer.core.disk.budget import Victim
 from gpulayer.core.disk.results import EndedSandbox, need_of
 from gpulayer.core.weights.eviction import Needed

@@ -22,8 +22,8 @@ from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.locations import LOCAL_RESULTS_NAME
 from gpulayer.model.units import Instant
 from gpulayer.runtime.checkpoints.store import CheckpointStore
-from gpulayer.runtime.process.sandbox_usage import SandboxUsage
-from gpulayer.runtime.process.sandboxes import Sandboxes, attempt_id
+from gpulayer.runtime.process.sandbox.sandbox_usage import SandboxUsage
+from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes, attempt_id
 from gpulayer.runtime.storage.chunk_store import ChunkStore
 from gpulayer.runtime.storage.local_results import LocalResults
 from gpulayer.runtime.storage.removal import usage_below

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from gpulayer.core.cluster.model_access import calling_owners
+from gpulayer.core.cluster.serving.model_access import calling_owners
 from gpulayer.core.gateway.catalog import in_shards, keys_of, model_routes_of, services_of, sign_in_url_of
 from gpulayer.core.orders.messages import BEFORE_ALL, OrderStamp
 from gpulayer.model.access.standing import Standing, locked_out, restricted_standings

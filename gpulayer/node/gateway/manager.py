@@ -19,8 +19,8 @@ import structlog
 import trio
 
 from gpulayer import __version__
+from gpulayer.api.access.sign_in import origin_of_api
 from gpulayer.api.components.changes import Changes
-from gpulayer.api.routes.sign_in import origin_of_api
 from gpulayer.core.gateway.catalog import routes_of, withdrawn_instances
 from gpulayer.core.gateway.job_keys import calling_jobs, digest_of, keys_of_jobs, secret_of
 from gpulayer.core.gateway.recent_requests import worth_logging

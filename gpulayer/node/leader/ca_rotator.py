@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import trio
 
-from gpulayer.core.cluster.ca_rotation import next_step, waiting_for
+from gpulayer.core.cluster.nodes.ca_rotation import next_step, waiting_for
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId
 from gpulayer.node.raft.raft_server import RaftServer

@@ -1,11 +1,11 @@
-"""Set cluster time back once the leader's clock has stayed behind it. core/cluster/clock.py has the rules."""
+"""Set cluster time back once the leader's clock has stayed behind it. core/cluster/nodes/clock.py has the rules."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
 
-from gpulayer.core.cluster.clock import is_doubtful, may_rewind
+from gpulayer.core.cluster.nodes.clock import is_doubtful, may_rewind
 from gpulayer.model.errors import GpulayerError
 from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.runtime.ticks import next_tick

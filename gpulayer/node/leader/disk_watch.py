@@ -8,9 +8,9 @@ from contextlib import suppress
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.remote.retention import remind_of_left_files
-from gpulayer.core.leader.left_files import Reminders
-from gpulayer.core.leader.low_disks import LowDisks
+from gpulayer.api.transfers.retention_requests import remind_of_left_files
+from gpulayer.core.leader.monitoring.low_disks import LowDisks
+from gpulayer.core.leader.services.left_files import Reminders
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.state.features import level_of

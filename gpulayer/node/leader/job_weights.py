@@ -1,4 +1,4 @@
-"""Get the files for each specification that names JOB:PATH, and then release it (core/cluster/job_weights.py).
+"""Get the files for each specification that names JOB:PATH, and then release it (core/cluster/weights/job_weights.py).
 
 Only the pending specification is replicated. A new leader starts again, and finds the nodes' imports still running.
 """
@@ -12,11 +12,11 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from gpulayer.api.access.user_jobs import for_user
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.remote.job_weights import follow_import
-from gpulayer.api.remote.weight_sets import ask, with_pinned_weights
-from gpulayer.api.routes.user_jobs import for_user
-from gpulayer.api.routes.waiting_models import default_name
+from gpulayer.api.serving.waiting_models import default_name
+from gpulayer.api.weights.job_weights import follow_import
+from gpulayer.api.weights.weight_sets import ask, with_pinned_weights
 from gpulayer.core.cluster.commands import SettleWeights, WarnJob
 from gpulayer.core.results import plan_of
 from gpulayer.core.weights.job_sources import obstacle_to_weights, source_of

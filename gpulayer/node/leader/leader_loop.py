@@ -17,18 +17,18 @@ import structlog
 import trio
 from msgspec import Struct
 
+from gpulayer.core.cluster.access.credentials import KEY_BYTES
 from gpulayer.core.cluster.commands import Command, MarkLost
-from gpulayer.core.cluster.credentials import KEY_BYTES
-from gpulayer.core.cluster.key_rotation import next_step
-from gpulayer.core.cluster.maintenance import overdue_drains
-from gpulayer.core.cluster.node_blocks import overdue_blocks
-from gpulayer.core.leader import budget_ends
+from gpulayer.core.cluster.nodes.key_rotation import next_step
+from gpulayer.core.cluster.nodes.maintenance import overdue_drains
+from gpulayer.core.cluster.nodes.node_blocks import overdue_blocks
 from gpulayer.core.leader.access_ends import AccessEnds
-from gpulayer.core.leader.autoscaler import Autoscaler, AutoscalerEvent
 from gpulayer.core.leader.core import ClosedNodesChanged, Leader, LeaderEvent, ProposalFailed, Propose, StateAdvanced
-from gpulayer.core.leader.crash_loops import CrashLoops
-from gpulayer.core.leader.idle_gpus import IdleGpus
-from gpulayer.core.leader.node_loss import (
+from gpulayer.core.leader.gateway.reports import LoadObserved
+from gpulayer.core.leader.gateway.unlistings import Unlistings
+from gpulayer.core.leader.jobs.timetable import Timetable
+from gpulayer.core.leader.monitoring.crash_loops import CrashLoops
+from gpulayer.core.leader.nodes.node_loss import (
     FailoverPauseChanged,
     GiveLease,
     HostProbed,
@@ -41,10 +41,10 @@ from gpulayer.core.leader.node_loss import (
     MemberView,
     ProbeHost,
 )
-from gpulayer.core.leader.node_reports import node_report
-from gpulayer.core.leader.reports import LoadObserved
-from gpulayer.core.leader.timetable import Timetable
-from gpulayer.core.leader.unlistings import Unlistings
+from gpulayer.core.leader.nodes.node_reports import node_report
+from gpulayer.core.leader.scheduling import budget_ends
+from gpulayer.core.leader.scheduling.idle_gpus import IdleGpus
+from gpulayer.core.leader.services.autoscaler import Autoscaler, AutoscalerEvent
 from gpulayer.core.membership.joining import renewal_names
 from gpulayer.core.orders.messages import (
     LeaseGiven,

@@ -9,7 +9,7 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.core.gossip.messages import MemberChanged
-from gpulayer.core.leader.node_loss import member_view
+from gpulayer.core.leader.nodes.node_loss import member_view
 from gpulayer.core.membership.access_control import prefers_leaders_registry
 from gpulayer.core.orders.messages import (
     OrdersAsked,

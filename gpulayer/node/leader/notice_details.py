@@ -13,9 +13,9 @@ from urllib.parse import quote
 import trio
 from msgspec.structs import replace
 
+from gpulayer.api.access.sign_in import origin_of_api
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.request_context import ClusterView, ViewFactory
-from gpulayer.api.routes.sign_in import origin_of_api
 from gpulayer.core.replica.start_errors import next_step, with_errors
 from gpulayer.core.views.masking import Masker
 from gpulayer.model.errors import GpulayerError

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 
 import trio
 
-from gpulayer.core.leader.plan_check import can_be_checked, difference
+from gpulayer.core.leader.scheduling.plan_check import can_be_checked, difference
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.plan import Planner
 from gpulayer.core.placement.view import View

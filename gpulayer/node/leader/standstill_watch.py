@@ -6,7 +6,7 @@ import trio
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.request_context import ViewFactory
-from gpulayer.core.leader.standstills import Standstills, may_announce
+from gpulayer.core.leader.monitoring.standstills import Standstills, may_announce
 from gpulayer.model.errors import GpulayerError
 from gpulayer.runtime.ticks import next_tick
 

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import Caller
-from gpulayer.api.remote.model_parts import ModelSource, local_part
-from gpulayer.api.remote.stored_models import describe_stored
-from gpulayer.api.remote.weight_sets import manifest_of
-from gpulayer.api.routes.model_plans import ModelPlanRequestBody, plan_request
+from gpulayer.api.serving.model_parts import ModelSource, local_part
+from gpulayer.api.serving.model_plans import ModelPlanRequestBody, plan_request
+from gpulayer.api.serving.stored_models import describe_stored
+from gpulayer.api.weights.weight_sets import manifest_of
 from gpulayer.model.errors import Refused
 from gpulayer.model.serving.plan_record import BASE_SUFFIX, VARIABLE, record_in
 from gpulayer.model.state.cluster import Job

@@ -1,6 +1,6 @@
 """Handle a join request on the leader: probe the node, commit it to the registry, and issue its certificate.
 
-The rules are in core/membership/joining.py and core/cluster/registry.py. The token is checked first, so that an
+The rules are in core/membership/joining.py and core/cluster/nodes/registry.py. The token is checked first, so that an
 unauthenticated request cannot make the leader connect anywhere or wait. A node that proves the join secret is admitted
 with a single-use token that the leader creates for it.
 """
@@ -22,10 +22,10 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.access.credentials import create_join_token
 from gpulayer.core.cluster.applied import Accepted, Rejected
 from gpulayer.core.cluster.commands import Command, CreateJoinToken, JoinNode
-from gpulayer.core.cluster.credentials import create_join_token
-from gpulayer.core.cluster.registry import join_node
+from gpulayer.core.cluster.nodes.registry import join_node
 from gpulayer.core.membership.joining import (
     certificate_names,
     check_identity,

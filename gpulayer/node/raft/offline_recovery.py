@@ -10,7 +10,7 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.recovery import recovered_state
+from gpulayer.core.cluster.nodes.recovery import recovered_state
 from gpulayer.files.atomic import sync_directory
 from gpulayer.model.errors import GpulayerError, Refused, StorageFailed
 from gpulayer.model.ids import NodeId

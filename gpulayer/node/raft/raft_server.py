@@ -22,7 +22,7 @@ from gpulayer.core.base import Tick
 from gpulayer.core.cluster.applied import Accepted
 from gpulayer.core.cluster.apply import check
 from gpulayer.core.cluster.commands import Command, ForgetJobs, RewindTime, SkipTime
-from gpulayer.core.cluster.recovery import recovered_state
+from gpulayer.core.cluster.nodes.recovery import recovered_state
 from gpulayer.core.consensus import messages as raft
 from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.rollback_guard import DiskHeld

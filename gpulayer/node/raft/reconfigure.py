@@ -1,4 +1,4 @@
-"""Apply the voter changes that core/leader/voter_selection.py chooses, while this node is the leader."""
+"""Apply the voter changes that core/leader/nodes/voter_selection.py chooses, while this node is the leader."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from gpulayer.core.leader.voter_selection import (
+from gpulayer.core.leader.nodes.voter_selection import (
     POLL_INTERVAL,
     Candidate,
     ChangeCommitted,

@@ -10,7 +10,7 @@ import structlog
 import trio
 
 from gpulayer.core.cluster.commands import LogEntry
-from gpulayer.core.leader.plan_check import when_placed
+from gpulayer.core.leader.scheduling.plan_check import when_placed
 from gpulayer.core.placement.explainer import Verdict
 from gpulayer.core.replicated_state import ReplicatedState
 from gpulayer.model.ids import AttemptId

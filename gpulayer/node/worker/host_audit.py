@@ -27,7 +27,7 @@ from gpulayer.runtime.checks.probes import CHECK_VARIABLE
 from gpulayer.runtime.process.abandoned_shims import abandoned_shims
 from gpulayer.runtime.process.adoption import cgroup_of
 from gpulayer.runtime.process.orphans import attempt_of, variable
-from gpulayer.runtime.process.sandboxes import Sandboxes
+from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
 from gpulayer.runtime.process.shim_link import LockHolder, lock_holders
 from gpulayer.runtime.storage.data_dir import known_node_id
 from gpulayer.shim import containers, notes, tree

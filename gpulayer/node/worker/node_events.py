@@ -9,7 +9,7 @@ import structlog
 from msgspec.structs import replace
 
 from gpulayer.core.gossip.messages import MemberChanged
-from gpulayer.core.leader.node_loss import FailoverPauseChanged
+from gpulayer.core.leader.nodes.node_loss import FailoverPauseChanged
 from gpulayer.core.replica.messages import Announce
 from gpulayer.model.ids import NODE_ID_PATTERN, AttemptId, NodeId
 from gpulayer.model.state.event import Event

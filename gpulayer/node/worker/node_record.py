@@ -16,10 +16,10 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer import __version__
-from gpulayer.core.cluster.feature_levels import level_to_pin
+from gpulayer.core.cluster.nodes.feature_levels import level_to_pin
 from gpulayer.core.disk.report import Report, rounded
 from gpulayer.core.gateway.gpu_load import SAMPLE_SECONDS, GpuLoadMeter
-from gpulayer.core.leader.node_loss import HostsClassified
+from gpulayer.core.leader.nodes.node_loss import HostsClassified
 from gpulayer.core.views.lost_address import address_lost, at_lost_address
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import AttemptId, NodeId

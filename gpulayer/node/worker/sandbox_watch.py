@@ -12,7 +12,7 @@ from gpulayer.core.agent.sandbox_guard import MIB, SandboxGuard
 from gpulayer.core.replica.messages import AttemptEvent, Order, Withdrawn
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.drive import now
-from gpulayer.runtime.process.sandboxes import Sandboxes
+from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
 from gpulayer.runtime.storage.room import space_of
 from gpulayer.runtime.ticks import next_tick
 

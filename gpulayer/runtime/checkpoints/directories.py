@@ -10,7 +10,7 @@ from pathlib import Path
 
 import trio
 
-from gpulayer.files.tree_reader import DIRECTORY_FLAGS, open_below
+from gpulayer.files.transfers.tree_reader import DIRECTORY_FLAGS, open_below
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.replica import Saved

@@ -12,8 +12,8 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry
-from gpulayer.files.held_files import HeldFiles, label_of
-from gpulayer.files.large_files import Appender
+from gpulayer.files.transfers.held_files import HeldFiles, label_of
+from gpulayer.files.transfers.large_files import Appender
 from gpulayer.runtime.checkpoints.tree import NewTree
 from gpulayer.runtime.storage.arrivals import Arrival
 

@@ -12,7 +12,7 @@ from pathlib import PurePosixPath
 
 import trio
 
-from gpulayer.core.cluster.checkpoints import LOST, UNAVAILABLE
+from gpulayer.core.cluster.checkpoints.checkpoints import LOST, UNAVAILABLE
 from gpulayer.core.disk.items import Cost
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry, for_rank
 from gpulayer.core.replica.messages import Order

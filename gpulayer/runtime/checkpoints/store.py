@@ -31,14 +31,14 @@ from gpulayer.core.disk.items import Cost
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry, written
 from gpulayer.core.replica.unfinished_saves import SETTLE_SECONDS, FileState, Settled, settle, was_killed
 from gpulayer.files.atomic import atomic_write
-from gpulayer.files.tree_reader import open_below
+from gpulayer.files.transfers.tree_reader import open_below
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.jobs.replica import Saved
 from gpulayer.runtime.checkpoints.file_formats import worth_examining
 from gpulayer.runtime.checkpoints.tree import Changed, Damaged, NewTree, Tree
 from gpulayer.runtime.checkpoints.work_path import TEMPORARY, moved_work
 from gpulayer.runtime.process.adoption import exit_of, is_setup
-from gpulayer.runtime.process.sandboxes import Sandboxes, attempt_id
+from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes, attempt_id
 from gpulayer.runtime.process.shim_link import living_shim
 from gpulayer.runtime.storage.arrivals import Arrivals
 from gpulayer.runtime.storage.removal import make_writable, remove_tree

@@ -1,7 +1,8 @@
 """Read and write the directory of a checkpoint. Blocks.
 
-files/tree_reader.py and files/tree_writer.py keep both inside the directory. This module adds what a checkpoint needs:
-files that the job changes meanwhile are noticed, contents have checksums, and a new tree is durable before it is used.
+files/transfers/tree_reader.py and files/transfers/tree_writer.py keep both inside the directory. This module adds what
+a checkpoint needs: files that the job changes meanwhile are noticed, contents have checksums, and a new tree is durable
+before it is used.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ from msgspec.structs import replace
 
 from gpulayer.core.replica.checkpoint_files import DEPTH_MAX, DIRECTORY_ENTRIES_MAX, ENTRIES_MAX, CheckpointEntry
 from gpulayer.core.replica.save_pointers import Pointer, candidates
-from gpulayer.files.environments import is_environment
-from gpulayer.files.held_files import STAGING_PREFIX
-from gpulayer.files.large_files import Appender
-from gpulayer.files.tree_reader import DIRECTORY_FLAGS, TreeReader
-from gpulayer.files.tree_writer import TreeWriter
+from gpulayer.files.transfers.environments import is_environment
+from gpulayer.files.transfers.held_files import STAGING_PREFIX
+from gpulayer.files.transfers.large_files import Appender
+from gpulayer.files.transfers.tree_reader import DIRECTORY_FLAGS, TreeReader
+from gpulayer.files.transfers.tree_writer import TreeWriter
 from gpulayer.model.trees.tree_rules import stays_inside
 from gpulayer.runtime.checkpoints.file_formats import completeness
 from gpulayer.runtime.storage.removal import remove_tree

@@ -22,7 +22,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from gpulayer.files.atomic import sync_directory
-from gpulayer.files.tree_copy import Alias
+from gpulayer.files.transfers.tree_copy import Alias
 from gpulayer.runtime.storage.removal import remove_tree
 from gpulayer.shim import mounts
 

@@ -6,7 +6,7 @@ A link starts as any other stream between two nodes. After the hellos, each side
     response    length (8, signed), and that many bytes. -1: the node does not have it. 0: not yet.
 
 A request of the kind `checkpoint` hands the link to runtime/checkpoints/transfer.py, and one of the kind `results` to
-api/remote/result_streams.py.
+api/transfers/result_streams.py.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import TypeAlias, TypeVar
 
 import trio
 
-from gpulayer.files.pack_stream import opened_directory, pack_pieces
+from gpulayer.files.weights.pack_stream import opened_directory, pack_pieces
 from gpulayer.model.ids import NodeId
 from gpulayer.model.trees.bundle import CHUNK_BYTES
 from gpulayer.model.trees.packs import index_of

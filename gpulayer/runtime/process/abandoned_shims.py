@@ -9,7 +9,7 @@ from pathlib import Path
 
 from gpulayer.model.ids import NodeId
 from gpulayer.runtime.process.orphans import attempt_of
-from gpulayer.runtime.process.sandboxes import Sandboxes
+from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
 from gpulayer.runtime.process.shim_link import LockHolder, all_lock_holders, open_files
 from gpulayer.shim import tree
 

@@ -22,7 +22,7 @@ from gpulayer.model.jobs.limits import PORTS_MAX
 from gpulayer.model.jobs.replica import DeviceShare, Exit, Reason
 from gpulayer.model.units import MILLI
 from gpulayer.runtime.process.orphans import Leftovers
-from gpulayer.runtime.process.replica_logs import newest_end
+from gpulayer.runtime.process.sandbox.replica_logs import newest_end
 from gpulayer.runtime.process.shim_link import ShimProcess
 from gpulayer.shim import linux, log_format, notes
 

@@ -27,15 +27,15 @@ from gpulayer.runtime.checks.connections import watch_connections
 from gpulayer.runtime.checks.probes import Target
 from gpulayer.runtime.process.adoption import OnDisk, cgroup_of, run_id_from
 from gpulayer.runtime.process.attempt_context import AttemptContext, Services
-from gpulayer.runtime.process.run_confinement import confinement_in
 from gpulayer.runtime.process.run_notes import RunNotes
-from gpulayer.runtime.process.run_starter import RunStarter
 from gpulayer.runtime.process.run_terminal import RunTerminal
 from gpulayer.runtime.process.run_timeout import RunTimeout
 from gpulayer.runtime.process.run_tracker import Run, RunTracker
 from gpulayer.runtime.process.session_command import KEEPER_SECONDS_MAX, Surroundings
 from gpulayer.runtime.process.shim_connection import QUIT_SECONDS_MAX, RECONNECT_PAUSE_SECONDS, UNREACHABLE_SECONDS_MAX
 from gpulayer.runtime.process.shim_link import REPLY_SECONDS_MAX, Json, ShimGone, ShimProcess, ShimSilent
+from gpulayer.runtime.process.start.confinement import confinement_in
+from gpulayer.runtime.process.start.starter import RunStarter
 from gpulayer.runtime.storage.own_files import note_first_ready
 from gpulayer.runtime.watch import Watch
 from gpulayer.shim import tree

@@ -32,9 +32,9 @@ from gpulayer.runtime.process.node_accounts import NodeAccounts
 from gpulayer.runtime.process.port_filter import PortFilter
 from gpulayer.runtime.process.ports import Ports
 from gpulayer.runtime.process.run_account import RunAccount
-from gpulayer.runtime.process.run_models import JobGateway
-from gpulayer.runtime.process.sandboxes import Sandboxes
+from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
 from gpulayer.runtime.process.shim_link import Json, Spawner
+from gpulayer.runtime.process.start.models import JobGateway
 from gpulayer.runtime.storage.origin_store import OriginStore
 from gpulayer.runtime.weights.fetcher import WeightFetcher
 

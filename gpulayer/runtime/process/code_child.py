@@ -15,11 +15,11 @@ from typing import Any
 
 import msgspec
 
-from gpulayer.files.code_check import check_code
-from gpulayer.files.code_record import Record
+from gpulayer.files.jobs.code_check import check_code
+from gpulayer.files.jobs.code_record import Record
 from gpulayer.files.snapshots.outputs import take_outputs
 from gpulayer.model.jobs.code import Code
-from gpulayer.runtime.process.sandbox_account import enter_sandbox
+from gpulayer.runtime.process.sandbox.sandbox_account import enter_sandbox
 
 
 def serve(request: dict[str, Any]) -> dict[str, Any]:

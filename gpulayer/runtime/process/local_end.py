@@ -7,7 +7,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from gpulayer.model.jobs.job_end import JobEnd
-from gpulayer.runtime.process.sandboxes import Sandboxes, attempt_id
+from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes, attempt_id
 
 
 def local_end(end: JobEnd, sandbox: Path) -> JobEnd:

@@ -11,8 +11,8 @@ import trio
 
 from gpulayer.model.jobs.origin import MARKER_PREFIX
 from gpulayer.runtime.process.account_lookup import NoAccount
-from gpulayer.runtime.process.environment import with_user
 from gpulayer.runtime.process.node_accounts import NodeAccounts
+from gpulayer.runtime.process.start.environment import with_user
 from gpulayer.shim import linux
 from gpulayer.shim.account import Account
 from gpulayer.wire.api.origins import Lack, SurveyBody

@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.process.cgroups import CgroupBase
-from gpulayer.runtime.process.sandboxes import attempt_id
+from gpulayer.runtime.process.sandbox.sandboxes import attempt_id
 from gpulayer.shim import containers, tree
 
 RUN_ID = "GPULAYER_RUN_ID"

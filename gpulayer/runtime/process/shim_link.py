@@ -25,7 +25,7 @@ from msgspec import Struct
 
 import gpulayer
 from gpulayer.model.ids import AttemptId
-from gpulayer.runtime.process.sandboxes import attempt_id
+from gpulayer.runtime.process.sandbox.sandboxes import attempt_id
 from gpulayer.shim import notes, tree
 from gpulayer.shim.shim import LISTEN_AGAIN
 

@@ -18,8 +18,8 @@ from gpulayer.model.trees.weights import key_of
 from gpulayer.model.units import format_duration
 from gpulayer.runtime.host.software import cpuinfo
 from gpulayer.runtime.process.attempt_context import AttemptContext
-from gpulayer.runtime.process.replica_logs import LogLine, last_lines
-from gpulayer.runtime.process.run_warnings import record_warning
+from gpulayer.runtime.process.sandbox.replica_logs import LogLine, last_lines
+from gpulayer.runtime.process.start.job_warnings import record_warning
 from gpulayer.runtime.weights.conda_builds import installed_title
 
 SILENT_SECONDS = 300.0

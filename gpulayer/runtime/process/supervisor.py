@@ -66,13 +66,11 @@ from gpulayer.runtime.process.attempt_context import (
     no_log,
     no_requeued_files,
 )
-from gpulayer.runtime.process.environment import with_user
 from gpulayer.runtime.process.node_accounts import NodeAccounts
 from gpulayer.runtime.process.port_filter import ClosedPorts, PortFilter
 from gpulayer.runtime.process.ports import Ports
-from gpulayer.runtime.process.run_models import JobGateway
 from gpulayer.runtime.process.run_terminal import RunTerminal
-from gpulayer.runtime.process.sandboxes import Sandboxes
+from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
 from gpulayer.runtime.process.session_command import Surroundings
 from gpulayer.runtime.process.shim_link import (
     ShimGone,
@@ -83,6 +81,8 @@ from gpulayer.runtime.process.shim_link import (
     living_shim,
     lock_holders,
 )
+from gpulayer.runtime.process.start.environment import with_user
+from gpulayer.runtime.process.start.models import JobGateway
 from gpulayer.runtime.storage.origin_store import OriginStore
 from gpulayer.runtime.weights.fetcher import WeightFetcher
 from gpulayer.shim import linux, notes, tree

@@ -1,6 +1,6 @@
 """Keep the inputs and checkpoints that are on their way to this node, across attempts and restarts of the daemon.
 
-    sandboxes/.arriving/BOOT/JOB.inputs-HASH/      a job's inputs (api/remote/inputs.py)
+    sandboxes/.arriving/BOOT/JOB.inputs-HASH/      a job's inputs (api/transfers/inputs.py)
     sandboxes/.arriving/BOOT/JOB.REPLICA.ATTEMPT/  files of the checkpoint that this attempt has written
 
 They lie beside the sandboxes, so that they can be moved there. Nothing is synced, so those of an earlier boot are not

@@ -27,7 +27,7 @@ import msgspec
 from msgspec import Struct
 
 from gpulayer.files.atomic import atomic_write
-from gpulayer.files.tree_reader import TreeReader
+from gpulayer.files.transfers.tree_reader import TreeReader
 from gpulayer.runtime.storage.bundle_unpack import move_into, remove_entry
 from gpulayer.runtime.storage.removal import remove_tree
 

@@ -14,7 +14,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from gpulayer.files.atomic import atomic_write
-from gpulayer.files.tree_writer import TreeWriter
+from gpulayer.files.transfers.tree_writer import TreeWriter
 from gpulayer.model.trees.bundle import CHUNK_BYTES, Group, malformed
 from gpulayer.runtime.storage.chunk_store import ChunkStore
 from gpulayer.runtime.storage.removal import make_writable, remove_tree

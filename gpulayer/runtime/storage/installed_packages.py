@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 
-from gpulayer.files.environments import is_environment
+from gpulayer.files.transfers.environments import is_environment
 from gpulayer.runtime.storage.removal import remove_tree
 
 # The search is bounded. An environment that it misses counts as a result.

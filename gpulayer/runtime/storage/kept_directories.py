@@ -4,7 +4,8 @@
     sandboxes/<attempt>/<link>    a symlink to the directory that the attempt uses
 
 A subclass decides which directory a run gets, and what losing one costs. The link only records that choice. With
-`--reuse` the link owns its directory, which goes with the sandbox, so process/reused_directories.py has other rules.
+`--reuse` the link owns its directory, which goes with the sandbox, so process/sandbox/reused_directories.py has other
+rules.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
     <data-dir>/local-results/NAME-RUN/INDEX/             the working directory of a replica's last attempt
     <data-dir>/local-results/NAME-RUN/INDEX.attempt-N/   that of an earlier one
-    <data-dir>/local-results/.NAME-RUN.kept, .removed    a notice that no command has printed yet (cli/private_node.py)
+    <data-dir>/local-results/.NAME-RUN.kept, .removed    a notice that is not printed yet (cli/jobs/private_node.py)
 
 RUN is the name of the run's private directory. In any doubt, a directory counts as changed, and stays.
 """
@@ -18,14 +18,14 @@ from pathlib import Path
 from gpulayer.core.disk.items import Item, Size
 from gpulayer.core.disk.results import local_result_of
 from gpulayer.files.atomic import sync_directory
-from gpulayer.files.environments import is_environment
-from gpulayer.files.tree_reader import TreeReader
+from gpulayer.files.transfers.environments import is_environment
+from gpulayer.files.transfers.tree_reader import TreeReader
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.locations import LOCAL_RESULTS_NAME
 from gpulayer.runtime.checkpoints.work_path import move_back_abandoned
-from gpulayer.runtime.process.sandbox_usage import MEASURE_AGAIN_SECONDS
-from gpulayer.runtime.process.sandboxes import Sandboxes
+from gpulayer.runtime.process.sandbox.sandbox_usage import MEASURE_AGAIN_SECONDS
+from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
 from gpulayer.runtime.storage.chunk_store import ChunksMissing, ChunkStore
 from gpulayer.runtime.storage.removal import freed_by_removing, make_writable, remove_tree
 

@@ -22,7 +22,7 @@ from pathlib import Path
 from gpulayer.model.errors import StorageFailed
 from gpulayer.runtime.process import orphans
 from gpulayer.runtime.process.adoption import OnDisk, number
-from gpulayer.runtime.process.sandboxes import Sandboxes
+from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
 from gpulayer.runtime.process.shim_link import ShimProcess, kill_shim_and_tree, lock_holders
 from gpulayer.runtime.storage.data_dir import DataDir, open_data_dir
 from gpulayer.runtime.storage.local_results import keep_results

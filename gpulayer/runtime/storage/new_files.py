@@ -8,11 +8,11 @@ from contextlib import closing, suppress
 from functools import cached_property
 from pathlib import Path
 
-from gpulayer.files.environments import is_environment
-from gpulayer.files.tree_reader import TreeReader
+from gpulayer.files.transfers.environments import is_environment
+from gpulayer.files.transfers.tree_reader import TreeReader
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.inputs import INPUTS_DIRECTORY
-from gpulayer.runtime.process.inherited_directories import holder_of
+from gpulayer.runtime.process.sandbox.inherited_directories import holder_of
 from gpulayer.runtime.storage.chunk_store import ChunksMissing, ChunkStore
 
 NAMES_MAX = 5

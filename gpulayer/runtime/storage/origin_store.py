@@ -37,7 +37,7 @@ class ShellState(WithSecrets, frozen=True, kw_only=True):
     umask: int
     open_files: int
     fingerprints: dict[str, str] = field(default_factory=dict)
-    """Of the code at the submit (files/code_record.py)."""
+    """Of the code at the submit (files/jobs/code_record.py)."""
 
 
 class OriginStore:

@@ -13,13 +13,13 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 
-from gpulayer.files.environments import is_environment
-from gpulayer.files.tree_reader import TreeReader
+from gpulayer.files.transfers.environments import is_environment
+from gpulayer.files.transfers.tree_reader import TreeReader
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.replica import OwnFiles
 from gpulayer.runtime.host.diagnosis import NETWORK_FILE_SYSTEMS, file_system_of
 from gpulayer.runtime.process.adoption import is_setup
-from gpulayer.runtime.process.inherited_directories import holder_of
+from gpulayer.runtime.process.sandbox.inherited_directories import holder_of
 from gpulayer.shim import notes
 
 SEARCH_SECONDS_MAX = 2.0

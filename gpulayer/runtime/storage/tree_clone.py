@@ -7,7 +7,7 @@ import stat
 from collections.abc import Callable
 from pathlib import Path
 
-from gpulayer.files.large_files import Appender
+from gpulayer.files.transfers.large_files import Appender
 
 
 def clone_tree(source: Path, target: Path, on_bytes: Callable[[int], None]) -> None:

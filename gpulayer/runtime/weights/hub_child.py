@@ -24,7 +24,7 @@ import msgspec
 from huggingface_hub import constants, errors
 from huggingface_hub.utils import build_hf_headers, hf_raise_for_status  # type: ignore[attr-defined]
 
-from gpulayer.files.model_files import describe
+from gpulayer.files.serving.model_files import describe
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.trees.packs import index_of, is_worth_packing, packed
 from gpulayer.model.trees.weights import (

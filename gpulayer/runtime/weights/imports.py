@@ -12,9 +12,9 @@ from urllib.parse import quote
 import structlog
 import trio
 
-from gpulayer.files.model_files import describe
-from gpulayer.files.pack_stream import pack_pieces
-from gpulayer.files.weight_scan import hashed, opened, sizes_in
+from gpulayer.files.serving.model_files import describe
+from gpulayer.files.weights.pack_stream import pack_pieces
+from gpulayer.files.weights.weight_scan import hashed, opened, sizes_in
 from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused, StorageFailed, Unreachable
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.serving.model_facts import ModelFacts

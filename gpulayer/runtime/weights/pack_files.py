@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from gpulayer.files.pack_stream import opened_directory
+from gpulayer.files.weights.pack_stream import opened_directory
 from gpulayer.model.trees.weights import File, directories_of
 
 _READ_BYTES = 2**20

@@ -7,8 +7,8 @@ import os
 import time
 from pathlib import Path
 
-from gpulayer.files.large_files import FLUSH_BYTES, Appender
-from gpulayer.files.passed_files import take_file
+from gpulayer.files.transfers.large_files import FLUSH_BYTES, Appender
+from gpulayer.files.transfers.passed_files import take_file
 from gpulayer.model.errors import Refused
 from gpulayer.model.trees.weights import File, Pack
 from gpulayer.runtime.weights.pack_store import SYNC_BYTES

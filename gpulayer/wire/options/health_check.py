@@ -34,7 +34,7 @@ CHECK_KEYS: dict[str, Json] = {
 
 
 class Check(OptionKind):
-    """An object in JSON, a table in a job file, and several flags (cli/check_options.py)."""
+    """An object in JSON, a table in a job file, and several flags (cli/jobs/check_options.py)."""
 
     python_type = "str | Check"
     json_type = "CheckSpecification"

@@ -216,7 +216,7 @@ class Labels(_Pairs):
 
 
 class Variables(_Pairs):
-    """The command line also takes them from files and from its own environment (cli/job_options.py)."""
+    """The command line also takes them from files and from its own environment (cli/jobs/job_options.py)."""
 
     flag_help = " K alone takes its value from this shell. Repeatable."
     toml_types = (dict, list)

@@ -6,7 +6,7 @@ import shlex
 from datetime import datetime
 from pathlib import Path
 
-from gpulayer.cli.job_options import request_from_keys
+from gpulayer.cli.jobs.job_options import request_from_keys
 from gpulayer.cli.sbatch.nodes import Cluster
 from gpulayer.cli.sbatch.options import merged, parse_arguments, parse_directives, submit_keys
 from gpulayer.cli.sbatch.surroundings import Directory

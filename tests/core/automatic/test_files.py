@@ -14,11 +14,11 @@ from gpulayer.core.disk.items import Cost, Size
 from gpulayer.core.disk.levels import Space
 from gpulayer.core.disk.needs import Need
 from gpulayer.core.disk.results import Standing, Standings, local_result_of, over_limit, result_of, too_many
-from gpulayer.core.leader import forgetting
+from gpulayer.core.leader.jobs import forgetting
 from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
 from gpulayer.model.jobs.inputs import Input
 from gpulayer.model.scheduling.policy import LIFTED
-from gpulayer.runtime.process import replica_logs
+from gpulayer.runtime.process.sandbox import replica_logs
 from gpulayer.runtime.storage.local_results import keep_results
 from gpulayer.shim.log_format import STDOUT
 from gpulayer.shim.log_writer import SEGMENT_BYTES_MIN, LogWriter

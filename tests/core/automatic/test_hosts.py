@@ -9,9 +9,9 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
-from gpulayer.core.cluster.outages import patience_seconds
-from gpulayer.core.leader.device_faults import DeviceFaults
-from gpulayer.core.leader.forgetting import overdue
+from gpulayer.core.cluster.nodes.outages import patience_seconds
+from gpulayer.core.leader.jobs.forgetting import overdue
+from gpulayer.core.leader.nodes.device_faults import DeviceFaults
 from gpulayer.model.jobs.replica import ReplicaStatus
 from gpulayer.model.nodes.node import EPHEMERAL_LABEL
 from gpulayer.model.state.cluster import ClusterState

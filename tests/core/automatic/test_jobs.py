@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import MoveReplica
-from gpulayer.core.leader.failing_replicas import FailingReplicas
+from gpulayer.core.leader.services.failing_replicas import FailingReplicas
 from gpulayer.core.replica.messages import ShimDied
 from gpulayer.model.jobs.replica import ReplicaStatus, Streaks
 from gpulayer.model.nodes.record import Load

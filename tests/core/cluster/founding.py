@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from gpulayer.core.cluster.access.credentials import key_id
 from gpulayer.core.cluster.commands import (
     CreateCluster,
     CreateJoinToken,
     FoundTrust,
     JoinNode,
 )
-from gpulayer.core.cluster.credentials import key_id
 from gpulayer.model.access.trust import Authority, GossipKey
 from gpulayer.model.ids import NodeId, TokenId
 from tests.core.cluster.states import Cluster, admit, capabilities, gpu

@@ -5,7 +5,7 @@ from random import Random
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
-from gpulayer.core.leader.plan_commands import as_command
+from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.placement.plan import Planner
 from gpulayer.model.jobs.replica import Outcome, Reason
 from gpulayer.model.state.features import SUPPORTED_LEVEL

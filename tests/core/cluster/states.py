@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands
+from gpulayer.core.cluster.access.credentials import key_id
 from gpulayer.core.cluster.apply import Accepted, Applied, apply, check
 from gpulayer.core.cluster.commands import (
     AdmitNode,
@@ -56,8 +57,7 @@ from gpulayer.core.cluster.commands import (
     UseKey,
     WithdrawUnaccepted,
 )
-from gpulayer.core.cluster.credentials import key_id
-from gpulayer.core.leader.plan_commands import as_command
+from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.placement.plan import plan
 from gpulayer.model.access.trust import Authority, GossipKey
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId, TokenId

@@ -28,8 +28,8 @@ from gpulayer.core.cluster.commands import (
     StopJob,
 )
 from gpulayer.core.cluster.instances import with_job
-from gpulayer.core.cluster.registry import DEVICES_LISTED_MAX
-from gpulayer.core.leader.plan_commands import as_command
+from gpulayer.core.cluster.nodes.registry import DEVICES_LISTED_MAX
+from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.placement.plan import plan
 from gpulayer.model.ids import JobId, NodeId, TokenId
 from gpulayer.model.jobs.replica import DeviceShare, Outcome, Reason

@@ -31,12 +31,12 @@ from gpulayer.core.cluster.commands import (
     UpdateJob,
     WithdrawUnaccepted,
 )
-from gpulayer.core.cluster.maintenance import overdue_drains
-from gpulayer.core.leader.device_faults import DeviceFaults
-from gpulayer.core.leader.duplicate_replicas import DuplicateResolver
-from gpulayer.core.leader.plan_commands import as_command
-from gpulayer.core.leader.readiness import Readiness
-from gpulayer.core.leader.rollout import Rollouts
+from gpulayer.core.cluster.nodes.maintenance import overdue_drains
+from gpulayer.core.leader.jobs.duplicate_replicas import DuplicateResolver
+from gpulayer.core.leader.nodes.device_faults import DeviceFaults
+from gpulayer.core.leader.scheduling.plan_commands import as_command
+from gpulayer.core.leader.services.readiness import Readiness
+from gpulayer.core.leader.services.rollout import Rollouts
 from gpulayer.core.placement.plan import Planner, plan
 from gpulayer.core.placement.what_if import WhatIf
 from gpulayer.model.ids import AttemptId, JobId, NodeId

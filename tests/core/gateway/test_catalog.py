@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import asdict, replace
 
 from gpulayer.core.cluster.commands import StopJob
-from gpulayer.core.cluster.exposure import OLD_MODELS_MAX, catalog_overflow
+from gpulayer.core.cluster.gateway.exposure import OLD_MODELS_MAX, catalog_overflow
 from gpulayer.core.gateway.catalog import catalog_of, routes_of, withdrawn_instances
 from gpulayer.core.orders.messages import OrderStamp
 from gpulayer.model.access.keys import LIMIT_MAX, KeyRules, Limits

@@ -3,7 +3,7 @@
 import pytest
 
 from gpulayer.core.cluster import commands as cmd
-from gpulayer.core.cluster.token_counts import last_use_of_key
+from gpulayer.core.cluster.gateway.token_counts import last_use_of_key
 from gpulayer.core.gateway.limits import Limiter
 from gpulayer.core.gateway.shared_limits import SharedLimits
 from gpulayer.model.access.keys import Batch

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import CountTokens
-from gpulayer.core.cluster.token_counts import count_tokens
+from gpulayer.core.cluster.gateway.token_counts import count_tokens
 from gpulayer.core.gateway.catalog import keys_of
 from gpulayer.core.gateway.limits import REPORT_SECONDS, Limiter
 from gpulayer.core.gateway.shared_limits import SharedLimits

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import CountTokens
-from gpulayer.core.cluster.token_counts import compacted, count_tokens
+from gpulayer.core.cluster.gateway.token_counts import compacted, count_tokens
 from gpulayer.core.gateway.catalog import catalog_of
 from gpulayer.core.gateway.fair_queue import FairQueue
 from gpulayer.core.gateway.limits import REPORT_SECONDS, Limiter

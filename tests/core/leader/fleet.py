@@ -14,7 +14,7 @@ from gpulayer.core.cluster.commands import (
     UpdateJob,
 )
 from gpulayer.core.leader.core import Leader, LeaderEvent, StateAdvanced
-from gpulayer.core.leader.node_reports import node_report
+from gpulayer.core.leader.nodes.node_reports import node_report
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Exit, Outcome, Reason, ReplicaStatus

@@ -7,7 +7,7 @@ from gpulayer.core.cluster.commands import (
     Command,
 )
 from gpulayer.core.leader.core import ClosedNodesChanged, Leader, ProposalFailed, StateAdvanced
-from gpulayer.core.leader.node_reports import NodeReported
+from gpulayer.core.leader.nodes.node_reports import NodeReported
 from gpulayer.model.units import Instant
 from tests.core.cluster.states import (
     Cluster,

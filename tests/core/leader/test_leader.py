@@ -21,10 +21,16 @@ from gpulayer.core.cluster.commands import (
     WithdrawUnaccepted,
 )
 from gpulayer.core.leader.core import ClosedNodesChanged, Leader, ProposalFailed, StateAdvanced
-from gpulayer.core.leader.forgetting import ANSWERS_KEPT_SECONDS, ENDED_JOBS_MAX, FORGET_BATCH, FORGET_INTERVAL, overdue
-from gpulayer.core.leader.node_changes import OBSERVED_SECONDS
-from gpulayer.core.leader.node_reports import NodeReported
-from gpulayer.core.leader.planning import REFUSED_DELAY, RETRY_DELAY
+from gpulayer.core.leader.jobs.forgetting import (
+    ANSWERS_KEPT_SECONDS,
+    ENDED_JOBS_MAX,
+    FORGET_BATCH,
+    FORGET_INTERVAL,
+    overdue,
+)
+from gpulayer.core.leader.nodes.node_changes import OBSERVED_SECONDS
+from gpulayer.core.leader.nodes.node_reports import NodeReported
+from gpulayer.core.leader.scheduling.planning import REFUSED_DELAY, RETRY_DELAY
 from gpulayer.core.placement.plan import Planner, plan
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.job import JobSpec
@@ -284,7 +290,7 @@ def test_old_answers_and_surplus_jobs_are_forgotten(monkeypatch) -> None:
     led.step(StateAdvanced(state=led.cluster.state))
     assert led.proposed == [ForgetJobs(answers=("k",))]
     led.commit()
-    monkeypatch.setattr("gpulayer.core.leader.forgetting.ENDED_JOBS_MAX", 0)
+    monkeypatch.setattr("gpulayer.core.leader.jobs.forgetting.ENDED_JOBS_MAX", 0)
     led.cluster.do(submit(service("c")))
     led.step(StateAdvanced(state=led.cluster.state))
     assert not led.proposed, "looked a moment ago"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.registry import admit_node
+from gpulayer.core.cluster.nodes.registry import admit_node
 from gpulayer.core.membership.joining import (
     certificate_names,
     check_identity,

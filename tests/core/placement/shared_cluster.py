@@ -8,7 +8,7 @@ from gpulayer.core.cluster.commands import (
     ReplicaReleased,
 )
 from gpulayer.core.leader.core import Leader, StateAdvanced
-from gpulayer.core.leader.node_reports import NodeReported
+from gpulayer.core.leader.nodes.node_reports import NodeReported
 from gpulayer.core.placement.explainer import Explainer
 from gpulayer.core.placement.plan import Planner, plan
 from gpulayer.model.scheduling.quota import held_by_owner

@@ -5,7 +5,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import asdict, replace
 
-from gpulayer.core.leader.plan_commands import as_command
+from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.placement import index
 from gpulayer.core.placement.equivalence import device_key, host_key
 from gpulayer.core.placement.plan import plan

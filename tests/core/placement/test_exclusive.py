@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import SetQuota
-from gpulayer.core.leader.plan_commands import as_command
+from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.placement.allowed_nodes import sized_for_limit
 from gpulayer.core.placement.explainer import waiting_reasons
 from gpulayer.core.placement.plan import obstacle, plan

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.feature_levels import rejection
-from gpulayer.core.cluster.submission import new_job
+from gpulayer.core.cluster.jobs.submission import new_job
+from gpulayer.core.cluster.nodes.feature_levels import rejection
 from gpulayer.core.placement.explainer import Explainer
 from gpulayer.core.placement.plan import Planner, plan
 from gpulayer.core.placement.refusal import NoContainerEngine

@@ -3,7 +3,7 @@
 import pytest
 
 from gpulayer.core.cluster.commands import StopJob
-from gpulayer.core.cluster.origins import UNKNOWN_SECONDS_MAX, is_needless, uses_of
+from gpulayer.core.cluster.jobs.origins import UNKNOWN_SECONDS_MAX, is_needless, uses_of
 from gpulayer.core.placement.plan import plan
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.origin import Origin

@@ -12,9 +12,9 @@ from gpulayer.core.cluster.commands import (
     StopJob,
     UpdateJob,
 )
-from gpulayer.core.cluster.submission import new_job
+from gpulayer.core.cluster.jobs.submission import new_job
 from gpulayer.core.leader.core import Leader, StateAdvanced
-from gpulayer.core.leader.plan_commands import as_command
+from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.placement.draft import Draft
 from gpulayer.core.placement.explainer import Explainer
 from gpulayer.core.placement.needs import PATIENCE_SECONDS

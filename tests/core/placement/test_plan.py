@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.apply import Accepted, apply, check
 from gpulayer.core.cluster.commands import CordonNode, DeviceFailed, DrainNode, LogEntry, ScaleJob, StopJob, StopReplica
-from gpulayer.core.leader.plan_commands import as_command
+from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.placement.explainer import Explainer, waiting_reasons
 from gpulayer.core.placement.plan import PLACEMENTS_MAX, Plan, Planner, obstacle, plan
 from gpulayer.core.placement.refusal import NoAccelerators, NotEnoughGpusFree, NotPlaceable, TooLittleGpuMemory

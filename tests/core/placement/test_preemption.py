@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import ScaleJob, StopJob, UpdateBatch
-from gpulayer.core.leader.plan_commands import as_command
+from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.placement.plan import plan
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from tests.core.cluster.batches import Batches, gang

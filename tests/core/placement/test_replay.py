@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from gpulayer.core.leader.plan_commands import as_command
+from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.placement import demand
 from gpulayer.core.placement.explainer import Explainer
 from gpulayer.core.placement.plan import Planner, obstacle, plan

@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import DrainNode, SetOwnerLimits, StopJob
-from gpulayer.core.cluster.maintenance import overdue_drains
-from gpulayer.core.leader.plan_commands import as_command
+from gpulayer.core.cluster.nodes.maintenance import overdue_drains
+from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.placement.plan import Planner, plan
 from gpulayer.core.placement.view import View
 from gpulayer.model.scheduling.autoscaling import Autoscaling, Decision

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.dependencies import pending_for
+from gpulayer.core.cluster.jobs.dependencies import pending_for
 from gpulayer.core.placement.side_by_side import Arrangement, obstacle_to_use
 from gpulayer.model.jobs.used_models import ModelPin
 from gpulayer.model.state.cluster import PastRevision, Rollout

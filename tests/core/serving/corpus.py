@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from gpulayer.core.serving.families import with_family
-from gpulayer.files.model_files import describe
+from gpulayer.files.serving.model_files import describe
 from tests.fakes.hub import safetensors
 
 DATA = Path(os.environ.get("GPULAYER_MODELS", Path(__file__).parents[4] / "shared/data/models"))

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from gpulayer.core.serving.engines import BUILT_IN
 from gpulayer.core.serving.kv_cache import cache_of
 from gpulayer.core.serving.memory import GIB, need_of
-from gpulayer.files.model_shapes import shape_of_config
+from gpulayer.files.serving.model_shapes import shape_of_config
 from gpulayer.model.serving.model_facts import ModelFacts
 
 CONFIG = {"num_hidden_layers": 10, "num_attention_heads": 8, "num_key_value_heads": 2, "head_dim": 64}

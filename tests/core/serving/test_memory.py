@@ -11,7 +11,7 @@ from gpulayer.core.serving.kv_cache import cache_of
 from gpulayer.core.serving.memory import GIB, need_of
 from gpulayer.core.serving.sizing import Hardware, Wishes, sizes_on
 from gpulayer.core.serving.wishes import KV_ELEMENT_BYTES
-from gpulayer.files.model_shapes import shape_of_config
+from gpulayer.files.serving.model_shapes import shape_of_config
 from gpulayer.model.serving.model_facts import ModelFacts
 
 DATA = Path(os.environ.get("GPULAYER_LLM_MEMORY", Path(__file__).parents[4] / "shared/data/llm-memory/points.json"))

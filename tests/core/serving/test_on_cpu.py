@@ -5,7 +5,7 @@ import pytest
 from gpulayer.core.serving.engines import BUILT_IN
 from gpulayer.core.serving.on_cpu import plan_on_cpu
 from gpulayer.core.serving.sizing import Hardware, Wishes, sizes_on
-from gpulayer.files.model_shapes import shape_of_gguf
+from gpulayer.files.serving.model_shapes import shape_of_gguf
 from gpulayer.model.serving.model_facts import ModelFacts
 
 KEYS = {"block_count": 36, "context_length": 40960, "embedding_length": 4096, "vocab_size": 151936}

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from gpulayer.cli.doctor.cluster import check_cluster
 from gpulayer.core.cluster.commands import MarkLost, SetDestination
 from gpulayer.core.diagnosis.backups import needs_backup
-from gpulayer.core.leader.standstills import Standstills, may_announce
+from gpulayer.core.leader.monitoring.standstills import Standstills, may_announce
 from gpulayer.core.placement.explainer import waiting_reasons
 from gpulayer.core.views.job_status import job_view
 from gpulayer.core.views.problems import PROBLEMS_MAX, job_problems, node_problems

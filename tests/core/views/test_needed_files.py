@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.dependencies import pending_for
+from gpulayer.core.cluster.jobs.dependencies import pending_for
 from gpulayer.core.disk.needs import Need, Place
 from gpulayer.core.disk.pruning import ended_job, may_have_run_on
-from gpulayer.core.leader.forgetting import LOST_NODES_KEPT_SECONDS, overdue
+from gpulayer.core.leader.jobs.forgetting import LOST_NODES_KEPT_SECONDS, overdue
 from gpulayer.core.views.needed_files import needed_files
 from gpulayer.core.views.shared_files import shared_files
 from gpulayer.model.jobs.inputs import Input

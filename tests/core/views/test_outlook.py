@@ -5,7 +5,7 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.cli.outlook import OutlookNews, outlook_lines
+from gpulayer.cli.scheduling.outlook import OutlookNews, outlook_lines
 from gpulayer.core.gateway.catalog import catalog_of
 from gpulayer.core.placement.capacity import capacities_of
 from gpulayer.model.jobs.replica import DeviceShare, Outcome, Reason

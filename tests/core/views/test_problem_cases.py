@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.troubles import crash_loop_of, standstill_of
-from gpulayer.core.leader.standstills import Standstills, may_announce
+from gpulayer.core.cluster.monitoring.troubles import crash_loop_of, standstill_of
+from gpulayer.core.leader.monitoring.standstills import Standstills, may_announce
 from gpulayer.core.views.problems import job_problems, node_problems, outage_problems
 from gpulayer.core.views.status_types import ReplicaView
 from gpulayer.model.ids import AttemptId, ReplicaId

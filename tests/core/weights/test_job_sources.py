@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.dependencies import pending_for
+from gpulayer.core.cluster.jobs.dependencies import pending_for
 from gpulayer.core.weights.job_sources import obstacle_to_weights, resolve_model, resolve_sources
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.replica import Reason

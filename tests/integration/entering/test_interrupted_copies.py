@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import gpulayer as gl
-from gpulayer.files.bundle_scan import scan
+from gpulayer.files.transfers.bundle_scan import scan
 from tests.integration.daemon import SECONDS_MAX, wait_for
 from tests.integration.local_cluster import Hosts
 from tests.integration.sessions import start

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from gpulayer.cli.model_access import access_to
+from gpulayer.cli.serving.model_access import access_to
 from tests.accounts import UserOf
 from tests.gateway.harness import request
 from tests.integration.daemon import wait_for

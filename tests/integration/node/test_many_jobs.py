@@ -8,7 +8,7 @@ import trio
 
 import gpulayer as gl
 import gpulayer.aio
-from gpulayer.api.routes.owner_jobs import JOBS_PER_REQUEST
+from gpulayer.api.jobs.owner_jobs import JOBS_PER_REQUEST
 from tests.terminal_output import on_terminal
 
 pytestmark = pytest.mark.shared_daemon

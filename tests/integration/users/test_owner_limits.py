@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import gpulayer as gl
-from gpulayer.cli.limit_options import limit_of
+from gpulayer.cli.scheduling.limit_options import limit_of
 from tests.integration.commands import as_user, run
 
 pytestmark = pytest.mark.shared_daemon

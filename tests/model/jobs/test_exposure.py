@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 import gpulayer as gl
-from gpulayer.cli.job_file import with_file
-from gpulayer.cli.job_options import request_from_keys
+from gpulayer.cli.jobs.job_file import with_file
+from gpulayer.cli.jobs.job_options import request_from_keys
 from gpulayer.client.requests import changes_of
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.wire.api.job_spec import spec_from_json, spec_to_json

@@ -16,7 +16,8 @@ import trio
 from gpulayer.api.components.replicas import AuditReport, Difference
 from gpulayer.api.http import application, auth, to_leader
 from gpulayer.api.logs import reader_cache
-from gpulayer.api.routes import endpoints, internal
+from gpulayer.api.nodes import internal
+from gpulayer.api.services import endpoints
 from gpulayer.core.cluster.commands import RevokeToken, StopJob
 from gpulayer.model.errors import Unreachable
 from gpulayer.model.ids import AttemptId, ReplicaId
@@ -25,7 +26,7 @@ from gpulayer.model.nodes.member import Run
 from gpulayer.node.rpc import peer_http
 from gpulayer.node.rpc.peer_http import BulkRequests
 from gpulayer.runtime.net.frame_stream import FrameStream
-from gpulayer.runtime.process.replica_logs import LogReader
+from gpulayer.runtime.process.sandbox.replica_logs import LogReader
 from gpulayer.wire.api.fields import BODY_BYTES_MAX
 from gpulayer.wire.peer.messages import RequestHead, ResponseHead, ResponsePart
 from tests.node.nodes import ANSWER_SECONDS_MAX, Node, lines_of, running

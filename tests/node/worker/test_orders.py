@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from gpulayer.core.cluster.commands import CreateCluster, ReplicaAccepted, ReplicaEnded, WithdrawUnaccepted
-from gpulayer.core.leader.plan_commands import as_command
+from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.orders.messages import FollowOrders, LeaderToNode, NodeToLeader, OrdersConfirmed, RegistryLearned
 from gpulayer.core.placement.plan import plan
 from gpulayer.model.errors import Refused, Unreachable

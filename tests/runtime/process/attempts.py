@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
-from gpulayer.runtime.process.sandbox_usage import SandboxUsage
-from gpulayer.runtime.process.sandboxes import attempt_id
+from gpulayer.runtime.process.sandbox.sandbox_usage import SandboxUsage
+from gpulayer.runtime.process.sandbox.sandboxes import attempt_id
 
 DAY = 86400.0
 

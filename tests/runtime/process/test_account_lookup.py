@@ -10,7 +10,7 @@ from gpulayer.model.errors import InvalidRequest
 from gpulayer.node.config import UpOptions
 from gpulayer.node.config_loader import load_config
 from gpulayer.runtime.containers.commands import Engine
-from gpulayer.runtime.process.run_container import check_volumes
+from gpulayer.runtime.process.start.container import check_volumes
 from gpulayer.shim.account import Account, parse_account
 from tests.accounts import Accounts, open_directory
 

@@ -31,8 +31,9 @@ from gpulayer.core.replica.messages import (
     StartRefused,
     TreeGone,
 )
-from gpulayer.runtime.process import run_starter, shim_link
+from gpulayer.runtime.process import shim_link
 from gpulayer.runtime.process.shim_link import ShimGone, ShimLink
+from gpulayer.runtime.process.start import starter as run_starter
 from gpulayer.shim import notes, tree
 from tests.integration.daemon import standing_still
 from tests.runtime.process.supervising import (

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.api.routes.usage import report
+from gpulayer.api.scheduling.usage import report
 from gpulayer.core.usage.meter import HoldChange
 from gpulayer.core.usage.spans import Account, Segment, Span, clipped
 from gpulayer.model.errors import StorageFailed

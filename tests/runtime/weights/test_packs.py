@@ -6,7 +6,7 @@ import os
 import pytest
 
 from gpulayer.core.weights.eviction import Needed
-from gpulayer.files.pack_stream import opened_directory, pack_pieces
+from gpulayer.files.weights.pack_stream import opened_directory, pack_pieces
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.trees.packs import index_of, pack_of, packed
 from gpulayer.model.trees.weights import File, Manifest, parse_reference, validate_parts

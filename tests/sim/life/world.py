@@ -12,10 +12,10 @@ from gpulayer.core.cluster.commands import (
     ReplicaPrepared,
     SetSchedule,
 )
-from gpulayer.core.cluster.maintenance import overdue_drains
+from gpulayer.core.cluster.nodes.maintenance import overdue_drains
 from gpulayer.core.leader.core import ClosedNodesChanged
-from gpulayer.core.leader.node_reports import node_report
-from gpulayer.core.leader.timetable import Timetable
+from gpulayer.core.leader.jobs.timetable import Timetable
+from gpulayer.core.leader.nodes.node_reports import node_report
 from gpulayer.core.placement.explainer import Explainer
 from gpulayer.model.jobs.replica import Outcome, Reason, Saved
 from gpulayer.model.jobs.schedule import Schedule

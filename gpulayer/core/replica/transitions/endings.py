@@ -216,7 +216,7 @@ def _run_end(life: Lifecycle, process: Process, exit: Exit, stopped_for: Reason 
 def _follow(life: Lifecycle, end: _RunEnd, now: Instant) -> Step:
     """Apply the restart policy to the end of a run."""
     spec = life.spec
-    runs_once = spec.kind == "batch" or spec.has_groups  # core/cluster/groups.py restarts a group
+    runs_once = spec.kind == "batch" or spec.has_groups  # core/cluster/services/groups.py restarts a group
     if runs_once or spec.restart == "never" or (spec.restart == "on_failure" and not end.failed):
         return end_attempt(life, "failed" if end.failed else "succeeded", end.reason, end.exit, gone=end.gone)
     if not end.is_host_fault and spec.max_restarts is not None and life.all_restarts >= spec.max_restarts:

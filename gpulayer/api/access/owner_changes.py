@@ -1,0 +1,178 @@
+"""Give a model to another owner.
+
+The rules are in core/cluster/access/owner_changes.py. This module asks the nodes and the hub.
+"""
+
+import trio
+from msgspec import Struct
+from starlette.requests import Request
+
+from gpulayer.api.access.local_accounts import accounts_by_node
+from gpulayer.api.access.people import is_local_admin
+from gpulayer.api.access.secrets import require_secrets
+from gpulayer.api.access.user_jobs import for_user
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.feature_gate import require_level
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.request_context import caller_of_request, node_of, views_of
+from gpulayer.api.jobs.replica_owner import LOCAL_PREFIX
+from gpulayer.api.monitoring.series import parsed_peer_body
+from gpulayer.api.weights.weight_sets import pinned_reference
+from gpulayer.core.cluster.access.owner_changes import obstacle_to_giving, roles_for_jobs
+from gpulayer.core.cluster.commands import GiveJob
+from gpulayer.core.placement.allowed_nodes import is_allowed
+from gpulayer.core.placement.fit import suits
+from gpulayer.core.views.needed_files import SANDBOX_PATH, paths_of
+from gpulayer.core.views.resolve import resolve_job
+from gpulayer.model.errors import GpulayerError, Refused
+from gpulayer.model.ids import NodeId
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.state.cluster import Job
+from gpulayer.runtime.process.account_lookup import NoAccount
+from gpulayer.wire.api.fields import Json
+from gpulayer.wire.api.jobs import reason_to_json
+from gpulayer.wire.api.responses.job_actions import UpdatedJson
+from gpulayer.wire.api.updates import GiveBody
+
+ACCOUNT_PATH = LOCAL_PREFIX + "account"
+ACCOUNT_SECONDS_MAX = 5.0
+
+
+class _AccountWanted(Struct, frozen=True):
+    of: str | None
+
+
+@operation("POST", "/v1/jobs/{job}/give", role="admin", status=202, errors=(404, 409, 507))
+async def give(request: Request, body: GiveBody) -> UpdatedJson:
+    """Give a shared model to another owner, by a rolling update. Its keys and routes keep working.
+
+    If the update fails, the model returns to its former owner. Needs feature level 6.
+    """
+    node = node_of(request)
+    job = resolve_job(node.cluster.state, request.path_params["job"])
+    changes_owner = body.owner != job.owner
+    warning = None
+    if changes_owner:
+        await node.cluster.propose(await _checked_command(request, job, body))
+    if changes_owner and not job.size:
+        text = f"{job.name} has no replica now, so its start as {body.owner} is untested"
+        warning = Reason(code="untested", text=text, hint="start it once before you remove the former owner's files")
+    return {
+        "id": job.id,
+        "name": job.name,
+        "revision": job.revision + 1 if changes_owner else job.revision,
+        "was": job.revision,
+        "changed": ["owner"] if changes_owner else [],
+        "warning": reason_to_json(warning),
+    }
+
+
+async def _checked_command(request: Request, job: Job, body: GiveBody) -> GiveJob:
+    node = node_of(request)
+    if (obstacle := obstacle_to_giving(node.cluster.state, job, body.owner)) is not None:
+        raise Refused(obstacle.message, hint=obstacle.hint)
+    if job.spec.inputs or any(id in node.cluster.state.jobs for id in SANDBOX_PATH.findall(paths_of(job))):
+        hint = "serve it with --weights JOB:PATH, which makes a copy that stays with the model"
+        raise Refused(f"{job.name} reads the files of another job, which stay with their owner", hint=hint)
+    spec = for_user(job.intended_spec, await _user_for(request, job, body))
+    command = GiveJob(
+        job=job.id,
+        owner=body.owner,
+        spec=spec,
+        revision=job.revision,
+        max_unavailable=body.max_unavailable,
+        min_healthy_seconds=body.min_healthy_seconds,
+    )
+    require_level(node, command, node.cluster.state.feature_level)
+    require_secrets(node, body.owner, spec)
+    await _require_nodes(request, job, spec, body.owner)
+    await _require_hub_access(node, spec, body.owner)
+    return command
+
+
+async def _user_for(request: Request, job: Job, body: GiveBody) -> str | None:
+    """Return the `Requirements.user` that a job of the new owner would have."""
+    cluster = node_of(request).cluster
+    owner = body.owner
+    roles = roles_for_jobs(cluster.state, owner, cluster.time_utc())
+    if is_local_admin(owner) or owner == caller_of_request(request).name:
+        roles.add("admin")
+    if not roles and any(each.members for each in (await accounts_by_node(node_of(request), owner)).values()):
+        roles.add("user")
+    if not roles:
+        hint = f"they need the role user, and a login that has not expired; see gpulayer cluster people {owner}"
+        raise Refused(f"the cluster knows no {owner} who may run jobs", hint=hint, field="owner")
+    is_users_job = job.spec.requirements.user is not None
+    if roles == {"user"} or ("user" in roles and is_users_job):
+        return owner
+    if is_users_job and not body.trust:
+        raise Refused(
+            f"{job.owner} has chosen what {job.name} runs, and as a job of {owner} it would have the admins' account",
+            hint=f"give it to a user, or check gpulayer job history {job.name} --json and add --trust",
+            field="trust",
+        )
+    return None
+
+
+async def _require_nodes(request: Request, job: Job, spec: JobSpec, owner: str) -> None:
+    """On a full cluster an old instance stops first, so its node must be able to start the new one."""
+    state = node_of(request).cluster.state
+    instances = (each for replica in job.replicas for each in replica.instances if each.withdrawn is None)
+    hosts = {each.node for each in instances}
+    asked = hosts or {
+        id
+        for id, each in state.nodes.items()
+        if suits(job.spec.requirements, each) and is_allowed(state, job.spec, job.owner, each)
+    }
+    problems: dict[str, str] = {}
+
+    async def check(id: NodeId) -> None:
+        host = state.nodes[id]
+        if problem := await _account_problem_at(request, id, spec.requirements.user):
+            problems[host.name] = problem
+        elif not (suits(spec.requirements, host) and is_allowed(state, spec, owner, host)):
+            problems[host.name] = "the node does not accept this job from that owner"
+
+    async with trio.open_nursery() as nursery:
+        for id in asked:
+            nursery.start_soon(check, id)
+    # A model without replicas needs only one node on which to wake.
+    if problems and (hosts or len(problems) == len(asked)):
+        name, problem = min(problems.items())
+        hint = f"fix that on {name}, where gpulayer doctor checks the accounts, or choose another owner"
+        raise Refused(f"{job.name} could not run as {owner} on {name}: {problem}", hint=hint)
+
+
+async def _account_problem_at(request: Request, id: NodeId, user: str | None) -> str:
+    if id == node_of(request).node_id:
+        return await _account_problem(node_of(request), user)
+    try:
+        return str((await views_of(request).owners.ask(id, ACCOUNT_PATH, user, ACCOUNT_SECONDS_MAX))["problem"])
+    except GpulayerError as error:
+        return error.message
+
+
+async def _account_problem(node: NodeFacade, user: str | None) -> str:
+    try:
+        await node.replicas.supervisor.accounts.find(user)
+    except NoAccount as error:
+        return str(error)
+    return ""
+
+
+async def _require_hub_access(node: NodeFacade, spec: JobSpec, owner: str) -> None:
+    """Later downloads use the new owner's HF_TOKEN. Uploaded weights need none, and stay with the job."""
+    for reference in spec.requirements.weights:
+        if reference.startswith("hf://"):
+            try:
+                await pinned_reference(node, reference, owner, is_user=spec.requirements.user is not None)
+            except GpulayerError as error:
+                message = f"{owner} cannot get the weights of {spec.name}: {error.message}"
+                raise Refused(message, hint=error.hint) from None
+
+
+@operation("POST", ACCOUNT_PATH, role="peer", served_by="any_node", raw_body="internal")
+async def peer_account(request: Request) -> Json:
+    """For `{"of": user | null}`, return why this node has no account for that user's jobs, or ""."""
+    return {"problem": await _account_problem(node_of(request), parsed_peer_body(request, _AccountWanted).of)}

@@ -1,0 +1,181 @@
+"""List the people of the cluster, and describe one. person_access.py changes their access."""
+
+import os
+import time
+from collections.abc import Iterable
+
+from starlette.requests import Request
+
+from gpulayer.api.access.local_accounts import accounts_by_node
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.local_callers import admin_name
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.request_context import node_of
+from gpulayer.api.scheduling.quotas import quota_of
+from gpulayer.core.cluster.access.person_access import serves_others
+from gpulayer.core.views.people import LocalAccounts, PersonView, people_of
+from gpulayer.model.access.calendar import day_of, spent_in
+from gpulayer.model.access.logins import coming_ends, usual_login
+from gpulayer.model.access.owners import USER_PATTERN
+from gpulayer.model.access.standing import extension_hint
+from gpulayer.model.access.token_counts import Spent
+from gpulayer.model.errors import NotFound
+from gpulayer.model.state.cluster import ClusterState
+from gpulayer.wire.api.fields import shown
+from gpulayer.wire.api.responses.people import (
+    BelongingsJson,
+    ListedOwner,
+    LoginJson,
+    PeopleJson,
+    PersonJson,
+    PersonStatusJson,
+)
+
+NAMES_MAX = 100
+
+
+@operation("GET", "/v1/people", role="admin", compresses=True)
+async def people(request: Request) -> PeopleJson:
+    """List everybody who has access or owns something as `owners`, and the records of single sign-on as `people`."""
+    node = node_of(request)
+    accounts = await accounts_by_node(node)
+    views = people_of(node.cluster.state, accounts)
+    return {
+        "people": [sign_in_json(name, view) for name, view in views.items() if view.record.signs_in],
+        "owners": [_listed(node, name, view) for name, view in views.items()],
+    }
+
+
+@operation("GET", "/v1/people/{person}", role="admin", errors=(404,))
+async def person(request: Request) -> PersonStatusJson:
+    """Describe a person's access, and list their jobs, shared models, files and secrets."""
+    node = node_of(request)
+    name = name_in(request)
+    return status_json(node, name, await accounts_by_node(node, name))
+
+
+def name_in(request: Request) -> str:
+    name: str = request.path_params["person"]
+    if not USER_PATTERN.fullmatch(name):
+        raise no_such_person(name)
+    return name
+
+
+def no_such_person(name: str) -> NotFound:
+    return NotFound(f"there is no person {shown(name)}", hint="gpulayer cluster people shows the names")
+
+
+def is_local_admin(name: str) -> bool:
+    return name in ("root", admin_name(os.geteuid()))
+
+
+def status_json(node: NodeFacade, name: str, accounts: dict[str, LocalAccounts]) -> PersonStatusJson:
+    state = node.cluster.state
+    if (view := people_of(state, accounts).get(name)) is None:
+        raise no_such_person(name)
+    listed = _listed(node, name, view)
+    if listed["state"] in ("ended", "expired"):
+        listed["notes"].append(f"the access of {name} has {listed['state']}; {extension_hint(name)}")
+    elif listed["state"] == "active" and not listed["ways_in"] and not view.record.signs_in:
+        listed["notes"].append(
+            f"{name} has no login; gpulayer token create --role user --user {name} --for 90d makes one"
+        )
+    return {**listed, "belongings": _belongings(state, name, view)}
+
+
+def sign_in_json(name: str, view: PersonView) -> PersonJson:
+    record = view.record
+    return {
+        "name": name,
+        "issuer": record.issuer,
+        "subject": record.subject,
+        "email": record.email or None,
+        "role": record.role,
+        "removed": view.was_removed,
+        "signed_in_at_utc": record.signed_in_at_utc,
+        "keys_lapse_at_utc": record.keys_lapse_at_utc,
+        "keys": len(view.keys),
+    }
+
+
+def _listed(node: NodeFacade, name: str, view: PersonView) -> ListedOwner:
+    state = node.cluster.state
+    now_utc = time.time()
+    day = day_of(node.cluster.time_utc())
+    record = view.record
+    spent = state.token_ledger.spent_by_owner.get(name, Spent())
+    outside = state.token_ledger.spent_outside.get(name, Spent())
+    person_state = view.state(now_utc)
+    return {
+        "name": name,
+        "email": record.email or None,
+        "role": view.role(now_utc),
+        "removed": person_state == "removed",
+        "keys": len(view.keys),
+        "tokens_today": spent_in(spent, "day", day),
+        "tokens_this_month": spent_in(spent, "month", day),
+        "outside_tokens_this_month": spent_in(outside, "month", day),
+        "state": person_state,
+        "ways_in": view.ways_in(now_utc),
+        "logins": _logins(view),
+        "end_date_utc": record.end_date_utc,
+        "ends_at_utc": view.ends_at_utc(now_utc),
+        "ends_soon": person_state == "active" and bool(coming_ends(record, view.logins, now_utc)),
+        "keys_lapse_at_utc": record.keys_lapse_at_utc if record.signs_in and not view.was_removed else None,
+        "last_active_at_utc": min(view.last_active_at_utc, now_utc) or None,
+        "live_jobs": sum(job.is_live for job in view.jobs),
+        "max_gpus": quota_of(state, name),
+        "can_be_locked_out": bool(USER_PATTERN.fullmatch(name)) and not is_local_admin(name),
+        "notes": _open_ways(name, view),
+    }
+
+
+def _logins(view: PersonView) -> list[LoginJson]:
+    usual = usual_login(view.record, view.logins)
+    return [
+        {
+            "id": each.id,
+            "role": each.role,
+            "label": each.label,
+            "expires_at_utc": each.expires_at_utc,
+            "is_usual": each is usual,
+        }
+        for each in view.logins[-NAMES_MAX:]
+    ]
+
+
+def _open_ways(name: str, view: PersonView) -> list[str]:
+    """Name the ways in that a suspension or a removal has not closed."""
+    notes = []
+    if view.runs_daemons and (view.record.is_restricted or view.was_removed):
+        nodes = ", ".join(view.runs_daemons)
+        notes.append(f"the account {name} runs the daemon on {nodes}, and is always an admin there")
+    is_partly_removed = view.was_removed and not view.record.is_restricted and not view.logins
+    if is_partly_removed and view.is_in_user_group:
+        notes.append(
+            f"{name} was removed before every node ran 0.7.0, and still gets in through user_group; "
+            f"once they all do, repeat gpulayer cluster remove-person {name}"
+        )
+    return notes
+
+
+def _belongings(state: ClusterState, name: str, view: PersonView) -> BelongingsJson:
+    jobs = [job for job in view.jobs if job.stands_in_for is None]
+    live = [job for job in jobs if job.is_live and job.stopping is None]
+    own = [job for job in live if not serves_others(job)]
+    ended = [job for job in jobs if not job.is_live or job.stopping is not None]
+    with_files = [job for job in ended if job.attempts and not job.retention.is_empty]
+    return {
+        "jobs": _some(job.name for job in own),
+        "job_count": len(own),
+        "held_jobs": sum(job.is_held_for_owner for job in own),
+        "shared_services": _some(job.name for job in live if serves_others(job)),
+        "ended_jobs": _some(job.name for job in with_files),
+        "ended_job_count": len(with_files),
+        "schedules": _some(each.name for each in state.schedules.values() if each.owner == name),
+        "secrets": _some(state.secrets.get(name, {})),
+    }
+
+
+def _some(names: Iterable[str]) -> list[str]:
+    return sorted(names)[:NAMES_MAX]

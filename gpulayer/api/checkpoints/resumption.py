@@ -1,0 +1,112 @@
+"""Have the nodes keep an ended job's checkpoints for a job that resumes it, and find out which are gone."""
+
+from collections import defaultdict
+
+import msgspec
+import trio
+from msgspec import Struct
+from starlette.requests import Request
+from starlette.responses import Response
+
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.operations import BINARY, operation
+from gpulayer.api.http.request_context import body_of, node_of
+from gpulayer.api.http.to_leader import ask_node
+from gpulayer.core.cluster.checkpoints.checkpoints import LOST, UNAVAILABLE
+from gpulayer.core.cluster.checkpoints.resumption import places_of
+from gpulayer.model import ranges
+from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused
+from gpulayer.model.ids import NodeId, ReplicaId
+from gpulayer.model.state.cluster import Job
+from gpulayer.runtime.checkpoints.store import CheckpointStore, parsed_name, stored_name
+from gpulayer.wire.peer.messages import RequestHead
+
+PATH = "/v1/local/checkpoints/retain"
+RESPONSE_SECONDS_MAX = 10.0
+NODES_AT_A_TIME_MAX = 32
+REPLICAS_NAMED_MAX = 5
+
+
+class Retain(Struct, frozen=True):
+    path: str
+    names: tuple[str, ...]
+
+
+@operation("POST", PATH, role="peer", served_by="any_node", raw_body=BINARY)
+async def peer_retain_checkpoints(request: Request) -> Response:
+    """Keep some of this node's checkpoints, and list those that it has."""
+    try:
+        asked = msgspec.json.decode(body_of(request), type=Retain)
+    except msgspec.DecodeError as error:
+        raise InvalidRequest(f"the request is malformed: {error}", hint="upgrade the asking node") from None
+    return Response(msgspec.json.encode(await _retain_here(node_of(request), asked)), media_type="application/json")
+
+
+async def _retain_here(node: NodeFacade, asked: Retain) -> list[str]:
+    store = CheckpointStore(node.replicas.supervisor.sandboxes.root.parent)
+
+    def retain() -> list[str]:
+        return [str(name) for name in map(parsed_name, asked.names) if name and store.retain(name, asked.path)]
+
+    try:
+        return await trio.to_thread.run_sync(retain, abandon_on_cancel=True)
+    except OSError as error:
+        raise Refused(f"{node.node_name} cannot keep the checkpoint: {error.strerror}", hint="check its disk") from None
+
+
+async def retain_checkpoints(node: NodeFacade, job: Job) -> ranges.Ranges:
+    """Return the replicas whose copy is gone. Raises Refused if no node confirms the checkpoint of some replica."""
+    places = {
+        index: [(each.node, str(stored_name(ReplicaId(job.id, index), each))) for each in found]
+        for index, found in places_of(job).items()
+    }
+    names: dict[NodeId, list[str]] = defaultdict(list)
+    for found in places.values():
+        for holder, name in found:
+            names[holder].append(name)
+    kept, silent = await _ask_holders(node, job.spec.checkpoint or "", names)
+
+    missing = [index for index, found in places.items() if kept.isdisjoint(found)]
+    if missing:
+        listed = ", ".join(f"{job.name}.{index}" for index in missing[:REPLICAS_NAMED_MAX])
+        listed += f" and {len(missing) - REPLICAS_NAMED_MAX} more" if len(missing) > REPLICAS_NAMED_MAX else ""
+        if down := sorted({silent[holder] for index in missing for holder, _ in places[index] if holder in silent}):
+            hint = "bring the node back, or omit --resume to start from the beginning"
+            raise Refused(f"cannot get the checkpoint of {listed}: {down[0]}", hint=hint, code=UNAVAILABLE)
+        hint = "omit --resume to start from the beginning; gpulayer job keep protects a job's files"
+        raise Refused(f"the checkpoint of {listed} is gone: its files have been removed", hint=hint, code=LOST)
+    copies = {index: found[1] for index, found in places.items() if len(found) > 1}
+    return ranges.of(index for index, copy in copies.items() if copy not in kept and copy[0] not in silent)
+
+
+async def _ask_holders(
+    node: NodeFacade, path: str, names: dict[NodeId, list[str]]
+) -> tuple[set[tuple[NodeId, str]], dict[NodeId, str]]:
+    """Return the checkpoints that the nodes have, and the problem of each member that could not say."""
+    kept = set[tuple[NodeId, str]]()
+    silent = dict[NodeId, str]()
+    members = node.cluster.state.nodes
+    limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX)
+
+    async def ask(holder: NodeId) -> None:
+        asked = Retain(path, tuple(names[holder]))
+        headers = (("content-type", "application/octet-stream"),)
+        body = msgspec.json.encode(asked)
+        head = RequestHead(method="POST", path=PATH, query="", headers=headers, role="node", body=body)
+        async with limit:
+            try:
+                with trio.fail_after(RESPONSE_SECONDS_MAX):
+                    if holder == node.node_id:
+                        found = await _retain_here(node, asked)
+                    else:
+                        found = msgspec.json.decode(await ask_node(node.peers, holder, head), type=list[str])
+                kept.update((holder, name) for name in found)
+            except Refused as error:
+                silent[holder] = error.message
+            except (GpulayerError, trio.TooSlowError, msgspec.DecodeError):
+                silent[holder] = f"{members[holder].name} does not respond"
+
+    async with trio.open_nursery() as nursery:
+        for holder in names.keys() & members.keys():
+            nursery.start_soon(ask, holder)
+    return kept, silent

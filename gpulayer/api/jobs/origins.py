@@ -1,0 +1,271 @@
+"""Serve `gpulayer run`: find the nodes that see a shell's directory, give them its variables, and submit its job.
+
+These are three requests, so that the variables leave the client only if a node can use them, and reach only such nodes.
+"""
+
+import os
+from base64 import b64decode
+from collections.abc import Awaitable, Callable, Iterable
+from secrets import token_hex
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+import trio
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+from starlette.requests import Request
+from starlette.responses import Response
+
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.caller import Caller
+from gpulayer.api.http.operations import BINARY, operation
+from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
+from gpulayer.api.jobs.jobs import KEY_HEADER, SUBMIT_RESPONSES, SubmitQuery, submit_job
+from gpulayer.api.weights.weight_sets import ask
+from gpulayer.core.cluster.jobs.origins import uses_of
+from gpulayer.core.views.snapshots import with_snapshot_of_rerun
+from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused, StorageFailed, Unreachable
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.limits import PATH_BYTES_MAX
+from gpulayer.model.jobs.origin import NEEDS_ORIGIN
+from gpulayer.model.jobs.shell_variables import for_another_host
+from gpulayer.model.jobs.spec_rules import validate_spec
+from gpulayer.model.nodes.node_view import NodeView
+from gpulayer.model.state.features import level_of
+from gpulayer.runtime.process import origin_probe
+from gpulayer.runtime.process.account_lookup import NoAccount
+from gpulayer.runtime.storage.origin_store import ShellState
+from gpulayer.wire.api.fields import Json, invalid
+from gpulayer.wire.api.job_spec import submit_from_json
+from gpulayer.wire.api.origins import (
+    OriginBody,
+    StoredOriginJson,
+    SurveyBody,
+    SurveyedJson,
+    SurveyedNode,
+    VariablesBody,
+)
+from gpulayer.wire.api.responses.explain import DryRunJson
+from gpulayer.wire.api.schema import doc
+
+T = TypeVar("T")
+
+USES_PATH = "/v1/local/origins/uses"
+_SURVEY_PATH = "/v1/local/origins/survey"
+_STORE_PATH = "/v1/local/origins"
+NODES_AT_A_TIME_MAX = 64
+# A node that is slower than this is left out, so that it does not delay every job.
+PEER_SECONDS_MAX = origin_probe.SECONDS_MAX + 2.0
+
+
+class _PeerSurvey(Struct, frozen=True):
+    user: str | None
+    survey: SurveyBody
+
+
+class _PeerStore(Struct, frozen=True):
+    user: str | None
+    id: str
+    shell: VariablesBody
+
+
+class RunBody(Struct, frozen=True):
+    spec: Annotated[dict[str, Any], doc("A batch job with a `workdir`, as for POST /v1/jobs.")]
+    origin: OriginBody
+    checkpoint: Annotated[
+        Annotated[str, Meta(max_length=PATH_BYTES_MAX, pattern="^[^\\x00]+$")] | None,
+        doc("The directory in which the job saves, and from which it resumes. It is never copied."),
+    ] = None
+
+
+@operation("POST", "/v1/origins/survey", role="submit", users="all", agents=True, served_by="any_node")
+async def survey_origin(request: Request, body: SurveyBody) -> SurveyedJson:
+    """Ask which nodes could run a job in the client's own directory, under the client's own account."""
+    node = node_of(request)
+    asked = _PeerSurvey(caller_of_request(request).user, body)
+    members = _members(node)
+    if body.marker is None:
+        own = await _survey_here(node, asked)
+        return {"nodes": [own], "is_complete": len(members) == 1 and own["lacks"] != "directory"}
+
+    async def survey(member: NodeView) -> SurveyedNode:
+        if member.is_self:
+            return await _survey_here(node, asked)
+        return await ask(node, member.id, "POST", _SURVEY_PATH, SurveyedNode, asked)
+
+    found, errors = await _ask_each(members, survey)
+    for name, error in errors.items():
+        reason = f"could not be asked: {error.message}"
+        found[name] = {"node": name, "is_same_host": False, "has_gpus": False, "lacks": "response", "reason": reason}
+    return {"nodes": [found[name] for name in sorted(found)], "is_complete": True}
+
+
+@operation("POST", _SURVEY_PATH, role="peer", served_by="any_node", raw_body=BINARY)
+async def peer_survey_origin(request: Request) -> SurveyedNode:
+    """Report whether this node could run such a job."""
+    return await _survey_here(node_of(request), _from_peer(request, _PeerSurvey))
+
+
+async def _survey_here(node: NodeFacade, asked: _PeerSurvey) -> SurveyedNode:
+    try:
+        account = await origin_probe.own_account(node.replicas.supervisor.accounts, asked.user, asked.survey.uid)
+        lack = await origin_probe.find_lack(asked.survey, account)
+    except NoAccount as error:
+        lack = "account", str(error)
+    facts = node.peers.table().nodes[node.node_id].facts
+    devices = () if facts is None else facts.capabilities.accelerators
+    return {
+        "node": node.node_name,
+        "is_same_host": origin_probe.is_same_host(asked.survey.boot_id),
+        "has_gpus": any(device.kind != "cpu" for device in devices),
+        "lacks": None if lack is None else lack[0],
+        "reason": "" if lack is None else lack[1],
+        "cluster": node.cluster.state.cluster_id,
+        "records_code": node.cluster.state.feature_level >= level_of("Origin.code"),
+    }
+
+
+@operation(
+    "POST", "/v1/origins", role="submit", users="all", agents=True, served_by="any_node", status=201, errors=(409, 507)
+)
+async def store_origin(request: Request, body: VariablesBody) -> StoredOriginJson:
+    """Store a shell's variables on some nodes, until the job that uses them has ended.
+
+    No operation returns them, and they never enter the log or a backup. Without a job, they stay for five minutes.
+    """
+    node = node_of(request)
+    asked = _PeerStore(caller_of_request(request).user, token_hex(16), body)
+
+    async def store(member: NodeView) -> None:
+        if member.is_self:
+            await _store_here(node, asked)
+        else:
+            await ask(node, member.id, "POST", _STORE_PATH, dict[str, Any], asked)
+
+    stored, errors = await _ask_each((member for member in _members(node) if member.name in body.nodes), store)
+    if not stored:
+        raise next(iter(errors.values()), Refused("none of these nodes is a member", hint="see gpulayer node list"))
+    return {"id": asked.id, "nodes": sorted(stored)}
+
+
+@operation("POST", _STORE_PATH, role="peer", served_by="any_node", raw_body=BINARY)
+async def peer_store_origin(request: Request) -> Json:
+    """Store a shell's variables on this node."""
+    await _store_here(node_of(request), _from_peer(request, _PeerStore))
+    return {}
+
+
+async def _store_here(node: NodeFacade, asked: _PeerStore) -> None:
+    shell = asked.shell
+    variables = dict(_decode_entries("variables", shell.variables))
+    fingerprints = {path: each for each, path in _decode_entries("fingerprints", shell.fingerprints)}
+    if not origin_probe.is_same_host(shell.boot_id):
+        variables = for_another_host(variables)
+    state = ShellState(variables=variables, umask=shell.umask, open_files=shell.open_files, fingerprints=fingerprints)
+    store = node.replicas.supervisor.origins
+    try:
+        await origin_probe.own_account(node.replicas.supervisor.accounts, asked.user, shell.uid)
+        await trio.to_thread.run_sync(store.save, shell.uid, asked.id, state, abandon_on_cancel=True)
+    except NoAccount as error:
+        raise Refused(f"{node.node_name} {error}", hint="use gpulayer submit") from None
+    except OSError as error:
+        message = f"{node.node_name} cannot store the job's variables: {error.strerror}"
+        raise StorageFailed(message, hint="check the disk of its data directory") from None
+
+
+def _decode_entries(field: str, encoded: str) -> list[tuple[str, str]]:
+    try:
+        entries = os.fsdecode(b64decode(encoded, validate=True)).split("\0")
+    except ValueError:
+        raise invalid(field, "is not base64", "encode the NAME=VALUE entries") from None
+    parts = (entry.partition("=") for entry in entries)
+    return [(name, value) for name, _, value in parts if name]
+
+
+@operation(
+    "POST",
+    "/v1/runs",
+    role="submit",
+    users="all",
+    agents=True,
+    headers=KEY_HEADER,
+    responses=SUBMIT_RESPONSES,
+    errors=(404, 409, 507),
+)
+async def submit_run(request: Request, query: SubmitQuery, body: RunBody) -> DryRunJson | Response:
+    """Submit a batch job that gets the variables from POST /v1/origins, and runs only on the nodes that have them."""
+    asked = submit_from_json(body.spec)
+    spec = _with_origin(asked.spec, body.origin, body.checkpoint)
+    return await submit_job(request, query, replace(asked, spec=spec))
+
+
+def with_callers_origin(spec: JobSpec, given: OriginBody | None, caller: Caller, *, continues: bool) -> JobSpec:
+    """Return the specification of a rerun. The variables of the earlier job were deleted at its end."""
+    if spec.origin is None:
+        return spec
+    if spec.requirements.user != caller.user:
+        message = f"job {spec.name} ran in the shell of another account, and a rerun takes its caller's variables"
+        raise Refused(message, hint="ask its owner to rerun it")
+    if given is None:
+        message = f"job {spec.name} is from gpulayer run, so a rerun needs the variables of a shell"
+        raise Refused(message, hint=f"run gpulayer job rerun {spec.name} on its host", code=NEEDS_ORIGIN)
+    if continues and given.code is not None:
+        # It completes the earlier sweep from any terminal. The client names the variables that differ.
+        variables = None if spec.code is None else spec.code.variables
+        given = replace(given, code=replace(given.code, variables=variables))
+    return with_snapshot_of_rerun(spec, _with_origin(spec, given, spec.origin.checkpoint), continues=continues)
+
+
+def _with_origin(spec: JobSpec, given: OriginBody, checkpoint: str | None) -> JobSpec:
+    spec = replace(spec, origin=given.origin(checkpoint), requirements=replace(spec.requirements, is_from_shell=True))
+    validate_spec(spec)  # older versions of msgspec skip it in `replace`
+    return spec
+
+
+@operation("POST", USES_PATH, role="peer", raw_body=BINARY)
+async def peer_origin_uses(request: Request) -> Json:
+    """For a list of origins, report whether a live job has each."""
+    cluster = node_of(request).cluster
+    await cluster.read()
+    return dict(uses_of(cluster.state, _from_peer(request, list[str])))
+
+
+def _members(node: NodeFacade) -> list[NodeView]:
+    seen = node.peers.table().nodes.values()
+    return [member for member in seen if member.is_self or (member.is_member and member.state != "left")]
+
+
+async def _ask_each(
+    members: Iterable[NodeView], call: Callable[[NodeView], Awaitable[T]]
+) -> tuple[dict[str, T], dict[str, GpulayerError]]:
+    """Return the results and the errors, by the node's name."""
+    results: dict[str, T] = {}
+    errors: dict[str, GpulayerError] = {}
+    limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX)
+
+    async def ask_one(member: NodeView) -> None:
+        try:
+            if member.is_self:
+                results[member.name] = await call(member)
+            elif member.state in ("alive", "suspect"):
+                async with limit:
+                    with trio.fail_after(PEER_SECONDS_MAX):
+                        results[member.name] = await call(member)
+            else:
+                raise Unreachable(f"{member.name} is {member.state}", hint="see gpulayer node list")
+        except trio.TooSlowError:
+            errors[member.name] = Unreachable(f"{member.name} did not respond in time", hint="try again")
+        except GpulayerError as error:
+            errors[member.name] = error
+
+    async with trio.open_nursery() as nursery:
+        for member in members:
+            nursery.start_soon(ask_one, member)
+    return results, errors
+
+
+def _from_peer(request: Request, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(body_of(request), type=kind)
+    except msgspec.DecodeError as error:
+        raise InvalidRequest(f"the request is malformed: {error}", hint="upgrade the older node") from None

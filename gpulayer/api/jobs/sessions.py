@@ -1,0 +1,529 @@
+"""Reach into a replica through any node: run a command, attach to its terminal, copy files, or connect to a port.
+
+The receiving node finds the replica's node, and relays the request to it with the attempt in a header.
+"""
+
+import json
+import os
+import shlex
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Annotated, Literal, TypeAlias, TypeVar
+
+import msgspec
+import trio
+from msgspec import Meta, Struct
+from starlette.requests import Request
+from starlette.responses import Response
+
+from gpulayer.api.http.access import not_own
+from gpulayer.api.http.caller import ACTOR, Caller
+from gpulayer.api.http.handover import CHANNEL_HEADER
+from gpulayer.api.http.operations import Content, operation
+from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, body_of, caller_of_request, node_of, views_of
+from gpulayer.api.jobs.logs import ATTEMPTS_KEPT
+from gpulayer.api.services.endpoints import ask_leader_about, known_job_for
+from gpulayer.api.sessions import copies, work
+from gpulayer.api.sessions.account_copy import CopyRequest
+from gpulayer.api.sessions.attach import attach
+from gpulayer.api.sessions.copy_stream import CopyRelayResponse, CopyResponse, CopyStream
+from gpulayer.api.sessions.duplex import Duplex, RelayResponse, SessionResponse
+from gpulayer.api.sessions.streams import relay_streams
+from gpulayer.api.transfers.result_gathering import find_end, successful_attempts
+from gpulayer.core.views.resolve import check_replica, resolve_job
+from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused, Unreachable
+from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId, program_name
+from gpulayer.model.jobs.batch import COMPLETIONS_MAX
+from gpulayer.model.jobs.limits import STRING_BYTES_MAX
+from gpulayer.model.jobs.session import MEDIA_TYPE, RESUME_HEADER
+from gpulayer.runtime.process.local_end import local_end
+from gpulayer.runtime.process.sandbox.sandbox_account import account_in, is_of_another
+from gpulayer.runtime.process.session_command import Surroundings
+from gpulayer.wire.api.fields import Json, invalid
+from gpulayer.wire.api.jobs import full_status
+from gpulayer.wire.api.schema import doc
+from gpulayer.wire.peer.messages import RequestHead
+
+_PLACE_HEADER = "x-gpulayer-place"
+_Size: TypeAlias = Annotated[int, Meta(ge=0, le=65535)]
+_Replica: TypeAlias = Annotated[
+    Annotated[int, Meta(ge=0, le=COMPLETIONS_MAX)] | None,
+    doc("Default: the lowest index that has been placed. Required for an array."),
+]
+_session = partial(
+    operation,
+    "POST",
+    role="submit",
+    users="own",
+    served_by="any_node",
+    is_duplex=True,
+    is_for_outages=True,
+    responses={200: Content(text=MEDIA_TYPE, description="The frames of a session.")},
+    errors=(404, 409),
+)
+
+
+class ExecBody(Struct, frozen=True):
+    command: Annotated[
+        tuple[Annotated[str, Meta(max_length=STRING_BYTES_MAX, pattern="^[^\\x00]*$")], ...],
+        Meta(min_length=1, max_length=4096),
+    ]
+    replica: _Replica = None
+    term: Annotated[
+        Annotated[str, Meta(pattern="^[!-~]{1,64}$")] | None, doc("Run in a terminal of this type, such as xterm.")
+    ] = None
+    rows: _Size = 24
+    columns: _Size = 80
+
+
+class AttachBody(Struct, frozen=True):
+    replica: _Replica = None
+    rows: _Size = 24
+    columns: _Size = 80
+    offset: Annotated[
+        Annotated[int, Meta(ge=0, le=2**53)], doc("How many bytes of the terminal's output the client already has.")
+    ] = 0
+
+
+class AttemptBody(Struct, frozen=True):
+    attempt: Annotated[int, Meta(ge=1, le=10**9 - 1)] = 1
+
+
+class CopyBody(Struct, frozen=True):
+    path: Annotated[str, Meta(max_length=4096), doc("Relative to the replica's working directory.")]
+    replica: _Replica = None
+
+
+class DownloadBody(CopyBody, frozen=True):
+    attempt: Annotated[
+        Annotated[int, Meta(ge=1, le=10**9 - 1)] | None,
+        doc("An earlier attempt, such as one that an update has replaced."),
+    ] = None
+    exclude: Annotated[
+        tuple[Annotated[str, Meta(max_length=256)], ...],
+        Meta(min_length=0, max_length=64),
+        doc("Patterns of names or paths to skip."),
+    ] = ()
+
+
+class ForwardBody(Struct, frozen=True):
+    port: Annotated[Annotated[int, Meta(ge=1, le=65535)] | None, doc("Default: the replica's $PORT.")] = None
+    replica: _Replica = None
+
+
+class _Place(Struct, frozen=True, kw_only=True):
+    """An attempt, as the receiving node has resolved it."""
+
+    attempt: AttemptId
+    name: str
+    """Such as web.2."""
+    node: NodeId
+    workdir: str | None = None
+    user: str | None = None
+    """The caller, if they have the role user."""
+
+
+class _FoundJob(Struct, frozen=True, kw_only=True):
+    """What is needed of a job to find one of its replicas."""
+
+    id: JobId
+    name: str
+    owner: str | None
+    user: str | None
+    """The account that the job runs under, if it is a user's job."""
+    agent: str | None
+    replicas: dict[int, tuple[int, NodeId | None]]
+    """The attempt and its node, by index."""
+    is_array: bool = False
+    workdir: str | None = None
+    left: dict[tuple[int, int], str | None] = {}
+    """The --workdir of each earlier directory of a service, by replica and attempt."""
+    waiting: dict[int, tuple[int, str]] = {}
+    """By replica: the attempt and the node's name of its latest directory, if no instance works in it."""
+
+
+_Stream = TypeVar("_Stream")
+_Work: TypeAlias = Callable[[_Stream], Awaitable[Json]]
+_Begin: TypeAlias = Callable[[_Place], Awaitable[_Work[_Stream]]]
+
+
+@_session("/v1/jobs/{job}/exec")
+async def exec_in_replica(request: Request, body: ExecBody) -> Response:
+    """Run a command in a replica's directory, environment and cgroup."""
+    if not body.command[0]:
+        raise invalid("command", "it names no program", 'use a list such as ["nvidia-smi"]')
+    terminal = None if body.term is None else (body.term, body.rows, body.columns)
+
+    async def begin(place: _Place) -> _Work[Duplex]:
+        where = await _surroundings(request, place)
+        # Only the program: its arguments may be secret.
+        what = "opened a terminal" if terminal else f"ran {program_name(body.command[0])[:80]!r}"
+        _announce(request, place, "replica.exec", what)
+        return partial(work.execute, body.command, where, terminal)
+
+    return await _on_its_node(request, body.replica, begin)
+
+
+@_session("/v1/jobs/{job}/attach")
+async def attach_to_terminal(request: Request, body: AttachBody) -> Response:
+    """Attach to the terminal of an interactive job, in place of any other client."""
+
+    async def begin(place: _Place) -> _Work[Duplex]:
+        where = await _surroundings(request, place, code="replica_ended")
+        if (terminal := where.terminal) is None:
+            hint = f"use gpulayer job shell {place.name}"
+            raise Refused(f"{place.name} has no terminal, because it was not submitted with -it", hint=hint)
+        _announce(request, place, "replica.exec", "attached to the terminal")
+        return partial(attach, terminal, body.offset, (body.rows, body.columns))
+
+    return await _on_its_node(request, body.replica, begin)
+
+
+@_session("/v1/jobs/{job}/streams")
+async def attach_to_streams(request: Request, body: AttemptBody) -> Response:
+    """Attach to the standard streams of a job from `gpulayer run`, in place of any other client."""
+
+    async def begin(place: _Place) -> _Work[Duplex]:
+        supervisor = node_of(request).replicas.supervisor
+        _announce(request, place, "replica.exec", "attached to the command", is_frequent=True)
+        shim = supervisor.streams_of(place.attempt)
+        sandbox = supervisor.sandbox_path(place.attempt)
+        return partial(relay_streams, shim, sandbox, is_relayed=PEER_REQUEST in request.scope)
+
+    # Like a download, it also reads from an attempt that has ended.
+    return await _on_its_node(request, 0, begin, attempt=body.attempt, source="", reports_leaving=True)
+
+
+@_session("/v1/jobs/{job}/download")
+async def download_files(request: Request, body: DownloadBody) -> Response:
+    """Copy a file or directory from a replica, also after it has ended."""
+
+    async def begin(place: _Place) -> _Work[CopyStream]:
+        copy = await _prepare_copy(request, place, "download", body.path, body.exclude)
+        _announce(request, place, "replica.copied_from", f"copied {body.path[:200]!r} from the replica")
+        return copy
+
+    return await _copy_on_its_node(request, body.replica, begin, attempt=body.attempt, source=body.path)
+
+
+@_session("/v1/jobs/{job}/files")
+async def list_files(request: Request, body: CopyBody) -> Response:
+    """List one directory of a replica, also after it has ended."""
+
+    async def begin(place: _Place) -> _Work[CopyStream]:
+        send_entries = await _prepare_copy(request, place, "list", body.path)
+
+        async def run(stream: CopyStream) -> Json:
+            return {**await send_entries(stream), "node": node_of(request).node_name}
+
+        return run
+
+    return await _copy_on_its_node(request, body.replica, begin, source=body.path)
+
+
+@_session("/v1/jobs/{job}/upload")
+async def upload_files(request: Request, body: CopyBody) -> Response:
+    """Copy a file or directory to a replica."""
+
+    async def begin(place: _Place) -> _Work[CopyStream]:
+        copy = await _prepare_copy(request, place, "upload", body.path)
+        _announce(request, place, "replica.copied_to", f"copied files to {body.path[:200]!r} in the replica")
+        return copy
+
+    return await _copy_on_its_node(request, body.replica, begin)
+
+
+@_session("/v1/jobs/{job}/forward")
+async def forward_port(request: Request, body: ForwardBody) -> Response:
+    """Relay one TCP connection to a port on a replica's node."""
+
+    async def begin(place: _Place) -> _Work[Duplex]:
+        where = await _surroundings(request, place)
+        if (port := body.port or where.port) is None:
+            raise Refused(f"{place.name} has no port of its own", hint="name one, as in 8888:6006")
+        if not node_of(request).replicas.supervisor.may_forward(place.attempt, port):
+            message = f"port {port} belongs to a closed service of another account"
+            raise PermissionDenied(message, hint="use that service through the gateway, with a key")
+        _announce(request, place, "replica.port_forwarded", f"forwarded port {port}", is_frequent=True)
+        hosts = dict.fromkeys((where.env.get("GPULAYER_HOST") or node_of(request).advertise, "127.0.0.1", "::1"))
+        return partial(work.forward, list(hosts), port)
+
+    return await _on_its_node(request, body.replica, begin)
+
+
+async def _on_its_node(
+    request: Request,
+    replica: int | None,
+    begin: _Begin[Duplex],
+    *,
+    attempt: int | None = None,
+    source: str | None = None,
+    reports_leaving: bool = False,
+) -> Response:
+    """Serve a session on the replica's node."""
+    place = await _place_of(request, replica, attempt, source, needs_workdir=False)
+    if _is_here(request, place):
+        await _require_own_attempt(request, place)
+        return SessionResponse(_attended(request, place, await begin(place)))
+    return RelayResponse(node_of(request), place.node, _relayed(request, place), reports_leaving=reports_leaving)
+
+
+async def _copy_on_its_node(
+    request: Request,
+    replica: int | None,
+    begin: _Begin[CopyStream],
+    *,
+    attempt: int | None = None,
+    source: str | None = None,
+) -> Response:
+    place = await _place_of(request, replica, attempt, source, needs_workdir=True)
+    key = request.headers.get(RESUME_HEADER, "")
+    if _is_here(request, place):
+        await _require_own_attempt(request, place)
+        return CopyResponse(_attended(request, place, await begin(place)), str(place.attempt) if key else "")
+    head = _relayed(request, place, CHANNEL_HEADER, (RESUME_HEADER, key))
+    return CopyRelayResponse(node_of(request), place.node, head)
+
+
+async def _require_own_attempt(request: Request, place: _Place) -> None:
+    """A session has its attempt's account, which is the former owner's in a model that was given to the caller."""
+    if place.user is None:
+        return
+    sandbox = node_of(request).replicas.supervisor.sandbox_path(place.attempt)
+    if await trio.to_thread.run_sync(is_of_another, sandbox, place.user, abandon_on_cancel=True):
+        message = f"attempt {place.attempt.attempt} of {place.name} belongs to a former owner"
+        raise PermissionDenied(message, hint="use the instance that replaces it, or ask an admin")
+
+
+def _is_here(request: Request, place: _Place) -> bool:
+    return PEER_REQUEST in request.scope or place.node == node_of(request).node_id
+
+
+async def _place_of(
+    request: Request, replica: int | None, attempt: int | None, source: str | None, *, needs_workdir: bool
+) -> _Place:
+    """Find the attempt on a reachable node. `source` is the path of a download, and is used only in a hint."""
+    if PEER_REQUEST in request.scope:
+        return msgspec.json.decode(request.headers[_PLACE_HEADER], type=_Place)
+    current = views_of(request).now()
+    place = await _locate(
+        current, request.path_params["job"], replica, caller_of_request(request), needs_workdir, source, attempt
+    )
+    place = msgspec.structs.replace(place, user=caller_of_request(request).user)
+    if _is_here(request, place):
+        return place
+    seen = current.table.nodes[place.node]
+    if seen.state not in ("alive", "suspect"):
+        raise Unreachable(f"{place.name} is on {seen.name}, which is {seen.state_text}", hint="see gpulayer node list")
+    return place
+
+
+def _relayed(request: Request, place: _Place, *more: tuple[str, str]) -> RequestHead:
+    return RequestHead(
+        method="POST",
+        path=request.scope["raw_path"].decode("ascii"),
+        query="",
+        headers=(("content-type", "application/json"), (_PLACE_HEADER, json.dumps(msgspec.to_builtins(place))), *more),
+        role="node",
+        body=body_of(request) + b"\n",
+        is_duplex=True,
+        user=caller_of_request(request).name,
+    )
+
+
+def _attended(request: Request, place: _Place, run: _Work[_Stream]) -> _Work[_Stream]:
+    """Make an interactive job count as attended for as long as a session lasts."""
+    where = node_of(request).replicas.supervisor.surroundings(place.attempt)
+    if where is None or (terminal := where.terminal) is None:
+        return run
+
+    async def attended(stream: _Stream) -> Json:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(terminal.attend)
+            result = await run(stream)
+            nursery.cancel_scope.cancel()
+        return result
+
+    return attended
+
+
+async def _locate(
+    current: ClusterView,
+    text: str,
+    index: int | None,
+    caller: Caller,
+    needs_workdir: bool,
+    source: str | None,
+    wanted: int | None = None,
+) -> _Place:
+    """Ask the leader, which also knows ended jobs. Without one, use the nodes' records. Checks the owner."""
+    try:
+        job = await _job_from_leader(current, text, index, caller, needs_workdir)
+    except Unreachable:
+        recorded = _job_from_records(current, text, caller)
+        if recorded is None:
+            raise
+        job = recorded
+    if not caller.may_enter_jobs_of(job.user, job.agent):
+        raise not_own(caller, job.name, job.owner)
+    if index is None:
+        index = _default_replica(job, source)
+    hint = f"see gpulayer job status {job.name}"
+    if wanted is None and index in job.waiting:
+        # During a move, the new attempt's directory is a placeholder: it lacks the files, and the copy replaces it.
+        wanted, host = job.waiting[index]
+        if source is None:
+            message = f"{job.name}.{index} is not running in its directory on {host} now, so that can only be read"
+            raise Refused(message, hint=f"try again when it is ready; {hint}")
+    # A replica that was scaled away, or that waits for a node, still has its earlier directories.
+    if wanted is not None and (index, wanted) in job.left:
+        return await _other_attempt(current, job, AttemptId(ReplicaId(job.id, index), wanted))
+    if index not in job.replicas:
+        raise NotFound(f"job {job.name} has no replica {index}", hint=hint)
+    replica = ReplicaId(job.id, index)
+    attempt, node = job.replicas[index]
+    # The record of a task may have been dropped. A replica that is back in the queue still has files to download.
+    if node is None and attempt and (job.is_array or source is not None):
+        candidates = [AttemptId(replica, each) for each in range(attempt, 0, -1)[:ATTEMPTS_KEPT]]
+        if kept := await _holders(current, candidates):
+            # An older run may have finished the task, after a newer one was stopped for it.
+            successful = await successful_attempts(current.node, replica) if job.is_array and len(kept) > 1 else []
+            chosen = max(kept, key=lambda each: (each in successful, each))
+            attempt = chosen.attempt
+            node = kept[chosen]
+    if node is None or not attempt:
+        raise Refused(f"{job.name}.{index} is not on any node of the cluster", hint=hint)
+    if wanted is not None and wanted != attempt:
+        return await _other_attempt(current, job, AttemptId(replica, wanted))
+    return _Place(attempt=AttemptId(replica, attempt), name=f"{job.name}.{index}", node=node, workdir=job.workdir)
+
+
+async def _job_from_leader(
+    current: ClusterView, text: str, index: int | None, caller: Caller, needs_workdir: bool
+) -> _FoundJob:
+    workdir = None
+    if current.node.cluster.leads:
+        job = resolve_job(current.state, text, caller.name, caller.agent)
+        # The status of an array lists only some of its tasks.
+        also = () if index is None or job.tasks is None else (index,)
+        for task in also:
+            check_replica(job, task)
+        status = full_status(current.view(job, also=also), job.spec, sandboxes={}, last_lines={})
+        workdir = job.spec.workdir if job.spec.image is None else None
+    else:
+        status = await ask_leader_about(current, text, caller=caller)
+        if status.get("tasks") and index is not None:
+            status = await ask_leader_about(current, status["id"], query=f"task={index}")
+        if needs_workdir:
+            spec = await ask_leader_about(current, status["id"], "/spec")
+            workdir = None if spec.get("image") else spec["workdir"]
+    node_ids = {node.name: node.id for node in current.table.nodes.values()}
+    return _FoundJob(
+        id=JobId(status["id"]),
+        name=status["name"],
+        owner=status.get("owner"),
+        user=status.get("owner") if status.get("user_job") else None,
+        agent=status.get("agent"),
+        replicas={each["index"]: (each["attempt"], node_ids.get(each["node"] or "")) for each in status["replicas"]},
+        is_array=bool(status.get("tasks")),
+        workdir=workdir,
+        # Absent before 0.7.0.
+        left={(each["replica"], each["attempt"]): each["workdir"] for each in status.get("left_files", ())},
+        waiting={
+            each["replica"]: (each["attempt"], each["node"])
+            for each in status.get("left_files", ())
+            if each["state"] == "waiting"
+        },
+    )
+
+
+def _job_from_records(current: ClusterView, text: str, caller: Caller) -> _FoundJob | None:
+    known = known_job_for(current, text, caller)
+    if known is None:
+        return None
+    stored = current.state.jobs.get(known.id)
+    if stored is None and caller.is_limited_to_own_jobs:
+        return None  # only the replicated state can show that the job is this user's
+    return _FoundJob(
+        id=known.id,
+        name=known.name,
+        owner=None if stored is None else stored.owner,
+        user=None if stored is None else stored.spec.requirements.user,
+        agent=None if stored is None else stored.agent,
+        replicas={index: (each.attempt, each.node.id) for index, each in known.replicas.items()},
+    )
+
+
+def _default_replica(job: _FoundJob, source: str | None) -> int:
+    """Return the lowest index that is on a node, or else the lowest."""
+    if job.is_array:
+        hint = f"use {job.name}.N, as in {job.name}.0"
+        if source is not None:
+            hint += f", or {shlex.quote(f'{job.name}.*:{source}')} to collect from every task"
+        raise InvalidRequest(f"{job.name} is an array, so a task must be named", hint=hint)
+    placed = [index for index, (_, node) in job.replicas.items() if node is not None]
+    return min(placed or job.replicas, default=0)
+
+
+async def _other_attempt(current: ClusterView, job: _FoundJob, attempt: AttemptId) -> _Place:
+    index = attempt.replica.index
+    name = f"{job.name}.{index}"
+    kept = await _holders(current, [attempt])
+    if attempt not in kept:
+        hint = f"gpulayer job events {job.name} --json shows each attempt and its node"
+        raise NotFound(f"no reachable node has a sandbox of attempt {attempt.attempt} of {name}", hint=hint)
+    # An update may have changed the --workdir since.
+    workdir = job.left.get((index, attempt.attempt), job.workdir)
+    return _Place(attempt=attempt, name=name, node=kept[attempt], workdir=workdir)
+
+
+async def _holders(current: ClusterView, attempts: list[AttemptId]) -> dict[AttemptId, NodeId]:
+    """Ask every node for the sandboxes, because the replicated state does not record where earlier attempts ran."""
+    alive = (each.id for each in current.table.nodes.values() if each.state in ("alive", "suspect"))
+    kept, _ = await current.owners.kept(dict.fromkeys(alive, attempts))
+    return {attempt: each.node for attempt, each in kept.items()}
+
+
+async def _surroundings(request: Request, place: _Place, code: str | None = None) -> Surroundings:
+    supervisor = node_of(request).replicas.supervisor
+    if (where := supervisor.surroundings(place.attempt)) is not None:
+        return where
+    hint = f"see gpulayer job status {place.name}"
+    files = supervisor.sandbox_path(place.attempt) / "work"
+    if await trio.to_thread.run_sync(os.path.isdir, files, abandon_on_cancel=True):
+        hint += "; gpulayer job cp also works after the end"
+    raise Refused(f"{place.name} has not started yet, or has ended", hint=hint, code=code)
+
+
+async def _prepare_copy(
+    request: Request,
+    place: _Place,
+    action: Literal["list", "download", "upload"],
+    path: str,
+    exclude: tuple[str, ...] = (),
+) -> _Work[CopyStream]:
+    """Raises NotFound without a sandbox, because the account is then unknown."""
+    node = node_of(request)
+    where = node.replicas.supervisor.surroundings(place.attempt)
+    sandbox = node.replicas.supervisor.sandbox_path(place.attempt)
+    root = where.cwd if where is not None else place.workdir or str(sandbox / "work")
+    try:
+        account = await trio.to_thread.run_sync(account_in, sandbox, abandon_on_cancel=True)
+        kept = root if account is None else str(sandbox / "work")  # the daemon stays out of an account's --workdir
+        exists = await trio.to_thread.run_sync(os.path.isdir, kept, abandon_on_cancel=True)
+        device = (await trio.to_thread.run_sync(os.stat, sandbox, abandon_on_cancel=True)).st_dev
+    except (OSError, ValueError):
+        exists = False
+    if not exists:
+        hint = "it has not started, its files were removed (see gpulayer job status), or --reuse has passed them on"
+        raise NotFound(f"the directory of {place.name} does not exist on {node.node_name}", hint=hint)
+    asked = CopyRequest(action, str(sandbox), root, path, exclude, request.headers.get(RESUME_HEADER, ""), device)
+    if action == "download" and place.workdir and (end := await find_end(node, place.attempt.replica.job)):
+        end = await trio.to_thread.run_sync(local_end, end, sandbox, abandon_on_cancel=True)
+        asked = asked._replace(end=msgspec.to_builtins(end))
+    transfers = node.replicas.supervisor.sandboxes.transfers
+    return partial(copies.copy, asked, node.restorer.store, transfers, kept, account is not None)
+
+
+def _announce(request: Request, place: _Place, kind: str, what: str, *, is_frequent: bool = False) -> None:
+    node_of(request).replicas.report_access(place.attempt, kind, what, by=ACTOR.get(), is_frequent=is_frequent)

@@ -1,0 +1,123 @@
+"""The last hour of a job or a node, for plots. Each node keeps its own measurements (core/activity/history.py)."""
+
+import math
+import time
+from typing import Annotated, Any, TypeVar, cast
+
+import msgspec
+import trio
+from msgspec import Meta, Struct
+from starlette.requests import Request
+from starlette.responses import Response
+
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.problems import JSON
+from gpulayer.api.http.request_context import body_of, node_of, views_of
+from gpulayer.api.jobs.replica_owner import LOCAL_PREFIX
+from gpulayer.core.activity.history import STEP_SECONDS, STEPS_MAX
+from gpulayer.core.activity.merge import RowsWanted, rows_for
+from gpulayer.core.activity.rows import gauge_series
+from gpulayer.core.views.resolve import resolve_job, resolve_node
+from gpulayer.model.errors import InvalidRequest, Refused, Unreachable
+from gpulayer.model.state.features import level_of
+from gpulayer.wire.api.fields import Json
+from gpulayer.wire.api.responses.usage import (
+    JobSeriesJson,
+    NodeSeriesJson,
+    SeriesSteps,
+)
+
+T = TypeVar("T")
+
+JOB_ROWS_PATH = LOCAL_PREFIX + "job-rows"
+NODE_SERIES_PATH = LOCAL_PREFIX + "node-series"
+NODE_SECONDS_MAX = 4.0
+
+
+class _Query(Struct, frozen=True):
+    seconds: Annotated[
+        int, Meta(ge=1, le=STEPS_MAX * STEP_SECONDS, description="How far back, rounded up to whole steps.")
+    ] = STEPS_MAX * STEP_SECONDS
+
+    @property
+    def steps(self) -> int:
+        return math.ceil(self.seconds / STEP_SECONDS)
+
+
+class _NodeSeriesWanted(Struct, frozen=True):
+    of: _Query
+
+
+@operation("GET", "/v1/jobs/{job}/series", role="read", users="all", errors=(404,))
+async def job_series(request: Request, query: _Query) -> JobSeriesJson:
+    """Get the last hour of a job's requests, latency, replicas and GPU use."""
+    node = node_of(request)
+    found = await node.metrics.job_series(resolve_job(node.cluster.state, request.path_params["job"]))
+    document: dict[str, Any] = {name: values[-query.steps :] for name, values in found.series.items()}
+    return cast(JobSeriesJson, {**_steps(found.end_utc, query), **document, "missing": list(found.missing)})
+
+
+@operation("GET", "/v1/nodes/{node}/series", role="read", users="all", served_by="any_node", errors=(404, 409))
+async def node_series(request: Request, query: _Query) -> NodeSeriesJson:
+    """Get the last hour of a node's CPU, memory and GPU use."""
+    node = node_of(request)
+    nodes = node.peers.table().nodes
+    names = {id: each.name for id, each in nodes.items() if each.state != "left"}
+    named = nodes[resolve_node(names, request.path_params["node"])]
+    if named.is_self:
+        found = _own_series(node, query)
+    elif named.facts is not None and named.facts.supported_level < level_of("ActivityReported"):
+        raise Refused(
+            f"{named.name} runs version {named.facts.gpulayer_version}, which keeps no history",
+            hint=f"upgrade gpulayer on {named.name}",
+        )
+    else:
+        wanted = {"seconds": query.seconds}
+        try:
+            found = await views_of(request).owners.ask(named.id, NODE_SERIES_PATH, wanted, NODE_SECONDS_MAX)
+        except Unreachable as error:
+            raise Unreachable(f"cannot get the history of {named.name}: {error.message}", hint=error.hint) from None
+    end_utc = time.time() - found.pop("end_seconds_ago")
+    return cast(NodeSeriesJson, {**_steps(end_utc, query), **found})
+
+
+def _steps(end_utc: float, query: _Query) -> SeriesSteps:
+    return {"start_utc": round(end_utc - query.steps * STEP_SECONDS, 1), "step_seconds": STEP_SECONDS}
+
+
+def _own_series(node: NodeFacade, query: _Query) -> Json:
+    history = node.metrics.history
+    steps = range(history.last_step + 1 - query.steps, history.last_step + 1)
+    cpu, memory = gauge_series(history.host.rows(None, steps), steps)
+    current = [gpu.uuid for gpu in node.metrics.activity()[node.node_id].gpus]
+    gpus = {uuid: gauge_series(history.gpus.rows(uuid, steps), steps) for uuid in {*current, *history.gpus.by_key}}
+    return {
+        "end_seconds_ago": trio.current_time() - steps.stop * STEP_SECONDS,
+        "cpu_percent": cpu,
+        "memory_percent": memory,
+        "gpus": [
+            {"uuid": uuid, "gpu_percent": gpus[uuid][0], "gpu_memory_mib": gpus[uuid][1]}
+            for uuid in (*current, *sorted(gpus.keys() - current))
+        ],
+    }
+
+
+@operation("POST", NODE_SERIES_PATH, role="peer", served_by="any_node", raw_body="internal")
+async def peer_node_series(request: Request) -> Json:
+    """For `{"of": {"seconds": …}}`, return this node's series and how long ago their last step ended."""
+    return _own_series(node_of(request), parsed_peer_body(request, _NodeSeriesWanted).of)
+
+
+@operation("POST", JOB_ROWS_PATH, role="peer", served_by="any_node", raw_body="internal")
+async def peer_job_rows(request: Request) -> Response:
+    """For a RowsWanted, return this node's RowsGiven."""
+    given = rows_for(parsed_peer_body(request, RowsWanted), node_of(request).metrics.history, trio.current_time())
+    return Response(msgspec.json.encode(given), media_type=JSON)
+
+
+def parsed_peer_body(request: Request, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(body_of(request), type=kind)
+    except msgspec.DecodeError as error:
+        raise InvalidRequest(f"invalid request from a peer: {error}", hint="report this as a bug") from None

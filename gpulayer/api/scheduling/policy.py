@@ -1,0 +1,102 @@
+"""Show and change the cluster's policy."""
+
+from typing import Annotated, Any, TypeAlias
+
+from msgspec import Meta, Struct
+from starlette.requests import Request
+
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.request_context import caller_of_request, node_of
+from gpulayer.core.cluster.commands import SetCloseExposed, SetGatewayOnly, SetPolicy
+from gpulayer.core.cluster.gateway.keys import opens_any_owner
+from gpulayer.core.cluster.scheduling.owner_limits import commands_to_change
+from gpulayer.core.views.open_replicas import needs_closing, open_replicas
+from gpulayer.model.access.keys import UseLimits
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.scheduling.owner_limits import EVERYONE, GPU_HOURS, GPUS, LIMITS, OUTSIDE_BUDGET
+from gpulayer.model.scheduling.quota import limits_set_for, owners_with_limits
+from gpulayer.model.units import DURATION_MAX
+from gpulayer.wire.api.description import Owner, limits_from_json, limits_to_json
+from gpulayer.wire.api.responses.access import PolicyJson
+from gpulayer.wire.api.schema import doc
+
+_Seconds: TypeAlias = Annotated[float, Meta(ge=0, le=DURATION_MAX)]
+# `policy show` of 0.3.0 fails on a key of `limits` or `owners` that it does not know.
+_SENT_APART = (GPUS, GPU_HOURS, "max_kept_mib", OUTSIDE_BUDGET, *UseLimits.__struct_fields__)
+
+
+class PolicyRequestBody(Struct, frozen=True):
+    half_life_seconds: Annotated[_Seconds | None, doc("After this long, past GPU time counts half. 0: not at all.")] = (
+        None
+    )
+    idle_timeout_seconds: Annotated[_Seconds | None, doc("The default idle timeout of jobs. 0: none.")] = None
+    limits: Annotated[
+        dict[str, Any] | None, doc(f'Of {", ".join(LIMITS)}. Null removes a limit, and "unlimited" exempts the owner.')
+    ] = None
+    owner: Annotated[Owner | None, doc("Whose `limits` to change. Default: those of everyone.")] = None
+    gateway_only: Annotated[bool | None, doc("Close models and private services to direct connections.")] = None
+    close_exposed: Annotated[bool | None, doc("Close every exposed service without `public` or `expose_port`.")] = None
+
+
+@operation("GET", "/v1/policy", role="read", users="all")
+async def policy(request: Request) -> PolicyJson:
+    """Return the cluster's policy."""
+    return _document(request)
+
+
+@operation("POST", "/v1/policy", role="admin", errors=(409, 507))
+async def set_policy(request: Request, body: PolicyRequestBody) -> PolicyJson:
+    """Change the settings that are given. New limits stop nothing that runs."""
+    cluster = node_of(request).cluster
+    is_global = (body.half_life_seconds, body.idle_timeout_seconds) != (None, None)
+    if is_global and body.owner is not None:
+        raise InvalidRequest("the half-life and the idle timeout are the same for all owners", hint="remove the owner")
+    # This comes first, so that nothing has changed if a cluster with older nodes refuses it.
+    if body.close_exposed is not None:
+        if body.owner is not None:
+            raise InvalidRequest("close-exposed is the same for all owners", hint="remove the owner")
+        await cluster.propose(SetCloseExposed(is_on=body.close_exposed))
+    if body.gateway_only is not None:
+        if body.owner is not None:
+            raise InvalidRequest("gateway-only is the same for all owners", hint="remove the owner")
+        await cluster.propose(SetGatewayOnly(is_on=body.gateway_only))
+    if changes := limits_from_json(body.limits or {}):
+        for command in commands_to_change(cluster.state, body.owner or EVERYONE, changes):
+            await cluster.propose(command)
+    if is_global:
+        change = SetPolicy(half_life_seconds=body.half_life_seconds, idle_timeout_seconds=body.idle_timeout_seconds)
+        await cluster.propose(change)
+    return _document(request)
+
+
+def _document(request: Request) -> PolicyJson:
+    node = node_of(request)
+    state = node.cluster.state
+    user = caller_of_request(request).user
+    owners: dict[str, dict[str, Any]] = {}
+    apart: dict[str, dict[str, Any]] = {}
+    for owner in sorted(owners_with_limits(state)):
+        for key, value in limits_to_json(limits_set_for(state, owner)).items():
+            (apart if key in _SENT_APART else owners).setdefault(owner, {})[key] = value
+    return {
+        "half_life_seconds": state.policy.half_life_seconds,
+        "idle_timeout_seconds": state.policy.idle_timeout_seconds,
+        "gateway_only": state.policy.is_gateway_only,
+        "close_exposed": state.policy.closes_exposed,
+        "unbound_keys": sum(map(opens_any_owner, state.tokens.values())),
+        "needs_closing": needs_closing(state),
+        "open_replicas": [
+            {
+                "replica": found.name,
+                "node": found.node,
+                "port": found.port,
+                "open_to": found.open_to,
+                "hint": found.hint,
+            }
+            for found in open_replicas(state, node.peers.table())
+            if user in (None, found.owner)
+        ],
+        "limits": owners.pop(EVERYONE, {}),
+        "owners": owners,
+        "more_limits": apart,
+    }

@@ -1,0 +1,171 @@
+"""Show, start and open the caller's notebook. The rules are in core/serving/notebooks.py."""
+
+import json
+from contextlib import suppress
+from secrets import token_hex
+from typing import Annotated
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+from starlette.requests import Request
+from starlette.responses import Response
+
+from gpulayer.api.access import tokens
+from gpulayer.api.access.user_jobs import for_user
+from gpulayer.api.gateway.urls import GATEWAY_START_SECONDS, listening_gateways
+from gpulayer.api.http.feature_gate import require_level
+from gpulayer.api.http.operations import Content, operation
+from gpulayer.api.http.request_context import caller_of_request, json_response, node_of
+from gpulayer.api.jobs.jobs import SubmitQuery, submit_job, warning_of
+from gpulayer.api.scheduling.quotas import Gpus
+from gpulayer.core.cluster.commands import RevokeToken, ScaleJob, SetSecret, UpdateJob
+from gpulayer.core.placement.gpu_models import with_gpu_models
+from gpulayer.core.serving import notebooks
+from gpulayer.core.views.addresses import gateway_of
+from gpulayer.model.errors import NotFound, Refused
+from gpulayer.model.state.cluster import Job
+from gpulayer.model.units import MILLI
+from gpulayer.wire.api.fields import Json
+from gpulayer.wire.api.job_spec import spec_from_json, spec_to_json, submit_from_json
+from gpulayer.wire.api.responses.notebooks import NotebookJson, NotebookLinkJson
+from gpulayer.wire.api.schema import doc
+
+
+class NotebookRequestBody(Struct, frozen=True):
+    """What is omitted stays as it is. A new notebook has no GPU by default."""
+
+    gpus: Annotated[Gpus | None, doc("Such as 2, or 0.5 for a share of one.")] = None
+    gpu_model: Annotated[
+        Annotated[tuple[str, ...], Meta(min_length=0, max_length=16)] | None, doc("As for a job. Empty: any model.")
+    ] = None
+
+    def changes(self) -> Json:
+        changes: Json = {}
+        if self.gpus is not None:
+            changes["gpus"] = self.gpus
+        if self.gpu_model is not None or self.gpus == 0:
+            changes["gpu_model"] = list(self.gpu_model or ())
+        return changes
+
+
+@operation("GET", "/v1/notebook", role="submit", users="all", errors=(409,))
+async def notebook(request: Request) -> NotebookJson:
+    """Show the caller's notebook."""
+    job = _own_notebook(request)
+    return _described(request, job, _notes_on_change(request, job) if job else _notes_on_ended(request))
+
+
+@operation("POST", "/v1/notebook", role="submit", users="all", status=202, errors=(404, 409, 507))
+async def start_notebook(request: Request, body: NotebookRequestBody) -> NotebookJson:
+    """Create the caller's private JupyterLab, or resume it if it is parked. Other GPUs restart it with its files."""
+    job = _own_notebook(request)
+    if job is None:
+        await _create(request, body.changes())
+        return _described(request, _required_notebook(request), _notes_on_ended(request))
+    await _change(request, job, body.changes())
+    if job.is_parked:
+        await node_of(request).cluster.propose(ScaleJob(job=job.id, replicas=1))
+    job = _required_notebook(request)
+    return _described(request, job, _notes_on_change(request, job))
+
+
+@operation(
+    "POST",
+    "/v1/notebook/link",
+    role="submit",
+    users="all",
+    responses={201: Content(json=NotebookLinkJson)},
+    errors=(404, 409, 507),
+)
+async def notebook_link(request: Request) -> Response:
+    """Create a link that signs a browser in to the caller's notebook. It has a new key, for that service only."""
+    node = node_of(request)
+    job = _required_notebook(request)
+    seed = node.cluster.secret(job.owner, notebooks.SECRET, dict(job.spec.secret_pins)[notebooks.SECRET])
+    assert seed is not None  # a live job's version is retained
+    gateway = gateway_of((await listening_gateways(node, GATEWAY_START_SECONDS))[0])
+
+    wanted = tokens.TokenRequestBody(
+        role="invoke", label=notebooks.KEY_LABEL, job=job.name, lasts_seconds=notebooks.LINK_SECONDS
+    )
+    key = json.loads((await tokens.create_token.handler(request, wanted)).body)
+    for surplus in notebooks.surplus_keys(node.cluster.state, job):
+        with suppress(NotFound):  # a concurrent request has revoked it
+            await node.cluster.propose(RevokeToken(token=surplus))
+
+    notes = []
+    if gateway.public_url and not gateway.domain:
+        notes.append(f"this link goes to a node, because web apps at {gateway.public_url} need gateway.domain")
+    document: NotebookLinkJson = {
+        **_described(request, job, notes),
+        "link": notebooks.link_to(gateway, job.name, key["token"], notebooks.jupyter_token(seed, job.id)),
+        "expires_at_utc": key["expires_at_utc"],
+    }
+    return json_response(document, 201, {"Cache-Control": "no-store"})
+
+
+async def _create(request: Request, changes: Json) -> None:
+    node = node_of(request)
+    owner = caller_of_request(request).name
+    asked = submit_from_json(notebooks.new_notebook(owner) | changes)
+    require_level(node, asked.spec, node.cluster.state.feature_level)
+    await node.cluster.propose(SetSecret(owner=owner, name=notebooks.SECRET, value=node.cluster.seal(token_hex(32))))
+    try:
+        await submit_job(request, SubmitQuery(), asked)
+    except Refused:
+        # A second tab may have created it in the meantime.
+        if (job := _own_notebook(request)) is None:
+            raise
+        await _change(request, job, changes)
+
+
+async def _change(request: Request, job: Job, changes: Json) -> None:
+    """Update the notebook if its GPUs differ."""
+    cluster = node_of(request).cluster
+    spec = for_user(spec_from_json(spec_to_json(job.spec) | changes), job.spec.requirements.user)
+    requirements = with_gpu_models(cluster.state, spec, job.spec).requirements
+    if requirements == job.spec.requirements:
+        return
+    spec = replace(job.spec, requirements=requirements)
+    await cluster.propose(
+        UpdateJob(job=job.id, spec=spec, revision=job.revision, max_unavailable=1, min_healthy_seconds=0, is_patch=True)
+    )
+
+
+def _notes_on_change(request: Request, job: Job) -> list[str]:
+    """Explain a wish for other GPUs while the notebook still runs. Its status does not say that it can never fit."""
+    running = job.replicas[0].assignment
+    if running is None or job.spec_of(running.revision).requirements == job.spec.requirements:
+        return []
+    if (obstacle := warning_of(node_of(request), job.spec, job.name, job.owner)) is not None:
+        return [f"{job.name} cannot get these GPUs: {obstacle['text']}; {obstacle['hint']}"]
+    return [f"{job.name} restarts once the new GPUs are free; its files stay, and its kernels end"]
+
+
+def _own_notebook(request: Request) -> Job | None:
+    caller = caller_of_request(request)
+    return notebooks.notebook_of(node_of(request).cluster.state, caller.name, caller.user)
+
+
+def _required_notebook(request: Request) -> Job:
+    if (job := _own_notebook(request)) is None:
+        raise NotFound(f"{caller_of_request(request).name} has no notebook", hint="start one with gpulayer notebook")
+    return job
+
+
+def _notes_on_ended(request: Request) -> list[str]:
+    return notebooks.notes_on_ended(node_of(request).cluster.state, caller_of_request(request).name)
+
+
+def _described(request: Request, job: Job | None, notes: list[str]) -> NotebookJson:
+    if job is None:
+        name = notebooks.notebook_name(caller_of_request(request).name)
+        return {"name": name, "id": None, "revision": None, "gpus": 0, "gpu_model": [], "notes": notes}
+    return {
+        "name": job.name,
+        "id": job.id,
+        "revision": job.revision,
+        "gpus": job.spec.requirements.gpus_milli / MILLI,
+        "gpu_model": list(job.spec.requirements.gpu_models),
+        "notes": notes,
+    }

@@ -1,0 +1,264 @@
+"""Update a running service, roll it back, and list its revisions."""
+
+from collections.abc import Mapping
+from typing import Annotated, TypeAlias
+
+from msgspec import Meta
+from msgspec.structs import replace
+from starlette.requests import Request
+
+from gpulayer.api.access.agent_tokens import check_private_weights
+from gpulayer.api.access.secrets import require_secrets
+from gpulayer.api.access.user_jobs import check_bundle, check_options, for_user
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.feature_gate import require_level
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.request_context import caller_of_request, node_of
+from gpulayer.api.jobs.jobs import GIT_HEADERS, warning_of, with_git
+from gpulayer.api.scheduling.explain import require_pinned_node
+from gpulayer.api.transfers.bundle_copies import require_stored
+from gpulayer.api.weights.missing_updates import refuse_if_failed
+from gpulayer.api.weights.weight_sets import with_pinned_weights
+from gpulayer.core.cluster.access.agent_rights import within_bounds
+from gpulayer.core.cluster.commands import EndRollout, UpdateBatch, UpdateJob
+from gpulayer.core.cluster.gateway.exposure import check_relayed_port
+from gpulayer.core.cluster.jobs.submission import BATCH_UPDATES
+from gpulayer.core.placement.gpu_models import with_gpu_models
+from gpulayer.core.views.resolve import resolve_job
+from gpulayer.core.weights.job_sources import records_failure, resolve_sources
+from gpulayer.core.weights.wants import live_specs
+from gpulayer.model.errors import NotFound, Refused
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.serving.fallback import BUILD_REPLACED
+from gpulayer.model.state.cluster import Job, PastRevision
+from gpulayer.model.trees.job_paths import is_job_path
+from gpulayer.wire.api.fields import Json, merged
+from gpulayer.wire.api.job_spec import spec_from_json, spec_to_json
+from gpulayer.wire.api.jobs import image_digest, reason_to_json, source_to_json
+from gpulayer.wire.api.responses.job_actions import ListedRevision, UpdatedJson
+from gpulayer.wire.api.updates import Pace, RollbackBody, UpdateBody
+
+_History: TypeAlias = Annotated[list[ListedRevision], Meta(title="History")]
+
+
+@operation(
+    "POST", "/v1/jobs/{job}/update", role="submit", users="own", headers=GIT_HEADERS, status=202, errors=(404, 409, 507)
+)
+async def update(request: Request, body: UpdateBody) -> UpdatedJson:
+    """Start a rolling update of a service. If nothing differs, no revision is created.
+
+    A batch job accepts changes of `parallelism`, `priority`, `preemptible` and `timeout_seconds`, which stop nothing.
+    """
+    job = resolve_job(node_of(request).cluster.state, request.path_params["job"])
+    if body.spec is not None:
+        # A complete specification replaces everything except the job's identity and size.
+        document = merged({"name": job.name, "kind": job.spec.kind, "replicas": job.spec.replicas}, body.spec)
+        scales = body.spec.get("replicas") is not None
+    else:
+        assert body.changes is not None
+        document = merged(spec_to_json(job.intended_spec), body.changes)
+        scales = "replicas" in body.changes
+    if job.spec.kind == "batch" and body.changes and body.changes.keys() <= set(BATCH_UPDATES) and not body.renew:
+        spec = for_user(spec_from_json(document), job.spec.requirements.user)
+        spec = within_bounds(node_of(request).cluster.state, caller_of_request(request).agent, spec, job.spec)
+        return await _updated_batch(node_of(request), job, spec)
+    if job.spec.kind == "batch" and job.stopping is None:
+        hint = "for any other change, cancel it and submit it again"
+        *others, last = (f"--{field.removesuffix('_seconds')}" for field in BATCH_UPDATES)
+        raise Refused(f"{job.name} is a batch job, so only {', '.join(others)} and {last} can change", hint=hint)
+    # A dependency concerns only the job's first start.
+    spec = replace(spec_from_json(document), after=job.spec.after, after_any=job.spec.after_any, inputs=job.spec.inputs)
+    return await _updated(
+        request,
+        job,
+        replace(spec, git=job.spec.git) if spec.bundle == job.spec.bundle else with_git(request, spec),
+        body,
+        revision=body.revision,
+        renews=body.renew,
+        scales=scales,
+        is_patch=body.spec is None,
+    )
+
+
+async def _updated_batch(node: NodeFacade, job: Job, spec: JobSpec) -> UpdatedJson:
+    command = UpdateBatch(
+        job=job.id, parallelism=spec.parallelism, priority=spec.priority, preemptible=spec.preemptible
+    )
+    if spec.timeout_seconds != job.spec.timeout_seconds:
+        command = replace(command, timeout_seconds=spec.timeout_seconds or 0.0)
+    await node.cluster.propose(command)
+    changed = _changed(job.spec, spec)
+    revision = job.revision
+    return {"id": job.id, "name": job.name, "revision": revision, "was": revision, "changed": changed, "warning": None}
+
+
+@operation("POST", "/v1/jobs/{job}/rollback", role="submit", users="own", status=202, errors=(404, 409, 507))
+async def rollback(request: Request, body: RollbackBody) -> UpdatedJson:
+    """Update a service to an earlier revision."""
+    job = resolve_job(node_of(request).cluster.state, request.path_params["job"])
+    if job.is_changing_owner and body.to is None and caller_of_request(request).role == "admin":
+        return await _returned(node_of(request), job)
+    earlier = _earlier(job, body.to)
+    former_owner = job.owner_of(earlier.number)
+    if body.to is None and former_owner != job.owner:
+        raise Refused(
+            f"revision {earlier.number} of {job.name} belonged to {former_owner or 'nobody'}",
+            hint="an admin changes the owner with gpulayer job give; --to N restores only a revision's options",
+        )
+    return await _updated(request, job, earlier.spec, body, back_to=earlier.number)
+
+
+async def _returned(node: NodeFacade, job: Job) -> UpdatedJson:
+    """End a change of owner as if it had failed."""
+    why = Reason(code="cancelled", text=f"an admin has stopped giving it to {job.owner}")
+    await node.cluster.propose(EndRollout(job=job.id, revision=job.revision, failed=why))
+    was = job.revision
+    return {"id": job.id, "name": job.name, "revision": was + 1, "was": was, "changed": ["owner"], "warning": None}
+
+
+def _earlier(job: Job, number: int | None) -> PastRevision:
+    hint = f"gpulayer job history {job.name} lists the retained revisions"
+    if number is not None:
+        found = next((past for past in job.past if past.number == number), None)
+        if found is None:
+            is_now = "the current revision" if number == job.revision else "unknown or no longer retained"
+            raise NotFound(f"revision {number} of {job.name} is {is_now}", hint=hint)
+        return found
+    has_pending_update = job.pending is not None and not job.is_placeholder
+    if has_pending_update or job.postponed_revision is not None:  # it runs as it did before that update
+        return PastRevision(number=job.revision, spec=job.spec, since_utc=0.0)
+    failed = job.past[-1].failed if job.past else None
+    if failed is not None and failed.code != BUILD_REPLACED:
+        raise Refused(
+            f"{job.name} {'has already been' if job.rollout is None else 'is already being'} rolled back, "
+            f"because revision {job.past[-1].number} failed",
+            hint=f"choose a revision with gpulayer job rollback {job.name} --to N; {hint}",
+        )
+    if job.rollout is not None:
+        return next(past for past in job.past if past.number == job.rollout.back_to)
+    for past in reversed(job.past):
+        is_good = past.was_complete and past.failed is None
+        if is_good and replace(past.spec, replicas=job.spec.replicas) != job.spec:
+            return past
+    raise Refused(f"{job.name} has no earlier revision to roll back to", hint=hint)
+
+
+async def _updated(
+    request: Request,
+    job: Job,
+    spec: JobSpec,
+    pace: Pace,
+    *,
+    revision: int | None = None,
+    renews: bool = False,
+    scales: bool = False,
+    is_patch: bool = False,
+    back_to: int = 0,
+) -> UpdatedJson:
+    node = node_of(request)
+    caller = caller_of_request(request)
+    spec = for_user(spec, job.spec.requirements.user)
+    spec = within_bounds(node.cluster.state, caller.agent, spec, job.spec)
+    if not back_to:
+        spec = with_gpu_models(node.cluster.state, spec, job.spec)
+    check_options(request, spec, job.spec)
+    require_secrets(node, job.owner, spec)
+    await check_bundle(request, spec)
+    checked = {each for earlier in live_specs(job) for each in earlier.requirements.weights}
+    may_have_failed = records_failure(node.cluster.state, spec, job)
+    spec = resolve_sources(node.cluster.state, spec, job.owner, caller.agent, may_have_failed=may_have_failed)
+    checked.update(filter(is_job_path, spec.requirements.weights))
+    spec = await with_pinned_weights(node, spec, job.owner, checked)
+    await check_private_weights(node, caller, spec, job.spec)
+    if spec.expose_port != job.spec.expose_port:
+        check_relayed_port(spec.expose_port, node.service_ports, node.cluster.state.feature_level)
+    if (spec.node, spec.on_nodes) != (job.spec.node, job.spec.on_nodes):
+        require_pinned_node(node.cluster.state, spec)
+    if spec.bundle is not None and spec.bundle != job.spec.bundle:
+        require_level(node, spec, node.cluster.state.feature_level)
+        # A rollback must also work while a holder is down.
+        await require_stored(node, spec.bundle, copies=1 if back_to else None)
+    await node.cluster.propose(
+        UpdateJob(
+            job=job.id,
+            spec=spec,
+            revision=revision or job.revision,
+            max_unavailable=pace.max_unavailable,
+            min_healthy_seconds=pace.min_healthy_seconds,
+            back_to=back_to,
+            renews=renews,
+            scales=scales,
+            is_patch=is_patch,
+        )
+    )
+    if may_have_failed:
+        await refuse_if_failed(node, job.id, spec)
+    now = node.cluster.state.jobs.get(job.id, job)
+    return {
+        "id": job.id,
+        "name": job.name,
+        "revision": now.revision,
+        "was": job.revision,
+        "changed": _changed(job.spec, spec if spec.requirements.has_job_paths else now.spec),
+        "warning": warning_of(node, now.spec, job.name, job.owner),
+    }
+
+
+@operation("GET", "/v1/jobs/{job}/history", role="submit", users="own", served_by="log_replica", errors=(404,))
+async def history(request: Request) -> _History:
+    """List a job's retained revisions, newest first. Their environments may contain secrets."""
+    job = resolve_job(node_of(request).cluster.state, request.path_params["job"])
+    since_utc = job.submitted_at_utc if job.revised_at_utc is None else job.revised_at_utc
+    revisions = [*job.past, PastRevision(number=job.revision, spec=job.spec, since_utc=since_utc)]
+    listed = [_revision(job, each, revisions[place - 1] if place else None) for place, each in enumerate(revisions)]
+    return listed[::-1]
+
+
+def _revision(job: Job, each: PastRevision, before: PastRevision | None) -> ListedRevision:
+    changed = []
+    if before is not None:
+        # Scaling creates no revision, so the replica count is not listed as a change.
+        changed = _changed(replace(before.spec, replicas=each.spec.replicas), each.spec)
+        if job.owner_of(before.number) != job.owner_of(each.number):
+            changed.insert(0, "owner")
+    return {
+        "revision": each.number,
+        "since_utc": each.since_utc,
+        "state": _revision_state(job, each),
+        "reason": reason_to_json(each.failed),
+        "changed": changed,
+        "image_digest": image_digest(each.spec),
+        "weight_sources": [source_to_json(source) for source in job.sources_of(each.number)],
+        "specification": spec_to_json(each.spec) | {"revision": each.number},
+    }
+
+
+def _revision_state(job: Job, revision: PastRevision) -> str:
+    if revision.number == job.revision:
+        return "updating" if job.rollout is not None else "current"
+    if revision.failed is not None:
+        return "failed"
+    return "replaced" if revision.was_complete else "unfinished"
+
+
+def _changed(before: JobSpec, after: JobSpec) -> list[str]:
+    """Return the keys that differ. Variables and labels are listed individually, like env.MODEL.
+
+    So is a secret whose version differs.
+    """
+    old: Mapping[str, object] = spec_to_json(before)
+    found: list[str] = []
+    for key, value in spec_to_json(after).items():
+        was = old[key]
+        if isinstance(value, dict) and isinstance(was, dict) and not (key == "check" and _changes_kind(was, value)):
+            found += [f"{key}.{name}" for name in sorted({*was, *value}) if was.get(name) != value.get(name)]
+        elif was != value:
+            found.append(key)
+    pins = dict(before.secret_pins)
+    return found + [f"secrets.{name}" for name, index in after.secret_pins if pins.get(name, index) != index]
+
+
+def _changes_kind(before: Json, after: Json) -> bool:
+    """Return whether an HTTP check replaces a command, or the reverse."""
+    return (before["path"] is None) != (after["path"] is None)

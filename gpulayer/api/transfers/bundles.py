@@ -1,0 +1,125 @@
+"""Receive bundles from clients, and serve their chunks to other nodes. model/trees/bundle.py describes the format."""
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from gpulayer.api.http.feature_gate import require_level
+from gpulayer.api.http.operations import BINARY, operation
+from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
+from gpulayer.api.http.upload_relay import UPLOAD_HEADERS
+from gpulayer.api.transfers.bundle_copies import BUNDLE_PATH, UPLOAD_PATH, is_held_here, replicate
+from gpulayer.core.bundle_holders import needed_bundles
+from gpulayer.model.errors import NotFound, Refused
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.state.features import SUPPORTED_LEVEL
+from gpulayer.model.trees.bundle import checked_digest
+from gpulayer.runtime.net.bundle_fetch import CHUNK_PATH
+from gpulayer.runtime.storage.chunk_store import ChunksMissing
+from gpulayer.wire.api.fields import Json
+from gpulayer.wire.api.responses.bundles import BundleJson, ChunkJson
+
+NEEDED_PATH = "/v1/local/needed-bundles"
+MISSING_LISTED_MAX = 16384
+
+
+@operation(
+    "POST",
+    "/v1/bundles/{digest}",
+    role="submit",
+    users="all",
+    agents=True,
+    jobs="siblings",
+    served_by="any_node",
+    errors=(409, 507),
+    headers=UPLOAD_HEADERS,
+)
+async def store_bundle(request: Request) -> BundleJson:
+    """List the chunks of a bundle that this node lacks, or else copy the bundle to a second node."""
+    node = node_of(request)
+    digest = _digest(request)
+    levels = [
+        each.facts.supported_level for each in node.peers.table().nodes.values() if each.facts and each.state == "alive"
+    ]
+    require_level(
+        node, JobSpec(kind="service", name="job", argv=("true",), bundle=digest), min(levels, default=SUPPORTED_LEVEL)
+    )
+    user = caller_of_request(request).user
+    if user is not None and node.uploads.unsent(user, [digest]):  # the root would reveal the other digests
+        return {"missing": [digest], "durable": False, "node": node.node_id}
+    missing = await node.bundles.missing(digest, needs_space=True)
+    if user is not None and not missing:
+        missing = node.uploads.unsent(user, await node.bundles.in_thread(node.bundles.store.chunks_of, digest))
+        if not missing:
+            node.uploads.add_bundle(user, digest)
+    if not missing:
+        try:
+            return {"missing": [], "durable": await replicate(node, digest, {node.node_id}), "node": node.node_id}
+        except Refused:
+            # Serving the other node may have revealed corrupt chunks here.
+            await node.bundles.in_thread(node.bundles.store.verify, digest)
+            if not (missing := await node.bundles.missing(digest)):
+                if digest in needed_bundles(node.cluster.state):  # a repair: the leader adds a copy when it can
+                    return {"missing": [], "durable": True, "node": node.node_id}
+                raise
+    return {"missing": missing[:MISSING_LISTED_MAX], "durable": False, "node": node.node_id}
+
+
+@operation(
+    "POST",
+    "/v1/chunks/{digest}",
+    role="submit",
+    users="all",
+    agents=True,
+    jobs="siblings",
+    served_by="any_node",
+    raw_body=BINARY,
+    errors=(409, 507),
+    headers=UPLOAD_HEADERS,
+)
+async def store_chunk(request: Request) -> ChunkJson:
+    """Upload one chunk of a bundle to this node."""
+    bundles = node_of(request).bundles
+    await bundles.in_thread(bundles.store.write, _digest(request), body_of(request))
+    if (user := caller_of_request(request).user) is not None:
+        node_of(request).uploads.add_chunk(user, _digest(request))
+    return {"bytes": len(body_of(request))}
+
+
+@operation("GET", CHUNK_PATH, role="peer", served_by="any_node")
+async def peer_chunk(request: Request) -> Response:
+    """Return a verified chunk."""
+    bundles = node_of(request).bundles
+    try:
+        return Response(await bundles.in_thread(bundles.store.read, _digest(request)), media_type=BINARY)
+    except ChunksMissing:
+        raise NotFound("this node does not have the chunk", hint="ask another node") from None
+
+
+@operation("GET", BUNDLE_PATH, role="peer", served_by="any_node")
+async def peer_bundle(request: Request) -> Json:
+    """Return whether this node holds a whole bundle."""
+    return {"held": await is_held_here(node_of(request), _digest(request), fetch=False)}
+
+
+@operation("POST", BUNDLE_PATH, role="peer", served_by="any_node")
+async def peer_fetch_bundle(request: Request) -> Json:
+    """Fetch a bundle, from the caller first, and return whether it is complete yet."""
+    return {
+        "held": await is_held_here(node_of(request), _digest(request), fetch=True, source=request.scope["client"][0])
+    }
+
+
+@operation("GET", UPLOAD_PATH, role="peer", served_by="any_node")
+async def peer_upload(request: Request) -> Json:
+    """Return whether the user for whom the node asks has sent a whole bundle to this node."""
+    return {"uploaded": node_of(request).uploads.has_bundle(caller_of_request(request).name, _digest(request))}
+
+
+@operation("GET", NEEDED_PATH, role="peer")
+async def peer_needed_bundles(request: Request) -> Json:
+    """List the bundles that no node may evict."""
+    return {"bundles": needed_bundles(node_of(request).cluster.state)}
+
+
+def _digest(request: Request) -> str:
+    return checked_digest(request.path_params["digest"])

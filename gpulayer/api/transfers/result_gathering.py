@@ -1,0 +1,207 @@
+"""Gather one path of every task of a job from the nodes, as the frames that files/transfers/collection.py receives.
+
+The leader says which run has each task's result, every node lists its sandboxes of those runs, and then each node in
+turn sends its share in one stream.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+
+import msgspec
+import trio
+from msgspec import Struct
+from msgspec.structs import replace
+
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.access import not_own
+from gpulayer.api.http.caller import Caller
+from gpulayer.api.http.to_leader import ask_leader, ask_node
+from gpulayer.api.transfers.result_streams import ReadRequest, Sink, peer_head, read_from
+from gpulayer.core.job_ends import end_of
+from gpulayer.core.results import CollectionPlan, Kept, Source, choose, plan_of
+from gpulayer.core.views.resolve import resolve_job
+from gpulayer.model import ranges
+from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
+from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId, TokenId
+from gpulayer.model.jobs.job_end import JobEnd
+from gpulayer.model.jobs.session import Frame, Kind, task_frame
+from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes, has_exited_well
+
+PLAN_PATH = "/v1/local/results/plan"
+LIST_PATH = "/v1/local/results/list"
+# The names of this many sandboxes fit into a request.
+TASKS_PER_STREAM_MAX = 20_000
+# The text of this many indices fits into a frame.
+TASKS_PER_FRAME_MAX = 20_000
+NODES_AT_A_TIME_MAX = 32
+LIST_SECONDS_MAX = 25.0
+_threads = trio.CapacityLimiter(2)
+
+
+class PlanRequest(Struct, frozen=True):
+    job: str
+    owner: str = ""
+    user: str | None = None
+    """Set if only the jobs of this user's account may be read."""
+    agent: TokenId | None = None
+
+
+def plan_here(node: NodeFacade, asked: PlanRequest) -> CollectionPlan:
+    job = resolve_job(node.cluster.state, asked.job, asked.owner, asked.agent)
+    caller = Caller(role="submit" if asked.user is None else "user", name=asked.user or asked.owner, agent=asked.agent)
+    if not caller.may_enter(job):
+        raise not_own(caller, job.name, job.owner)
+    state = node.cluster.state
+    plan = plan_of(state, job)
+    ids = {run.job for run in plan.runs}
+    runs = (replace(run, end=end_of(state, state.jobs[run.job], ids)) if run.workdir else run for run in plan.runs)
+    return replace(plan, runs=tuple(runs))
+
+
+async def find_plan(node: NodeFacade, asked: PlanRequest) -> CollectionPlan:
+    if node.cluster.leads:
+        return plan_here(node, asked)
+    return msgspec.json.decode(await ask_leader(node, peer_head(PLAN_PATH, asked)), type=CollectionPlan)
+
+
+async def find_end(node: NodeFacade, job: JobId) -> JobEnd | None:
+    """Return None for a job that is live, and for a service."""
+    try:
+        return (await find_plan(node, PlanRequest(job))).runs[0].end
+    except Refused:
+        return None
+
+
+async def list_here(node: NodeFacade, jobs: frozenset[JobId]) -> list[Kept]:
+    sandboxes = node.replicas.supervisor.sandboxes
+    return await trio.to_thread.run_sync(_kept, sandboxes, jobs, limiter=_threads, abandon_on_cancel=True)
+
+
+def _kept(sandboxes: Sandboxes, jobs: frozenset[JobId]) -> list[Kept]:
+    found = []
+    for attempt in sandboxes.attempts_of(jobs):
+        last = next(reversed(sandboxes.runs(attempt)), None)
+        has_succeeded = last is not None and has_exited_well(last) and not last.marker.get("note", {}).get("setup")
+        found.append(Kept(attempt.replica.job, attempt.replica.index, attempt.attempt, has_succeeded))
+    return found
+
+
+async def successful_attempts(node: NodeFacade, replica: ReplicaId) -> list[AttemptId]:
+    kept, _ = await _list_everywhere(node, frozenset({replica.job}))
+    sandboxes = (each for of_node in kept.values() for each in of_node if each.index == replica.index)
+    return [AttemptId(replica, each.attempt) for each in sandboxes if each.has_succeeded]
+
+
+async def collect(
+    node: NodeFacade,
+    plan: CollectionPlan,
+    path: str,
+    sink: Sink,
+    *,
+    exclude: tuple[str, ...] = (),
+    present: Mapping[str, ranges.Ranges] | None = None,
+    any_outcome: bool = False,
+) -> None:
+    """Emit a tree or a problem for every task, except those that the receiver has from the same job."""
+    wanted = {index: run for run in plan.runs for index in ranges.members(run.succeeded)}
+    total = len(wanted) + ranges.count(plan.unsuccessful)
+    had = {index for index, run in wanted.items() if ranges.contains((present or {}).get(run.job, ()), index)}
+    jobs = {run.job: ranges.formatted(run.succeeded)[:200] for run in plan.runs if run.succeeded}
+    await sink.emit([Frame.of(Kind.PLAN, {"name": plan.name, "tasks": total, "present": len(had), "jobs": jobs})])
+    kept, silent = await _list_everywhere(node, frozenset(run.job for run in plan.runs))
+    chosen = choose(plan, kept, any_outcome=any_outcome)
+    if any_outcome:  # a failed task on a silent node is worth waiting for
+        placed = plan.runs[0].placed
+        wanted = {index: plan.runs[0] for index in placed if placed[index][1] in silent} | wanted
+    unsuccessful = (index for index in ranges.members(plan.unsuccessful) if index not in chosen and index not in wanted)
+    await _report(sink, unsuccessful, "no attempt has succeeded", "unsuccessful")
+    lost = defaultdict(list)
+    for index in wanted.keys() - chosen.keys() - had:
+        last = wanted[index].placed.get(index)
+        lost[tuple(why for id, why in silent.items() if last is None or last[1] == id)].append(index)
+    for whys, indices in lost.items():
+        problem = f"no reachable node has the sandbox ({'; '.join(whys[:3]) or 'it has expired'})"
+        await _report(sink, indices, problem, "unreachable" if whys else "expired")
+    by_node = defaultdict(list)
+    for index in sorted(chosen.keys() - had):
+        by_node[chosen[index].node].append(chosen[index])
+    ends: dict[str, JobEnd] = {run.job: run.end for run in plan.runs if run.end is not None}
+    for holder, sources in by_node.items():
+        for start in range(0, len(sources), TASKS_PER_STREAM_MAX):
+            await _read(node, holder, sources[start : start + TASKS_PER_STREAM_MAX], path, exclude, ends, sink)
+
+
+async def _list_everywhere(
+    node: NodeFacade, jobs: frozenset[JobId]
+) -> tuple[dict[NodeId, list[Kept]], dict[NodeId, str]]:
+    """Return the sandboxes of the nodes that respond, and the problem of each other node."""
+    kept = {node.node_id: await list_here(node, jobs)}
+    silent = {}
+    limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX)
+
+    async def ask(other: NodeId, name: str) -> None:
+        async with limit:
+            try:
+                with trio.fail_after(LIST_SECONDS_MAX):
+                    answer = await ask_node(node.peers, other, peer_head(LIST_PATH, jobs))
+                kept[other] = msgspec.json.decode(answer, type=list[Kept])
+            except NotFound:
+                silent[other] = f"{name} runs an older release"
+            except (GpulayerError, trio.TooSlowError, msgspec.DecodeError):
+                silent[other] = f"{name} does not respond"
+
+    async with trio.open_nursery() as nursery:
+        for seen in node.peers.table().nodes.values():
+            if seen.id != node.node_id and seen.state in ("alive", "suspect"):
+                nursery.start_soon(ask, seen.id, seen.name)
+            elif seen.id != node.node_id and seen.state != "left":
+                silent[seen.id] = f"{seen.name} is {seen.state_text}"
+    return kept, silent
+
+
+async def _read(
+    node: NodeFacade,
+    holder: NodeId,
+    sources: list[Source],
+    path: str,
+    exclude: tuple[str, ...],
+    ends: Mapping[str, JobEnd],
+    sink: Sink,
+) -> None:
+    """Emit one node's stream. If it breaks, report the tasks that it has not finished."""
+    workdirs: dict[str, str] = {each.attempt.replica.job: each.workdir for each in sources if each.workdir}
+    asked = ReadRequest(path, exclude, [str(each.attempt) for each in sources], workdirs, ends=ends)
+    finished = 0
+    is_emitting = False
+
+    def counted(frames: list[Frame]) -> None:
+        nonlocal finished, is_emitting
+        ends = (each.kind == Kind.EOF or (each.kind == Kind.TASK and each.fields(problem=str)[0]) for each in frames)
+        finished = finished + sum(map(bool, ends))
+        is_emitting = True
+        sink.take(frames)
+        is_emitting = False
+
+    try:
+        await read_from(node, holder, asked, sink._replace(take=counted))
+    except GpulayerError as error:
+        if is_emitting:
+            raise
+        seen = node.peers.table().nodes.get(holder)
+        problem = f"the copy from {seen.name if seen else holder} broke off: {error.message}"
+        await _report(
+            sink,
+            (each.attempt.replica.index for each in sources[finished:]),
+            problem,
+            "unreachable",
+            is_cut=isinstance(error, Unreachable),
+        )
+
+
+async def _report(sink: Sink, indices: Iterable[int], problem: str, code: str, *, is_cut: bool = False) -> None:
+    listed = sorted(indices)
+    for start in range(0, len(listed), TASKS_PER_FRAME_MAX):
+        tasks = ranges.formatted(ranges.of(listed[start : start + TASKS_PER_FRAME_MAX]))
+        await sink.emit([task_frame(tasks, problem=problem, code=code, is_cut=is_cut)])

@@ -1,0 +1,117 @@
+"""Collect one path from every task of a batch job, and serve the other nodes' part of that (result_gathering.py)."""
+
+from itertools import chain
+from typing import Annotated, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+from starlette.requests import Request
+from starlette.responses import Response
+
+from gpulayer.api.http.operations import Content, operation
+from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
+from gpulayer.api.sessions.copy_stream import CopyResponse, CopyStream, in_thread
+from gpulayer.api.transfers import result_gathering as results
+from gpulayer.api.transfers.result_streams import READ_PATH, ReadRequest, Sink, read_from
+from gpulayer.core.results import RUNS_MAX
+from gpulayer.files.transfers.resume_frames import read_held
+from gpulayer.model import ranges
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.ids import AttemptId, JobId, ReplicaId
+from gpulayer.model.jobs.session import MEDIA_TYPE, RESUME_HEADER
+from gpulayer.runtime.process.sandbox.sandboxes import attempt_id
+from gpulayer.wire.api.fields import Json, invalid
+from gpulayer.wire.api.schema import doc
+
+T = TypeVar("T")
+
+_INDICES = "^[0-9]{1,5}(?:-[0-9]{1,5})?(?:,[0-9]{1,5}(?:-[0-9]{1,5})?)*$"
+
+
+class PresentTasks(Struct, frozen=True):
+    job: Annotated[str, Meta(max_length=63)]
+    tasks: Annotated[str, Meta(pattern=_INDICES), doc("Ascending indices, such as 0-4,7.")]
+
+
+class CollectBody(Struct, frozen=True):
+    path: Annotated[str, Meta(max_length=4096), doc("Relative to each task's working directory.")]
+    exclude: Annotated[
+        tuple[Annotated[str, Meta(max_length=256)], ...],
+        Meta(min_length=0, max_length=64),
+        doc("Patterns of names or paths to skip."),
+    ] = ()
+    present: Annotated[
+        tuple[PresentTasks, ...],
+        Meta(min_length=0, max_length=RUNS_MAX),
+        doc("The tasks that the client already has, by the id of the job that they came from."),
+    ] = ()
+
+
+@operation(
+    "POST",
+    "/v1/jobs/{job}/collect",
+    role="submit",
+    users="own",
+    served_by="any_node",
+    is_duplex=True,
+    responses={200: Content(text=MEDIA_TYPE, description="The frames of a session.")},
+    errors=(404, 409),
+)
+async def collect_results(request: Request, body: CollectBody) -> Response:
+    """Copy a file or directory from the newest successful attempt of every task, across reruns."""
+    node = node_of(request)
+    caller = caller_of_request(request)
+    asked = results.PlanRequest(request.path_params["job"], caller.name, caller.user, caller.agent)
+    plan = await results.find_plan(node, asked)
+    if "\0" in body.path or ".." in body.path.split("/"):
+        raise invalid("path", "it leaves the working directory", "use a path below that directory")
+    present = {each.job: ranges.parsed(each.tasks) for each in body.present}
+    source = plan.runs[0].job if request.headers.get(RESUME_HEADER) else ""
+
+    async def work(stream: CopyStream) -> Json:
+        held = (await in_thread(lambda: read_held(chain.from_iterable(stream.batches())))).trees if source else {}
+        await results.collect(node, plan, body.path, Sink(stream.send, held), exclude=body.exclude, present=present)
+        return {}
+
+    first = AttemptId(ReplicaId(plan.runs[0].job, 0), 1)
+    text = f"copied {body.path[:200]!r} from every task"
+    node.replicas.report_access(first, "replica.copied_from", text, by=caller.name, is_frequent=False)
+    return CopyResponse(work, source)
+
+
+@operation("POST", results.PLAN_PATH, role="peer", raw_body="internal")
+async def peer_result_plan(request: Request) -> Response:
+    """Return the run that has the result of each task."""
+    return _encoded(results.plan_here(node_of(request), _decoded(request, results.PlanRequest)))
+
+
+@operation("POST", results.LIST_PATH, role="peer", served_by="any_node", raw_body="internal")
+async def peer_result_list(request: Request) -> Response:
+    """List this node's sandboxes of some jobs."""
+    return _encoded(await results.list_here(node_of(request), _decoded(request, frozenset[JobId])))
+
+
+@operation("POST", READ_PATH, role="peer", served_by="any_node", raw_body="internal", is_duplex=True)
+async def peer_result_read(request: Request) -> Response:
+    """Send one path of some of this node's sandboxes."""
+    asked = _decoded(request, ReadRequest)
+    if not all(map(attempt_id, asked.sandboxes)):
+        raise InvalidRequest("malformed peer request: a name is not a sandbox", hint="upgrade the older node")
+
+    async def work(stream: CopyStream) -> Json:
+        node = node_of(request)
+        await read_from(node, node.node_id, asked, Sink(stream.send))
+        return {}
+
+    return CopyResponse(work)
+
+
+def _decoded(request: Request, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(body_of(request), type=kind)
+    except msgspec.DecodeError as error:
+        raise InvalidRequest(f"malformed peer request: {error!s:.80}", hint="upgrade the older node") from error
+
+
+def _encoded(value: object) -> Response:
+    return Response(msgspec.json.encode(value), media_type="application/json")

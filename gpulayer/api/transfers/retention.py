@@ -1,0 +1,99 @@
+"""Keep a job's results, release them, and serve the nodes' requests about them (retention_requests.py)."""
+
+from typing import Annotated, TypeVar
+
+import msgspec
+from msgspec import Struct
+from starlette.requests import Request
+from starlette.responses import Response
+
+from gpulayer.api.http.access import not_for_agents
+from gpulayer.api.http.feature_gate import require_level
+from gpulayer.api.http.operations import BINARY, operation
+from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
+from gpulayer.api.transfers import pruned_files
+from gpulayer.api.transfers.retention_requests import (
+    KEEP_PATH,
+    LEFT_PATH,
+    PATH,
+    KeepQuery,
+    Query,
+    answer,
+    obstacles_to_keep,
+)
+from gpulayer.core.cluster.commands import KeepResults
+from gpulayer.core.disk.pruning import FilesQuery
+from gpulayer.core.views.resolve import resolve_job
+from gpulayer.model.errors import InvalidRequest, Refused
+from gpulayer.model.ids import JobId
+from gpulayer.wire.api.jobs import results_to_json
+from gpulayer.wire.api.responses.job_actions import KeptJson
+from gpulayer.wire.api.schema import doc
+
+T = TypeVar("T")
+
+
+class KeepBody(Struct, frozen=True):
+    kept: Annotated[bool, doc("False releases the results, whose retention then begins again.")] = True
+
+
+@operation("POST", "/v1/jobs/{job}/keep", role="submit", users="own", errors=(404, 409, 507))
+async def keep(request: Request, body: KeepBody) -> KeptJson:
+    """Keep a job and its results until they are released, even when a disk runs full."""
+    node = node_of(request)
+    job = resolve_job(node.cluster.state, request.path_params["job"])
+    if not body.kept and caller_of_request(request).agent is not None:
+        raise not_for_agents("release results, which its person may have kept")
+    command = KeepResults(job=job.id, kept=body.kept)
+    require_level(node, command, node.cluster.state.feature_level)
+    # Also a release asks the nodes, so that they survey their disks again.
+    obstacles = await obstacles_to_keep(node, job)
+    if obstacles and body.kept and not job.is_kept:
+        hint = "copy them with gpulayer job cp, or ask an admin to raise the limit with gpulayer policy set --max-kept"
+        raise Refused(f"the results of {job.name} are too large to keep: {obstacles[0]}", hint=hint)
+    await node.cluster.propose(command)
+    job = node.cluster.state.jobs.get(job.id, job)
+    return {"id": job.id, "name": job.name, "results": results_to_json(job.retention)}
+
+
+@operation("POST", PATH, role="peer", raw_body=BINARY)
+async def peer_retention(request: Request) -> Response:
+    """Describe the jobs of a node's sandboxes, or record that the node removes or releases results."""
+    return _encoded(await answer(node_of(request), _decoded(request, Query)))
+
+
+@operation("POST", KEEP_PATH, role="peer", served_by="any_node", raw_body=BINARY)
+async def peer_obstacle_to_keep(request: Request) -> Response:
+    """Say by how much a job's results on this node would exceed their owner's limit."""
+    query = _decoded(request, KeepQuery)
+    return _encoded(await node_of(request).disk.obstacle_to_keep(query.job, query.standing))
+
+
+@operation("POST", LEFT_PATH, role="peer", served_by="any_node", raw_body=BINARY)
+async def peer_check_left_files(request: Request) -> Response:
+    """Begin to search or delete the directories that some services have left on this node."""
+    node_of(request).disk.check_left_files(_decoded(request, list[JobId]))
+    return _encoded(True)
+
+
+@operation("GET", pruned_files.JOBS_PATH, role="peer", served_by="any_node")
+async def peer_pruned_jobs(request: Request) -> Response:
+    """List the pruned jobs that still have files on this node."""
+    return _encoded(await node_of(request).disk.pruned_jobs())
+
+
+@operation("POST", pruned_files.FILES_PATH, role="peer", served_by="any_node", raw_body=BINARY)
+async def peer_prune_files(request: Request) -> Response:
+    """Measure or delete the files of pruned jobs on this node."""
+    return _encoded(await node_of(request).disk.prune_files(_decoded(request, FilesQuery)))
+
+
+def _decoded(request: Request, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(body_of(request), type=kind)
+    except msgspec.DecodeError as error:
+        raise InvalidRequest(f"the query is malformed: {error}", hint="upgrade the asking node") from None
+
+
+def _encoded(value: object) -> Response:
+    return Response(msgspec.json.encode(value), media_type="application/json")

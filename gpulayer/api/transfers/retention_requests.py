@@ -1,0 +1,142 @@
+"""The requests about results between the nodes and the leader. api/transfers/retention.py serves them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+
+import msgspec
+import trio
+from msgspec import Struct
+from msgspec.structs import replace
+
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.to_leader import ask_leader
+from gpulayer.api.weights.weight_sets import ask
+from gpulayer.core.cluster.commands import (
+    AnnounceDisk,
+    Command,
+    KeepResults,
+    NoteEmptyJobs,
+    NoteLeftFiles,
+    ReleaseLeftFiles,
+    RemoveResults,
+)
+from gpulayer.core.disk.results import Standing, Standings
+from gpulayer.core.leader.jobs.forgetting import asks_if_empty
+from gpulayer.core.views.needed_files import needed_files
+from gpulayer.core.views.standings import standing_of
+from gpulayer.model.errors import GpulayerError, NotFound
+from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.features import level_of
+from gpulayer.wire.peer.messages import RequestHead
+
+PATH = "/v1/local/retention"
+KEEP_PATH = "/v1/local/retention/keep"
+LEFT_PATH = "/v1/local/retention/left"
+# Keeps a request far below the size limit of a body.
+JOBS_MAX = 10_000
+
+
+class Query(Struct, frozen=True, kw_only=True):
+    """A node's request to the leader."""
+
+    jobs: tuple[JobId, ...] = ()
+    removal: RemoveResults | None = None
+    release: KeepResults | None = None
+    empty: NoteEmptyJobs | None = None
+    announcement: AnnounceDisk | None = None
+    left: NoteLeftFiles | None = None
+    left_release: ReleaseLeftFiles | None = None
+    node: NodeId | None = None
+    """The node that asks about `jobs`."""
+
+    @property
+    def command(self) -> Command | None:
+        return self.removal or self.release or self.empty or self.announcement or self.left or self.left_release
+
+
+class Answer(Struct, frozen=True, kw_only=True):
+    standings: Standings = Standings()
+    is_recorded: bool = False
+    """False below the feature level of the query's command."""
+
+
+class KeepQuery(Struct, frozen=True):
+    """The leader's request to a node, before it keeps a job."""
+
+    job: JobId
+    standing: Standing
+
+
+async def standings_of(node: NodeFacade, jobs: Collection[JobId]) -> Standings:
+    """Raises GpulayerError."""
+    found: dict[JobId, Standing] = {}
+    ordered = list(jobs)
+    for start in range(0, len(ordered), JOBS_MAX):
+        query = Query(jobs=tuple(ordered[start : start + JOBS_MAX]), node=node.node_id)
+        found |= (await to_leader(node, query)).standings.jobs
+    return Standings(found)
+
+
+async def to_leader(node: NodeFacade, query: Query) -> Answer:
+    """Raises GpulayerError."""
+    if node.cluster.leads:
+        return await answer(node, query)
+    headers = (("content-type", "application/octet-stream"),)
+    body = msgspec.json.encode(query)
+    head = RequestHead(method="POST", path=PATH, query="", headers=headers, role="node", body=body)
+    try:
+        return msgspec.json.decode(await ask_leader(node, head), type=Answer)
+    except NotFound:
+        # The leader has an earlier release, so no job is kept.
+        return Answer(standings=Standings(dict.fromkeys(query.jobs, Standing())))
+
+
+async def answer(node: NodeFacade, query: Query) -> Answer:
+    if (command := query.command) is not None:
+        if node.cluster.state.feature_level < level_of(type(command).__name__):
+            return Answer()
+        await node.cluster.propose(command)
+        return Answer(is_recorded=True)
+    await node.cluster.read()
+    state = node.cluster.state
+    listed = (state.jobs[id] for id in query.jobs[:JOBS_MAX] if id in state.jobs)
+    needed = needed_files(state)
+    standings = {}
+    for job in listed:
+        standing = standing_of(state, job, needed.get(job.id, ()), query.node)
+        standings[job.id] = replace(standing, asks_if_empty=asks_if_empty(state, job))
+    return Answer(standings=Standings(standings))
+
+
+async def remind_of_left_files(node: NodeFacade, holder: NodeId, jobs: Collection[JobId]) -> None:
+    """On the leader: have a node compare these jobs' earlier directories with their records. Raises GpulayerError."""
+    if holder == node.node_id:
+        node.disk.check_left_files(jobs)
+    else:
+        await ask(node, holder, "POST", LEFT_PATH, bool, list(jobs)[:JOBS_MAX])
+
+
+async def obstacles_to_keep(node: NodeFacade, job: Job) -> list[str]:
+    """On the leader: ask every node, because the state does not say where all of an array's tasks have run."""
+    state = node.cluster.state
+    as_kept = replace(job, retention=replace(job.retention, kept_at_utc=node.cluster.time_utc()))
+    query = KeepQuery(job.id, standing_of(state, as_kept))
+    found = list[str]()
+
+    async def ask_one(id: NodeId, name: str) -> None:
+        with suppress(GpulayerError):  # such a node applies the limit at its next survey
+            if id == node.node_id:
+                obstacle = await node.disk.obstacle_to_keep(query.job, query.standing)
+            else:
+                obstacle = await ask(node, id, "POST", KEEP_PATH, str, query)
+            if obstacle:
+                found.append(f"on {name}, {obstacle}")
+
+    async with trio.open_nursery() as nursery:
+        for each in node.peers.table().nodes.values():
+            if each.state == "alive":
+                nursery.start_soon(ask_one, each.id, each.name)
+    return sorted(found)

@@ -1,0 +1,118 @@
+"""On the node that has a job's results: store one path of them as weights."""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+
+import trio
+from msgspec.structs import replace
+
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.transfers.inputs import fetch_one_result
+from gpulayer.api.transfers.result_gathering import PlanRequest, find_plan
+from gpulayer.core.results import CollectionPlan
+from gpulayer.files.serving.model_traits import is_of_tokenizer
+from gpulayer.files.transfers.tree_copy import explained
+from gpulayer.files.weights.training_checkpoints import STATE_FILE, candidates_in, lacks_final_model, none_is_usable
+from gpulayer.model import ranges
+from gpulayer.model.errors import InvalidRequest, NotFound
+from gpulayer.model.jobs.inputs import Input
+from gpulayer.model.meter import Meter
+from gpulayer.model.trees.job_paths import parse_job_path
+from gpulayer.model.trees.weights import key_of
+from gpulayer.runtime.weights.imports import remove_stray_links
+from gpulayer.wire.peer.weights import ImportOrder, ImportReport
+
+# What Trainer, Accelerate and DeepSpeed save in order to resume. It is not even read.
+_OPTIMIZER_STATE = ("global_step*[0-9]", "optimizer*.pt", "optimizer*.bin", "optimizer_[0-9]")
+_TRAINING_STATE = ("checkpoint-*[0-9]", *_OPTIMIZER_STATE)
+# A copy can only exclude. These match each name in a subdirectory that departs from the state file's at some letter.
+_BESIDE_STATE_FILES = tuple(f"*/{STATE_FILE[:at]}[!{letter}]*" for at, letter in enumerate(STATE_FILE))
+
+
+async def follow_import(node: NodeFacade, order: ImportOrder) -> ImportReport:
+    return await node.weight_imports.follow(order, partial(_import, node, order))
+
+
+async def _import(node: NodeFacade, order: ImportOrder) -> ImportReport:
+    source = parse_job_path(order.reference)
+    index = source.replica or 0
+    plan = await find_plan(node, PlanRequest(source.job, user=order.user))
+    runs = [replace(run, succeeded=ranges.of([index])) for run in plan.runs if ranges.contains(run.succeeded, index)]
+    if not runs:
+        raise NotFound(f"task {index} has not succeeded", hint=f"see `gpulayer job status {source.job}`")
+    plan = replace(plan, is_single=True, runs=tuple(runs), unsuccessful=())
+    importer = _Importer(node, order, plan)
+    async with importer.copy_of(source.path, _TRAINING_STATE if order.is_model else ()) as (copy, warnings):
+        try:
+            return replace(await node.weight_imports.store(order, copy), warnings=warnings)
+        except InvalidRequest:
+            if not order.is_model or not await trio.to_thread.run_sync(lacks_final_model, copy):
+                raise
+            if (report := await importer.store_a_checkpoint()) is None:
+                raise
+            return report
+
+
+class _Importer:
+    def __init__(self, node: NodeFacade, order: ImportOrder, plan: CollectionPlan) -> None:
+        self._node = node
+        self._order = order
+        self._plan = plan
+        self._source = parse_job_path(order.reference)
+
+    async def _store(self, path: str, *, tokenizer_from: Path) -> ImportReport:
+        async with self.copy_of(path, _TRAINING_STATE) as (copy, warnings):
+            await trio.to_thread.run_sync(_add_tokenizer, tokenizer_from, copy)
+            return replace(await self._node.weight_imports.store(self._order, copy), warnings=warnings)
+
+    async def store_a_checkpoint(self) -> ImportReport | None:
+        """Return None if the path has no checkpoints. Raises InvalidRequest if none is usable."""
+        source = self._source
+        problems: list[str] = []
+        async with self.copy_of(source.path, (*_BESIDE_STATE_FILES, *_OPTIMIZER_STATE)) as (outline, _):
+            await trio.to_thread.run_sync(remove_stray_links, outline)
+            for candidate in await trio.to_thread.run_sync(candidates_in, outline):
+                path = posixpath.normpath(f"{source.path}/{candidate.name}")
+                try:
+                    report = await self._store(path, tokenizer_from=outline)
+                except InvalidRequest as error:
+                    problems.append(f"{candidate.name} is unusable: {error.message}")
+                else:
+                    return replace(report, path=path, notes=(candidate.note(source.shown(self._plan.name), problems),))
+        if problems:
+            raise none_is_usable(problems)
+        return None
+
+    @asynccontextmanager
+    async def copy_of(self, path: str, exclude: tuple[str, ...]) -> AsyncIterator[tuple[Path, tuple[str, ...]]]:
+        """Yield a private copy, with the warnings about it. One that is interrupted stays, so that it can resume."""
+        node = self._node
+        wanted = Input(name=self._plan.name, path=path, job=self._source.job)
+        key = f"{self._order.waiting_job}.weights-{key_of(repr((self._order, path, exclude)))}"
+        async with node.restorer.store.arrivals.taken(key, Meter()) as arrival:
+            with explained("write", str(arrival.path)):
+                copy, notes = await fetch_one_result(node, arrival, wanted, self._plan, exclude)
+                try:
+                    yield copy, tuple(notes.warnings)
+                finally:
+                    with trio.CancelScope(shield=True):
+                        await trio.to_thread.run_sync(arrival.remove)
+
+
+def _add_tokenizer(output: Path, checkpoint: Path) -> None:
+    """Trainer saves a tokenizer in a checkpoint only if it was given one, and a script may save it beside them."""
+    remove_stray_links(checkpoint)
+    present = os.listdir(checkpoint)
+    if any(map(is_of_tokenizer, present)):
+        return
+    for file in output.iterdir():
+        belongs = is_of_tokenizer(file.name) or file.name.startswith(("chat_template.", "merges.txt"))
+        if belongs and file.is_file() and file.name not in present:
+            shutil.copyfile(file, checkpoint / file.name)

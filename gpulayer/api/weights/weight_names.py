@@ -1,0 +1,49 @@
+"""Find stored weights by the name that `model list` shows, or by the one that `serve` has printed. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from gpulayer.core.views.resolve import job_of_model
+from gpulayer.files.serving.gguf_choice import is_projector, quantization_of
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.serving.ollama_names import find_gguf
+from gpulayer.model.serving.plan_record import engine_of
+from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.trees.weights import Reference, parse_reference
+
+
+def references_named(state: ClusterState, stored: Sequence[str], name: str, owner: str) -> list[str]:
+    """Return those of the `stored` references that `owner` means. A short name never means another owner's upload."""
+    parsed = {text: parse_reference(text) for text in stored}
+    if listed := [text for text, found in parsed.items() if name in (text, found.name, f"hf://{found.name}")]:
+        return listed
+    if quantized := [text for text, found in parsed.items() if _is_quantization(found, name)]:
+        return quantized
+    if served := [text for text in _weights_of_model(state, name, owner) if text in parsed]:
+        return served
+    try:
+        repository, quantization = find_gguf(name, "name")
+    except InvalidRequest:
+        return []
+    pulled = references_named(state, stored, repository + (quantization and f":{quantization}"), owner)
+    return pulled if len(pulled) == 1 else []  # a name in Ollama's library means one file
+
+
+def _is_quantization(reference: Reference, name: str) -> bool:
+    """Return whether a reference has only the files of ORG/NAME:QUANTIZATION."""
+    repository, _, wanted = name.partition(":")
+    if not wanted or (reference.scheme, reference.name) != ("hf", repository):
+        return False
+    return {quantization_of(path) for path in reference.patterns if not is_projector(path)} == {wanted.upper()}
+
+
+def _weights_of_model(state: ClusterState, name: str, owner: str) -> tuple[str, ...]:
+    """Only a model's job knows a name from --model. Its weights are the model, then the adapters, then the engine."""
+    job = job_of_model(state, name, owner)
+    if job is None or job.owner != owner:
+        return ()
+    # A service with a GGUF adapter is named after the adapter, and that name must not delete the base model.
+    if engine_of(job.spec) == "llama.cpp" and any(" --lora " in word for word in job.spec.argv):
+        return job.spec.requirements.weights[1:2]
+    return job.spec.requirements.weights[:1]

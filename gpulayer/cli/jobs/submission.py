@@ -1,0 +1,388 @@
+"""Build a request from options or a job file, submit it, and follow the job.
+
+This module does not import cyclopts. commands/submit.py and plain_arguments.py both derive their options from `submit`.
+"""
+
+# No `from __future__ import annotations`: both parsers would evaluate each annotation as text, which is slow.
+import os
+from itertools import groupby
+from typing import TYPE_CHECKING, Any, Literal
+
+from msgspec.structs import replace
+
+from gpulayer.cli.argv import is_prompt
+from gpulayer.cli.connection import Connection
+from gpulayer.cli.errors import Interrupted, SubmitFailed
+from gpulayer.cli.gateway.urls import url_lines
+from gpulayer.cli.jobs.job_options import given_keys, request_from_keys
+from gpulayer.cli.jobs.preflight import warn_before_submit
+from gpulayer.cli.render import note, note_hint, pairs, print_json, print_line, refusal_lines
+from gpulayer.cli.transfers.upload_progress import UploadPrinter
+from gpulayer.client.calls import files_of
+from gpulayer.client.requests import JobRequest
+from gpulayer.client.sync import Client, Job, is_on_job_socket
+from gpulayer.model import ranges
+from gpulayer.model.access.headers import AGENT_PREFIX
+from gpulayer.model.errors import GpulayerError, InvalidRequest
+from gpulayer.model.jobs.declarations import OPTIONS
+from gpulayer.model.jobs.exposure import GROUPS
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.limits import REPLICAS_MAX
+from gpulayer.model.jobs.secret import variable_of
+from gpulayer.model.units import counted, format_bytes, parse_duration
+from gpulayer.system import console
+from gpulayer.system.host import IS_LINUX, needs_linux
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+    from gpulayer.cli.jobs.follow import FollowStart
+    from gpulayer.wire.api.jobs import ReasonJson
+    from gpulayer.wire.api.responses.explain import DryRunJson
+    from gpulayer.wire.api.responses.job_actions import SubmittedJson
+
+
+def submit(
+    *command: str,
+    service: bool = False,
+    begin: str | None = None,
+    cron: str | None = None,
+    timezone: str | None = None,
+    file: str | None = None,
+    target: Literal["remote", "local"] | None = None,
+    wait: str | None = None,
+    detach: bool = False,
+    dry_run: bool = False,
+    json: bool = False,
+    connection: Connection,
+    **options: Any,
+) -> int:
+    """Submit a batch job, which runs to completion, or a service, which is kept running.
+
+    For a service, the command returns when every replica is ready, and prints the job's id and one host:port per
+    replica, and on stderr the URL of an exposed service. For a batch, it shows the output and exits with the job's exit
+    code: 128+n for signal n, or 125 if there is none. Ctrl-C leaves the job running, except with --target local.
+    With -it, the batch runs in a terminal, and Ctrl-C cancels it while it is queued.
+
+    Parameters
+    ----------
+    command
+        The program and its arguments. No shell interprets them.
+    service
+        Keep it running. Without this option, the job is a batch that runs to completion.
+    begin
+        Keep the job out of the queue until this time, such as 22:00, 2027-03-01T06:00 or +2h.
+    cron
+        Create a schedule that runs the batch at these times, such as "30 2 * * *" or @daily.
+    timezone
+        The time zone of --cron and --begin, such as Europe/Berlin. Default: UTC with --cron, else this machine's.
+    file
+        Read the job from a TOML file, whose keys are the option names and `command`. Options given here override it.
+    target
+        remote submits to a daemon. local runs the job here in the foreground, and Ctrl-C stops it. Default: remote if a
+        daemon is configured or running, else local.
+    wait
+        Wait up to this long, such as 5m, for a service to be ready or a batch to end. On a timeout, exit with 124 and
+        leave the job running; with --target local, stop it.
+    detach
+        Print the job's id and return.
+    dry_run
+        Show where the job would be placed and why other nodes refuse it, without submitting.
+    json
+        Print JSON.
+    """
+    keys = given_keys({**options, "command": command, "service": service})
+    keys |= given_keys({"begin": begin, "cron": cron, "timezone": timezone})
+    if file is not None:
+        from gpulayer.cli.jobs.job_file import with_file
+
+        keys = with_file(file, keys, takes_times=True)
+    if keys.keys() & {"begin", "cron", "timezone"}:
+        from gpulayer.cli.jobs.later import submit_later
+
+        if target == "local" or wait is not None:
+            hint = "remove it; gpulayer job wait waits for a job"
+            raise InvalidRequest(f"--{'wait' if wait else 'target local'} cannot be used with a later start", hint=hint)
+        return submit_later(keys, connection, submit_request, dry_run=dry_run, json=json)
+    is_attached_batch = not keys.get("service") and not detach and not dry_run
+    try:
+        if is_attached_batch and json:
+            raise InvalidRequest("--json cannot be used with an attached batch", hint="add --detach")
+        wait_seconds, request = wait_seconds_of(wait, detach=detach), request_from_keys(keys)
+        request = _for_terminal(request, is_attached=is_attached_batch)
+        client = None if is_local(target, connection, detach=detach) else connection.client()
+        return submit_request(request, connection, client, wait_seconds, detach=detach, dry_run=dry_run, json=json)
+    except GpulayerError as error:
+        raise SubmitFailed(error, is_attached_batch=is_attached_batch) from error
+
+
+def _for_terminal(request: JobRequest, *, is_attached: bool) -> JobRequest:
+    """Give an interactive job this terminal's type. Suggest -it for a command that only shows a prompt."""
+    spec = request.spec
+    term = console.term()
+    if spec.interactive and term and "TERM" not in dict(spec.env):
+        return replace(request, spec=replace(spec, env=tuple(sorted((*spec.env, ("TERM", term))))))
+    if len(spec.argv) == 1 and is_prompt(spec.argv) and is_attached and not spec.interactive and console.is_terminal(0):
+        note(f"note: {spec.argv[0]} has no input, so it exits at once; for a prompt, use gpulayer submit -it")
+    return request
+
+
+def wait_seconds_of(wait: str | None, *, detach: bool) -> float | None:
+    if detach and wait is not None:
+        raise InvalidRequest("--wait and --detach cannot be combined", hint="remove one of them")
+    return None if wait is None else parse_duration(wait, "wait")
+
+
+def submit_request(
+    request: JobRequest,
+    connection: Connection,
+    client: Client | None,
+    wait_seconds: float | None,
+    *,
+    detach: bool,
+    json: bool,
+    dry_run: bool = False,
+    follow_start: "FollowStart | None" = None,
+    begin: "datetime | None" = None,
+) -> int:
+    """Without a `client`, the job runs locally."""
+    if client is None:
+        return _submit_locally(request, connection, wait_seconds, dry_run=dry_run, json=json, follow_start=follow_start)
+    client.on_upload = UploadPrinter()
+    _check_workdir(request, is_local=client.is_local)
+    warn_before_submit(request, client)
+    if request.spec.reuse is not None and request.spec.kind == "batch":
+        note(
+            f"note: the next job or task with --reuse {request.spec.reuse} takes over this directory, with its results"
+        )
+    if dry_run:
+        _check_bundle(request)
+        return print_dry_run(client.dry_run(request), json=json)
+    response = _submitted(client, request, begin)
+    job = Job(client, response["id"], response["name"])
+    if not detach and is_on_job_socket(client):
+        from gpulayer.cli.sbatch.submit_in_job import wait_for_exit
+
+        _print_warning(response.get("warning"))
+        return wait_for_exit(job, wait_seconds)
+    if not detach and request.spec.kind == "batch" and not request.spec.interactive:
+        # This command may be killed while the job goes on, and then nothing else would have named the job.
+        note(f"gpulayer: submitted as {job.name} ({job.id})")
+    if not detach:
+        print_notes(response)
+    if request.spec.interactive and not detach:
+        return _follow_in_terminal(client, job, wait_seconds)
+    if not detach and (warning := response.get("warning")) and not _is_shown_while_waiting(warning, request.spec):
+        _print_warning(warning)
+    if follow_start is not None and not detach:
+        follow_start(client, job)
+        return 0
+    code = print_detached(response, json=json) if detach else _follow(job, request, wait_seconds, json=json)
+    if request.spec.interactive:
+        note(f"note: attach within 15m of its start, or it is stopped: gpulayer job attach {job.name}")
+    if request.spec.is_exposed and begin is None:
+        for line in url_lines(job, wait=True):
+            note(line)
+    return code
+
+
+def is_local(target: Literal["remote", "local"] | None, connection: Connection, *, detach: bool) -> bool:
+    if target == "local" and not IS_LINUX:
+        raise needs_linux("--target local")
+    if target == "local" and connection.url:
+        raise InvalidRequest("--url and --target local cannot be combined", hint="remove one of them")
+    if target == "local" and detach:
+        raise InvalidRequest(
+            "--detach and --target local cannot be combined, because nothing would supervise the job",
+            hint="start a daemon with `gpulayer up`, or remove one of the options",
+        )
+    if target == "local" and connection.token:
+        raise InvalidRequest("--token and --target local cannot be combined", hint="remove one of them")
+    is_agent = (connection.token or os.environ.get("GPULAYER_TOKEN", "")).strip().startswith(AGENT_PREFIX)
+    if target == "local" and is_agent:
+        raise InvalidRequest("a local run would bypass the limits of an agent's token", hint="remove --target local")
+    if target == "local":
+        return True
+    if connection.finds_a_daemon() or target == "remote" or detach or is_agent:
+        return False
+    from gpulayer.client.address import UnixSocket
+    from gpulayer.client.discovery import find_address
+    from gpulayer.client.http_common import login_hint
+    from gpulayer.client.system_daemon import no_access
+
+    address = find_address(connection.url, connection.data_dir, os.environ)
+    if isinstance(address, UnixSocket) and (refusal := no_access(address.path)):
+        refusal.hint += "; --target local runs the job here without a daemon"
+        raise refusal
+    note(f"no daemon is running, so the job runs in the foreground; `gpulayer up` starts one{login_hint()}")
+    return True
+
+
+def _submit_locally(
+    request: JobRequest,
+    connection: Connection,
+    wait_seconds: float | None,
+    *,
+    dry_run: bool,
+    json: bool,
+    follow_start: "FollowStart | None",
+) -> int:
+    from gpulayer.cli.jobs.local_run import local_client, run_locally
+
+    if request.spec.secrets:
+        variable = variable_of(request.spec.secrets[0])
+        raise InvalidRequest(
+            "--secret needs a daemon, because a local run has no stored secrets",
+            hint=f"start one with `gpulayer up`, or export {variable} and use --env {variable}",
+        )
+    if request.spec.uses:
+        message = "--uses needs a daemon, because a local run has no models"
+        raise InvalidRequest(message, hint="start one with `gpulayer up`, and serve the model there")
+    _check_workdir(request, is_local=True)
+    if request.spec.is_exposed:
+        if follow_start is None:
+            note("note: a local run has no gateway, so the service is neither exposed nor autoscaled")
+        request = replace(request, spec=_without_gateway(request.spec))
+    if request.spec.reuse is not None:
+        note("note: --reuse has no effect, because each local run has a new sandbox; --workdir shares files")
+    for name in ("node", "on_nodes", "exclude_node", "singleton"):
+        if (option := OPTIONS[name]).value_in(request.spec):
+            note(f"note: --{option.cli} has no effect, because a local run uses this machine")
+            request = replace(request, spec=replace(request.spec, **{name: option.default}))
+    if dry_run:
+        _check_bundle(request)
+        with local_client(connection, needs_engine=request.spec.image is not None) as client:
+            return print_dry_run(client.dry_run(request), json=json)
+    return run_locally(connection, request, wait_seconds, json=json, follow_start=follow_start)
+
+
+def _without_gateway(spec: JobSpec) -> JobSpec:
+    """Reset the gateway and autoscaling options. The replica count is one that autoscaling would have allowed."""
+    defaults = {name: each.default for name, each in OPTIONS.items() if each.group in GROUPS}
+    replicas = min(max(spec.replicas, spec.min_replicas or 1), spec.max_replicas or REPLICAS_MAX)
+    return replace(spec, replicas=replicas, **defaults)
+
+
+def _submitted(client: Client, request: JobRequest, begin: "datetime | None") -> "SubmittedJson":
+    try:
+        return client.submit_document(request, begin=begin)
+    except KeyboardInterrupt:
+        raise Interrupted(
+            f"interrupted before the daemon confirmed the job {request.spec.name}",
+            hint="it may have been submitted; see gpulayer job list",
+        ) from None
+
+
+def print_detached(response: "SubmittedJson", *, json: bool) -> int:
+    if json:
+        print_json(response)
+    else:
+        print_line(response["id"])
+    _print_warning(response.get("warning"))
+    print_notes(response)
+    return 0
+
+
+def print_notes(response: "SubmittedJson") -> None:
+    for text in response.get("notes", ()):  # absent before 0.7.0
+        note(f"note: {text}")
+
+
+def _follow(job: Job, request: JobRequest, wait_seconds: float | None, *, json: bool) -> int:
+    try:
+        from gpulayer.cli.jobs.follow import until_ended, until_ready
+
+        if request.spec.kind == "batch":
+            tasks = ranges.count(request.spec.task_indices) or None
+            return until_ended(job, wait_seconds, replicas=request.spec.replicas, tasks=tasks)
+        until_ready(job, wait_seconds, restarts_forever=_restarts_forever(request), json=json)
+        return 0
+    except KeyboardInterrupt:
+        # The job was accepted, but following it had not begun.
+        from gpulayer.cli.jobs.follow import left_running
+
+        raise left_running(job) from None
+
+
+def _follow_in_terminal(client: Client, job: Job, wait_seconds: float | None) -> int:
+    try:
+        from gpulayer.cli.jobs.terminal_job import TerminalJob  # while the job starts
+    except KeyboardInterrupt:
+        job.cancel()
+        raise
+    return TerminalJob(client, job, is_new=True).follow(wait_seconds)
+
+
+def _restarts_forever(request: JobRequest) -> bool:
+    return request.spec.max_restarts is None and request.spec.restart == "always"
+
+
+def _is_shown_while_waiting(warning: "ReasonJson", spec: JobSpec) -> bool:
+    """Return whether following the job shows this warning anyway."""
+    if warning["code"] == "dependency_failed":
+        return False
+    if warning["code"] == "blocked":
+        return not (spec.dependencies or spec.singleton)  # a job has an outlook only once it is in the queue
+    # The reason of a waiting rank does not tell that its gang or group lacks nodes, and so would wait forever.
+    return not (spec.nodes and warning["code"] == "no_capacity")
+
+
+def _print_warning(reason: "ReasonJson | None") -> None:
+    """Print the response's warning, such as why the job cannot start until a user intervenes."""
+    if reason:
+        waits = "" if reason["code"] in ("never_fits", "blocked", "dependency_failed") else "the job is waiting: "
+        note(f"warning: {waits}{reason['text']}")
+        note_hint(reason["hint"])
+
+
+def _check_bundle(request: JobRequest) -> None:
+    """Read the files as a submit would, and describe them. Raises InvalidRequest if a submit would refuse them."""
+    if (source := files_of(request)) is None or source.script is not None:
+        return
+    from gpulayer.files.transfers.bundle_pack import PackedBundle
+    from gpulayer.files.transfers.bundle_scan import largest_files, scan
+
+    entries = scan(source.directory)
+    PackedBundle(source.directory, entries)
+    files = sum(entry.kind != "directory" for entry in entries)
+    size = sum(entry.size for entry in entries)
+    largest = f"; largest: {largest_files(entries)}" if size else ""
+    note(f"bundle: {counted(files, 'file')}, {format_bytes(size)}, not uploaded{largest}")
+
+
+def print_dry_run(found: "DryRunJson", *, json: bool) -> int:
+    """Print a dry run. Returns 0 if the job fits, and otherwise 1, without an error message."""
+    if json:
+        print_json(found)
+        _print_warning(found.get("warning"))
+        return 0 if found["fits"] else 1
+    for _, group in groupby(found["replicas"], key=lambda each: (each["node"], each["devices"], each["refusals"])):
+        first, *others = group
+        indexes = f"{first['index']}-{others[-1]['index']}" if others else first["index"]
+        devices = ",".join(device["uuid"] for device in first["devices"])
+        # A node on which the job would preempt is the one that it would get. The summary names the victims.
+        cleared = next((each["node"] for each in first["refusals"] if each["code"] == "preempting"), None)
+        print_line(pairs(replica=indexes, node=first["node"] or cleared or "none", devices=devices or None))
+        for line in refusal_lines([] if cleared else first["refusals"]):
+            print_line(f"  {line}")
+    print_line(found["summary"])
+    outlook = found.get("outlook")  # absent before 0.4.0
+    if outlook is not None and outlook["start"] != "now":
+        from gpulayer.cli.scheduling.outlook import outlook_lines
+
+        for line in outlook_lines(outlook):
+            print_line(line)
+    if (warning := found.get("warning")) and not (outlook and outlook["hint"]):
+        note_hint(warning["hint"])
+    return 0 if found["fits"] else 1
+
+
+def _check_workdir(request: JobRequest, *, is_local: bool) -> None:
+    if request.bundle is not None and not os.path.isdir(request.bundle.directory):
+        raise InvalidRequest(
+            f"bundle: {request.bundle.directory} is not a directory", hint="check the path", field="bundle"
+        )
+    workdir = request.spec.workdir
+    if workdir is not None and is_local and request.spec.image is None and not os.path.isdir(workdir):
+        what = "is not a directory" if os.path.exists(workdir) else "does not exist"
+        raise InvalidRequest(f"workdir: {workdir} {what}", hint="create it, or omit --workdir to use a sandbox")

@@ -1,0 +1,105 @@
+"""Apply the beginning and the end of an agent's token. model/access/agents.py has its states."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster import commands as cmd
+from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
+from gpulayer.core.cluster.jobs.job_control import stop_jobs
+from gpulayer.model.access.agents import AGENTS_MAX, END_TEXTS, PER_OWNER_MAX, Agent
+from gpulayer.model.ids import TokenId
+from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.state.cluster import ClusterState, Job, Token
+
+# A cancellation has up to three events, and an entry keeps 1,000.
+JOBS_PER_ENTRY = 250
+
+
+def create_agent(state: ClusterState, command: cmd.CreateAgent) -> Applied:
+    id = command.token
+    owner = command.owner
+    if id in state.tokens or id in state.join_tokens or id in state.agents:
+        return rejected(state, "refused", f"token id {id} is already in use", "create the token again")
+    if _has_lost_login(state, command.agent):
+        return rejected(state, "refused", f"the token {command.agent.login} has just been revoked")
+
+    room = _with_room_for(state, owner)
+    if len(_agents_of(room, owner)) >= PER_OWNER_MAX:
+        message = f"{owner} has {PER_OWNER_MAX} tokens for agents, which is the limit"
+        return rejected(state, "refused", message, "revoke one; gpulayer token list shows them")
+    if len(room.agents) >= AGENTS_MAX:
+        message = f"the cluster has {AGENTS_MAX} tokens for agents, which is the limit"
+        return rejected(state, "refused", message, "ask an admin to revoke some")
+    token = Token(
+        id=id,
+        role="agent",
+        digest=command.digest,
+        label=command.label,
+        user=owner,
+        created_at_utc=state.time_utc,
+        expires_at_utc=command.expires_at_utc,
+    )
+    created = replace(room, tokens={**room.tokens, id: token}, agents={**room.agents, id: command.agent})
+    event = event_of(state, "token.created", f"token {id} with role agent created for {owner}")
+    return Applied(state=created, result=Accepted(), events=(event,))
+
+
+def _agents_of(state: ClusterState, owner: str) -> list[Token]:
+    return [token for token in state.tokens.values() if token.role == "agent" and token.user == owner]
+
+
+def _with_room_for(state: ClusterState, owner: str) -> ClusterState:
+    """At the limit, the owner's oldest token that has ended makes way."""
+    own = _agents_of(state, owner)
+    ended = [token for token in own if state.agents[token.id].has_ended]
+    if len(own) < PER_OWNER_MAX or not ended:
+        return state
+    return _without(state, min(ended, key=lambda token: (token.created_at_utc, token.id)).id)
+
+
+def jobs_to_cancel(state: ClusterState, id: TokenId) -> list[Job]:
+    """Newest first, so that no job fails because one that it waits for was cancelled."""
+    jobs = [job for job in state.live_jobs() if job.agent == id and job.stopping is None]
+    return sorted(jobs, key=lambda job: job.submitted_at_index, reverse=True)
+
+
+def end_agent(state: ClusterState, command: cmd.EndAgent) -> Applied:
+    id = command.token
+    agent = state.agents.get(id)
+    if agent is None or agent.has_ended:
+        return rejected(state, "refused", f"token {id} has ended already")
+    cause = agent.end or command.cause
+    text = f"the agent's token {id} {END_TEXTS[cause]}"
+    events = () if agent.end else (event_of(state, "agent.ended", text, data=(("token", id), ("cause", cause))),)
+    jobs = tuple(job.id for job in jobs_to_cancel(state, id))
+    agent = replace(agent, end=cause, has_ended=len(jobs) <= JOBS_PER_ENTRY)
+    tokens = {key: token for key, token in state.tokens.items() if token.agent != id}
+    state = replace(state, tokens=tokens, agents={**state.agents, id: agent})
+    stopped = stop_jobs(state, cmd.StopJobs(jobs=jobs[:JOBS_PER_ENTRY], reason=Reason(code="cancelled", text=text)))
+    return replace(stopped, events=(*events, *stopped.events))
+
+
+def forget_agent(state: ClusterState, command: cmd.ForgetAgent) -> Applied:
+    agent = state.agents.get(command.token)
+    if agent is None or not agent.has_ended:
+        return rejected(state, "refused", f"token {command.token} has not ended, or is gone")
+    return Applied(state=_without(state, command.token), result=Accepted())
+
+
+def _without(state: ClusterState, id: TokenId) -> ClusterState:
+    tokens = {key: token for key, token in state.tokens.items() if key != id}
+    return replace(state, tokens=tokens, agents={key: agent for key, agent in state.agents.items() if key != id})
+
+
+def followed(before: ClusterState, after: ClusterState) -> ClusterState:
+    """Revoke an agent's token with its creator's login, and its keys with it. Many commands remove tokens."""
+    if not after.agents or after.tokens is before.tokens:
+        return after
+    revoked = {id for id, agent in after.agents.items() if id not in after.tokens or _has_lost_login(after, agent)}
+    tokens = {id: token for id, token in after.tokens.items() if id not in revoked and token.agent not in revoked}
+    return after if len(tokens) == len(after.tokens) else replace(after, tokens=tokens)
+
+
+def _has_lost_login(state: ClusterState, agent: Agent) -> bool:
+    return agent.login is not None and agent.login not in state.tokens

@@ -1,0 +1,50 @@
+"""Keep the warnings that nodes report when an attempt starts, such as that its code has changed since the submit.
+
+A sweep may have 100,000 tasks, so equal warnings become one. Beyond the limits, a warning covers too many tasks rather
+than too few.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Applied, rejected
+from gpulayer.core.cluster.commands import WarnJob
+from gpulayer.core.cluster.jobs.termination import finish
+from gpulayer.model import ranges
+from gpulayer.model.jobs.warnings import TEXT_LENGTH_MAX, JobWarning, KeptCode
+from gpulayer.model.state.cluster import ClusterState, Job
+
+TEXTS_PER_CODE_MAX = 4
+RANGES_MAX = 32
+_OTHER_TEXT = "a further warning of this kind is at the start of the log"
+
+
+def warn_job(state: ClusterState, command: WarnJob) -> Applied:
+    job = state.jobs.get(command.job)
+    if job is None or not job.is_live:
+        return rejected(state, "refused", f"job {command.job} has ended")
+    return finish(state, with_warning(job, command.code, command.text, command.replica), ())
+
+
+def with_warning(job: Job, code: KeptCode, text: str, replica: int) -> Job:
+    text = text[:TEXT_LENGTH_MAX]
+    known_texts = [each.text for each in job.warnings if each.code == code]
+    if text not in known_texts and len(known_texts) >= TEXTS_PER_CODE_MAX:
+        text = _OTHER_TEXT
+
+    warnings = {(each.code, each.text): each for each in job.warnings}
+    earlier = warnings.get((code, text))
+    replicas = earlier.replicas if earlier else ()
+    if not ranges.contains(replicas, replica):
+        replicas = ranges.toggled(replicas, replica)
+    if len(replicas) > 2 * RANGES_MAX:
+        replicas = _without_smallest_gap(replicas)
+    warnings[code, text] = JobWarning(code=code, text=text, replicas=replicas)
+    return replace(job, warnings=tuple(warnings.values()))
+
+
+def _without_smallest_gap(bounds: ranges.Ranges) -> ranges.Ranges:
+    ends = range(1, len(bounds) - 1, 2)
+    end = min(ends, key=lambda place: bounds[place + 1] - bounds[place])
+    return (*bounds[:end], *bounds[end + 2 :])

@@ -1,0 +1,98 @@
+"""Requeue a replica that its host has stopped: the disk was about to run full, the host went down, or a GPU broke.
+
+This is no failure of the replica. But one that writes without end would fill one disk after another, and one may crash
+every host. A service therefore waits longer after each move, and a batch replica fails after MOVES_MAX.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Applied, event_of
+from gpulayer.core.cluster.commands import ReplicaEnded
+from gpulayer.core.cluster.instances import (
+    MOVES_MAX,
+    failed_on,
+    node_name,
+    released_event,
+    running,
+    stopped_there,
+    with_replica,
+    without_instance,
+)
+from gpulayer.core.cluster.jobs.gangs import regrouped
+from gpulayer.core.cluster.jobs.termination import finish
+from gpulayer.core.cluster.services.updates import failure_of_update
+from gpulayer.model.ids import AttemptId, ReplicaId
+from gpulayer.model.jobs.replica import BY_SHUTDOWN, Assignment, Reason
+from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.event import Event
+from gpulayer.model.state.features import level_of
+
+_DISK_LEVEL = level_of("RemoveResults")
+_REBOOT_LEVEL = level_of("Job.interruptions")
+# By the number of recent moves.
+DELAY_SECONDS = (0.0, 5.0, 60.0, 600.0)
+
+
+def requeued(state: ClusterState, command: ReplicaEnded) -> Applied | None:
+    """Return None if the reported end stands."""
+    exit = command.outcome.exit
+    filled_disk = command.filled_disk and state.feature_level >= _DISK_LEVEL
+    host_went_down = exit is not None and exit.is_by_host and state.feature_level >= _REBOOT_LEVEL
+    gpu_broke = command.outcome.reason.code == "gpu_broken" and state.feature_level >= _REBOOT_LEVEL
+    if not filled_disk and not host_went_down and not gpu_broke:
+        return None
+    found = running(state, AttemptId(ReplicaId(command.job, command.replica), command.attempt))
+    if found is None:
+        return None
+    job, replica, instance = found
+    is_blameless = not filled_disk and exit is not None and exit.ended_by == BY_SHUTDOWN
+    has_moves_left = is_blameless or len(replica.failed_nodes(state.time_utc)) < MOVES_MAX
+    is_free_retry = gpu_broke and has_moves_left and job.spec.retries > 0
+    if not is_free_retry and not _may_run_again(job, replica, instance, has_moves_left=has_moves_left):
+        return None
+    if not filled_disk and job.spec.kind == "service":
+        return None  # its restart policy has ended it
+
+    node = node_name(state, instance.node)
+    cause = command.outcome.reason
+    # This code tells a repeated report of the attempt from a new outcome.
+    replica = stopped_there(replica, instance, Reason(code="retrying", text=f"{cause.text} ({node})"))
+    if not is_free_retry and not _expects_interruptions(job):
+        replica = replace(replica, losses=replica.losses + 1)
+    if filled_disk:
+        if not job.spec.stateful:
+            replica = replace(replica, directory=None)  # with those files, it would be killed again at once
+        delay = DELAY_SECONDS[min(len(replica.failed_nodes(state.time_utc)), len(DELAY_SECONDS) - 1)]
+        if delay and replica.assignment is None:
+            replica = replace(replica, retry_at_utc=state.time_utc + delay, last_failure=cause)
+        kind = "replica.relocated"
+        then = f"waiting for disk space on {node}" if job.spec.stateful else f"moving from {node} to another node"
+        text = f"{then}: {cause.text}"
+    else:
+        kind = "replica.interrupted"
+        text = f"back in the queue: {cause.text} ({node})"
+    if not is_blameless:
+        replica = failed_on(replica, instance.node, state.time_utc)
+    job = regrouped(with_replica(job, replica))
+
+    text = f"{job.name}.{replica.index}: {text}"
+    data = (("attempt", str(instance.attempt)), ("reason", cause.code))
+    events: tuple[Event, ...] = (event_of(state, kind, text, job=job.id, replica=replica.index, node=node, data=data),)
+    if command.released:
+        job = with_replica(job, without_instance(job.replica(replica.index), instance.attempt))
+        events += (released_event(state, job, instance),)
+    return finish(state, job, events)
+
+
+def _may_run_again(job: Job, replica: Replica, instance: Assignment, *, has_moves_left: bool) -> bool:
+    if job.spec.kind == "service":
+        # A new revision that fills one disk after another is rolled back.
+        return has_moves_left or not failure_of_update(job, instance)
+    # Any other batch replica fails, because it must not be executed twice (P4). Its --retries still apply.
+    return has_moves_left and (_expects_interruptions(job) or replica.losses < job.spec.retry_max_attempts)
+
+
+def _expects_interruptions(job: Job) -> bool:
+    return job.spec.kind == "service" or job.spec.preemptible or job.spec.can_resume

@@ -1,0 +1,50 @@
+"""Warn about a job whose GPUs are unused, and end or park it. core/leader/scheduling/idle_gpus.py decides when."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
+from gpulayer.core.cluster.commands import ReportIdleGpus
+from gpulayer.core.cluster.instances import running, with_job, withdraw_all
+from gpulayer.core.cluster.jobs.termination import finish
+from gpulayer.core.cluster.services.scaling import cancel_task, without_replicas
+from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.scheduling.pool import idle_timeout_seconds
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.units import format_duration
+
+
+def report(state: ClusterState, command: ReportIdleGpus) -> Applied:
+    found = running(state, command.attempt)
+    if found is None or not (limit := idle_timeout_seconds(found[0], state.policy)):
+        return rejected(state, "refused", f"instance {command.attempt} is not running with an idle timeout")
+    job = found[0]
+    index = found[1].index
+    if command.stops_in_seconds > 0:
+        name, task = (job.name, None) if job.tasks is None else (f"{job.name}.{index}", index)
+        idle = format_duration(max(0.0, command.idle_seconds))
+        left = format_duration(command.stops_in_seconds)
+        fate = "is parked" if job.spec.stateful else "ends"
+        text = f"the GPUs of {name} have been unused for {idle}; it {fate} in {left} unless it uses them"
+        event = event_of(state, "job.idle_warning", text, job=job.id, replica=task)
+        return Applied(state=state, result=Accepted(job=job.id, name=job.name), events=(event,))
+    if command.idle_seconds < limit:
+        return rejected(state, "refused", f"the idle timeout of {job.name} was raised")
+    if job.spec.stateful:
+        return _park(state, job, limit)
+    why = Reason(code="idle_timeout", text=f"cancelled because its GPUs were unused for {format_duration(limit)}")
+    if job.tasks is not None:
+        return cancel_task(state, job, index, why)
+    return finish(state, *withdraw_all(state, job, Outcome(result="cancelled", reason=why), why))
+
+
+def _park(state: ClusterState, job: Job, limit_seconds: float) -> Applied:
+    why = Reason(code="idle_timeout", text=f"its GPUs were unused for {format_duration(limit_seconds)}")
+    emptied = without_replicas(state, job, [replica.index for replica in job.wanted], why)
+    job = emptied.state.jobs[job.id]
+    # Every replica records the cause, also one that was scaled away before. Resuming clears at least one record.
+    replicas = tuple(replace(each, outcome=Outcome(result="cancelled", reason=why)) for each in job.replicas)
+    parked = replace(job, replicas=replicas, is_parked=True, is_idle=False)
+    event = event_of(state, "job.parked", f"{job.name} is parked with its files, because {why.text}", job=job.id)
+    return replace(emptied, state=with_job(emptied.state, parked), events=(*emptied.events, event))

@@ -1,0 +1,167 @@
+"""Record each service replica's most recent working directory, and decide which directory a new instance gets.
+
+    the replica                      its new instance gets
+    is --stateful                    its directory, always. It is bound to that node (model/state/hosts.py).
+    may have files of its own        its directory, if it starts on the same node and in the same revision
+    has a user's `next_start`        the directory that the user has named, or an empty one
+    keeps no state, as a model       an empty directory
+
+An instance that must not start without its files waits at a gate (gates.py) until it has them. `Replica.directory`
+moves only then. For example, if the copy of a move from gpu1 to gpu2 fails, the directory is still the one on gpu1.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Applied, Rejected, event_of, rejected
+from gpulayer.core.cluster.commands import RestartWithFiles
+from gpulayer.core.cluster.instances import node_name, stopped_there, with_job, with_replica
+from gpulayer.core.cluster.jobs.termination import finish
+from gpulayer.core.cluster.nodes.eviction import judged
+from gpulayer.core.cluster.scheduling.claims import inheriting, with_claims
+from gpulayer.core.cluster.services.scaling import changeable
+from gpulayer.model.ids import NodeId
+from gpulayer.model.jobs.directories import Directory, NextStart
+from gpulayer.model.jobs.replica import Assignment, Reason
+from gpulayer.model.shared_map import differences
+from gpulayer.model.state.cluster import Claim, ClusterState, Job, Replica
+from gpulayer.model.state.features import level_of
+from gpulayer.model.state.hosts import required_directory
+
+LEVEL = level_of("Replica.directory")
+
+
+def directory_of(job: Job, instance: Assignment) -> Directory:
+    """Return the directory in which an instance works."""
+    return Directory(
+        node=instance.node,
+        attempt=instance.directory_attempt,
+        revision=instance.revision,
+        bundle=job.spec_of(instance.revision).bundle,
+    )
+
+
+def to_inherit(state: ClusterState, job: Job, replica: Replica, node: NodeId) -> Directory | None:
+    """Return the directory that the replica's next instance starts with, if it is placed on this node."""
+    if job.spec.stateful or replica.next_start is not None:
+        required = required_directory(job, replica)
+        # A node is removed only after an admin has abandoned its files.
+        return required if required is not None and required.node in state.nodes else None
+    latest = replica.directory
+    if latest is None or job.spec.reuse is not None:  # --reuse chooses a directory by its own rule
+        return None
+    is_in_use = any(instance.withdrawn is None for instance in replica.instances)
+    is_unchanged = (latest.node, latest.revision) == (node, job.revision)
+    return latest if is_unchanged and not is_in_use else None
+
+
+def recorded(before: ClusterState, after: ClusterState) -> ClusterState:
+    """Bring the directories and claims up to date after an entry, by whichever rule it has changed the instances."""
+    if after.feature_level < LEVEL:
+        return after
+    # At the first entry of this level, every running service gets its record.
+    earlier = before.job_table.active if before.feature_level >= LEVEL else {}
+    for old, new in differences(earlier, after.job_table.active):
+        known = new or old
+        job = None if known is None else after.jobs.get(known.id)
+        if job is None or not job.is_live or job.spec.kind != "service":
+            continue
+        changed = _with_directories(job)
+        if old is not None and job.spec.stateful:
+            changed = _with_room_kept(after, old, changed)
+        if changed is not job:
+            after = with_job(after, changed)
+    return after
+
+
+def _with_directories(job: Job) -> Job:
+    may_own_files = job.spec.may_own_files
+    for replica in job.replicas:
+        own = replica.assignment
+        if not may_own_files:
+            if replica.directory is not None or replica.next_start is not None:
+                job = with_replica(job, replace(replica, directory=None, next_start=None))
+        elif not job.spec.stateful and _gives_up_directory(replica):
+            if replica.directory is not None:
+                job = with_replica(job, replace(replica, directory=None))
+        elif own is not None and own.gate == "open" and replica.directory != (current := directory_of(job, own)):
+            job = with_replica(job, replace(replica, directory=current))
+    return job
+
+
+def _gives_up_directory(replica: Replica) -> bool:
+    """Return whether the replica's directory is left behind, although no other has taken its place."""
+    is_too_large = replica.outcome is not None and replica.outcome.reason.code in ("sandbox_full", "filling_disk")
+    return replica.retired or is_too_large
+
+
+def _with_room_kept(state: ClusterState, old: Job, job: Job) -> Job:
+    """Let a stateful replica claim the GPUs that it has given up. On a full cluster, it would never get them back."""
+    for before, replica in zip(old.replicas, job.replicas, strict=False):
+        gone = before.assignment
+        if gone is None or replica.assignment is not None or replica.outcome is not None:
+            continue
+        if not any((claim.node, claim.devices) == (gone.node, gone.devices) for claim in job.claims):
+            job = with_claims(state, job, [Claim(node=gone.node, devices=gone.devices)])
+    return job
+
+
+def without_host(replica: Replica, node: NodeId) -> Replica:
+    """Release a replica from a node that it has waited for in vain, so that it starts elsewhere."""
+    if replica.next_start is not None and replica.next_start.node == node:
+        replica = replace(replica, next_start=None)
+    if replica.directory is not None and replica.directory.node == node:
+        replica = replace(replica, directory=None, next_start=None)
+    return replica
+
+
+def restart_with_files(state: ClusterState, command: RestartWithFiles) -> Applied:
+    job = changeable(state, command.job)
+    if isinstance(job, Rejected):
+        return Applied(state=state, result=job)
+    replica = job.find_replica(command.replica)
+    if replica is None:
+        return rejected(state, "not_found", f"job {job.name} has no replica {command.replica}")
+    name = f"{job.name}.{replica.index}"
+    if not job.spec.may_own_files:
+        return rejected(state, "refused", f"{name} keeps no files from one instance to the next")
+    if replica.directory != command.current:
+        return rejected(state, "refused", f"{name} has just changed its directory", "repeat the command")
+    source = command.source
+    for node in filter(None, (command.node, source and source.node)):
+        if node not in state.nodes:
+            return rejected(state, "not_found", f"node {node} not found", "see gpulayer node list")
+
+    own = replica.assignment
+    if own is not None and own.gate == "open" and source == replica.directory and command.node is not None:
+        return _move_when_it_fits(state, job, replica, NextStart(node=command.node, source=source))
+
+    where = "" if command.node is None else f" on {node_name(state, command.node)}"
+    if source is None:
+        text = f"{name} starts again{where}, in an empty directory"
+        replica = replace(replica, directory=None)
+    else:
+        text = f"{name} starts again{where}, with the files of attempt {source.attempt}"
+    for instance in replica.instances:
+        replica = stopped_there(replica, instance, Reason(code="moved", text=text))
+    # An instance that returns with its node must not overrule the user.
+    replica = replace(replica, lost=(), next_start=NextStart(node=command.node, source=source))
+    event = event_of(state, "replica.move_requested", text, job=job.id, replica=replica.index)
+    return finish(state, inheriting(state, with_replica(job, replica)), (event,))
+
+
+def _move_when_it_fits(state: ClusterState, job: Job, replica: Replica, start: NextStart) -> Applied:
+    """Let a running replica go on until it is placed on the other node. On a full cluster, that may take days."""
+    assert replica.assignment is not None
+    assert start.node is not None
+    stays = start.node == replica.assignment.node
+    job = with_replica(job, replace(replica, next_start=None if stays else start))
+    text = f"{job.name}.{replica.index} {'stays on' if stays else 'moves to'} {node_name(state, start.node)}"
+    event = event_of(state, "replica.move_requested", text, job=job.id, replica=replica.index)
+    return finish(state, judged(job, state.nodes), (event,))
+
+
+def stopped_for_move(replica: Replica, old: Assignment) -> Replica:
+    """Stop the instance whose directory has just been placed on another node. Only then can it be copied."""
+    return stopped_there(replica, old, Reason(code="moved", text="stopped, so that its files can move"))

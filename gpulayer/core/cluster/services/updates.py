@@ -1,0 +1,499 @@
+"""Apply rolling updates and rollbacks of services.
+
+A new revision does not stop anything by itself. The leader picks the replicas to replace
+(core/leader/services/rollout.py). Their instances become `leaving`, as on a drained node (eviction.py), and each new
+instance takes over once it is ready (KeepInstance). Instances that would run unchanged are adopted, so a rollback does
+not interrupt what is left of the old revision.
+
+A service without replicas has no old instance to keep serving, so it gets one when it needs it:
+
+    paused --wake--> updating --no room--> postponed --old revision placed--> updating, beside the old instance
+
+The planner places only a job's current revision, so postponing and resuming each add a revision.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.access.secrets import pinned
+from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
+from gpulayer.core.cluster.commands import (
+    EndRollout,
+    KeepEngine,
+    PostponeRollout,
+    ReplaceEngine,
+    ReplaceReplicas,
+    ReplicaEnded,
+    UpdateJob,
+)
+from gpulayer.core.cluster.gateway.exposure import exposure_conflict
+from gpulayer.core.cluster.instances import (
+    describe_outcome,
+    node_name,
+    reset_replica,
+    stopped,
+    stopped_there,
+    with_job,
+    with_replica,
+    withdraw_all,
+    without_instance,
+)
+from gpulayer.core.cluster.jobs.submission import admitted
+from gpulayer.core.cluster.jobs.termination import finish
+from gpulayer.core.cluster.nodes.eviction import judged
+from gpulayer.core.cluster.scheduling.claims import inheriting
+from gpulayer.core.cluster.services.scaling import changeable, resized
+from gpulayer.core.cluster.weights.missing_updates import after_rollback
+from gpulayer.model.access.closed_services import closes_by_access
+from gpulayer.model.jobs.access_options import declared_after
+from gpulayer.model.jobs.declarations import OPTIONS
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.replica import Assignment, Outcome, Reason
+from gpulayer.model.jobs.spec_rules import STATEFUL_CONFLICTS
+from gpulayer.model.scheduling.autoscaling import within_range
+from gpulayer.model.scheduling.pool import keeps_proven_revision, may_postpone
+from gpulayer.model.state.cluster import ClusterState, Job, PastRevision, Replica, Rollout
+from gpulayer.model.state.event import Event
+from gpulayer.model.state.features import level_of
+from gpulayer.model.units import counted
+
+# In addition to the revisions that still have instances.
+REVISIONS_KEPT = 10
+_CHANGED_IN_PLACE = tuple(name for name, each in OPTIONS.items() if each.in_place)
+
+
+def update_job(state: ClusterState, command: UpdateJob) -> Applied:
+    job = changeable(state, command.job)
+    if isinstance(job, Rejected):
+        return Applied(state=state, result=job)
+    if job.is_changing_owner:  # a rollback would carry some of the new owner's options into the former one's account
+        hint = f"wait for that; an admin can end it with gpulayer job rollback {job.name}"
+        return rejected(state, "refused", f"{job.name} is being given to {job.owner}", hint)
+    size = _size_after(job, command)
+    spec = replace(command.spec, replicas=size or job.spec.replicas)
+    if spec.image == job.spec.image and spec.image_pin is None and not command.renews and not command.back_to:
+        spec = replace(spec, image_pin=job.spec.image_pin)  # only --renew follows a tag that has moved
+    if command.back_to and not runs_alike(job.spec, spec):
+        spec = _as_stateful_as(job.spec, spec)
+    if command.revision != job.revision:
+        return rejected(
+            state,
+            "refused",
+            f"{job.name} is now at revision {job.revision}, not {command.revision}",
+            f"check gpulayer job history {job.name} for the concurrent update, then retry",
+        )
+    if (refusal := _refuse_fixed_fields(state, job, spec)) is not None:
+        return refusal
+    if job.spec.stateful and not spec.stateful and not (command.is_patch or command.back_to):
+        message = f"{job.name} is stateful, and the new specification would leave its files behind"
+        hint = f"add stateful = true to it, or first run gpulayer job update {job.name} --unset stateful"
+        return rejected(state, "refused", message, hint)
+    if (conflict := exposure_conflict(state, job.id, spec)) is not None:
+        return Applied(state=state, result=conflict)
+    if isinstance(allowed := admitted(state, job.owner, spec, job.spec), Rejected):
+        return Applied(state=state, result=allowed)
+    # A rollback returns to the secrets of its revision, and any other update keeps the current ones.
+    kept_pins = spec.secret_pins if command.back_to else job.spec.secret_pins
+    if command.renews:
+        kept_pins = ()
+    spec = pinned(state, job.owner, allowed, kept_pins)
+    events: tuple[Event, ...] = ()
+    if size != job.size:
+        # JobSpec has validated the count.
+        scaled = resized(state, job, size, keeps_ranks=job.starts_together)
+        state = scaled.state
+        events = scaled.events
+        job = scaled.state.jobs[job.id]
+    # Rolling back a --renew in progress keeps the same spec, but must stop the rollout.
+    takes_back = job.rollout is not None and command.back_to != 0 and job.rollout.back_to == command.back_to
+    takes_back |= job.postponed_revision is not None
+    if spec == job.spec and not command.renews and not takes_back:
+        return Applied(state=state, result=Accepted(job=job.id, name=job.name), events=events)
+    # A revision that is still rolling out may never have worked, so keep the earlier rollback target.
+    unfinished = job.open_rollout
+    back_to = unfinished.back_to if unfinished is not None and unfinished.back_to is not None else job.revision
+    rollout = Rollout(
+        since_utc=state.time_utc,
+        max_unavailable=command.max_unavailable,
+        min_healthy_seconds=command.min_healthy_seconds,
+        back_to=back_to,
+    )
+    what = f" (rollback to revision {command.back_to})" if command.back_to else ""
+    event = event_of(
+        state,
+        "job.updated",
+        f"updating {job.name} to revision {job.revision + 1}{what}",
+        job=job.id,
+        data=(("revision", str(job.revision + 1)), ("was", str(job.revision))),
+    )
+    revised = _revised(state, job, spec, rollout, None, adopts=not command.renews)
+    revised = replace(revised, closes_by_access=closes_by_access(state))
+    if command.is_patch:
+        revised = replace(revised, declared_access=job.declared_access)
+    return finish(state, revised, (*events, event))
+
+
+def _refuse_fixed_fields(state: ClusterState, job: Job, spec: JobSpec) -> Applied | None:
+    """Refuse a change to what a job keeps for its whole life."""
+    fixed = {
+        "kind": job.spec.kind,
+        "name": job.name,
+        "on_worker_loss": job.spec.on_worker_loss,
+        "nodes": job.spec.nodes,
+    }
+    if spec.requirements.user != job.spec.requirements.user:
+        return rejected(state, "refused", f"an update cannot change the account of {job.name}")
+    for what, value in fixed.items():
+        if getattr(spec, what) != value:
+            return rejected(
+                state,
+                "refused",
+                f"{what}: an update cannot change {job.name} from {value} to {getattr(spec, what)}",
+                "submit a new job instead",
+                field=what,
+            )
+    return None
+
+
+def _size_after(job: Job, command: UpdateJob) -> int:
+    """Return the replica count after an update, which neither resumes a parked job nor resets an autoscaled count."""
+    if job.is_parked:
+        return 0
+    if command.spec.is_autoscaled:
+        return within_range(command.spec, job.size)
+    return command.spec.replicas if command.scales else job.spec.replicas
+
+
+def replace_replicas(state: ClusterState, command: ReplaceReplicas) -> Applied:
+    job = changeable(state, command.job)
+    if isinstance(job, Rejected):
+        return Applied(state=state, result=job)
+    if job.rollout is None or job.revision != command.revision:
+        return rejected(state, "refused", f"{job.name} is not updating to revision {command.revision}")
+    moving = tuple(sorted({*job.rollout.moving, *command.replicas}))
+    job = judged(replace(job, rollout=replace(job.rollout, moving=moving)), state.nodes)
+    events: tuple[Event, ...] = ()
+    for index in command.replicas:
+        replica = job.replicas[index] if 0 <= index < len(job.replicas) else None
+        own = replica.assignment if replica is not None else None
+        if replica is None or own is None or own.revision == job.revision or replica.outcome is not None:
+            continue
+        how = "the new instance takes over when ready"
+        if command.stops_first:
+            why = Reason(code="moved", text=f"stopped to make room for revision {job.revision} of {job.name}")
+            job = with_replica(job, stopped_there(replica, own, why))
+            how = "the old instance stops first to make room"
+        events += (
+            event_of(
+                state,
+                "replica.replaced",
+                f"{job.name}.{index}: replacing with revision {job.revision}; {how}",
+                job=job.id,
+                replica=index,
+                node=node_name(state, own.node),
+                data=(("attempt", str(own.attempt)),),
+            ),
+        )
+    return finish(state, inheriting(state, job), events)
+
+
+def end_rollout(state: ClusterState, command: EndRollout) -> Applied:
+    job = changeable(state, command.job)
+    if isinstance(job, Rejected):
+        return Applied(state=state, result=job)
+    if job.rollout is None or job.revision != command.revision:
+        return rejected(state, "refused", f"{job.name} is not updating to revision {command.revision}")
+    if command.failed is not None:
+        if job.rollout.back_to is None:
+            return rejected(state, "refused", f"revision {command.revision} of {job.name} is itself a rollback")
+        return finish(state, *rolled_back(state, job, command.failed))
+    if job.rollout.postponed is not None:
+        return _resume_rollout(state, job, job.rollout)
+    text = f"{job.name} updated: all replicas are at revision {job.revision}"
+    old = sum(
+        each.assignment is not None and not _has_revision(each, job.revision)
+        for each in job.wanted
+        if each.outcome is None
+    )
+    if old and state.feature_level >= level_of("Job.claims"):
+        text = (
+            f"the rollback of {job.name} ended early, because revision {job.revision} keeps failing; "
+            f"{counted(old, 'replica')} not rolled back and still serving"
+        )
+    event = event_of(
+        state,
+        "job.update_ended",
+        text,
+        job=job.id,
+        data=(("revision", str(job.revision)),),
+    )
+    return finish(state, judged(replace(job, rollout=None), state.nodes), (event,))
+
+
+def keep_engine(state: ClusterState, command: KeepEngine) -> Applied:
+    job = changeable(state, command.job)
+    if isinstance(job, Rejected):
+        return Applied(state=state, result=job)
+    return Applied(state=with_job(state, replace(job, keeps_engine=True)), result=Accepted(job=job.id, name=job.name))
+
+
+def postpone_rollout(state: ClusterState, command: PostponeRollout) -> Applied:
+    job = changeable(state, command.job)
+    if isinstance(job, Rejected):
+        return Applied(state=state, result=job)
+    if job.rollout is None or job.revision != command.revision or not may_postpone(state, job):
+        return rejected(state, "refused", f"revision {command.revision} of {job.name} is not waiting for room")
+    rollout = replace(job.rollout, back_to=None, postponed=job.revision, moving=(), failed_pulls=())
+    why = f"it runs as revision {job.rollout.back_to} did, until revision {job.revision} has room"
+    return _switch_revision(state, job, interim_spec(job), rollout, why)
+
+
+def interim_spec(job: Job) -> JobSpec:
+    """Return the processes from before an update, with the options that need no restart, such as those of access."""
+    assert job.rollout is not None
+    assert job.rollout.back_to is not None
+    current = {name: getattr(job.spec, name) for name in _CHANGED_IN_PLACE if name != "check"}
+    return replace(job.spec_of(job.rollout.back_to), **current)
+
+
+def _resume_rollout(state: ClusterState, job: Job, rollout: Rollout) -> Applied:
+    resumed = replace(rollout, back_to=job.revision, postponed=None)
+    why = f"it continues the update to revision {rollout.postponed}"
+    return _switch_revision(state, replace(job, rollout=None), job.intended_spec, resumed, why)
+
+
+def _switch_revision(state: ClusterState, job: Job, spec: JobSpec, rollout: Rollout, why: str) -> Applied:
+    event = event_of(
+        state,
+        "job.updated",
+        f"updating {job.name} to revision {job.revision + 1}: {why}",
+        job=job.id,
+        data=(("revision", str(job.revision + 1)), ("was", str(job.revision))),
+    )
+    job = replace(job, reservation=None)  # it was made for the other revision
+    return finish(state, _revised(state, job, spec, rollout, None), (event,))
+
+
+def replace_engine(state: ClusterState, command: ReplaceEngine) -> Applied:
+    """Nothing serves yet, so every instance stops at once, and there is no revision to roll back to."""
+    job = changeable(state, command.job)
+    if isinstance(job, Rejected):
+        return Applied(state=state, result=job)
+    if job.revision != command.revision or job.rollout is not None:
+        return rejected(state, "refused", f"{job.name} has been updated since revision {command.revision}")
+    reason = command.reason
+    if command.spec is None:
+        return finish(state, *withdraw_all(state, job, Outcome(result="failed", reason=reason), reason))
+    # The new specification comes from a variable, which its owner can edit.
+    spec = admitted(state, job.owner, replace(command.spec, replicas=job.spec.replicas), job.spec)
+    if isinstance(spec, Rejected):
+        return Applied(state=state, result=spec)
+    for replica in job.replicas:
+        if replica.assignment is not None:
+            job = with_replica(job, stopped_there(replica, replica.assignment, replace(reason, code="moved")))
+    event = event_of(
+        state,
+        "job.updated",
+        f"updating {job.name} to revision {job.revision + 1}: {reason.text}",
+        job=job.id,
+        data=(("revision", str(job.revision + 1)), ("was", str(job.revision))),
+    )
+    return finish(state, _revised(state, job, spec, None, reason), (event,))
+
+
+def failure_of_update(job: Job, instance: Assignment) -> bool:
+    """Return whether the end of this instance triggers a rollback instead of ending its replica.
+
+    That includes exit code 0, which would otherwise end a replica that was serving.
+    """
+    return (
+        job.rollout is not None
+        and job.rollout.back_to is not None
+        and job.stopping is None
+        and instance.withdrawn is None
+        and instance.revision == job.revision
+        and not instance.was_adopted
+    )
+
+
+def ended_while_updated(
+    state: ClusterState, job: Job, replica: Replica, instance: Assignment, command: ReplicaEnded
+) -> Applied:
+    """Roll the service back. The replica keeps its old instance, or is requeued."""
+    freed = without_instance(replica, instance.attempt)
+    if not command.released:
+        freed = replace(freed, others=(*freed.others, stopped(instance, command.outcome.reason)))
+    why = Reason(
+        code=command.outcome.reason.code,
+        text=f"replica {replica.index} ended on {node_name(state, instance.node)}: {describe_outcome(command.outcome)}",
+    )
+    return finish(state, *rolled_back(state, inheriting(state, with_replica(job, freed)), why))
+
+
+def runs_alike(one: JobSpec, other: JobSpec) -> bool:
+    """Return whether a process started from one spec is equivalent to one started from the other."""
+    return one == replace(other, **{name: getattr(one, name) for name in _CHANGED_IN_PLACE})
+
+
+def rolled_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tuple[Event, ...]]:
+    assert job.rollout is not None
+    assert job.rollout.back_to is not None
+    number = job.revision
+    back_to = job.rollout.back_to
+    spec = replace(job.spec_of(back_to), replicas=job.spec.replicas)
+    if state.feature_level >= level_of("JobSpec.shared"):
+        spec = _no_more_open_than(job.spec, spec)
+    spec = _as_stateful_as(job.spec, spec)
+    rollout = replace(job.rollout, since_utc=state.time_utc, back_to=None, moving=(), failed_pulls=())
+    if state.feature_level >= level_of("Job.claims"):
+        # A rollback cannot fail, so a trial period would only keep the failed revision serving, possibly for ever.
+        rollout = replace(rollout, min_healthy_seconds=0.0)
+    target = f"{back_to} of {job.owner_after_rollback or 'nobody'}" if job.is_changing_owner else str(back_to)
+    event = event_of(
+        state,
+        "job.rolled_back",
+        f"rolling {job.name} back to revision {target}; revision {number} failed: {failed.text or failed.code}",
+        job=job.id,
+        data=(("revision", str(number + 1)), ("failed", str(number)), ("reason", failed.code)),
+    )
+    job = replace(job, missing_update=after_rollback(state, job, spec, failed))
+    return _revised(state, job, spec, rollout, failed, owner=job.owner_after_rollback), (event,)
+
+
+def revised_for_owner(state: ClusterState, job: Job, owner: str, spec: JobSpec, rollout: Rollout | None) -> Job:
+    return _revised(state, job, spec, rollout, None, adopts=False, owner=owner)
+
+
+def _no_more_open_than(current: JobSpec, earlier: JobSpec) -> JobSpec:
+    """An automatic rollback must not let in those whom the owner has shut out since the earlier revision."""
+    if current.private and (earlier.expose or earlier.models):
+        return replace(earlier, private=True, shared=False, public=False, expose_port=None)
+    return replace(earlier, shared=earlier.shared and current.shared, public=earlier.public and current.public)
+
+
+def _as_stateful_as(current: JobSpec, earlier: JobSpec) -> JobSpec:
+    """A rollback to a revision from before `--stateful` must not leave the service's files behind."""
+    if not current.stateful or earlier.stateful:
+        return earlier
+    autoscaling = (name for name, each in OPTIONS.items() if each.group == "autoscaling")
+    conflicting = {name: getattr(current, name) for name in (*STATEFUL_CONFLICTS, *autoscaling)}
+    return replace(earlier, stateful=True, **conflicting)
+
+
+def _revised(
+    state: ClusterState,
+    job: Job,
+    spec: JobSpec,
+    rollout: Rollout | None,
+    failed: Reason | None,
+    *,
+    adopts: bool = True,
+    owner: str | None = None,
+) -> Job:
+    """Add a revision. `failed` is why the current one failed; `adopts` keeps instances that are unchanged."""
+    since_utc = job.submitted_at_utc if job.revised_at_utc is None else job.revised_at_utc
+    before = PastRevision(
+        number=job.revision, spec=job.spec, since_utc=since_utc, failed=failed, was_complete=job.open_rollout is None
+    )
+    revised = replace(
+        job, revision=job.revision + 1, spec=spec, revised_at_utc=state.time_utc, past=(*job.past, before)
+    )
+    if owner is not None and owner != job.owner:
+        past = tuple(replace(each, owner=job.owner_of(each.number)) for each in revised.past)
+        revised = replace(revised, owner=owner, past=past)
+    if state.feature_level >= level_of("Job.declared_access"):
+        revised = replace(revised, declared_access=declared_after(job.declared_access, job.spec, spec))
+    alike = _revisions_that_run_alike(revised) if adopts else set()
+    proven_up_to = _last_proven_revision(state, job, rollout)
+    replicas = tuple(_with_revision(replica, revised, alike, proven_up_to) for replica in job.replicas)
+    revised = replace(revised, replicas=replicas, rollout=rollout, dropped_update=None)
+    if not _needs_rollout(state, job, revised, alike, proven_up_to):
+        revised = replace(revised, rollout=None, paused_rollout=_rollout_to_pause(state, job, rollout, alike))
+    return replace(judged(revised, state.nodes), past=_remembered(revised))
+
+
+def _rollout_to_pause(state: ClusterState, job: Job, rollout: Rollout | None, alike: set[int]) -> Rollout | None:
+    """Return the rollout that waits for the next replica, if there is a working revision to return to."""
+    if job.size or rollout is None or rollout.back_to in alike or not keeps_proven_revision(state, job):
+        return None
+    has_worked = job.is_idle and job.failed_start is None
+    return rollout if has_worked or job.paused_rollout is not None else None
+
+
+def _revisions_that_run_alike(job: Job) -> set[int]:
+    """Return the past revisions whose instances the current one can adopt."""
+    # A rejected check does not count against the processes that it was tried on.
+    sound = [past for past in job.past if past.failed is None or past.failed.code == "check_rejected"]
+    own = [past for past in sound if job.owner_of(past.number) == job.owner]
+    return {past.number for past in own if runs_alike(past.spec, job.spec)}
+
+
+def _last_proven_revision(state: ClusterState, job: Job, rollout: Rollout | None) -> int:
+    """An update that supersedes another one takes over its unproven instances. Level 0 treats them as proven."""
+    if state.feature_level < level_of("JobSpec.check"):
+        return job.revision
+    if rollout is None or rollout.back_to is None:
+        return job.revision
+    return rollout.back_to
+
+
+def _needs_rollout(state: ClusterState, job: Job, revised: Job, alike: set[int], proven_up_to: int) -> bool:
+    """Return whether the change from `job` to `revised` leaves an instance to replace or to prove."""
+    if not job.size:
+        return False
+    # A replica that waits for room would have started in the same way without this update.
+    may_wait = job.rollout is None and job.revision in alike and state.feature_level >= level_of("Job.claims")
+    for replica in revised.replicas:
+        is_exempt = replica.retired or (may_wait and replica.assignment is None)
+        if not is_exempt and not _has_revision(replica, revised.revision):
+            return True
+    instances = (instance for replica in revised.replicas for instance in replica.instances)
+    has_unproven = proven_up_to < job.revision and not all(instance.was_adopted for instance in instances)
+    return has_unproven or revised.has_changed_check
+
+
+def _has_revision(replica: Replica, revision: int) -> bool:
+    return replica.assignment is not None and replica.assignment.revision == revision
+
+
+def _with_revision(replica: Replica, job: Job, alike: Collection[int], proven_up_to: int) -> Replica:
+    """Adopt the replica's equivalent instances into the new revision, and stop other pending replacements.
+
+    An ended replica is requeued, unless the new revision would run it unchanged.
+    """
+    why = Reason(code="moved", text=f"superseded by revision {job.revision} of {job.name}")
+
+    def judge(instance: Assignment) -> Assignment:
+        if instance.withdrawn is None and instance.revision in alike:
+            return replace(
+                instance, revision=job.revision, was_adopted=instance.was_adopted or instance.revision <= proven_up_to
+            )
+        return instance
+
+    if replica.directory is not None and replica.directory.revision in alike:
+        replica = replace(replica, directory=replace(replica.directory, revision=job.revision))
+    if (start := replica.next_start) is not None and start.node is not None:
+        is_running = replica.assignment is not None and replica.assignment.gate == "open"
+        if is_running and (not job.spec.stateful or job.spec.node_names != job.spec_of(job.revision - 1).node_names):
+            replica = replace(replica, next_start=None)  # the new options overrule a move that has not begun
+    if replica.retry_at_utc:  # the backoff was for the previous revision's image
+        replica = replace(replica, retry_at_utc=0.0)
+    own = judge(replica.assignment) if replica.assignment is not None else None
+    others = tuple(judge(other) for other in replica.others)
+    others = tuple(other if other.revision == job.revision else stopped(other, why) for other in others)
+    if replica.retired or (replica.outcome is not None and job.revision - 1 in alike):
+        return replace(replica, others=others)
+    if replica.outcome is not None:
+        return reset_replica(replace(replica, assignment=own, others=others))
+    return replace(replica, assignment=own, others=others)
+
+
+def _remembered(job: Job) -> tuple[PastRevision, ...]:
+    used = {instance.revision for replica in job.replicas for instance in (*replica.instances, *replica.lost)}
+    if job.open_rollout is not None:
+        used.update(job.open_rollout.other_revisions)
+    newest = {past.number for past in job.past[-REVISIONS_KEPT:]}
+    return tuple(past for past in job.past if past.number in used | newest)

@@ -1,0 +1,113 @@
+"""Receive one file into standard output, a device or a pipe. Blocks.
+
+tree_receiver.py renames a complete copy into place. That would replace such a destination, so it is written as the
+bytes arrive, as `cp` does. An interrupted copy then cannot be undone or continued.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from contextlib import suppress
+
+from gpulayer.files.transfers.tree_copy import CopiedEntry, explained
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.jobs.session import Copied, Frame, Kind, malformed, warning_in
+from gpulayer.model.meter import Meter
+from gpulayer.system.files import O_BINARY
+
+STANDARD_OUTPUT = "-"
+# Linux follows no more links in one path.
+_LINKS_MAX = 40
+
+
+def is_stream(path: str) -> bool:
+    """Return whether `path` is, or links to, a device, a socket, a pipe or a descriptor of this process."""
+    try:
+        mode = os.stat(path).st_mode
+    except (OSError, ValueError):
+        return False
+    return not stat.S_ISDIR(mode) and (not stat.S_ISREG(mode) or _descriptor_named(path) is not None)
+
+
+def is_stream_destination(destination: str) -> bool:
+    return destination == STANDARD_OUTPUT or is_stream(destination)
+
+
+def is_standard_output(destination: str) -> bool:
+    return destination == STANDARD_OUTPUT or _descriptor_named(destination) == 1
+
+
+def _descriptor_named(path: str) -> int | None:
+    """Return the descriptor that a path stands for, such as 1 for /dev/stdout, whatever file is open there."""
+    with suppress(OSError, ValueError):  # the last name is not a link
+        for _ in range(_LINKS_MAX):
+            parent, name = os.path.split(os.path.abspath(path))
+            parent = os.path.realpath(parent)
+            if match := re.fullmatch(rf"(?:/dev|/proc/{os.getpid()})/fd/([0-9]{{1,9}})", f"{parent}/{name}"):
+                return int(match[1])
+            path = os.path.join(parent, os.readlink(path))
+    return None
+
+
+def not_one_file(destination: str) -> InvalidRequest:
+    return InvalidRequest(
+        f"only a single file can be copied to {destination!r}", hint="name one file, or copy into a directory"
+    )
+
+
+class StreamReceiver:
+    """Writes a tree that is a single file. Call `close`."""
+
+    def __init__(self, destination: str, meter: Meter) -> None:
+        self._destination = destination
+        self._meter = meter
+        self._entry: CopiedEntry | None = None
+        self._written = 0
+        self._warning = ""
+        descriptor = 1 if destination == STANDARD_OUTPUT else _descriptor_named(destination)
+        with explained("write", destination):
+            # Opening the path of a descriptor would lose the position of a shell's `>>`, and fails for a socket.
+            fd = os.open(destination, os.O_WRONLY | O_BINARY) if descriptor is None else os.dup(descriptor)
+            self._file = open(fd, "wb")  # noqa: SIM115
+
+    def take(self, frame: Frame) -> bool:
+        """Handle the next frame, and return whether the copy is complete. Raises BrokenPipeError."""
+        if self._entry is None and frame.kind == Kind.ENTRY:
+            self._entry = CopiedEntry.of(frame)
+            if self._entry.type != "file":
+                raise not_one_file(self._destination)
+            self._meter.total_bytes += self._entry.size
+            return False
+        left = -1 if self._entry is None else self._entry.size - self._written
+        if frame.kind == Kind.DATA and len(frame.payload) <= left:
+            self._write(frame.payload)
+            return False
+        if frame.kind != Kind.EOF or left != 0:
+            raise malformed("a file does not have its stated size")
+        self._warning = warning_in(frame)
+        return True
+
+    def _write(self, data: bytes) -> None:
+        try:
+            self._file.write(data)
+            self._file.flush()
+        except BrokenPipeError:
+            raise  # the reader has enough, as with `| head`
+        except OSError:
+            with explained("write", self._destination):
+                raise
+        self._written += len(data)
+        self._meter.add(len(data))
+
+    def close(self) -> None:
+        with suppress(OSError):  # a failed write has been reported
+            self._file.close()
+
+    @property
+    def result(self) -> Copied:
+        copied: Copied = {"files": 1, "bytes": self._written, "skipped": []}
+        if self._warning:
+            copied["warnings"] = [self._warning]
+        return copied

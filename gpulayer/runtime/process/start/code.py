@@ -1,0 +1,126 @@
+"""Before the command of a job from `gpulayer run` starts, fill its snapshot, and compare its code with the record."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import msgspec
+import trio
+
+from gpulayer.core.replica.messages import Order, StartDelayed, StartRun
+from gpulayer.files.jobs import code_record
+from gpulayer.files.jobs.code_check import Verdict, check_code
+from gpulayer.files.snapshots.manifest import PYTHON_DIRECTORY
+from gpulayer.model.errors import escaped
+from gpulayer.model.jobs.code import Code, changed_text
+from gpulayer.model.jobs.replica import Reason
+from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.child_env import without_users_modules
+from gpulayer.runtime.process.start.job_warnings import record_warning
+from gpulayer.runtime.storage.origin_store import ShellState
+
+# The examination has a limit of its own. This one is for a file system that hangs.
+CHECK_SECONDS_MAX = code_record.SECONDS_MAX + 3.0
+_CHILD = "gpulayer.runtime.process.code_child"
+_INHERITED = ("PYTHONPATH", "PYTHONHOME", "LD_LIBRARY_PATH", "LANG", "LC_ALL", "LC_CTYPE")
+# The most threads that a dead file system may hold.
+_threads = trio.CapacityLimiter(16)
+
+
+async def prepare_code(
+    context: AttemptContext, effect: StartRun, order: Order, shell: ShellState | None, notes: list[str]
+) -> Reason | None:
+    """Return why the run cannot start, or None. Adds lines for the replica's log to `notes`."""
+    code = order.spec.code
+    # A setup command may itself change the project, so the check comes before it.
+    follows_setup = order.spec.setup is not None and not effect.is_setup
+    if code is None or shell is None or follows_setup:
+        return None
+    prepare = partial(_prepare, context, order, code, shell, effect.run, notes)
+    return await context.until_stopped(effect.run, prepare, "its code was being examined")
+
+
+def with_snapshot_variables(code: Code | None, env: dict[str, str]) -> dict[str, str]:
+    if code is None or code.snapshot is None:
+        return env
+    hook = f"{code.snapshot.directory}/{PYTHON_DIRECTORY}"
+    python_path = os.pathsep.join(filter(None, (hook, env.get("PYTHONPATH"))))
+    of_uv = {"UV_NO_SYNC": "1"} if code.snapshot.has_environment else {}
+    return {**of_uv, **env, "PYTHONPATH": python_path}
+
+
+async def _prepare(
+    context: AttemptContext, order: Order, code: Code, shell: ShellState, run: int, notes: list[str]
+) -> Reason | None:
+    if code.snapshot is not None and (code.snapshot.after or code.snapshot.project_outputs_since_utc is not None):
+        context.emit(StartDelayed(run=run, reason=Reason(code="fetching", text="copying the outputs of earlier jobs")))
+        result = await _ask_child(context, code, shell, {"action": "outputs"})
+        context.emit(StartDelayed(run=run, reason=None))
+        if problem := result.get("problem"):
+            text = escaped(f"cannot copy the outputs of an earlier job: {problem}")
+            return Reason(code="inputs_unavailable", text=text, hint="correct that, and run `RERUN`")
+        if result["linked"]:
+            notes.append(f"shared with the earlier job, and not copied: {changed_text(result['linked'])}")
+        if result["skipped"]:
+            text = (
+                f"it keeps its own version of files that an earlier job has written: {changed_text(result['skipped'])}"
+            )
+            await record_warning(context, "input_changed", text, notes)
+
+    # Without a record, there is nothing to compare with. A snapshot has its manifest in any case.
+    if code.basis == "unknown" and code.snapshot is None:
+        return None
+    verdict = await _check(context, order, code, shell)
+    if verdict.changed:
+        text = f"the code has changed since the submit: {changed_text(list(verdict.changed))}"
+        await record_warning(context, "code_changed", text, notes)
+    elif verdict.problem is not None:
+        text = escaped(f"whether the code has changed since the submit is unknown: {verdict.problem}")
+        await record_warning(context, "code_unknown", text, notes)
+    return None
+
+
+async def _check(context: AttemptContext, order: Order, code: Code, shell: ShellState) -> Verdict:
+    name = order.spec.argv[0]
+    variables = shell.variables | dict(order.spec.env)
+    with trio.move_on_after(CHECK_SECONDS_MAX):
+        if context.runs_as.account is None:  # a thread saves the start of a process
+            check = partial(check_code, code_record.Record(code, shell.fingerprints), name, variables)
+            return await trio.to_thread.run_sync(check, limiter=_threads, abandon_on_cancel=True)
+        request = {"action": "check", "fingerprints": shell.fingerprints, "name": name, "variables": variables}
+        result = await _ask_child(context, code, shell, request)
+        return Verdict(tuple(result.get("changed", ())), result["problem"])
+    return Verdict(problem="its file system does not respond")
+
+
+async def _ask_child(context: AttemptContext, code: Code, shell: ShellState, request: dict[str, Any]) -> dict[str, Any]:
+    sandbox = None if context.runs_as.account is None else str(context.directory)
+    request = {**request, "code": msgspec.to_builtins(code), "sandbox": sandbox, "umask": shell.umask}
+    try:
+        done = await trio.run_process(
+            [sys.executable, "-P", "-m", _CHILD],
+            stdin=json.dumps(request).encode(),
+            capture_stdout=True,
+            stderr=subprocess.DEVNULL,
+            cwd="/",
+            env=without_users_modules({name: os.environ[name] for name in _INHERITED if name in os.environ}),
+            start_new_session=True,
+            check=False,
+            deliver_cancel=_kill_group,
+        )
+        result: dict[str, Any] = json.loads(done.stdout)
+    except (OSError, ValueError):
+        return {"problem": "a helper process has failed"}
+    return result
+
+
+async def _kill_group(process: trio.Process) -> None:
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)

@@ -1,0 +1,145 @@
+"""Give a service's instance the directory that its assignment names (core/cluster/services/directories.py).
+
+One on this node is taken over as it is (inherited_directories.py). One on another node is copied, and stays there too.
+The copy follows the setup, which thus runs in a new directory as usual. Only its environments are kept.
+An instance that depends on those files never starts without them: it waits for their node, or fails.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from gpulayer.core.replica.messages import Order, StartDelayed
+from gpulayer.model.ids import AttemptId
+from gpulayer.model.jobs.directories import Directory
+from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.jobs.setup_cache import is_cached
+from gpulayer.runtime.checkpoints.directories import copy_directory
+from gpulayer.runtime.checkpoints.restore import Restorer
+from gpulayer.runtime.checkpoints.sources import Unusable
+from gpulayer.runtime.checkpoints.transfer import BUSY
+from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.sandbox.placed_files import UNCOPIED, has_been_used, is_placed, mark_placed, save_names
+from gpulayer.runtime.process.start.bundle import RETRY_SECONDS
+from gpulayer.runtime.storage.own_files import note_first_ready
+from gpulayer.runtime.storage.removal import remove_tree
+
+POLL_SECONDS = 0.2
+_COPIED = "copied.done"
+
+
+def holder_for(order: Order) -> AttemptId | None:
+    """Return the earlier attempt on this node in whose directory the instance works."""
+    own = order.assignment
+    return None if own.directory_attempt == own.attempt else AttemptId(own.replica, own.directory_attempt)
+
+
+async def await_directory(context: AttemptContext, order: Order, run: int) -> Reason | None:
+    """Wait until no earlier attempt uses the directory on this node. Return why the run cannot start, or None."""
+    if (holder := holder_for(order)) is None:
+        return None
+    is_required = order.spec.stateful or order.assignment.gate != "open"
+    if is_required and not await trio.to_thread.run_sync(os.path.isdir, context.services.sandboxes.work(holder)):
+        return _unavailable(order, f"the directory of attempt {holder.attempt} is no longer on its node")
+
+    async def wait() -> None:
+        why = Reason(code="starting", text="waiting until the earlier attempt in its directory has stopped")
+        context.emit(StartDelayed(run=run, reason=why))
+        while await _is_in_use(context, holder):  # noqa: ASYNC110
+            await trio.sleep(POLL_SECONDS)
+        context.emit(StartDelayed(run=run, reason=None))
+
+    if await _is_in_use(context, holder) and (
+        failure := await context.until_stopped(run, wait, "an earlier attempt was using its directory")
+    ):
+        return failure
+    has_plain_setup = order.spec.setup is not None and not is_cached(order.spec.setup)
+    if has_plain_setup and not is_required:
+        await trio.to_thread.run_sync(_drop_unfinished_setup, context, holder)
+    return None
+
+
+def _drop_unfinished_setup(context: AttemptContext, holder: AttemptId) -> None:
+    """Empty a directory that has only what an interrupted setup has left, on which the next setup would fail."""
+    sandboxes = context.services.sandboxes
+    path = sandboxes.path(holder)
+    if context.id in sandboxes.users_of(holder) or has_been_used(path) or not sandboxes.work(holder).is_dir():
+        return
+    with suppress(OSError):  # the setup then reports what is in its way
+        for marker in ("bundle.done", "inputs.done"):
+            (path / marker).unlink(missing_ok=True)
+        remove_tree(sandboxes.work(holder))
+        sandboxes.work(holder).mkdir(mode=0o700)
+
+
+async def _is_in_use(context: AttemptContext, holder: AttemptId) -> bool:
+    users = await trio.to_thread.run_sync(context.services.sandboxes.users_of, holder)
+    if context.id in users:
+        return False  # it has taken the directory over before an earlier run
+    live = await context.services.live_attempts()
+    return any(user in live for user in users)
+
+
+async def place_copied_directory(context: AttemptContext, order: Order, run: int, notes: list[str]) -> Reason | None:
+    """Return why the run cannot start, or None. Adds lines for the replica's log to `notes`. Raises OSError."""
+    source = order.assignment.inherits
+    restorer = context.services.checkpoints
+    if source is None or source.node == order.assignment.node or restorer is None:
+        return None
+    if order.assignment.gate == "open" or await trio.to_thread.run_sync(is_placed, context, _COPIED):
+        return None
+    if await trio.to_thread.run_sync(has_been_used, context.directory):
+        return _unavailable(order, "the copy would replace a directory that is already in use")
+    # The files that arrive after this count as the service's work (runtime/storage/own_files.py).
+    await trio.to_thread.run_sync(note_first_ready, context.directory)
+    copy = partial(_copy, context, order, restorer, source, run, notes)
+    if failure := await context.until_stopped(run, copy, "its files were being copied"):
+        return failure
+    await trio.to_thread.run_sync(_mark_copied, context, source)
+    return None
+
+
+async def _copy(
+    context: AttemptContext, order: Order, restorer: Restorer, source: Directory, run: int, notes: list[str]
+) -> Reason | None:
+    node = restorer.name_of(source.node)
+    account = context.runs_as.account
+    owner = None if account is None else (account.uid, account.gid)
+    copy = partial(copy_directory, restorer.sources(), context.id.replica, source, context.directory / "work", owner)
+    copying = Reason(code="fetching", text=f"copying its files from {node}")
+    while True:
+        try:
+            skipped = await context.with_progress(run, copying, copy)
+            break
+        except OSError as error:
+            return _unavailable(order, f"cannot store its files from {node}: {error.strerror}")
+        except Unusable as error:
+            why = _unavailable(order, f"cannot get its files from {node}: {error}")
+            if error.is_permanent:
+                return why
+            if str(error) == BUSY:
+                why = Reason(code="fetching", text=f"waiting until its earlier instance on {node} has stopped")
+        context.emit(StartDelayed(run=run, reason=why))
+        await trio.sleep(POLL_SECONDS if why.code == "fetching" else RETRY_SECONDS)
+    notes.append(f"starting with the files of attempt {source.attempt}, copied from {node}")
+    await trio.to_thread.run_sync(save_names, context.directory, UNCOPIED, list(map(os.fsdecode, skipped)))
+    return None
+
+
+def _mark_copied(context: AttemptContext, source: Directory) -> None:
+    """The bundle and the inputs have come with the directory, in the state in which the service has left them."""
+    mark_placed(context, "bundle.done", source.bundle or "")
+    mark_placed(context, "inputs.done")
+    mark_placed(context, _COPIED)
+
+
+def _unavailable(order: Order, text: str) -> Reason:
+    name = f"{order.job_name}.{order.assignment.replica.index}"
+    hint = f"see `gpulayer job files {name}`, whose --restore chooses another directory"
+    if order.spec.stateful:
+        hint += f"; to start without any files, run `gpulayer job move {name} --empty`"
+    return Reason(code="files_unavailable", text=text, hint=hint)
