@@ -225,8 +225,8 @@ GUARDS = (
     Mutant(
         name="session-escapes-isolation",
         file="runtime/process/attempt.py",
-        old="self._starter.switch() | confinement_in(self._context.content)",
-        new="self._starter.switch()",
+        old="self._starter.command.switch() | confinement_in(self._context.content)",
+        new="self._starter.command.switch()",
         test="integration/devices/test_gpu_isolation.py::test_restarts_checks_and_sessions_are_isolated_too",
         fails_at='"cat", "checked"',
         times_out=True,
@@ -404,7 +404,7 @@ JOBS = (
     ),
     Mutant(
         name="secret-misses-the-job",
-        file="runtime/process/start/starter.py",
+        file="runtime/process/start/command.py",
         old="secrets=self.secrets(order),",
         new="secrets={},",
         test="integration/users/test_shared_cluster.py::test_a_secret_reaches_only_its_owners_job_and_no_file_or_command_line",
@@ -428,7 +428,7 @@ JOBS = (
     ),
     Mutant(
         name="sandbox-is-not-reused",
-        file="runtime/process/start/starter.py",
+        file="runtime/process/start/sandbox.py",
         old="reuse=key, live=live",
         new="reuse=None, live=live",
         test="integration/jobs/test_setup.py::test_a_setup_sees_the_bundle_and_runs_again_in_a_reused_sandbox",
@@ -635,7 +635,7 @@ SERVICES = (
     ),
     Mutant(
         name="pre-stop-is-skipped",
-        file="runtime/process/start/starter.py",
+        file="runtime/process/start/launch.py",
         old="pre_stop=None if effect.is_setup else order.spec.pre_stop,",
         new="pre_stop=None,",
         test="integration/jobs/test_pre_stop.py::test_the_pre_stop_command_runs_once_for_each_stop_and_survives_the_daemon",

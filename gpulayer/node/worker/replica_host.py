@@ -55,8 +55,8 @@ from gpulayer.runtime.host.detect import detect_host
 from gpulayer.runtime.host.tools import with_tools
 from gpulayer.runtime.pki.secret_keys import SecretKeys
 from gpulayer.runtime.process.account_lookup import AccountSettings
-from gpulayer.runtime.process.attempt_context import ProvideInputs, ProvideRequeuedFiles, ServeJob
 from gpulayer.runtime.process.sandbox.result_file import read_result
+from gpulayer.runtime.process.services import ProvideInputs, ProvideRequeuedFiles, ServeJob
 from gpulayer.runtime.process.start.environment import PATH_DEFAULT
 from gpulayer.runtime.process.supervisor import Supervisor
 from gpulayer.runtime.storage.data_dir import DataDir

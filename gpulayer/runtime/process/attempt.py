@@ -26,11 +26,12 @@ from gpulayer.runtime.checks.checker import Checker
 from gpulayer.runtime.checks.connections import watch_connections
 from gpulayer.runtime.checks.probes import Target
 from gpulayer.runtime.process.adoption import OnDisk, cgroup_of, run_id_from
-from gpulayer.runtime.process.attempt_context import AttemptContext, Services
+from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.run_notes import RunNotes
 from gpulayer.runtime.process.run_terminal import RunTerminal
 from gpulayer.runtime.process.run_timeout import RunTimeout
 from gpulayer.runtime.process.run_tracker import Run, RunTracker
+from gpulayer.runtime.process.services import Services
 from gpulayer.runtime.process.session_command import KEEPER_SECONDS_MAX, Surroundings
 from gpulayer.runtime.process.shim_connection import QUIT_SECONDS_MAX, RECONNECT_PAUSE_SECONDS, UNREACHABLE_SECONDS_MAX
 from gpulayer.runtime.process.shim_link import REPLY_SECONDS_MAX, Json, ShimGone, ShimProcess, ShimSilent
@@ -90,7 +91,7 @@ class AttemptShell:
                             self._accepts_sessions = True
                             self._timeout.send_soon()
                             if order is not None and order.spec.image is not None and order.spec.secrets:
-                                self._services.images.remove_unused_secrets()  # those of the previous run
+                                self._services.sources.images.remove_unused_secrets()  # those of the previous run
                         case messages.SetHold():
                             await self._set_hold(effect, order)
                         case StopRun():
@@ -110,10 +111,10 @@ class AttemptShell:
                 self._connection.link.close()
             self._forget(self)
         if self._context.content.get("image"):
-            self._services.images.remove_unused_secrets()
+            self._services.sources.images.remove_unused_secrets()
         # Only now, when no task of this attempt is left that could signal the process.
         if self._connection.spare is not None:
-            await self._services.spawner.keep_spare(self._connection.spare)
+            await self._services.host.spawner.keep_spare(self._connection.spare)
 
     def set_check(self, effect: SetCheck, order: Order | None) -> None:
         """Replace the health check immediately, ahead of effects that wait for the shim."""
@@ -125,7 +126,7 @@ class AttemptShell:
         emit = self._context.emit
         if check is None or order is None or run is None or run.number != effect.run:
             return
-        host = self._starter.host(run, order)
+        host = self._starter.command.host(run, order)
         endpoint = None if run.port is None else Endpoint(address=host, port=run.port)
         is_plain = self._context.runs_as.is_decided(order.spec.requirements.user) and not self._switch()
         self._checker = Checker(
@@ -133,14 +134,14 @@ class AttemptShell:
             effect.stage,
             Target(
                 endpoint=endpoint,
-                env=self._starter.environment(run, order),
-                cwd=self._starter.workdir(order),
-                secrets=(*self._services.node_env.values(), *self._starter.secrets(order).values()),
+                env=self._starter.command.environment(run, order),
+                cwd=self._starter.command.workdir(order),
+                secrets=(*self._services.node.env.values(), *self._starter.command.secrets(order).values()),
                 beside=None if is_plain and order.spec.image is None else self._surroundings(run, order),
             ),
             publish=lambda status: emit(messages.CheckReported(run=effect.run, check=check, status=status)),
-            save=partial(self._services.sandboxes.save_check_stage, self.id, effect.run),
-            count=partial(self._services.count_check, self.id),
+            save=partial(self._services.host.sandboxes.save_check_stage, self.id, effect.run),
+            count=partial(self._services.cluster.count_check, self.id),
             is_awaited=order.spec.min_replicas == 0,
         )
         self._context.start_soon(self._checker.run)
@@ -179,7 +180,7 @@ class AttemptShell:
         if spec.may_own_files:
             self._context.start_soon(trio.to_thread.run_sync, note_first_ready, self._context.directory)
         if spec.cache is not None:
-            note = self._services.sandboxes.caches.note_ready
+            note = self._services.host.sandboxes.caches.note_ready
             self._context.start_soon(trio.to_thread.run_sync, note, self._context.directory, run.number)
 
     def watch_connections(self, effect: messages.WatchConnections) -> None:
@@ -190,7 +191,7 @@ class AttemptShell:
             self._context.start_soon(self._watch_connections, run, run.port, effect.after_seconds)
 
     async def _save_drain_start(self, run: Run) -> None:
-        save = self._services.sandboxes.save_drain_start
+        save = self._services.host.sandboxes.save_drain_start
         try:
             await trio.to_thread.run_sync(save, self.id, run.number, abandon_on_cancel=True)
         except OSError as error:  # the next daemon would count the timeout from its own start
@@ -215,13 +216,13 @@ class AttemptShell:
         end = self._sessions_end
         # If attempt.json was lost, nothing runs beside an adopted run, whose account is then unknown.
         is_known = self._context.runs_as.is_decided(order.spec.requirements.user)
-        container = self._starter.container(run, order, 0 if shim is None else shim.pid)
+        container = self._starter.command.container(run, order, 0 if shim is None else shim.pid)
         return Surroundings(
-            env=self._starter.environment(run, order),
-            cwd=self._starter.workdir(order),
+            env=self._starter.command.environment(run, order),
+            cwd=self._starter.command.workdir(order),
             cgroup=self._context.cgroup,
             limits=self._context.content.get("limits", ()),
-            nofile=self._services.nofile,
+            nofile=self._services.node.nofile,
             port=run.port,
             is_over=lambda: not is_known or end.is_set() or (was_alive and (run.has_exited or run.is_gone)),
             shim_pid=None if shim is None else shim.pid,
@@ -232,7 +233,7 @@ class AttemptShell:
         )
 
     def _switch(self) -> dict[str, object]:
-        return self._starter.switch() | confinement_in(self._context.content)
+        return self._starter.command.switch() | confinement_in(self._context.content)
 
     def pull_next(self, effect: messages.PullNext) -> None:
         self._starter.image.pull_next(effect.image)
@@ -283,7 +284,7 @@ class AttemptShell:
         length = self._context.content.get("stop_after_seconds")
         link = self._connection.link
         if isinstance(length, int | float) and link is not None:
-            renew = partial(self._starter.set_lease, link, float(length))
+            renew = partial(self._starter.lease.send, link, float(length))
             self._context.start_soon(self._warn_on_failure, "lease.not_renewed", renew)
 
     async def _warn_on_failure(self, event: str, request: Callable[[], Awaitable[None]]) -> None:
@@ -302,7 +303,7 @@ class AttemptShell:
         await self._running.wait()
         context = self._context
         connection = self._connection
-        devices = self._services.devices
+        devices = self._services.host.devices
         context.content, context.cgroup = disk.content, disk.cgroup
         context.runs_as.restore(disk.content)
         self._timeout.send_soon()
@@ -373,7 +374,7 @@ class AttemptShell:
         if run.is_gone:
             return
         run.is_stopping = True
-        self._services.checks.forget(self.id, run.number)
+        self._services.host.checks.forget(self.id, run.number)
         deadline = trio.current_time() + UNREACHABLE_SECONDS_MAX
         while (link := await self._connection.living_link()) is not None:
             try:
@@ -398,9 +399,9 @@ class AttemptShell:
         tracker = self._tracker
         self.close_job_socket()
         await self._end_sessions()
-        services.devices.release(self.id)  # the shim's copies of the locks close when it exits
+        services.host.devices.release(self.id)  # the shim's copies of the locks close when it exits
         link = await connection.living_link()
-        services.devices.release(self.id)  # locks recovered from a shim that reconnected meanwhile
+        services.host.devices.release(self.id)  # locks recovered from a shim that reconnected meanwhile
         if link is not None:
             await connection.quit(link, keep_spare=keep_spare)
         elif connection.has_spawned:  # avoids a scan of /proc for each old sandbox at startup
@@ -413,14 +414,14 @@ class AttemptShell:
             if not tracker.run.is_gone and connection.shim is None:
                 await tracker.sweep(tracker.run)
             tracker.release_port(tracker.run)
-        services.checks.forget(self.id)
+        services.host.checks.forget(self.id)
         if "work_path" in self._context.content:
             with suppress(OSError):  # the sweep of checkpoints tries again
                 await trio.to_thread.run_sync(move_back, self._context.directory)
         if self._context.content.get("limits"):
-            services.limit_groups.remove(str(self.id))
-        cgroup = self._context.cgroup or cgroup_of(self.id, services.sandboxes.read_attempt(self.id))
+            services.host.limit_groups.remove(str(self.id))
+        cgroup = self._context.cgroup or cgroup_of(self.id, services.host.sandboxes.read_attempt(self.id))
         if cgroup is not None:
             tree.remove_cgroup(cgroup)
-            if services.cgroup_base is not None:
-                services.cgroup_base.remove_if_empty()
+            if services.host.cgroup_base is not None:
+                services.host.cgroup_base.remove_if_empty()

@@ -74,7 +74,7 @@ class JobSocket:
 
     async def _serve(self, listener: socket.socket, serving: trio.CancelScope) -> None:
         with listener, serving:
-            await self._context.services.serve_job(self._context.id, listener)
+            await self._context.cluster.serve_job(self._context.id, listener)
 
 
 def _bind(sandbox: Path, account: Account | None, is_for_any_user: bool) -> socket.socket:

@@ -28,7 +28,7 @@ async def report_gpu_work(context: AttemptContext, connection: ShimConnection, h
 
 def _uses_gpu(context: AttemptContext, shim_pid: int) -> bool:
     """The driver has one figure for a whole GPU. It counts, unless the run is known to have no process there."""
-    inventory = context.services.devices.inventory
+    inventory = context.host.devices.inventory
     for share in context.shares:
         is_busy = (inventory.busy_percent(share.uuid) or 0) >= BUSY_PERCENT_MIN
         if is_busy and inventory.memory_of_shim_mib(share.uuid, shim_pid) != 0:

@@ -29,7 +29,7 @@ class RunNotes:
 
     def flush_to_disk(self, run: int) -> None:
         """Append the pending lines to the log files. Blocks; the shim must be dead."""
-        logs = self._context.services.sandboxes.logs(self._context.id)
+        logs = self._context.host.sandboxes.logs(self._context.id)
         try:
             logs.mkdir(mode=0o700, exist_ok=True)
             logs_fd = os.open(logs, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -37,7 +37,7 @@ class RunNotes:
             self._context.log.warning("note.not_written", text=" / ".join(self.pending), error=str(error))
             return
         try:
-            writer = log_writer.LogWriter(logs_fd, **self._context.services.log)
+            writer = log_writer.LogWriter(logs_fd, **self._context.node.log)
             for text in self.pending:
                 writer.note(log_format.SUPERVISOR, run, text)
             writer.close()

@@ -62,7 +62,6 @@ class RunTracker:
 
     def __init__(self, context: AttemptContext, add_note: Callable[[str], None]) -> None:
         self._context = context
-        self._services = context.services
         self._log = context.log
         self._emit = context.emit
         self._add_note = add_note
@@ -92,7 +91,7 @@ class RunTracker:
         pid = run.pid or 0
         self._emit(messages.RunStarted(run=run.number, pid=pid, port=run.port, at_utc=time.time(), warning=warning))
         self.watch_port(run, fresh=True)
-        order = self._context.services.order(self._context.id)
+        order = self._context.cluster.order(self._context.id)
         is_model = order is not None and bool(order.spec.models)
         if run.port is not None and self._must_listen and (self._context.shares or is_model):
             self._context.start_soon(watch_start, self._context, run.number, run.start_ended)
@@ -118,15 +117,15 @@ class RunTracker:
             self.release_port(run)
             run.port = port if isinstance(port, int) else None
             if run.port is not None:
-                self._services.ports.hold(self._context.id, run.port, self._context.content.get("ports", 1))
+                self._context.host.ports.hold(self._context.id, run.port, self._context.content.get("ports", 1))
         self._reconcile(hello)
 
     def _on_start_refused(self, run: Run, error: Json) -> None:
         run.is_gone = True
         code = str(error.get("code"))
-        node = self._services.node_name
+        node = self._context.node.name
         text = f"{error.get('message') or 'the shim gave no reason'} (on {node})"
-        order = self._services.order(self._context.id)
+        order = self._context.cluster.order(self._context.id)
         if code == "stale_run" and order is not None and order.spec.kind == "service":
             # A restored backup has assigned an attempt that ended before this daemon started.
             self.release_port(run)
@@ -164,8 +163,8 @@ class RunTracker:
     def watch_port(self, run: Run, *, fresh: bool) -> None:
         if run.port is not None and self._must_listen and not run.is_stopping and not run.has_exited:
             attempt = self._context.id
-            is_awaited = self._services.is_exposed(attempt)
-            self._services.checks.watch(
+            is_awaited = self._context.cluster.is_exposed(attempt)
+            self._context.host.checks.watch(
                 attempt,
                 run=run.number,
                 port=run.port,
@@ -185,8 +184,8 @@ class RunTracker:
         return pids + (tree.cgroup_pids(cgroup) if cgroup is not None else [])
 
     def release_port(self, run: Run) -> None:
-        self._services.checks.forget(self._context.id, run.number)
-        self._services.ports.release(self._context.id, run.port)
+        self._context.host.checks.forget(self._context.id, run.number)
+        self._context.host.ports.release(self._context.id, run.port)
 
     def _on_event(self, event: Json) -> None:
         run = self.run
@@ -221,29 +220,29 @@ class RunTracker:
     async def _release_devices(self, run: Run) -> None:
         """Free the GPUs of a run that only waits for its disk. If the report is lost, they are freed at its end."""
         id = self._context.id
-        devices = self._services.devices
+        devices = self._context.host.devices
         await devices.wait_clear(self._context.shares, lambda _: None)
         if run.has_exited:
             return
         devices.release(id)
         self._context.shares = ()
-        self._services.report(
+        self._context.cluster.report(
             ReplicaReleased(job=id.replica.job, replica=id.replica.index, attempt=id.attempt, is_syncing=True)
         )
 
     def _on_exit(self, run: Run, note: Json) -> None:
         if not run.has_exited and not run.is_gone:
             run.has_exited = True
-            self._services.checks.forget(self._context.id, run.number)
+            self._context.host.checks.forget(self._context.id, run.number)
             self._log.debug("run.exited", run=run.number, code=note.get("code"), signal=note.get("signal"))
-            logs = self._services.sandboxes.logs(self._context.id)
+            logs = self._context.host.sandboxes.logs(self._context.id)
             shares = self._context.shares
             if note.get("code") and shares and rejects_uuid(adoption.output_tail(logs), shares):
                 self._emit(messages.RunWarning(run=run.number, warning=UUID_REJECTED))
             exit = adoption.exit_of(run.number, note)
             run.engine_error = exit.engine_error
             is_failure = exit.ended_by in _OWN_ENDS and not exit.succeeded
-            if is_failure and any(self._services.devices.inventory.reading(share.uuid) for share in shares):
+            if is_failure and any(self._context.host.devices.inventory.reading(share.uuid) for share in shares):
                 run.gpus_tested = trio.Event()
                 self._context.start_soon(self._on_failure, exit, run.gpus_tested)
             else:
@@ -252,15 +251,15 @@ class RunTracker:
     async def _on_failure(self, exit: Exit, tested: trio.Event) -> None:
         """Test the run's GPUs. A batch's end waits for the result, whereas a service must stop getting requests."""
         id = self._context.id
-        test = self._services.devices.test_suspects
-        order = self._services.order(id)
+        test = self._context.host.devices.test_suspects
+        order = self._context.cluster.order(id)
         is_batch = order is not None and order.spec.kind == "batch"
         if not is_batch:
             self._emit(messages.RunExited(exit=exit))
         lines = await output_of(self._context, exit.run)
         output = "\n".join(line.text[-LINE_CHARS_MAX:] for line in lines)
         if test is not None and (broken := await test(self._context.shares, has_driver_error(output))):
-            text = f"{broken.label} on {self._services.node_name}: {broken.unhealthy}"
+            text = f"{broken.label} on {self._context.node.name}: {broken.unhealthy}"
             self._emit(messages.RunWarning(run=exit.run, warning=Reason(code="gpu_broken", text=text)))
         if is_batch:
             self._emit(messages.RunExited(exit=exit))
@@ -274,8 +273,8 @@ class RunTracker:
         run.start_ended.set()
         self.release_port(run)
         if self._context.content.get("image") and (run.is_orphaned or run.is_stopping or run.engine_error):
-            self._services.images.remove_strays_soon()
-        if run.gpus_tested is not None or self._services.devices.lists_processes(self._context.shares):
+            self._context.sources.images.remove_strays_soon()
+        if run.gpus_tested is not None or self._context.host.devices.lists_processes(self._context.shares):
             self._context.start_soon(self._confirm_clear, run)
         else:
             self._emit(messages.TreeGone(run=run.number))
@@ -283,7 +282,7 @@ class RunTracker:
     async def _confirm_clear(self, run: Run) -> None:
         if run.gpus_tested is not None:
             await run.gpus_tested.wait()
-        await self._services.devices.wait_clear(
+        await self._context.host.devices.wait_clear(
             self._context.shares, lambda text: self._emit(messages.DevicesNotClear(run=run.number, text=text))
         )
         self._emit(messages.TreeGone(run=run.number))
@@ -311,9 +310,9 @@ class RunTracker:
             return
         run.is_orphaned = True
         # Locks that only the shim held are now free, while its processes may still use the devices.
-        self._services.devices.relock(attempt, self._context.shares)
-        self._services.checks.forget(attempt, run.number)
-        records = await trio.to_thread.run_sync(self._services.sandboxes.runs, attempt)
+        self._context.host.devices.relock(attempt, self._context.shares)
+        self._context.host.checks.forget(attempt, run.number)
+        records = await trio.to_thread.run_sync(self._context.host.sandboxes.runs, attempt)
         record = next((each for each in records if each.run == run.number), None)
         self._log.warning("shim.died", pid=shim.pid, run=run.number)
         note = (record.exit or {}) if record is not None else {}
@@ -346,7 +345,9 @@ class RunTracker:
         kill = partial(orphans.end, leftovers, signal_number=stop_signal)
         kill = partial(kill, grace_seconds=min(grace, SWEEP_GRACE_SECONDS_MAX))
         try:
-            while left := await trio.to_thread.run_sync(kill, limiter=self._services.sweeps, abandon_on_cancel=True):
+            while left := await trio.to_thread.run_sync(
+                kill, limiter=self._context.host.sweeps, abandon_on_cancel=True
+            ):
                 self._emit(messages.Unkillable(run=run.number, pids=tuple(stat.pid for stat in left)))
                 kill = partial(orphans.end, leftovers, signal_number=signal.SIGKILL, grace_seconds=0.0)
                 await trio.sleep(pause)

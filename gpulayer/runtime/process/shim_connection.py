@@ -35,7 +35,6 @@ class ShimConnection:
         on_death: Callable[[ShimProcess], Awaitable[None]],
     ) -> None:
         self._context = context
-        self._services = context.services
         self._log = context.log
         self._on_event = partial(self._deliver, on_event)
         self._on_hello = on_hello
@@ -60,7 +59,7 @@ class ShimConnection:
 
     async def _spawn(self, *, may_retry: bool) -> ShimProcess:
         try:
-            return await self._services.spawner.spawn(self._context.directory)
+            return await self._context.host.spawner.spawn(self._context.directory)
         except SpawnFailed as error:
             # The spawner, or the previous daemon, may have created the shim just before dying.
             if error.code in ("spawner_died", "already_running") and (shim := self.published_shim()) is not None:
@@ -71,7 +70,9 @@ class ShimConnection:
 
     def published_shim(self) -> ShimProcess | None:
         """Return the shim that shim.json names, if it is alive."""
-        return shim_link.living_shim(self._services.sandboxes.read_shim(self._context.id), self._services.boot_id)
+        return shim_link.living_shim(
+            self._context.host.sandboxes.read_shim(self._context.id), self._context.node.boot_id
+        )
 
     async def attach(self, shim: ShimProcess, *, is_certain: bool) -> Json:
         """Connect to a shim found at startup and return its hello. Events are buffered until `flush_events`.
@@ -79,7 +80,7 @@ class ShimConnection:
         Raises ShimGone if it is not this attempt's shim, and ShimSilent if it does not reply yet. With `is_certain`,
         the shim is known to be ours, so its run is left alone even if it is unreachable.
         """
-        self._services.devices.await_locks(self._context.id)
+        self._context.host.devices.await_locks(self._context.id)
         self._buffered = []
         deadline = trio.current_time() + FIRST_HELLO_SECONDS_MAX
         while True:
@@ -95,7 +96,7 @@ class ShimConnection:
                     self._context.start_soon(self._reconnect, shim)
                 elif self.shim is None or await _has_died(shim):
                     self._buffered = None
-                    self._services.devices.release(self._context.id)
+                    self._context.host.devices.release(self._context.id)
                     raise
                 raise ShimSilent(str(error)) from error
 
@@ -191,7 +192,7 @@ class ShimConnection:
     async def kill(self, shim: ShimProcess) -> None:
         """Kill the shim and its process tree. Survivors are swept, as after any shim's death."""
         self._log.warning("shim.killed", pid=shim.pid)
-        await trio.to_thread.run_sync(shim_link.kill_shim_and_tree, shim, limiter=self._services.sweeps)
+        await trio.to_thread.run_sync(shim_link.kill_shim_and_tree, shim, limiter=self._context.host.sweeps)
 
     async def quit(self, link: ShimLink, *, keep_spare: bool = False) -> None:
         """End the shim. With `keep_spare`, its process may stay for another attempt; the caller then owns `spare`."""
@@ -220,7 +221,7 @@ class ShimConnection:
 
     def kill_unconnected(self) -> None:
         """Kill a shim that was spawned but never connected. Blocks while it scans /proc."""
-        for holder in shim_link.lock_holders(self._services.sandboxes.root):
+        for holder in shim_link.lock_holders(self._context.host.sandboxes.root):
             if holder.attempt == self._context.id:
                 shim_link.kill_shim_and_tree(holder.shim)
 

@@ -11,7 +11,7 @@ class ShimLocks:
 
     def __init__(self, context: AttemptContext) -> None:
         self._context = context
-        self._devices = context.services.devices
+        self._devices = context.host.devices
         self.holder: ShimProcess | None = None  # the shim that has copies of the current descriptors
 
     async def share(self, link: ShimLink) -> None:

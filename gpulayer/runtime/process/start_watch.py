@@ -30,7 +30,7 @@ POLL_SECONDS = (0.25, 10.0)
 async def output_of(context: AttemptContext, run: int) -> list[LogLine]:
     """Return the last output of a run, or nothing if its log cannot be read."""
     with suppress(OSError):
-        logs = context.services.sandboxes.logs(context.id)
+        logs = context.host.sandboxes.logs(context.id)
         lines = await trio.to_thread.run_sync(last_lines, logs, SEARCHED_LINES, run, abandon_on_cancel=True)
         return [line for line in lines if line.kind == "output"]
     return []
@@ -63,8 +63,8 @@ async def watch_start(context: AttemptContext, run: int, start_ended: trio.Event
 
 async def _record_conda_build(context: AttemptContext) -> None:
     """Keep in the job's status which build its node has taken, because the plan has left that open."""
-    order = context.services.order(context.id)
-    weights = context.services.weights
+    order = context.cluster.order(context.id)
+    weights = context.sources.weights
     if order is None or weights is None:
         return
     for reference in filter(conda_build_in, order.spec.requirements.weights):
@@ -73,13 +73,13 @@ async def _record_conda_build(context: AttemptContext) -> None:
 
 
 def _gpu_unused(context: AttemptContext) -> Reason:
-    order = context.services.order(context.id)
+    order = context.cluster.order(context.id)
     hint = "" if order is None else step_to_next_build(order.spec)
     return Reason(code="gpu_unused", text="llama.cpp has found no usable GPU, and runs on the CPU", hint=hint)
 
 
 def _silence(context: AttemptContext) -> Reason:
-    order = context.services.order(context.id)
+    order = context.cluster.order(context.id)
     has_several_gpus = len(context.shares) > 1 or (order is not None and order.spec.ranks > 1)
     return Reason(
         code="silent_start",

@@ -54,23 +54,28 @@ from gpulayer.runtime.process.abandoned_shims import abandoned_shims
 from gpulayer.runtime.process.account_lookup import AccountSettings
 from gpulayer.runtime.process.adoption import OnDisk, found_dead_run, found_run
 from gpulayer.runtime.process.attempt import AttemptShell
-from gpulayer.runtime.process.attempt_context import (
+from gpulayer.runtime.process.node_accounts import NodeAccounts
+from gpulayer.runtime.process.port_filter import ClosedPorts, PortFilter
+from gpulayer.runtime.process.ports import Ports
+from gpulayer.runtime.process.run_terminal import RunTerminal
+from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
+from gpulayer.runtime.process.services import (
+    ClusterLink,
+    HostResources,
+    JobGateway,
+    NodeSettings,
     ProvideBundle,
     ProvideInputs,
     ProvideRequeuedFiles,
     ServeJob,
     Services,
+    Sources,
     no_api,
     no_bundles,
     no_inputs,
     no_log,
     no_requeued_files,
 )
-from gpulayer.runtime.process.node_accounts import NodeAccounts
-from gpulayer.runtime.process.port_filter import ClosedPorts, PortFilter
-from gpulayer.runtime.process.ports import Ports
-from gpulayer.runtime.process.run_terminal import RunTerminal
-from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
 from gpulayer.runtime.process.session_command import Surroundings
 from gpulayer.runtime.process.shim_link import (
     ShimGone,
@@ -82,7 +87,6 @@ from gpulayer.runtime.process.shim_link import (
     lock_holders,
 )
 from gpulayer.runtime.process.start.environment import with_user
-from gpulayer.runtime.process.start.models import JobGateway
 from gpulayer.runtime.storage.origin_store import OriginStore
 from gpulayer.runtime.weights.fetcher import WeightFetcher
 from gpulayer.shim import linux, notes, tree
@@ -183,43 +187,51 @@ class Supervisor:
         self._fallback_account = accounts.fallback_account
         self.port_filter = PortFilter(data_dir, self._place, self._closed_ports, accounts_changed)
         self._services = Services(
-            sandboxes=Sandboxes(data_dir.absolute()),
-            spawner=Spawner(nofile, tethered=tethered),
-            is_local_run=tethered,
-            ports=self.ports,
-            port_filter=self.port_filter,
-            checks=checks,
-            emit=lambda attempt, event: self._publish(AttemptEvent(attempt=attempt, event=event)),
-            node_id=node_id,
-            node_name=node_name,
-            advertise=advertise,
-            base_env=with_user(base_env),
-            node_env=node_env,
-            secret_keys=secret_keys or SecretKeys(),
-            volumes=volumes,
-            devices=devices,
-            gpu_ids=gpu_ids,
-            isolates_gpus=isolates_gpus,
-            is_withdrawn=is_withdrawn,
-            is_exposed=lambda attempt: (order := wanted().get(attempt)) is not None and order.spec.is_exposed,
-            live_attempts=self._live_attempts,
-            log={"max_bytes": log_max_bytes, "keep": log_keep},
-            nofile=nofile,
-            boot_id=linux.boot_id(),
-            provide_bundle=provide_bundle,
-            provide_inputs=provide_inputs,
-            provide_requeued_files=provide_requeued_files,
-            serve_job=serve_job,
-            weights=weights,
-            checkpoints=checkpoints,
-            images=self.images,
-            accounts=self.accounts,
-            origins=self.origins,
-            limit_groups=self.limit_groups,
-            order=lambda attempt: wanted().get(attempt),
-            report=report,
-            commit=commit,
-            count_check=count_check,
+            node=NodeSettings(
+                id=node_id,
+                name=node_name,
+                advertise=advertise,
+                boot_id=linux.boot_id(),
+                base_env=with_user(base_env),
+                env=node_env,
+                volumes=volumes,
+                gpu_ids=gpu_ids,
+                isolates_gpus=isolates_gpus,
+                is_local_run=tethered,
+                log={"max_bytes": log_max_bytes, "keep": log_keep},
+                nofile=nofile,
+            ),
+            host=HostResources(
+                sandboxes=Sandboxes(data_dir.absolute()),
+                spawner=Spawner(nofile, tethered=tethered),
+                ports=self.ports,
+                port_filter=self.port_filter,
+                checks=checks,
+                devices=devices,
+                accounts=self.accounts,
+                live_attempts=self._live_attempts,
+                limit_groups=self.limit_groups,
+            ),
+            sources=Sources(
+                provide_bundle=provide_bundle,
+                provide_inputs=provide_inputs,
+                provide_requeued_files=provide_requeued_files,
+                images=self.images,
+                origins=self.origins,
+                secret_keys=secret_keys or SecretKeys(),
+                weights=weights,
+                checkpoints=checkpoints,
+            ),
+            cluster=ClusterLink(
+                order=lambda attempt: wanted().get(attempt),
+                is_withdrawn=is_withdrawn,
+                is_exposed=lambda attempt: (order := wanted().get(attempt)) is not None and order.spec.is_exposed,
+                emit=lambda attempt, event: self._publish(AttemptEvent(attempt=attempt, event=event)),
+                report=report,
+                commit=commit,
+                count_check=count_check,
+                serve_job=serve_job,
+            ),
         )
         devices.renewed = self._share_locks_again
         devices.find_misuse = self._find_gpu_misuse
@@ -236,19 +248,19 @@ class Supervisor:
         self._prepare_cgroups()
         if self._is_tethered:
             # A local run submits its job immediately, and the user is waiting for it.
-            self._services.spawner.start()
+            self._services.host.spawner.start()
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                nursery.start_soon(self._services.checks.run)
+                nursery.start_soon(self._services.host.checks.run)
                 nursery.start_soon(self.accounts.run)
                 task_status.started()
         finally:
             self._nursery = None
-            await self._services.spawner.aclose()
+            await self._services.host.spawner.aclose()
 
     def set_gateway(self, gateway: JobGateway) -> None:
-        self._services.gateway = gateway
+        self._services.cluster.gateway = gateway
 
     def perform(self, effect: AttemptEffect) -> None:
         """Queue an effect without blocking. Reports and announcements are ignored; the daemon routes those."""
@@ -341,7 +353,7 @@ class Supervisor:
 
     def renew_leases(self, since: float) -> None:
         """Renew the lease of every run that has one, counting from `since` (CLOCK_BOOTTIME)."""
-        self._services.leased_since = since
+        self._services.cluster.leased_since = since
         for attempt in self._attempts.values():
             attempt.renew_lease()
 
@@ -362,23 +374,23 @@ class Supervisor:
 
     @property
     def sandboxes(self) -> Sandboxes:
-        return self._services.sandboxes
+        return self._services.host.sandboxes
 
     def sandbox_path(self, attempt: AttemptId) -> Path:
-        return self._services.sandboxes.path(attempt)
+        return self._services.host.sandboxes.path(attempt)
 
     def sandbox_state(self, attempt: AttemptId) -> SandboxState | None:
-        return self._services.sandboxes.states.get(attempt)
+        return self._services.host.sandboxes.states.get(attempt)
 
     def reuse_keys(self) -> tuple[tuple[str, int], ...]:
-        return self._services.sandboxes.reused.keys
+        return self._services.host.sandboxes.reused.keys
 
     def log_dir(self, attempt: AttemptId) -> Path:
-        return self._services.sandboxes.logs(attempt)
+        return self._services.host.sandboxes.logs(attempt)
 
     def listeners_checked_seconds_ago(self) -> float:
         """Return the age of the last listener check, or 0 if no run is being checked."""
-        return self._services.checks.checked_seconds_ago
+        return self._services.host.checks.checked_seconds_ago
 
     # --- adoption at startup ---
 
@@ -408,20 +420,20 @@ class Supervisor:
                 found.append(await self._adopt_dead(disk, left.get(disk.attempt, [])))
         keep = {str(attempt) for attempt in self._attempts}
         self.limit_groups.remove_leftovers(keep)
-        if self._services.cgroup_base is not None:
-            self._services.cgroup_base.remove_leftovers(keep)
-            self._services.cgroup_base.remove_if_empty()
+        if self._services.host.cgroup_base is not None:
+            self._services.host.cgroup_base.remove_leftovers(keep)
+            self._services.host.cgroup_base.remove_if_empty()
         self.images.is_in_use = lambda name: any(each.owns_container(name) for each in self._attempts.values())
         if any(disk.content.get("image") for disk in on_disk):
             self.images.remove_strays_soon()
         return tuple(found)
 
     def _read_sandboxes(self, replicas: Iterable[ReplicaId] | None) -> list[OnDisk]:
-        sandboxes = self._services.sandboxes
-        this_boot = self._services.boot_id
+        sandboxes = self._services.host.sandboxes
+        this_boot = self._services.node.boot_id
         holders = lock_holders(sandboxes.root)
         certain = {holder.attempt: holder.shim for holder in holders if holder.is_in_place}
-        base = self._services.cgroup_base
+        base = self._services.host.cgroup_base
         runs = orphans.runs_below(sandboxes.root, () if base is None else (base, *self.limit_groups.bases))
         active = {attempt.replica for attempt in (*certain, *runs)}
         attempts = sandboxes.attempts() if replicas is None else sandboxes.unfinished({*replicas, *active})
@@ -447,7 +459,7 @@ class Supervisor:
                 kill_shim_and_tree(holder.shim)
                 runs.setdefault(holder.attempt, 1)
         # The same applies to the shims of a data directory that a restore has replaced.
-        for holder in abandoned_shims(sandboxes, self._services.node_id):
+        for holder in abandoned_shims(sandboxes, self._services.node.id):
             log.warning("shim.abandoned", attempt=str(holder.attempt), shim=holder.shim.pid, sandboxes=str(holder.root))
             kill_shim_and_tree(holder.shim)
             runs.setdefault(holder.attempt, 1)
@@ -476,7 +488,7 @@ class Supervisor:
 
     def _find_leftovers(self, dead: Iterable[OnDisk]) -> dict[AttemptId, list[tree.ProcessStat]]:
         """Find the orphans of all dead attempts with one scan of /proc."""
-        this_boot = [disk for disk in dead if disk.records and disk.is_of_boot(self._services.boot_id)]
+        this_boot = [disk for disk in dead if disk.records and disk.is_of_boot(self._services.node.boot_id)]
         if not this_boot:
             return {}
         by_run_id = orphans.run_ids()
@@ -487,20 +499,20 @@ class Supervisor:
         if found is not None and found.alive:
             found = replace(
                 found,
-                check_stage=self._services.sandboxes.read_check_stage(disk.attempt, found.run),
-                draining_seconds=self._services.sandboxes.draining_seconds(disk.attempt, found.run),
+                check_stage=self._services.host.sandboxes.read_check_stage(disk.attempt, found.run),
+                draining_seconds=self._services.host.sandboxes.draining_seconds(disk.attempt, found.run),
             )
         self._remember_ports(disk, found)
         await self._attempt(disk.attempt).adopt(disk, found, disk.shim)
         return FoundAttempt(
             attempt=disk.attempt,
             shim_alive=True,
-            first_started_seconds_ago=disk.first_started_seconds_ago(self._services.boot_id),
+            first_started_seconds_ago=disk.first_started_seconds_ago(self._services.node.boot_id),
             last=found,
         )
 
     async def _adopt_dead(self, disk: OnDisk, left: list[tree.ProcessStat]) -> FoundAttempt:
-        found = found_dead_run(disk, self._services.boot_id, gone=not left)
+        found = found_dead_run(disk, self._services.node.boot_id, gone=not left)
         self._remember_ports(disk, found)
         if found is not None and left:
             log.warning("shim.left_processes", attempt=str(disk.attempt), pids=[stat.pid for stat in left])
@@ -508,16 +520,16 @@ class Supervisor:
         return FoundAttempt(
             attempt=disk.attempt,
             shim_alive=False,
-            first_started_seconds_ago=disk.first_started_seconds_ago(self._services.boot_id),
+            first_started_seconds_ago=disk.first_started_seconds_ago(self._services.node.boot_id),
             last=found,
         )
 
     def _remember_ports(self, disk: OnDisk, found: FoundRun | None) -> None:
         for record in disk.records:
             if isinstance(port := record.marker.get("port"), int):
-                self._services.ports.remember(disk.attempt.replica, port)
+                self._services.host.ports.remember(disk.attempt.replica, port)
         if found is not None and found.port is not None and not found.gone:
-            self._services.ports.hold(disk.attempt, found.port, disk.port_count)
+            self._services.host.ports.hold(disk.attempt, found.port, disk.port_count)
 
     # --- internals ---
 
@@ -573,7 +585,7 @@ class Supervisor:
     def _prepare_cgroups(self) -> None:
         prepared = cgroups.prepare(f"gpulayer-{self._place}", mode=self._cgroup_mode)
         if isinstance(prepared, cgroups.CgroupBase):
-            self._services.cgroup_base = prepared
+            self._services.host.cgroup_base = prepared
         else:
             self._cgroups_unavailable = prepared.reason
             log.info("cgroups.unavailable", reason=prepared.reason)

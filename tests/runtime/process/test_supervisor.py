@@ -33,7 +33,7 @@ from gpulayer.core.replica.messages import (
 )
 from gpulayer.runtime.process import shim_link
 from gpulayer.runtime.process.shim_link import ShimGone, ShimLink
-from gpulayer.runtime.process.start import starter as run_starter
+from gpulayer.runtime.process.start import launch, starter
 from gpulayer.shim import notes, tree
 from tests.integration.daemon import standing_still
 from tests.runtime.process.supervising import (
@@ -146,7 +146,7 @@ async def test_each_run_has_a_new_port_and_the_old_one_is_free(daemon: Daemon) -
         daemon.stop_run(order, run)
         await daemon.event(order, TreeGone, run)
     assert len(set(ports)) == 4
-    assert daemon.supervisor._services.ports._held == {}
+    assert daemon.supervisor._services.host.ports._held == {}
 
 
 async def test_a_stubborn_tree_is_gone_after_its_grace(daemon: Daemon) -> None:
@@ -275,7 +275,7 @@ async def test_a_start_that_hangs_is_broken_off(daemon: Daemon, monkeypatch: pyt
     await daemon.event(order, TreeGone)
     os.kill(shim_pid(daemon, order), signal.SIGSTOP)
     with monkeypatch.context() as patched:
-        patched.setattr(run_starter, "START_SECONDS_MAX", 0.2)
+        patched.setattr(launch, "START_SECONDS_MAX", 0.2)
         patched.setattr(shim_link, "REPLY_SECONDS_MAX", 0.2)
         daemon.start_run(order, 2)
         await daemon.event(order, StartFailed, 2)
@@ -335,7 +335,7 @@ async def test_a_start_that_reaches_its_shim_after_the_daemon_has_died_is_taken_
         "import os,time; open('pids','a').write(f'{os.getpid()} '); time.sleep(" + ("0)" if is_over else "300)")
     )
     with monkeypatch.context() as patched:
-        patched.setattr(run_starter, "choose_port", stop_shim)
+        patched.setattr(starter, "choose_port", stop_shim)
         first.start_run(order)
         await until(lambda: bool(shims))
         await trio.sleep(0.2)
@@ -615,13 +615,13 @@ async def test_a_spawner_that_was_killed_is_replaced(daemon: Daemon) -> None:
     first, second = an_order("true"), an_order("true")
     daemon.start_run(first)
     await daemon.event(first, TreeGone)
-    spawner = daemon.supervisor._services.spawner.pid
+    spawner = daemon.supervisor._services.host.spawner.pid
     assert spawner is not None
     os.kill(spawner, signal.SIGKILL)
     await trio.sleep(0.05)
     daemon.start_run(second)
     await daemon.event(second, TreeGone)
-    assert daemon.supervisor._services.spawner.pid != spawner
+    assert daemon.supervisor._services.host.spawner.pid != spawner
 
 
 async def test_a_stop_of_what_is_not_there_is_answered(daemon: Daemon) -> None:

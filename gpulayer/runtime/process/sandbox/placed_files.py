@@ -34,14 +34,14 @@ def placed_version(context: AttemptContext, marker: str) -> str | None:
     """Return the version that a marker records, or None without a valid marker."""
     with suppress(OSError, ValueError):
         *stored, boot_id = (holder_of(context.directory) / marker).read_text().split()
-        if boot_id == context.services.boot_id or _is_service(context):
+        if boot_id == context.node.boot_id or _is_service(context):
             return "".join(stored)
     return None
 
 
 def mark_placed(context: AttemptContext, marker: str, version: str = "") -> None:
     """Raises OSError."""
-    content = f"{version} {context.services.boot_id}\n".lstrip().encode()
+    content = f"{version} {context.node.boot_id}\n".lstrip().encode()
     if _is_service(context):
         sync_tree(context.directory / "work")
         atomic_write(holder_of(context.directory) / marker, content)
@@ -72,5 +72,5 @@ def saved_names(sandbox: Path, kind: str) -> tuple[str, ...]:
 
 
 def _is_service(context: AttemptContext) -> bool:
-    order = context.services.order(context.id)
+    order = context.cluster.order(context.id)
     return order is None or order.spec.kind == "service"

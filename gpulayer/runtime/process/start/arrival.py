@@ -22,19 +22,18 @@ async def await_files(context: AttemptContext, order: Order, run: int) -> Reason
 
 
 async def _fetch(context: AttemptContext, order: Order, run: int) -> Reason | None:
-    services = context.services
     id = context.id
     if order.spec.inputs and (failure := await fetch_inputs(context, order.spec, run, None, [])):
         return failure
     own = order.assignment
-    if own.checkpoints and services.checkpoints is not None:
-        fetch = partial(services.checkpoints.fetch, own.replica, own.checkpoints, own.first_rank_source)
+    if own.checkpoints and context.sources.checkpoints is not None:
+        fetch = partial(context.sources.checkpoints.fetch, own.replica, own.checkpoints, own.first_rank_source)
         await context.with_progress(run, Reason(code="restoring", text="fetching its checkpoint"), fetch)
     pause = POLL_SECONDS[0]
     report_at = 0.0
-    while (latest := services.order(id)) is None or latest.assignment.awaits_files:
+    while (latest := context.cluster.order(id)) is None or latest.assignment.awaits_files:
         if latest is not None and trio.current_time() >= report_at:
-            services.report(FilesArrived(job=id.replica.job, replica=id.replica.index, attempt=id.attempt))
+            context.cluster.report(FilesArrived(job=id.replica.job, replica=id.replica.index, attempt=id.attempt))
             report_at = trio.current_time() + REPORT_AGAIN_SECONDS
         await trio.sleep(pause)
         pause = min(pause * 1.3, POLL_SECONDS[1])

@@ -36,29 +36,29 @@ class RunBundle:
 
     def __init__(self, context: AttemptContext) -> None:
         self._context = context
-        self._work = context.services.sandboxes.work(context.id)
+        self._work = context.host.sandboxes.work(context.id)
 
     async def fetch(self, digest: str | None, run: int) -> Reason | None:
         if digest is None or await trio.to_thread.run_sync(self._is_unpacked, digest):
             return None
-        return await self._until_stopped(run, partial(self._context.services.provide_bundle, digest, None))
+        return await self._until_stopped(run, partial(self._context.sources.provide_bundle, digest, None))
 
     async def unpack(self, digest: str | None, run: int) -> Reason | None:
         """Raises OSError if the result cannot be recorded."""
         if digest is None or await trio.to_thread.run_sync(self._is_unpacked, digest):
             return None
-        order = self._context.services.order(self._context.id)
+        order = self._context.cluster.order(self._context.id)
         if order is not None and order.assignment.inherits is not None:
             failure = await self._merge(digest, run)
         else:
-            failure = await self._until_stopped(run, partial(self._context.services.provide_bundle, digest, self._work))
+            failure = await self._until_stopped(run, partial(self._context.sources.provide_bundle, digest, self._work))
         if failure is None:
             await trio.to_thread.run_sync(mark_placed, self._context, _MARKER, digest)
         return failure
 
     async def _merge(self, digest: str, run: int) -> Reason | None:
         """Apply the bundle to a directory in which an earlier attempt has worked."""
-        provide = self._context.services.provide_bundle
+        provide = self._context.sources.provide_bundle
         old, new = (self._context.directory / name for name in ("bundle.old", "bundle.next"))
         earlier = await trio.to_thread.run_sync(placed_version, self._context, _MARKER)
 

@@ -36,7 +36,7 @@ async def claim_cache(context: AttemptContext, effect: StartRun, order: Order, i
 def _key(context: AttemptContext, order: Order, image_id: str) -> str:
     """A cache holds code, so it belongs to one owner and account, and fits only one build on one kind of GPU."""
     spec = order.spec
-    inventory = context.services.devices.inventory
+    inventory = context.host.devices.inventory
     environments = [each for each in spec.requirements.weights if each.startswith("env://")]
     devices = filter(None, (inventory.device(share.uuid) for share in context.shares))
     gpus = sorted((each.model, each.compute_capability) for each in devices)
@@ -45,9 +45,10 @@ def _key(context: AttemptContext, order: Order, image_id: str) -> str:
 
 
 def _claim(context: AttemptContext, effect: StartRun, order: Order, key: str) -> Claimed:
-    sandboxes = context.services.sandboxes
-    services = context.services
-    fate_of = partial(sandboxes.fate_of, lambda attempt: attempt != context.id and services.order(attempt) is not None)
+    sandboxes = context.host.sandboxes
+    fate_of = partial(
+        sandboxes.fate_of, lambda attempt: attempt != context.id and context.cluster.order(attempt) is not None
+    )
     must_be_ready = order.spec.kind == "service" and not effect.is_setup
     claimed = sandboxes.caches.claim(key, context.directory, effect.run, fate_of, must_be_ready=must_be_ready)
     give_to_job(context, order, claimed.files)
@@ -58,7 +59,7 @@ def cache_of(context: AttemptContext, order: Order | None) -> list[str]:
     """Return the directory that the attempt's account or container must see, if it has one."""
     if order is None or order.spec.cache is None:
         return []
-    files = context.services.sandboxes.caches.files_of(context.directory)
+    files = context.host.sandboxes.caches.files_of(context.directory)
     return [] if files is None else [str(files)]
 
 
@@ -70,7 +71,7 @@ def with_cache_variables(context: AttemptContext, order: Order, env: dict[str, s
 
 
 def _compiler_variables(context: AttemptContext, order: Order, directory: str) -> dict[str, str]:
-    if context.services.is_local_run:
+    if context.node.is_local_run:
         return {}  # its cache ends with it, whereas the compilers' own in the home directory last
     found = {name: f"{directory}/{below}" for name, below in COMPILERS.items()}
     if order.spec.image is not None:

@@ -24,12 +24,12 @@ _MPS_VARIABLE, _MPS_DIRECTORY = "CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps"
 def confinement(context: AttemptContext, order: Order) -> Json:
     """Return the keys for attempt.json. Blocks, and raises OSError."""
     keys: Json = {}
-    if order.spec.image is None and context.services.isolates_gpus:
+    if order.spec.image is None and context.node.isolates_gpus:
         held = []
         for share in context.shares:
-            if (reading := context.services.devices.inventory.reading(share.uuid)) is not None:
+            if (reading := context.host.devices.inventory.reading(share.uuid)) is not None:
                 held.append(reading)
-            elif context.services.devices.kinds([share]) & {"cuda", "rocm"}:
+            elif context.host.devices.kinds([share]) & {"cuda", "rocm"}:
                 raise OSError(errno.ENODEV, f"gpu_isolation is on, but no driver reports {share.uuid}")
         keys["denied_devices"] = denied_ranges(host_root(), held)
     if order.spec.image is None and context.runs_as.account is not None and not _needs_host_shm(context, order):
@@ -43,13 +43,12 @@ def confinement_in(content: Json) -> Json:
 
 
 def _needs_host_shm(context: AttemptContext, order: Order) -> bool:
-    services = context.services
     spec = order.spec
     if spec.origin is not None:  # the command of `gpulayer run` sees the files that its shell sees
         return True
-    if _MPS_VARIABLE in services.node_env or _MPS_VARIABLE in dict(spec.env) or os.path.exists(_MPS_DIRECTORY):
+    if _MPS_VARIABLE in context.node.env or _MPS_VARIABLE in dict(spec.env) or os.path.exists(_MPS_DIRECTORY):
         return True
-    paths = (context.directory, spec.workdir, *map(services.volumes.get, spec.requirements.volume_names))
+    paths = (context.directory, spec.workdir, *map(context.node.volumes.get, spec.requirements.volume_names))
     # The paths are not resolved, because a dead file system would hang the start.
     inside = any(Path(os.path.normpath(path)).is_relative_to(shared_memory.PATH) for path in paths if path)
     return inside or not os.path.isdir(shared_memory.PATH)

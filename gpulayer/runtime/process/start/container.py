@@ -73,7 +73,7 @@ class RunContainer:
 
     @property
     def _engine(self) -> Engine:
-        if (engine := self._context.services.images.engine) is None:
+        if (engine := self._context.sources.images.engine) is None:
             raise Refused("the node has no container engine any more", hint="see [containers] in its configuration")
         return replace(engine, account=self._context.runs_as.account)
 
@@ -101,7 +101,7 @@ class RunContainer:
         return request | {"container": name, "has_init": engine.has_init, "exec_argv": exec_argv}
 
     def _may_be_file(self, path: str) -> bool:
-        work = self._context.services.sandboxes.work(self._context.id)
+        work = self._context.host.sandboxes.work(self._context.id)
         # Only the first component is looked up, because the job may have made it a link.
         return self._order.spec.workdir is not None or os.path.lexists(work / path.partition("/")[0])
 
@@ -125,7 +125,7 @@ class RunContainer:
 
     def _run(self, spec: ContainerSpec, argv: Sequence[str], streams: Sequence[str] = ()) -> Invocation:
         if self._wrapper:
-            path = self._context.services.images.secret_files.write(spec.mark.name, self._secrets)
+            path = self._context.sources.images.secret_files.write(spec.mark.name, self._secrets)
             spec = replace(spec, mounts=(*spec.mounts, Mount(path, SECRETS_PATH, is_read_only=True)))
         return self._engine.run(spec, (*self._wrapper, *argv), streams=streams)
 
@@ -135,11 +135,11 @@ class RunContainer:
         requirements = self._order.spec.requirements
         account = context.runs_as.account
         # With --reuse, `work` is a link, and programs may have recorded either path.
-        work = context.services.sandboxes.work(context.id)
+        work = context.host.sandboxes.work(context.id)
         real = os.path.realpath(work)
         mounts = {target: Mount(real, target) for target in (real, str(work), work_as_seen)}
         for volume, name in zip(requirements.volumes, requirements.volume_names, strict=True):
-            if (path := context.services.volumes.get(name)) is not None:
+            if (path := context.node.volumes.get(name)) is not None:
                 if account is not None and (problem := self._volume_problems.get(name, "it has not been checked")):
                     hint = (
                         "run the job without --image, or ask an administrator to fix that (docs/reference/accounts.md)"
@@ -164,7 +164,7 @@ class RunContainer:
 
     def _devices(self) -> tuple[list[str], list[str]]:
         """Return the UUIDs of the run's NVIDIA GPUs, and the files of its devices. Raises Refused."""
-        inventory = self._context.services.devices.inventory
+        inventory = self._context.host.devices.inventory
         account = self._context.runs_as.account
         nvidia = []
         files = dict[str, None]()
@@ -195,8 +195,8 @@ class RunContainer:
     def _spec(self, mark: Mark, env: Mapping[str, str], argv: Sequence[str]) -> ContainerSpec:
         context = self._context
         spec = self._order.spec
-        inventory = self._context.services.devices.inventory
-        work_as_seen = context.content.get("work_path", os.path.realpath(context.services.sandboxes.work(context.id)))
+        inventory = context.host.devices.inventory
+        work_as_seen = context.content.get("work_path", os.path.realpath(context.host.sandboxes.work(context.id)))
         mounts = self._mounts(work_as_seen)
         nvidia, files = self._devices()
         uses_cdi = self._engine.kind == "podman" or not nvidia or self._engine.has_cdi_for(nvidia)

@@ -43,7 +43,7 @@ async def await_directory(context: AttemptContext, order: Order, run: int) -> Re
     if (holder := holder_for(order)) is None:
         return None
     is_required = order.spec.stateful or order.assignment.gate != "open"
-    if is_required and not await trio.to_thread.run_sync(os.path.isdir, context.services.sandboxes.work(holder)):
+    if is_required and not await trio.to_thread.run_sync(os.path.isdir, context.host.sandboxes.work(holder)):
         return _unavailable(order, f"the directory of attempt {holder.attempt} is no longer on its node")
 
     async def wait() -> None:
@@ -65,7 +65,7 @@ async def await_directory(context: AttemptContext, order: Order, run: int) -> Re
 
 def _drop_unfinished_setup(context: AttemptContext, holder: AttemptId) -> None:
     """Empty a directory that has only what an interrupted setup has left, on which the next setup would fail."""
-    sandboxes = context.services.sandboxes
+    sandboxes = context.host.sandboxes
     path = sandboxes.path(holder)
     if context.id in sandboxes.users_of(holder) or has_been_used(path) or not sandboxes.work(holder).is_dir():
         return
@@ -77,17 +77,17 @@ def _drop_unfinished_setup(context: AttemptContext, holder: AttemptId) -> None:
 
 
 async def _is_in_use(context: AttemptContext, holder: AttemptId) -> bool:
-    users = await trio.to_thread.run_sync(context.services.sandboxes.users_of, holder)
+    users = await trio.to_thread.run_sync(context.host.sandboxes.users_of, holder)
     if context.id in users:
         return False  # it has taken the directory over before an earlier run
-    live = await context.services.live_attempts()
+    live = await context.host.live_attempts()
     return any(user in live for user in users)
 
 
 async def place_copied_directory(context: AttemptContext, order: Order, run: int, notes: list[str]) -> Reason | None:
     """Return why the run cannot start, or None. Adds lines for the replica's log to `notes`. Raises OSError."""
     source = order.assignment.inherits
-    restorer = context.services.checkpoints
+    restorer = context.sources.checkpoints
     if source is None or source.node == order.assignment.node or restorer is None:
         return None
     if order.assignment.gate == "open" or await trio.to_thread.run_sync(is_placed, context, _COPIED):

@@ -30,18 +30,17 @@ async def pass_gate(context: AttemptContext, order: Order, run: int, notes: list
 
 
 async def _pass(context: AttemptContext, order: Order, run: int, notes: list[str]) -> Reason | None:
-    services = context.services
     id = context.id
     account = context.runs_as.account
     restored = Report(notes)
-    if order.spec.checkpoint is not None and services.checkpoints is not None:
+    if order.spec.checkpoint is not None and context.sources.checkpoints is not None:
         restoring = Reason(code="restoring", text="restoring its checkpoint")
         if order.assignment.checkpoints:
             context.emit(StartDelayed(run=run, reason=restoring))
-            await services.checkpoints.wait_for_first_rank(order)
-            order = services.order(id) or order  # a final copy may have been made since the run began
+            await context.sources.checkpoints.wait_for_first_rank(order)
+            order = context.cluster.order(id) or order  # a final copy may have been made since the run began
         owner = None if account is None else (account.uid, account.gid)
-        restore = partial(services.checkpoints.restore, order, owner, restored)
+        restore = partial(context.sources.checkpoints.restore, order, owner, restored)
         if failure := await context.with_progress(run, restoring, restore):
             return failure
     if order.assignment.gang is not None:
@@ -56,16 +55,16 @@ async def _pass(context: AttemptContext, order: Order, run: int, notes: list[str
     report_at = 0.0
     limit = order.spec.start_timeout_seconds
     deadline = trio.current_time() + (limit or math.inf)
-    while (latest := services.order(id)) is None or latest.assignment.gate != "open":
+    while (latest := context.cluster.order(id)) is None or latest.assignment.gate != "open":
         if latest is not None and latest.assignment.gate == "closed" and trio.current_time() >= report_at:
-            services.report(prepared)
+            context.cluster.report(prepared)
             report_at = trio.current_time() + REPORT_AGAIN_SECONDS
         if trio.current_time() >= deadline:
             return Reason(code="never_ready", text="another rank did not start within the start timeout")
         await trio.sleep(pause)
         pause = min(pause * 1.3, POLL_SECONDS[1])
-    if services.checkpoints is not None:
-        await services.checkpoints.remove_superseded(order)
+    if context.sources.checkpoints is not None:
+        await context.sources.checkpoints.remove_superseded(order)
     return None
 
 

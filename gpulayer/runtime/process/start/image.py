@@ -8,10 +8,12 @@ from __future__ import annotations
 from functools import partial
 
 import trio
+from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import ImagePulled
-from gpulayer.core.replica.messages import Order, PullProgressed
-from gpulayer.model.jobs.image import ImagePin, WantedImage
+from gpulayer.core.replica.engine_output import start_failure
+from gpulayer.core.replica.messages import Order, PullProgressed, StartRefused
+from gpulayer.model.jobs.image import IMAGE_FAILURES, ImagePin, WantedImage
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.runtime.containers.client import LocalImage
 from gpulayer.runtime.containers.images import NoImage
@@ -26,13 +28,25 @@ PIN_POLL_SECONDS = (0.002, 0.1)
 class RunImage:
     def __init__(self, context: AttemptContext, notes: RunNotes) -> None:
         self._context = context
-        self._images = context.services.images
+        self._images = context.sources.images
         self._notes = notes
         self._next = trio.CancelScope()
         self.local: LocalImage | None = None
         """The image of the latest run that this daemon has started."""
 
-    async def provide(self, order: Order) -> Reason | None:
+    async def require(self, run: int, order: Order, engine_error: str) -> Reason | StartRefused | None:
+        """Get the image, if the job has one. `engine_error` is why the engine failed to start the previous run."""
+        if order.spec.image is None:
+            return None
+        if engine_error and (earlier := start_failure(engine_error)).code in IMAGE_FAILURES:
+            text = f"{earlier.text} (on {self._context.node.name})"
+            return StartRefused(run=run, reason=replace(earlier, text=text))
+        failure = await self._context.until_stopped(run, partial(self._provide, order), "its image was being pulled")
+        if failure is not None and failure.code in IMAGE_FAILURES:
+            return StartRefused(run=run, reason=failure)
+        return failure
+
+    async def _provide(self, order: Order) -> Reason | None:
         """Set `local`, or return why this node cannot run the image. Waits as long as there is no leader."""
         report = partial(self._show, is_next=False)
         image = order.spec.wanted_image(order.assignment.revision)
@@ -57,7 +71,7 @@ class RunImage:
         """Propose a pin, and return the one that was committed, which may be another node's."""
         pause = PIN_POLL_SECONDS[0]
         report_at = 0.0
-        while (order := self._context.services.order(self._context.id)) is None or order.spec.image_pin is None:
+        while (order := self._context.cluster.order(self._context.id)) is None or order.spec.image_pin is None:
             if order is not None and trio.current_time() >= report_at:
                 self._report(order.assignment.revision, pin=proposed)
                 report_at = trio.current_time() + REPORT_AGAIN_SECONDS
@@ -96,7 +110,7 @@ class RunImage:
 
     def _report(self, revision: int, *, pin: ImagePin | None = None, failure: Reason | None = None) -> None:
         id = self._context.id
-        self._context.services.report(
+        self._context.cluster.report(
             ImagePulled(
                 job=id.replica.job,
                 replica=id.replica.index,

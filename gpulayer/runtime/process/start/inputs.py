@@ -52,7 +52,7 @@ async def _fetch(
     deadline = 0.0
     while True:
         try:
-            skipped, warnings = await context.services.provide_inputs(wanted, staged, meter)
+            skipped, warnings = await context.sources.provide_inputs(wanted, staged, meter)
         except GpulayerError as error:
             if meter.done_bytes > most_bytes:  # the limit ends only a copy that makes no progress
                 most_bytes = meter.done_bytes

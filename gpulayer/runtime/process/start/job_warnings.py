@@ -22,9 +22,9 @@ async def record_warning(context: AttemptContext, code: KeptCode, text: str, not
         job=id.replica.job, replica=id.replica.index, attempt=id.attempt, code=code, text=text[:TEXT_LENGTH_MAX]
     )
     with trio.move_on_after(COMMIT_SECONDS_MAX):
-        while not context.services.is_withdrawn(id):
+        while not context.cluster.is_withdrawn(id):
             try:
-                await context.services.commit(report)
+                await context.cluster.commit(report)
             except Refused:
                 return  # the attempt has ended, or the cluster's feature level is too low
             except GpulayerError:

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Protocol
+from functools import partial
 
-from gpulayer.model.ids import JobId
+from gpulayer.core.replica.messages import Order
 from gpulayer.model.jobs.replica import LOOPBACK, Reason
 from gpulayer.model.jobs.used_models import KEY_VARIABLE, URL_VARIABLES
+from gpulayer.runtime.process.attempt_context import AttemptContext
 
 _PROXY_VARIABLES = ("http_proxy", "all_proxy")
 
 
-class JobGateway(Protocol):
-    async def wait_for_key(self, job: JobId) -> Reason | None:
-        """Wait until the gateway accepts the job's key, or return why it does not."""
-
-    def port_and_key(self, job: JobId) -> tuple[int, str] | None: ...
+async def await_key(context: AttemptContext, order: Order, run: int) -> Reason | None:
+    gateway = context.cluster.gateway
+    if gateway is None or not order.spec.used_models:
+        return None
+    wait = partial(gateway.wait_for_key, context.id.replica.job)
+    return await context.until_stopped(run, wait, "the gateway was getting its key")
 
 
 def model_variables(env: Mapping[str, str], port: int, key: str) -> dict[str, str]:

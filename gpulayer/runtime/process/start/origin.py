@@ -23,7 +23,7 @@ class RunOrigin:
     def obstacle(self, order: Order) -> Reason | None:
         if order.spec.origin is None or self.shell(order) is not None:
             return None
-        text = f"{self._context.services.node_name} no longer has the shell's variables for the job's account"
+        text = f"{self._context.node.name} no longer has the shell's variables for the job's account"
         return Reason(code="secret_unavailable", text=text, hint="run `RERUN` in a shell that has them")
 
     def variables(self, order: Order) -> dict[str, str]:
@@ -52,7 +52,7 @@ class RunOrigin:
         runs_as = self._context.runs_as
         if self._state is None and origin is not None and runs_as.is_decided(order.spec.requirements.user):
             uid = os.geteuid() if runs_as.account is None else runs_as.account.uid
-            self._state = self._context.services.origins.read(uid, origin.id)
+            self._state = self._context.sources.origins.read(uid, origin.id)
         return self._state
 
 

@@ -65,7 +65,7 @@ async def _fetch(context: AttemptContext, assignment: Assignment, skipped: list[
             await trio.to_thread.run_sync(staged.mkdir)
             for index, saved in assignment.requeued_from:
                 earlier = AttemptId(ReplicaId(assignment.replica.job, index), saved.attempt)
-                skipped += await context.services.provide_requeued_files(earlier, saved.node, staged)
+                skipped += await context.sources.provide_requeued_files(earlier, saved.node, staged)
         except OSError as error:
             return _unavailable(str(error.strerror))
         except GpulayerError as error:

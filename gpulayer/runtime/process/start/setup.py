@@ -29,7 +29,7 @@ _OF_THE_TASK = "GPULAYER_INDEX GPULAYER_REPLICA GPULAYER_INPUTS GPULAYER_GIT_COM
 
 async def prepare_setup(context: AttemptContext, effect: StartRun, order: Order, image_id: str) -> Reason | None:
     """Choose the attempt's build before its setup, and publish it before its command. Raises OSError."""
-    cache = context.services.sandboxes.setups
+    cache = context.host.sandboxes.setups
     if not is_cached(order.spec.setup):
         return None
     if not effect.is_setup:
@@ -38,9 +38,9 @@ async def prepare_setup(context: AttemptContext, effect: StartRun, order: Order,
     files = await trio.to_thread.run_sync(lock_files, context.directory / "work")
     spec = order.spec
     # Builds are not synced, so none is trusted after a reboot.
-    whose = *owner_of(context, order), context.services.boot_id
+    whose = *owner_of(context, order), context.node.boot_id
     what = spec.setup, image_id, spec.env, spec.secrets, spec.secret_pins, spec.requirements.weights, files
-    key = directory_key(whose, what, sorted(context.services.node_env.items()))
+    key = directory_key(whose, what, sorted(context.node.env.items()))
     deadline = trio.current_time() + WAIT_SECONDS_MAX
     failed = list[OSError]()
 
@@ -64,9 +64,9 @@ async def prepare_setup(context: AttemptContext, effect: StartRun, order: Order,
 
 def _is_building(context: AttemptContext, is_patient: bool, sandbox: str, run: int) -> bool:
     attempt = attempt_id(sandbox)
-    if not is_patient or attempt is None or context.services.order(attempt) is None:
+    if not is_patient or attempt is None or context.cluster.order(attempt) is None:
         return False
-    runs = context.services.sandboxes.runs(attempt)
+    runs = context.host.sandboxes.runs(attempt)
     return not any(each.run == run and each.exit is not None and not has_exited_well(each) for each in runs)
 
 
@@ -86,7 +86,7 @@ def setup_directories(context: AttemptContext, order: Order | None) -> list[str]
     """Return the directory that the attempt's account or container must see, if it has one."""
     if order is None or not is_cached(order.spec.setup):
         return []
-    files = context.services.sandboxes.setups.files_of(context.directory)
+    files = context.host.sandboxes.setups.files_of(context.directory)
     return [] if files is None else [str(files)]
 
 

@@ -26,7 +26,7 @@ def choose_work_path(context: AttemptContext, order: Order, live: Container[Atte
     if spec.image is not None:
         return {"work_path": MOUNTED}
     if can_mount():
-        return {"work_path": MOUNTED, "work_mount": [str(context.services.sandboxes.work(context.id)), MOUNTED]}
+        return {"work_path": MOUNTED, "work_mount": [str(context.host.sandboxes.work(context.id)), MOUNTED]}
     # A resumed job has another id but the same name. The ranks of a gang read the paths that rank 0 has stored.
     index = context.id.replica.index if spec.nodes is None else 0
     key = f"{order.job_name}.{index}-{zlib.crc32(repr((spec.argv, spec.requirements.user)).encode()):08x}"
@@ -37,7 +37,7 @@ def choose_work_path(context: AttemptContext, order: Order, live: Container[Atte
 def make_temporary_directory(context: AttemptContext) -> None:
     """Create the $TMPDIR of a job whose working directory is mounted. Raises OSError."""
     account = context.runs_as.account
-    work = os.open(context.services.sandboxes.work(context.id), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    work = os.open(context.host.sandboxes.work(context.id), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         with suppress(NotADirectoryError):  # the job's own file or link of that name stays
             os.close(open_below(work, TEMPORARY, account and (account.uid, account.gid), creates=True))

@@ -1,0 +1,84 @@
+"""Create an attempt's sandbox and its attempt.json, from which the shim and any later daemon read their settings."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Container
+
+from gpulayer.core.replica.messages import Order
+from gpulayer.model.ids import AttemptId
+from gpulayer.model.jobs import save_time
+from gpulayer.model.jobs.replica import LOOPBACK
+from gpulayer.model.nodes.accounts import reuse_key
+from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.sandbox.result_file import make_result_directory
+from gpulayer.runtime.process.start.confinement import confinement
+from gpulayer.runtime.process.start.container import write_group_file
+from gpulayer.runtime.process.start.directory import holder_for
+from gpulayer.runtime.process.start.origin import checkpoint_in_place
+from gpulayer.runtime.process.start.work_path import choose_work_path
+from gpulayer.shim.saves import SaveRules
+
+
+def make_sandbox(context: AttemptContext, order: Order, live: Container[AttemptId]) -> None:
+    spec = order.spec
+    limits = context.host.limit_groups.of(str(context.id), spec.requirements)
+    # A process can be in only one v2 cgroup.
+    context.cgroup = next((group.path for group in limits if group.enable), None)
+    if context.cgroup is None and context.host.cgroup_base is not None:
+        try:
+            context.cgroup = context.host.cgroup_base.make(str(context.id))
+        except OSError as error:
+            context.log.warning("cgroup.not_made", error=str(error))
+    context.content = {
+        "job_id": context.id.replica.job,
+        "job_name": order.job_name,
+        "replica": context.id.replica.index,
+        "attempt": context.id.attempt,
+        "revision": order.assignment.revision,
+        "node_id": context.node.id,
+        "log": context.node.log,
+        "timeout_seconds": spec.timeout_seconds,
+        "stop_signal": spec.stop_signal,
+        "stop_grace_seconds": spec.stop_grace_seconds,
+        **({"stop_target": "top"} if spec.stops_top_first else {}),
+        **({"save": _save_rules(order, str(context.directory))._asdict()} if order.save_seconds_max else {}),
+        "stop_after_seconds": spec.stop_after_seconds,
+        "cgroup": context.cgroup,
+        **({"limits": limits} if limits else {}),
+        "ports": spec.ports,
+        **({"batch_ports": True} if spec.has_batch_ports else {}),
+        **({"host": LOOPBACK} if order.assignment.is_on_loopback else {}),
+        **({"may_use_loopback": True} if order.assignment.may_use_loopback else {}),
+        **({"slurm": True} if spec.slurm else {}),
+        **({} if spec.image is None else {"image": spec.image}),
+        "nofile": list(context.node.nofile) if context.node.nofile is not None else None,
+        # Lets the next daemon relock the devices if both this daemon and the shim die.
+        "devices": [{"uuid": share.uuid, "milli": share.milli} for share in context.shares],
+        **({"weights": context.weight_directories(order)} if spec.requirements.weights else {}),
+        **context.runs_as.recorded,
+        **confinement(context, order),
+        **choose_work_path(context, order, live),
+    }
+    key = reuse_key(spec.reuse, spec.requirements.user)
+    bytes_max = order.assignment.sandbox_mib_max * 2**20
+    if (holder := holder_for(order)) is not None:
+        # Programs store the paths that they are given, such as $HOME, and this sandbox may go before the directory.
+        context.content["work_path"] = os.path.realpath(context.host.sandboxes.work(holder))
+    context.host.sandboxes.make(context.id, context.content, reuse=key, live=live, bytes_max=bytes_max, holder=holder)
+    if spec.kind == "batch":
+        make_result_directory(context.directory)
+    if context.runs_as.account is not None and spec.image is not None:
+        write_group_file(context.directory, context.runs_as.account)
+
+
+def _save_rules(order: Order, sandbox: str) -> SaveRules:
+    spec = order.spec
+    is_gang = (spec.nodes or 1) > 1
+    return SaveRules(
+        directory=checkpoint_in_place(order) or f"{sandbox}/work/{spec.checkpoint}",
+        seconds_max=order.save_seconds_max,
+        overtime_seconds=spec.stop_seconds + save_time.extra_seconds(spec, order.assignment.planned_save_seconds),
+        pause_seconds=save_time.GANG_PAUSE_SECONDS if is_gang else save_time.PAUSE_SECONDS,
+        follows_first_rank=is_gang and order.assignment.replica.index > 0,
+    )

@@ -1,0 +1,25 @@
+"""Check that the weights for which a replica was placed here are still on this node's disk."""
+
+from __future__ import annotations
+
+from gpulayer.core.replica.messages import Order
+from gpulayer.model.errors import GpulayerError
+from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.trees.weights import key_of, parse_reference
+from gpulayer.runtime.weights.fetcher import WeightFetcher
+
+
+async def check_weights(weights: WeightFetcher | None, node: str, order: Order) -> Reason | None:
+    """Return why the replica must wait for its weights again."""
+    for reference in order.spec.requirements.weights:
+        problem = "they were removed or changed"
+        try:
+            if weights is not None and await weights.in_thread(weights.store.use, key_of(reference)):
+                continue
+        except GpulayerError as error:
+            problem = error.message
+        text = f"{node} no longer has the weights of {parse_reference(reference).name}: {problem}"
+        return Reason(code="weights_unavailable", text=text)
+    if weights is not None:
+        weights.warmer.want(order.spec.requirements.weights)
+    return None
