@@ -1,0 +1,9 @@
+"""The gateway's *worker*: a process beside the daemon that relays requests to replicas, and outlives its restarts.
+
+It runs on callbacks (loop.py), without trio. Its rules are in core/gateway, and node/gateway starts it. A service's
+*chooser* is the one worker that picks replicas for all gateways. A *tunnel* reaches a replica whose port is closed,
+through the gateway on the replica's node.
+
+For example, client.py accepts a chat, and intake.py reads it. router.py finds the service, and service.py gets a
+replica or *holds* the request until one is ready. exchange.py relays the response. Begin with intake.py.
+"""

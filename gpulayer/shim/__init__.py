@@ -1,5 +1,9 @@
 """The shim: the parent process of one attempt's runs, which outlives the daemon. Imports only the standard library.
 
+A *run* is one execution of the job's command. For example, a training ends while its daemon is being upgraded. The shim
+has kept its output (log_writer.py), and records the exit code (notes.py), which the new daemon reads when it connects
+(channel.py). Begin with shim.py.
+
     spawner     one process per daemon, which forks the shims
     shim        the shim's event loop, which supervises one run at a time
     run, container_run    one run: its main process, marker and exit note

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import importlib
+import re
 
 import gpulayer
 from tests.house.sources import PACKAGE, ROOT, nodes_of, parsed, python_files
@@ -18,6 +19,15 @@ def test_every_module_says_what_it_is_for() -> None:
         if path.read_text().strip() and not ast.get_docstring(parsed(path))
     ]
     assert not silent
+
+
+def test_every_package_explains_itself_with_files_that_exist():
+    users_files = {"train.py", "serve.py"}
+    for path in PACKAGE.rglob("__init__.py"):
+        text = ast.get_docstring(parsed(path))
+        assert text, path
+        for name in set(re.findall(r"[\w/]+\.py\b", text)) - users_files:
+            assert (path.parent / name).exists() or (PACKAGE / name).exists(), f"{path} names {name}"
 
 
 def test_a_package_file_holds_public_names_and_no_code() -> None:
