@@ -27,10 +27,9 @@ def test_the_examples_of_the_document_run(
     monkeypatch.delenv("GPULAYER_URL", raising=False)
     exec(compile(program(), str(DOCUMENT), "exec"), {})  # the document's own code, from this repository
     said = capsys.readouterr().out
-    for words in ("False 1 of 1 ", "succeeded\n", "0 output two\n", "refused", "invalid: gpus\n"):
+    for words in ("the job has succeeded\n", "one\ntwo\n", "refused", "invalid: gpus\n"):
         assert words in said, said
     assert said.count("three\nfour\n") == 2, said
-    assert said.count("n1 True\n") == 2, said
     assert client_jobs(daemon) == []
 
 

@@ -169,11 +169,26 @@ def python_page() -> str:
         "This page lists the public names of `gpulayer`, imported as `gl`.\n"
         "[The guide](../guides/python.md) has examples.\n"
         "`gl.aio` has the same `connect`, `Client`, `Job` and `Balancer`, with awaited calls and async generators.",
+        "Only `gpulayer`, `gpulayer.aio` and `gpulayer.types` are public. All other modules, such as\n"
+        "`gpulayer.client` and `gpulayer.core`, are private, and may move in any release.",
         *python_reference.sections(),
     )
 
 
+def release_notes() -> str:
+    """Return the newest notes as a page. The site cannot link to CHANGELOG.md, which is outside its folder."""
+    newest = (DOCS.parents[1] / "CHANGELOG.md").read_text().split("\n## ")[1]
+    return _page(
+        "---\nsearch:\n  exclude: true\n---",
+        "# Release notes",
+        _GENERATED,
+        "`CHANGELOG.md` in the repository also has the notes of earlier releases.",
+        "## " + newest.replace("](docs/", "](").strip(),
+    )
+
+
 PAGES = {
+    DOCS.parent / "release-notes.md": release_notes,
     DOCS / "cli-reference.md": cli_reference,
     DOCS / "http-reference.md": http_reference,
     DOCS / "python-reference.md": python_page,

@@ -36,7 +36,8 @@ NOT_TO_BE_COMMITTED = re.compile(
 
 
 def documents() -> list[Path]:
-    return [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md")), *sorted((ROOT / "fuzz").rglob("*.md"))]
+    patterns = ("*.md", "docs/**/*.md", "fuzz/**/*.md", "tests/README.md")
+    return [path for pattern in patterns for path in sorted(ROOT.glob(pattern))]
 
 
 def files_of_the_repository() -> list[Path]:
@@ -84,6 +85,11 @@ def test_the_index_and_the_site_list_every_page() -> None:
     pages = [str(page.relative_to(ROOT / "docs")) for page in (ROOT / "docs").glob("*/*.md")]
     index, site = (ROOT / "docs/index.md").read_text(), (ROOT / "zensical.toml").read_text()
     assert not [page for page in pages if f"]({page})" not in index or f'"{page}"' not in site]
+
+
+def test_the_readme_of_the_tests_names_every_folder():
+    text = (ROOT / "tests/README.md").read_text()
+    assert not {path.parent.name for path in ROOT.glob("tests/*/*.py") if f"`{path.parent.name}/`" not in text}
 
 
 def test_every_source_path_in_the_documents_exists() -> None:

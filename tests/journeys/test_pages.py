@@ -8,6 +8,7 @@ import pytest
 
 from gpulayer.cli.app import make_app
 from gpulayer.cli.argv import with_command_marked, with_wait_limit
+from tests.fakes.nvml import FakeNvml
 from tests.hosts import network
 from tests.integration.conftest import TWO_GPUS
 from tests.integration.daemon import SECONDS_MAX, Daemon
@@ -79,6 +80,17 @@ def follow(guide, daemon, tmp_path, adapted=lambda script: script):
 @pytest.mark.parametrize("guide", ["sweep", "slurm", "shell"])
 def test_the_guide_can_be_followed(guide, daemon, tmp_path):
     follow(guide, daemon, tmp_path)
+
+
+@pytest.mark.full
+def test_the_answers_of_the_faq_can_be_followed(tmp_path):
+    driver = FakeNvml(tmp_path, gpus=2)
+    daemon = Daemon(tmp_path, name="myhost", env=driver.env())
+    try:
+        assert "0 of 2 GPUs free on myhost" in follow("faq", daemon.start(), tmp_path).output
+    finally:
+        daemon.end()
+        driver.remove_locks()
 
 
 @pytest.mark.full

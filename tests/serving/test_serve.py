@@ -78,7 +78,6 @@ def test_a_name_becomes_an_endpoint_with_a_working_curl_line_and_a_chat(node):
 
 @pytest.mark.full
 def test_options_override_the_plan_and_only_the_served_files_are_fetched(node):
-    """Case M4."""
     options = ("--name", "m", "--public", "--gpus", "0.5", "--model", "$(id)", "--lora", "s=org/sql", "--json")
     done = node.cli("serve", "org/Tiny-1.5B", *options, "--", "--max-model-len=2048", "a b")
     assert json.loads(done.stdout)["key"] is None, done.stderr

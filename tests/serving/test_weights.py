@@ -70,7 +70,6 @@ def hosts(shared_hosts):
 
 
 def test_a_download_holds_no_gpu_is_shared_while_it_runs_and_is_not_repeated(hosts, hub):
-    """Cases W1 to W3."""
     repository, node = hub.add("org/shared", files := chat_model(8 * MIB)), hosts[2]
     hub.pause_at = 4 * MIB
     job = node.batch(CHECKSUM, weights=["hf://org/shared"], gpus=1, replicas=3)
@@ -262,7 +261,6 @@ def test_bad_input_gets_its_cause(hosts, hub):
 
 @pytest.mark.root
 def test_a_gated_model_is_only_for_owners_with_access(hub):
-    """Cases W4 and W5."""
     repository = hub.add("org/private", files := chat_model(), token="hf_of_alice")
     with open_directory() as home:
         accounts = Accounts(home / "accounts")

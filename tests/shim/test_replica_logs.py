@@ -267,7 +267,6 @@ def test_the_last_lines_are_the_last_of_all_lines(
 
 
 def test_a_tail_reads_nothing_that_was_written_while_it_was_being_found(tmp_path: Path) -> None:
-    """Fault O3."""
     log = Log(tmp_path / "logs", max_bytes=16 * 1024, keep=50)
     for number in range(2000):
         log.out(b"%d\n" % number)

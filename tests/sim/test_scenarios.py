@@ -650,7 +650,7 @@ def test_a_deleted_key_stays_deleted_at_a_node_that_was_away_past_its_tombstone(
 
 @pytest.mark.full
 def test_a_dead_node_is_known_until_it_is_let_go_and_then_nowhere_any_more() -> None:
-    """Regression (C31): nodes that had forgotten a dead node learned of it again from others, every day."""
+    """Regression: nodes that had forgotten a dead node learned of it again from others, every day."""
     cluster = settled(35, 6, Profile(tombstone=30.0))
     host, record = cluster.hosts[4], dict(process_of(cluster.hosts[4]).gossip.record(cluster.hosts[4].disk.node))
     cluster.power_off(host)

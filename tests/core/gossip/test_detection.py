@@ -130,7 +130,7 @@ def test_members_that_are_not_probed_are_asked_at_once_when_our_record_has_chang
 
 @pytest.mark.full
 def test_timers_that_come_early_or_late_do_not_stop_probing() -> None:
-    """An ack that arrives before its timer is set, or after it expired, must not stop probing (C28)."""
+    """An ack that arrives before its timer is set, or after it expired, must not stop probing."""
     net, chance = Net(28), Random(28)
     host = net.start(8)[0]
     for _ in range(40):

@@ -269,7 +269,6 @@ def test_an_idle_leader_has_no_deadline() -> None:
 
 
 def test_a_key_for_a_clients_own_retries_is_forgotten_after_minutes() -> None:
-    """Fault O4."""
     led = Led(
         *(
             submit(service(name), idempotency_key=key, request_digest="d")
@@ -391,7 +390,7 @@ def test_a_node_that_changed_is_committed_at_once_and_then_once_in_ten_seconds()
 
 
 def test_a_new_address_does_not_wait_for_the_interval() -> None:
-    """Fault O5: a node that has just joined has also just reported its devices."""
+    """A node that has just joined has also just reported its devices."""
     led = Led(admit("n1"))
     says(led, about=facts("n1", gpu("g0")))
     led.commit()

@@ -61,14 +61,12 @@ def test_the_smallest_allocation_that_serves_well_is_chosen(gib, nodes, gpus_mil
 
 
 def test_a_context_that_does_not_fit_is_cut_and_the_user_is_told():
-    """Case M1."""
     assert "cut from 40960 to 17408" in notes_on(asked(), choose(asked(), [node(1, 24)]), ())[0]
     assert choose(asked(wishes=Wishes(context=40960)), [node(2, 24)]).size.gpus_milli == 2000
     assert choose(asked(wishes=Wishes(context=40960)), [node(1, 24)]).size.context == 40960
 
 
 def test_the_split_divides_the_heads_and_the_vocabulary():
-    """Case M2."""
     shape = replace(SHAPE, heads=40, kv_heads=10, vocabulary=100352)
     with pytest.raises(Refused, match="does not fit on 2 x G24") as raised:
         choose(asked(50, shape), [node(5, 24)])
@@ -79,7 +77,6 @@ def test_the_split_divides_the_heads_and_the_vocabulary():
 
 
 def test_a_share_that_is_smaller_than_the_weights_is_the_users_choice():
-    """Case M3."""
     assert choose(asked(wishes=Wishes(gpus_milli=100)), [node(1, 80)]).size.gpus_milli == 100
 
 

@@ -34,7 +34,6 @@ def selected(files, quantization=""):
 
 
 def test_one_quantization_is_selected():
-    """Case M4."""
     parts = [f"Q8_0/m-Q8_0-0000{n}-of-00002.gguf" for n in (1, 2)]
     files = dict.fromkeys([*parts, "m-Q4_K_M.gguf", "m-Q4_K_S.gguf", "m.[f16].gguf"], gguf())
     assert (selected(files), selected(files, "q8_0")) == (["m-Q4_K_M.gguf"], parts)

@@ -93,7 +93,6 @@ def test_a_whole_backup_has_the_bundle_of_every_holder(tmp_path, make_daemon):
 
 @pytest.mark.full
 def test_a_backup_without_bundles_is_repaired_by_an_update(tmp_path, make_daemon):
-    """Fault O2."""
     old, file = Hosts(tmp_path / "old", 2, config=ONE_GPU), str(tmp_path / "state.json")
     try:
         directory = built(old.start()[1], tmp_path / "cluster")
@@ -154,7 +153,6 @@ def test_a_killed_backup_leaves_no_file(tmp_path, make_daemon, options):
 
 
 def test_a_leader_that_is_killed_during_a_backup_leaves_no_file(tmp_path, make_daemon):
-    """Fault D7."""
     (directory := tmp_path / "backups").mkdir()
     node = make_daemon(config=f'[backup]\ndirectory = "{directory}"\n')
     assert node.spawn(env={"GPULAYER_FAILPOINTS": "backup.before_commit=kill"}).wait(SECONDS_MAX) == -9

@@ -70,7 +70,6 @@ def test_a_route_changes_without_a_restart_and_bad_ones_are_refused(hosts, ports
 
 
 def test_a_later_model_of_another_owner_captures_no_target(hosts, ports):  # noqa: F811
-    """Fault E3."""
     node, key = hosts[2], new_key(hosts[1], ports)
     node.client().set_route("chat", {"old": 90, "new": 10})
     UserOf(node, "bob").submit(["true"], "service", name="his", model="new", labels={"nowhere": "1"})

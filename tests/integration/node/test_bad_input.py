@@ -270,7 +270,7 @@ def refused_start(daemon: Daemon, *words: str) -> str:
 
 @pytest.mark.full
 def test_a_copied_data_directory_is_refused(daemon: Daemon, make_daemon: DaemonMaker) -> None:
-    """Two nodes with the same id would take each other's work (C42)."""
+    """Two nodes with the same id would take each other's work."""
     job = daemon.submit(serve())
     daemon.wait_ready(job)
     assert daemon.stop() == 0

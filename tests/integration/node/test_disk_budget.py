@@ -40,7 +40,7 @@ def age(paths):
 
 @pytest.mark.root
 def test_caches_go_first_and_then_the_results_of_the_owner_who_holds_most(small_disks, tmp_path):
-    """Fault D1. The node that removes them is not the leader."""
+    """The node that removes them is not the leader."""
     leader, node = small_disks(2).all
     with closing(Receiver(200)) as receiver:
         leader.client().set_secret("URL", receiver.url)
@@ -152,7 +152,6 @@ def test_kept_results_stay_and_close_the_node_until_they_are_released(small_disk
 
 @pytest.mark.root
 def test_a_replica_that_fills_the_disk_moves_and_takes_no_smaller_owners_result(small_disks):
-    """Fault D4."""
     leader, node = small_disks(2).all
     small = result(client_of(leader, "ann"), "small", 20, node="n2")
     write = "while :; do head -c 2000000 /dev/zero >> cache; sleep 0.1; done"

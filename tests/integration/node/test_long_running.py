@@ -28,7 +28,6 @@ runpy.run_module("gpulayer", run_name="__main__")
 @pytest.mark.full
 @pytest.mark.parametrize("doubt_seconds", [600, 0])
 def test_time_that_did_not_pass_is_not_charged(make_daemon, tmp_path, doubt_seconds):
-    """Fault O1."""
     (shift := tmp_path / "shift").touch()
     node = make_daemon(config=ONE_GPU, command=[sys.executable, "-c", SHIFTED, str(shift), str(doubt_seconds)]).start()
     node.wait_replica(node.batch(SLEEP, gpus=1), lambda each: each["pid"])

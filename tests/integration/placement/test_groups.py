@@ -48,7 +48,7 @@ def test_a_group_restarts_on_its_nodes_when_any_rank_ends_and_no_waiting_job_get
         assert lines == [["rank 0 of 2", lines[0][1]], ["rank 1 of 2", lines[0][1]]]
         assert run(daemon, "job", "exec", "big.1", "--", "sh", "-c", "echo $NODE_RANK") == "1\n"
         waiting = daemon.batch(["sleep", "300"], gpus=1, completions=3)
-        # A worker that exits with 0 in an idle group (N3), while the head stays healthy (N1); then a dead head (N2).
+        # A worker that exits with 0 in an idle group, while the head stays healthy; then a dead head.
         for attempt, (rank, number) in enumerate(((1, signal.SIGUSR1), (0, signal.SIGKILL)), 2):
             os.kill(before[rank]["pid"], number)
             after = ranks(daemon, job, attempt=attempt)

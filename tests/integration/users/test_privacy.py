@@ -89,7 +89,6 @@ def site():
 
 
 def test_private_weights_are_named_only_to_their_owner_while_they_are_fetched_or_fail(site, tmp_path):
-    """Fault E5."""
     hub, token = site.hub, "hf_plantedsecret"
     hub.add("plantedorg/plantedmodel", chat_model(2 * MIB), token=token), hub.add("org/public", chat_model(2 * MIB))
     hub.add("plantedorg/plantedbroken", {"plantedfile": b"a" * 5000}, token=token).files["plantedfile"] = b"b" * 5000

@@ -63,7 +63,6 @@ def site():
 @pytest.mark.parametrize("change", [route("chat", old=10, new=90), route("chat", "new", old=1)])
 @pytest.mark.parametrize("owner", ["bob", "root"])
 def test_new_weights_or_fallbacks_rebind_nothing(site, owner, change):
-    """Fault E3."""
     site.serve(owner, "other", "new")
     assert site.set(change) == Accepted()
     assert site.reached() == ["old@root", "new@root"]
