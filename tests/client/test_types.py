@@ -21,13 +21,19 @@ PACKAGE = Path(gl.__file__).parent
 RESULT_TYPES = [getattr(types, name) for name in types.__all__]
 # These handle options, request bodies, files or undecoded JSON, whose keys no type describes.
 WITH_UNTYPED_DICTS = {
-    *(f"cli/{name}" for name in ("check_options", "job_file", "job_options", "plain_arguments")),
+    *(f"cli/jobs/{name}" for name in ("check_options", "job_file", "job_options", "later")),
     *(f"cli/commands/{name}" for name in ("doctor", "job_logs", "resources", "sign_in", "systemd", "updates")),
     *(f"client/{name}" for name in ("bundle_notes", "job_calls", "model_calls", "run_again", "weight_upload")),
     *(f"cli/doctor/{name}" for name in ("gpu_test", "report")),
     *(f"cli/description/{name}" for name in ("files", "models", "to_json", "to_toml")),
-    *("cli/commands/sbatch", "cli/later", "cli/people_report", "client/admin_calls", "client/executor"),
-    *("cli/run/advice", "cli/run/command", "client/origin"),
+    *(
+        "cli/commands/sbatch",
+        "cli/plain_arguments",
+        "cli/access/people_report",
+        "client/admin_calls",
+        "client/executor",
+    ),
+    *("cli/run/advice", "cli/run/command", "client/origin", "cli/commands/jobs", "client/ranking"),
     *(f"cli/sbatch/{name}" for name in ("nodes", "options", "submit_line", "translation")),
     *(f"client/{name}" for name in ("bundle_upload", "check", "endpoint_pool", "logs", "requests", "session")),
 }
@@ -42,6 +48,7 @@ SOURCES = {
 def test_no_method_returns_an_untyped_result(kind: type) -> None:
     methods = {name: each for name, each in vars(kind).items() if inspect.isfunction(each) and name[0] != "_"}
     results = {name: each.__annotations__["return"] for name, each in methods.items()}
+    results.pop("result", None)  # the job itself chooses these keys
     assert not {name: result for name, result in results.items() if re.search(r"\b(Any|dict|Mapping|Json)\b", result)}
 
 
@@ -55,7 +62,7 @@ def test_every_key_that_is_read_with_get_exists() -> None:
     `chat` reads a model's responses instead, `sign_in` a provider's, `logins` its file, and the others srun's options.
     """
     keys = {key for each in RESULT_TYPES for key in each.__annotations__}
-    exempt = {"cli/commands/chat", "cli/sign_in", "client/logins", "cli/sbatch/checks", "cli/sbatch/mode"}
+    exempt = {"cli/commands/chat", "cli/access/sign_in", "client/logins", "cli/sbatch/checks", "cli/sbatch/mode"}
     unknown = {
         (name, key)
         for name in (SOURCES.keys() - WITH_UNTYPED_DICTS - exempt) | {"client/endpoint_pool"}

@@ -103,7 +103,7 @@ GUARDS = (
     Mutant(
         name="lowered-role-keeps-its-tokens",
         file="core/cluster/access/people.py",
-        old="elif includes(person.role, token.role):",
+        old='elif includes(person.role, state.agents[id].role if token.role == "agent" else token.role):',
         new="else:",
         test="sign_in/test_people.py::test_a_lower_role_also_holds_for_older_tokens_keys_and_schedules",
         fails_at='("admin", "user", 401)',

@@ -55,7 +55,7 @@ def state():
         ({"role": "read"}, "admin submit read node"),
         ({"users": "own"}, "admin submit user node"),
         ({"users": "all", "jobs": "siblings"}, "admin submit user node job"),
-        ({"users": "all", "consumers": True}, "admin submit read user consumer node"),
+        ({"users": "all", "consumers": True}, "admin submit read user consumer agent node"),
     ],
 )
 def test_an_operation_admits_only_the_callers_that_it_declares(declared, admitted):

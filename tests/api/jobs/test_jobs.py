@@ -26,7 +26,7 @@ def test_a_submit_names_the_job_and_where_it_is(daemon: Daemon) -> None:
     answer = daemon.ask("POST", "/v1/jobs", {"command": ["true"]})
     assert answer.status == 201
     document = answer.json
-    assert set(document) == {"id", "name", "number", "revision", "replayed", "warning"}
+    assert set(document) == {"id", "name", "number", "revision", "replayed", "warning", "notes"}
     assert document["warning"] is None
     assert document["name"].startswith("true")
     assert answer.headers["location"] == f"/v1/jobs/{document['id']}"

@@ -64,7 +64,9 @@ def test_an_unwritable_stdout_is_reported_in_one_line(daemon: Daemon) -> None:
         pin(done.stderr)
     done = shell(daemon, "submit -- sh -c 'echo first; sleep 0.5; exit 3' > /dev/full")
     assert done.returncode == 125
-    pin(done.stderr)
+    named, error = done.stderr.splitlines()
+    assert "submitted as sh" in named
+    pin(error)
 
 
 @pytest.mark.full
@@ -159,7 +161,9 @@ def test_an_attached_batch_passes_output_and_exit_code_on(daemon: Daemon) -> Non
     done = daemon.cli("submit", "--", "sh", "-c", "echo out; echo err >&2; exit 3")
     assert done.returncode == 3
     assert done.stdout == "out\n"
-    assert done.stderr.splitlines()[0] == "err"
+    named, first_line, *_ = done.stderr.splitlines()
+    assert "submitted as sh" in named
+    assert first_line == "err"
     assert daemon.cli("submit", "--", "sh", "-c", "kill -TERM $$").returncode == 128 + 15
     assert daemon.cli("submit", "--", "true").returncode == 0
     assert daemon.cli("submit", "--", "no-such-program").returncode == 125

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gpulayer.cli.commands.job_control import job_wait
+from gpulayer.cli.commands.job_wait import job_wait
 from gpulayer.cli.commands.node_maintenance import node_drain
 from gpulayer.cli.jobs.arrays import ArrayProgress
 from gpulayer.cli.jobs.progress import BatchProgress
@@ -44,7 +44,7 @@ def wait(statuses):
         yield from statuses
         yield last
 
-    job = SimpleNamespace(name="train", watch=watch, wait=lambda _: last)
+    job = SimpleNamespace(id="j-1", name="train", watch=watch, wait=lambda _: last)
     job_wait("train", json=True, connection=SimpleNamespace(client=lambda: SimpleNamespace(job=lambda _: job)))
 
 

@@ -11,6 +11,7 @@ import stat
 from pathlib import Path
 
 from gpulayer.model.jobs.reported import BYTES_MAX, ResultFile, parse_result
+from gpulayer.shim.account import Account
 from gpulayer.shim.linux import O_PATH
 from gpulayer.shim.results import RESULT_DIRECTORY
 
@@ -23,10 +24,14 @@ def result_path(sandbox: str | Path) -> str:
     return f"{result_directory(sandbox)}/result.json"
 
 
-def make_result_directory(sandbox: Path) -> None:
-    """The job may run as any user of its image. The host's other users stay locked out by the sandbox above."""
-    os.makedirs(result_directory(sandbox), exist_ok=True)
-    os.chmod(result_directory(sandbox), 0o777)
+def make_result_directory(sandbox: Path, account: Account | None, *, has_image: bool) -> None:
+    directory = result_directory(sandbox)
+    os.makedirs(directory, 0o700, exist_ok=True)
+    if has_image:
+        # The job may run as any user of its image. The host's other users stay locked out by the sandbox above.
+        os.chmod(directory, 0o777)
+    elif account is not None:
+        os.chown(directory, account.uid, account.gid)
 
 
 def read_result(sandbox: Path) -> ResultFile | None:

@@ -67,7 +67,7 @@ def make_sandbox(context: AttemptContext, order: Order, live: Container[AttemptI
         context.content["work_path"] = os.path.realpath(context.host.sandboxes.work(holder))
     context.host.sandboxes.make(context.id, context.content, reuse=key, live=live, bytes_max=bytes_max, holder=holder)
     if spec.kind == "batch":
-        make_result_directory(context.directory)
+        make_result_directory(context.directory, context.runs_as.account, has_image=spec.image is not None)
     if context.runs_as.account is not None and spec.image is not None:
         write_group_file(context.directory, context.runs_as.account)
 
