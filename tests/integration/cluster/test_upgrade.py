@@ -48,7 +48,8 @@ def make_next_version(tree: Path) -> None:
     )
     replace(package / "runtime" / "process" / "shim_link.py", (r'"op": op,', '"op": op, "also_new": True,'))
     replace(
-        package / "runtime" / "process" / "sandboxes.py", (r'"format": FORMAT,', '"format": FORMAT, "new_here_too": 1,')
+        package / "runtime" / "process" / "sandbox" / "sandboxes.py",
+        (r'"format": FORMAT,', '"format": FORMAT, "new_here_too": 1,'),
     )
 
 
