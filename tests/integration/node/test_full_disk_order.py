@@ -90,7 +90,8 @@ def test_tasks_prefer_the_node_with_room(small_disks):
 @pytest.mark.full
 def test_jobs_without_files_do_not_push_a_trained_model_off_the_list(daemon, tmp_path):
     (tmp_path / "sitecustomize.py").write_text(
-        "from gpulayer.core.leader.jobs import forgetting\nforgetting.ENDED_JOBS_MAX = 5\nforgetting.FORGET_INTERVAL = 0.5\n"
+        "from gpulayer.core.leader.jobs import forgetting\n"
+        "forgetting.ENDED_JOBS_MAX = 5\nforgetting.FORGET_INTERVAL = 0.5\n"
     )
     client = daemon.client()
     result(client, "model", 1)
