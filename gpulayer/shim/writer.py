@@ -26,10 +26,12 @@ def find(main: tree.ProcessStat, signal_number: int) -> Writer | None:
             if len(unvisited) < ordered_stop.WRAPPERS_MAX:
                 unvisited += filter(None, map(tree.process_stat, tree.children(process.pid)))
             continue
+        has_never_written = b"\nwchar: 0\n" in tree.read(f"/proc/{process.pid}/io")  # such as sleep
         status = tree.read(f"/proc/{process.pid}/status")
+        if b"\nVmRSS:" not in status:  # it has ended since it was listed
+            continue
         masks = (tree.status_number(status, name, base=16) for name in (b"SigCgt", b"SigBlk", b"SigIgn"))
         survives = any(mask >> (signal_number - 1) & 1 for mask in masks)
-        has_never_written = b"\nwchar: 0\n" in tree.read(f"/proc/{process.pid}/io")  # such as sleep
         if not process.is_zombie and (survives or not has_never_written):
             found.append(Writer(tree.status_number(status, b"VmRSS"), survives, process))
     return max(found, default=None)
