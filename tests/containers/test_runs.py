@@ -96,7 +96,7 @@ def test_volumes_and_shared_memory(node, image):
     size = "df -m /dev/shm | awk 'NR == 2 { print $2 }'"
     assert shell(node, image, size, "--shm-size", "300MiB") == "300\n"
     assert int(shell(node, image, size)) == os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2**21
-    assert shell(node, image, "ls $GPULAYER_SANDBOX") == "work\n", "the shim's socket must stay outside"
+    assert shell(node, image, "ls $GPULAYER_SANDBOX") == "result\nwork\n", "the shim's socket must stay outside"
 
 
 def test_bundle_setup_reuse_and_cp_work_for_an_unprivileged_image(node, publish, tmp_path):
