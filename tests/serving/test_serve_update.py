@@ -48,7 +48,7 @@ def test_an_update_keeps_the_rest_and_a_repeat_prints_how_to_restore_it(node):
 
 
 def test_a_model_with_a_scale_down_delay_unloads(node):
-    serve(node, "--scale-down-after", "1s")
+    serve(node, "--scale-down-after", "5s")  # long enough for a busy client to see the model ready
     node.wait_job("tiny-1-5", lambda job: job["state"] == "idle")
 
 
