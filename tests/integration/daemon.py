@@ -107,6 +107,7 @@ class Daemon:
         self.api_port = api_port
         self.peer_port = peer_port
         self.process: subprocess.Popen[bytes] | None = None
+        self._orphaned_spawners: list[int] = []
         self.env = clean_environment() | {"GPULAYER_GATEWAY_PORT": "0"} | dict(env or {})
         home.mkdir(parents=True, exist_ok=True)
         self.config_path = home / "gpulayer.toml"
@@ -171,6 +172,7 @@ class Daemon:
 
     def kill9(self) -> None:
         assert self.process is not None
+        self._orphaned_spawners = list(filter(is_spawner, children(self.pid))) if self.is_running else []
         self.process.kill()
         self.process.wait(60)
 
@@ -416,17 +418,18 @@ class Daemon:
                     disordered = f"left behind by leave --stop-all: {left}"
         for pid in self.gateway_workers():
             end_process(pid)
-        for _ in range(50):
-            left = self.all_on_host()
-            if not left:
-                break
-            for pid in left:
-                end_process(pid)
-            time.sleep(0.05)
-        assert not self.all_on_host(), describe(self.all_on_host())
+        # A new shim can be found only once it has opened its sandbox, and its spawner stays until then.
+        wait_for(lambda: not any(map(is_spawner, self._orphaned_spawners)))
+        wait_for(lambda: not self._kill_all_on_host(), what=lambda: describe(self.all_on_host()))
         self._remove_cgroups()
         self._remove_port_filter()
         assert not disordered, disordered
+
+    def _kill_all_on_host(self) -> set[int]:
+        found = self.all_on_host()
+        for pid in found:
+            end_process(pid)
+        return found
 
     def _remove_port_filter(self) -> None:
         """A killed daemon's table would close its ports to the services of later tests."""
@@ -520,6 +523,10 @@ def children(pid: int) -> list[int]:
         if stat and int(stat[stat.rindex(b")") + 2 :].split()[1]) == pid:
             found.append(int(name))
     return found
+
+
+def is_spawner(pid: int) -> bool:
+    return read(f"/proc/{pid}/comm") == b"gpulayer-spawn\n" and is_alive(pid)
 
 
 def zombies_of(pid: int) -> list[int]:
