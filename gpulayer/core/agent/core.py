@@ -82,8 +82,11 @@ class _Found(Struct, frozen=True, kw_only=True):
 
     attempt: msg.FoundAttempt
     at: Instant
+    progress: msg.Saving | msg.SyncingResults | msg.BackgroundWork | None = None
+    """The shim reports each of these only once, so the latest is kept for the adoption."""
+    progress_at: Instant = NEVER
 
-    def after(self, event: msg.ReplicaEvent) -> _Found:
+    def after(self, event: msg.ReplicaEvent, now: Instant) -> _Found:
         last = self.attempt.last
         if last is None:
             return self
@@ -98,6 +101,8 @@ class _Found(Struct, frozen=True, kw_only=True):
                 exit = Exit(run=run, ended_by="supervisor_killed", ended_at_utc=at_utc, uptime_seconds=uptime)
                 dead = replace(self, attempt=replace(self.attempt, shim_alive=False))
                 return dead._with(replace(last, alive=False, exit=last.exit or exit))
+            case msg.Saving() | msg.SyncingResults() | msg.BackgroundWork():
+                return replace(self, progress=event, progress_at=now)
             case _:
                 return self
 
@@ -112,6 +117,13 @@ class _Found(Struct, frozen=True, kw_only=True):
             first_started_seconds_ago=first + waited if first is not None else None,
             last=replace(last, started_seconds_ago=last.started_seconds_ago + waited) if last is not None else None,
         )
+
+    def progress_now(self, now: Instant) -> msg.ReplicaEvent | None:
+        if self.attempt.last is None or not self.attempt.last.alive:
+            return None
+        if isinstance(self.progress, msg.Saving):
+            return replace(self.progress, seconds=max(0.0, self.progress.seconds - (now - self.progress_at)))
+        return self.progress
 
     def _with(self, last: msg.FoundRun) -> _Found:
         return replace(self, attempt=replace(self.attempt, last=last))
@@ -244,8 +256,7 @@ class Agent:
             elif attempt_id in self._leftovers:
                 pass  # answered once its processes are gone
             elif attempt_id in self._found:
-                here = self._found.pop(attempt_id).at_now(now)
-                effects += self._enter(order, lifecycle.adopt(order, here, now, advertise=self.advertise), now)
+                effects += self._adopt(order, self._found.pop(attempt_id), now)
             elif attempt_id in self._closed:
                 effects += self._answer_closed(order, now)
             else:
@@ -266,19 +277,23 @@ class Agent:
                 continue
             if here.last.is_setup:
                 continue  # its success would start the command
-            del found[attempt_id]
             # Defer a requested restart, because it would stop the run.
             serial = min(order.assignment.restart_serial, here.last.restart_serial)
             order = replace(order, assignment=replace(order.assignment, restart_serial=serial))
-            effects += self._enter(order, lifecycle.adopt(order, here, now, advertise=self.advertise), now)
+            effects += self._adopt(order, found.pop(attempt_id), now)
         return effects
 
     def _serve_alone(self, now: Instant) -> list[msg.AgentEffect]:
         effects: list[msg.AgentEffect] = []
         for order in self.stopped_services():
             assert self._found is not None
-            here = self._found.pop(order.assignment.id).at_now(now)
-            effects += self._enter(order, lifecycle.adopt(order, here, now, advertise=self.advertise), now)
+            effects += self._adopt(order, self._found.pop(order.assignment.id), now)
+        return effects
+
+    def _adopt(self, order: msg.Order, found: _Found, now: Instant) -> list[msg.AgentEffect]:
+        effects = self._enter(order, lifecycle.adopt(order, found.at_now(now), now, advertise=self.advertise), now)
+        if (progress := found.progress_now(now)) is not None:
+            effects += self._attempt_event(order.assignment.id, progress, now)
         return effects
 
     def _answer_closed(self, order: msg.Order, now: Instant) -> list[msg.AgentEffect]:
@@ -347,7 +362,7 @@ class Agent:
         if leftover is not None:
             return self._leftover_event(attempt_id, leftover, event, now)
         if self._found is not None and attempt_id in self._found:
-            self._found[attempt_id] = self._found[attempt_id].after(event)
+            self._found[attempt_id] = self._found[attempt_id].after(event, now)
         return []
 
     def _deliver(self, attempt: _Attempt, event: msg.ReplicaEvent, now: Instant) -> list[msg.AgentEffect]:

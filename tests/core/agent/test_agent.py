@@ -14,6 +14,7 @@ from gpulayer.core.replica.messages import (
     AgentEvent,
     AttemptEvent,
     AttemptsFound,
+    BackgroundWork,
     DevicesNotClear,
     Discard,
     FoundAttempt,
@@ -28,10 +29,12 @@ from gpulayer.core.replica.messages import (
     ReportReleased,
     RunExited,
     RunStarted,
+    Saving,
     ShimDied,
     StartRefused,
     StartRun,
     StopRun,
+    SyncingResults,
     TreeGone,
     Unkillable,
 )
@@ -637,6 +640,23 @@ def test_what_happens_to_what_was_found_is_known_when_it_is_judged(is_ordered: b
         assert [(r.outcome.result, r.released) for _, r in table.asked(Report)] == [("succeeded", True)]
     else:
         assert [told.effect for told in table.effects] == [Discard()]
+
+
+@pytest.mark.parametrize(
+    ("stopping", "event", "code"),
+    [
+        ("cancelled", Saving(run=1, seconds=60), "saving"),
+        ("", SyncingResults(run=1), "syncing"),
+        ("", BackgroundWork(run=1, names="python"), "background_work"),
+    ],
+)
+def test_progress_that_a_shim_reports_before_the_adoption_is_in_the_status(stopping, event, code) -> None:
+    train = order(spec=BATCH)
+    table = Table(begins=False)
+    table.observe(AttemptsFound(found=(found(train, port=None, stopping=stopping),)))
+    table.tell(train, event)
+    table.orders(train)
+    assert table.agent.statuses()[train.assignment.id].reason.code == code
 
 
 def test_a_run_whose_shim_died_before_it_was_judged_ended_then() -> None:
