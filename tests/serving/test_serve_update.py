@@ -6,6 +6,7 @@ import shlex
 import pytest
 
 import gpulayer as gl
+from gpulayer.cli.serving.start import ModelStart
 from tests.fakes.hub import chat_model, gguf
 from tests.serving import tiny_model
 from tests.serving.serve_command import chatty_engine
@@ -48,8 +49,11 @@ def test_an_update_keeps_the_rest_and_a_repeat_prints_how_to_restore_it(node):
 
 
 def test_a_model_with_a_scale_down_delay_unloads(node):
-    serve(node, "--scale-down-after", "5s")  # long enough for a busy client to see the model ready
+    serve(node, "--scale-down-after", "1s")
     node.wait_job("tiny-1-5", lambda job: job["state"] == "idle")
+    # A busy command may see no status between the start and this one.
+    client = node.client()
+    assert ModelStart(client, client.job("tiny-1-5")).until_ready(60)["state"] == "idle"
 
 
 @pytest.mark.full

@@ -12,7 +12,7 @@ from gpulayer.cli.jobs.preflight import secret_notes
 from gpulayer.cli.render import note, print_json, print_line
 from gpulayer.cli.serving.model_access import ModelAccess, access_to, access_to_own_models, access_without_key
 from gpulayer.cli.serving.report import dropped_json, print_access
-from gpulayer.cli.serving.start import ModelStart, StartFailed
+from gpulayer.cli.serving.start import ModelStart, StartFailed, has_been_ready
 from gpulayer.cli.transfers.upload_progress import UploadPrinter
 from gpulayer.cli.weights.pending_weights import wait_for_weights
 from gpulayer.client.model_calls import update_for
@@ -122,7 +122,7 @@ def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request
         note(f"updating {job.name}, because its local files have changed")
     has_new_processes = bool(revision) and (service["restarts"] or not service["changes"])
     # An idle model that has worked stays unloaded, because loading it could displace another.
-    may_rest = before["state"] == "idle" and _has_been_ready(before) and not has_new_processes
+    may_rest = before["state"] == "idle" and has_been_ready(before) and not has_new_processes
     if not is_stopped or may_rest:
         return Change(before, revision)
     job.scale(max(1, request.spec.min_replicas or 0) if request.spec.is_autoscaled else request.spec.replicas)
@@ -132,7 +132,7 @@ def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request
 def _is_waking(status: JobStatusJson) -> bool:
     """Return whether a model that has worked is only waiting for room, or loading."""
     is_on_its_way = all(replica["last_exit"] is None for replica in status["replicas"])
-    return _has_been_ready(status) and is_on_its_way and not status["crash_looping"]
+    return has_been_ready(status) and is_on_its_way and not status["crash_looping"]
 
 
 def _has_narrowed_access(before: JobStatusJson, after: JobStatusJson) -> bool:
@@ -147,11 +147,6 @@ def _has_narrowed_access(before: JobStatusJson, after: JobStatusJson) -> bool:
 def _least_replicas(status: JobStatusJson) -> int:
     scaling = status["autoscaling"]
     return max(1, scaling["min_replicas"] if scaling else sum(not each["rank"] for each in status["replicas"]))
-
-
-def _has_been_ready(status: JobStatusJson) -> bool:
-    scaling = status["autoscaling"]
-    return bool(status["ready"] or (scaling and scaling["start_seconds"] is not None))
 
 
 def follow(
@@ -210,7 +205,8 @@ def _wait_until_callable(
 ) -> tuple[JobStatusJson, str]:
     """Return the model's status, and the words for its state."""
     if change is None:
-        return ModelStart(client, job).until_ready(wait_seconds), _READY
+        status = ModelStart(client, job).until_ready(wait_seconds)
+        return status, _IDLE if status["state"] == "idle" else _READY
     status = job.status()
     if status["state"] == "idle" and not change.is_started:
         return status, _IDLE
@@ -240,7 +236,7 @@ def _after_failure(client: Client, job: Job, failure: StartFailed, change: Chang
             return ""
         if failure.is_undone:
             return "the previous revision is restored"
-        has_worked = change is not None and _has_been_ready(change.before)
+        has_worked = change is not None and has_been_ready(change.before)
         if change is not None and change.revision and has_worked and change.before["state"] != "parked":
             if _has_narrowed_access(change.before, status):
                 return f"{job.name} keeps trying, because gpulayer job rollback {job.name} would also reopen it"

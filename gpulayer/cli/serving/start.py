@@ -77,6 +77,7 @@ class ModelStart:
         self._references = job.spec().get("weights") or []
         self._earlier_exits = {_exit_of(each) for each in before["replicas"]} if before else set()
         self._status: JobStatusJson | None = None
+        self._is_first_start = before is None
         self._advised: set[str] = set()
         self._outlook = OutlookNews()
 
@@ -88,6 +89,8 @@ class ModelStart:
                     if self._status is not None and status["revision"] != self._status["revision"]:
                         self._references = self._job.spec().get("weights") or []
                     self._status = status
+                    if self._is_first_start and status["state"] == "idle" and has_been_ready(status):
+                        return status  # it was ready, and has unloaded itself between two statuses
                     self._check(status)
                     if advice := self._advice(status):
                         steps.note(*advice)
@@ -220,6 +223,11 @@ class ModelStart:
         with suppress(GpulayerError):
             return list(self._job.logs(replica=replica, run=run, previous=previous, tail=_OUTPUT_LINES_MAX))
         return []
+
+
+def has_been_ready(status: JobStatusJson) -> bool:
+    scaling = status["autoscaling"]
+    return bool(status["ready"] or (scaling and scaling["start_seconds"] is not None))
 
 
 def is_serving(status: JobStatusJson) -> bool:
