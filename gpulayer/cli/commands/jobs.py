@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from collections.abc import Sequence
@@ -14,29 +13,22 @@ from gpulayer.cli.commands.status import print_events
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.gateway.urls import url_lines
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.jobs.arrays import progress_text
 from gpulayer.cli.jobs.job_report import (
     is_same_reason,
     print_outlook,
     print_reason,
     print_status,
 )
+from gpulayer.cli.jobs.job_table import print_jobs
 from gpulayer.cli.jobs.waiting_news import WaitingNews
 from gpulayer.cli.options import Follow, JobName, JobOrReplica, Json, JsonLines, job_and_replica, parse_time, whole_job
 from gpulayer.cli.render import (
-    Row,
-    ago,
-    job_state,
-    location,
     note,
     pairs,
     print_json,
     print_line,
     print_now,
-    print_table,
     print_wrapped,
-    reason_sentence,
-    reason_text,
     refusal_lines,
 )
 from gpulayer.client.calls import is_model_name
@@ -47,7 +39,6 @@ from gpulayer.model.units import format_duration, parse_duration
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import (
-        JobJson,
         JobStatusJson,
         ReasonJson,
     )
@@ -56,8 +47,6 @@ if TYPE_CHECKING:
 
 # An endpoint that has disappeared again meanwhile would never be listed.
 GOSSIP_SECONDS_MAX = 3.0
-# A shortened endpoint is useless, so WHERE is shortened only if it is wider than an IPv4 endpoint with a count.
-_ENDPOINT_WIDTH = 25
 # A list on a terminal is worth scrolling for in a small pane, and is one page of the API at most.
 _SCREEN_JOBS_MIN, _SCREEN_JOBS_MAX = 20, 1000
 
@@ -137,7 +126,7 @@ def job_list(
     # The daemon cannot select kept jobs, so a first page might have none of them.
     if sys.stdout.isatty() and not json and not kept:
         page = client.newest_jobs(_jobs_per_screen(), **which)
-        _print_jobs(page["jobs"], wide=wide)
+        print_jobs(page["jobs"], wide=wide)
         if page["next"] is not None:
             shown = len(page["jobs"])
             total = f" of {shown + page['remaining']:,}" if "remaining" in page else ""  # absent before 0.4.0
@@ -149,7 +138,7 @@ def job_list(
     if json:
         print_json(found)
     else:
-        _print_jobs(found, wide=wide)
+        print_jobs(found, wide=wide)
 
 
 def _list_results(
@@ -179,108 +168,6 @@ def _jobs_per_screen() -> int:
 
     around = 4  # the command, the heading, the note and the next prompt
     return min(_SCREEN_JOBS_MAX, max(_SCREEN_JOBS_MIN, shutil.get_terminal_size().lines - around))
-
-
-def _print_jobs(found: Sequence[JobJson], *, wide: bool = False) -> None:
-    # Scripts may split the table of a cluster with one owner by position.
-    is_shared = len({job.get("owner") for job in found} - {None}) > 1 or any(job.get("user_job") for job in found)
-    of_owner = ("OWNER",) if is_shared else ()
-    # Ended jobs may share a name, and batches often differ only in their arguments.
-    described = [job for job in found if job.get("command_line")]
-    has_several_batches = sum(job["kind"] == "batch" for job in described) > 1
-    has_commands = any(job["state"] in ENDED_STATES for job in described) or (
-        has_several_batches and sys.stdout.isatty()
-    )
-    # Scripts may split the piped table by position, so it gets further columns only on request.
-    further = {
-        header: cell_of
-        for header, cell_of in (("QUEUE", _queue_cell), ("DURATION", _duration_cell), ("DIRECTORY", _directory_cell))
-        if wide or (sys.stdout.isatty() and any(map(cell_of, found)))
-    }
-    if (wide or sys.stdout.isatty()) and any(map(_agent_cell, found)):
-        further["AGENT"] = _agent_cell
-    rows = [
-        Row(
-            (
-                job["name"],
-                job["id"],
-                job["kind"],
-                job_state(job),
-                "-" if job["state"] in ENDED_STATES or job.get("tasks") else f"{job['ready']}/{job['replicas']}",
-                job["restarts"],
-                f"{job['gpus']:g}" if job["gpus"] else "-",
-                ago(job["submitted_at_utc"]),
-                *((job.get("owner") or "-",) if is_shared else ()),
-                *(cell_of(job) or "-" for cell_of in further.values()),
-                location(job) or "-",
-                _list_reason(job),
-                *((job["command_line"] or "-",) if has_commands else ()),
-            )
-        )
-        for job in found
-    ]
-    headers: tuple[str, ...] = (
-        "NAME",
-        "ID",
-        "KIND",
-        "STATE",
-        "READY",
-        "RESTARTS",
-        "GPUS",
-        "AGE",
-        *of_owner,
-        *further,
-        "WHERE",
-        "REASON",
-    )
-    # The id is needed only to tell apart jobs of the same name.
-    optional = ["ID"] if len({job["name"] for job in found}) == len(found) else []
-    optional += ["KIND", "AGE", "GPUS", "RESTARTS", *of_owner, "AGENT"]
-    names: tuple[str, ...] = (
-        ("NAME", "WHERE") if any(len(location(job)) > _ENDPOINT_WIDTH for job in found) else ("NAME",)
-    )
-    if has_commands:
-        headers = (*headers, "COMMAND")
-        names = (*names, "REASON")
-        optional += ["READY", "WHERE"]
-    if "DIRECTORY" in further and sys.stdout.isatty():
-        names = (*names, "DIRECTORY")
-        optional.append("DIRECTORY")
-    # 80 columns have room for one of the two beside a command.
-    if "QUEUE" in further and "DURATION" in further:
-        optional.append("DURATION")
-    print_table(headers, rows, names=names, optional=optional, cuts_last=True, is_whole_elsewhere=True)
-
-
-def _queue_cell(job: JobJson) -> str:
-    return str(job.get("queue_position") or "")  # absent before 0.7.0, like the next three
-
-
-def _agent_cell(job: JobJson) -> str:
-    return job.get("agent") or ""
-
-
-def _duration_cell(job: JobJson) -> str:
-    if (started_at_utc := job.get("started_at_utc")) is None:
-        return ""
-    return format_duration(max(0, round((job["ended_at_utc"] or time.time()) - started_at_utc)))
-
-
-def _directory_cell(job: JobJson) -> str:
-    directory = job.get("directory") or ""
-    home = os.path.expanduser("~")
-    is_shortened = sys.stdout.isatty() and f"{directory}/".startswith(f"{home}/")
-    return f"~{directory.removeprefix(home)}" if is_shortened else directory
-
-
-def _list_reason(job: JobJson) -> str:
-    reason = job["warning"] if job_state(job) == "crash-looping" else job["reason"] or job["warning"]
-    # On a terminal, the code would leave no room for the text.
-    text = reason_sentence(reason) if sys.stdout.isatty() else reason_text(reason)
-    if tasks := job.get("tasks"):
-        text = progress_text(tasks) + (f"; {text}" if text and job["state"] != "succeeded" else "")
-    marks = [code.replace("_", " ") for code in job.get("warning_codes", ())]  # absent before 0.7.0
-    return f"[{', '.join(marks)}] {text}".rstrip() if marks else text
 
 
 @Help(

@@ -111,23 +111,12 @@ def token_create(
         _reject_key_options(job=job, manage=manage, limits=limits)
     if shared and (role != "invoke" or job is not None):
         raise InvalidRequest("--shared requires --role invoke, and no --job", hint="remove --shared or the other")
-    if role != "agent" and (gpu_hours is not None or secret):
-        hint = "for a person's budget, use gpulayer policy set --owner NAME --gpu-hours N/month"
-        raise InvalidRequest("--gpu-hours and --secret require --role agent", hint=hint)
-    if role == "agent" and lasts is None:
-        raise InvalidRequest("--role agent requires --for", hint="add a time of at most 7d, as in --for 10h")
+    _check_agent_options(role, has_limits=gpu_hours is not None or bool(secret), lasts=lasts)
     given = limits.given()
     client = connection.client()
     if join:
         _reject_role_options(role=role, label=label, user=user, max_gpus=max_gpus)
-        seconds = parse_duration(lasts if lasts is not None else "1h", "--for")
-        join_token = client.create_join_token(
-            uses=1 if uses is None else uses, lasts_seconds=seconds, advertise=advertise or "", node=node
-        )
-        if json:
-            print_json(join_token)
-        else:
-            _print_join_token(join_token, seconds)
+        _create_join_token(client, uses=uses, lasts=lasts, advertise=advertise, node=node, json=json)
         return
     if role is None:
         raise InvalidRequest(
@@ -183,6 +172,27 @@ def _print_agent_token(made: NewTokenJson, gpu_hours: float | None) -> None:
     note(f"to stop it and its jobs earlier: gpulayer token revoke {made['id']}")
     for text in made["notes"]:
         note(f"note: {text}")
+
+
+def _create_join_token(
+    client: Client, *, uses: int | None, lasts: str | None, advertise: str | None, node: str | None, json: bool
+) -> None:
+    seconds = parse_duration(lasts if lasts is not None else "1h", "--for")
+    join_token = client.create_join_token(
+        uses=1 if uses is None else uses, lasts_seconds=seconds, advertise=advertise or "", node=node
+    )
+    if json:
+        print_json(join_token)
+    else:
+        _print_join_token(join_token, seconds)
+
+
+def _check_agent_options(role: str | None, *, has_limits: bool, lasts: str | None) -> None:
+    if role != "agent" and has_limits:
+        hint = "for a person's budget, use gpulayer policy set --owner NAME --gpu-hours N/month"
+        raise InvalidRequest("--gpu-hours and --secret require --role agent", hint=hint)
+    if role == "agent" and lasts is None:
+        raise InvalidRequest("--role agent requires --for", hint="add a time of at most 7d, as in --for 10h")
 
 
 def _reject_key_options(*, job: str | None, manage: bool, limits: LimitOptions) -> None:

@@ -39,11 +39,7 @@ def resolve_job(state: ClusterState, text: str, owner: str = "", agent: str | No
         check_sole_owner(state, text)
     if (found := found or newest_named(state, text)) is not None:
         return found
-    begun = [
-        job for job in state.jobs.values() if job.id.startswith(text) or (job.is_live and job.name.startswith(text))
-    ]
-    begun = [job for job in begun if owner and job.owner == owner] or begun
-    begun = [job for job in begun if owner and job.owner == owner and job.agent == agent] or begun
+    begun = _beginning_with(state, text, owner, agent)
     if len(begun) == 1 and not _is_numbered_otherwise(text, begun[0].name):
         return begun[0]
     # A handler names no owner, and must find only what the check of its caller's rights has found.
@@ -54,6 +50,16 @@ def resolve_job(state: ClusterState, text: str, owner: str = "", agent: str | No
             f"{text!r} matches {len(begun)} jobs: {_candidates(begun)}", hint="give a longer prefix, or the id"
         )
     raise NotFound(f"job {text!r} not found", hint=_near(state, text))
+
+
+def _beginning_with(state: ClusterState, prefix: str, owner: str, agent: str | None) -> list[Job]:
+    """Return the matches that the caller has submitted, or else the owner's, or else everyone's."""
+    matches = [
+        job for job in state.jobs.values() if job.id.startswith(prefix) or (job.is_live and job.name.startswith(prefix))
+    ]
+    of_owner = [job for job in matches if owner and job.owner == owner]
+    of_caller = [job for job in of_owner if job.agent == agent]
+    return of_caller or of_owner or matches
 
 
 def job_of_model(state: ClusterState, model: str, owner: str) -> Job | None:
