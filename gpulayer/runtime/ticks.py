@@ -1,6 +1,6 @@
 """Align periodic tasks to one tick, so that an idle daemon wakes once per interval; pace bursts.
 
-A daemon has about ten periodic tasks, and waking up costs more than most of their work.
+A daemon has about thirty periodic tasks, and waking up costs more than most of their work.
 """
 
 from __future__ import annotations
@@ -9,10 +9,29 @@ import math
 
 import trio
 
+_waiting = trio.lowlevel.RunVar[dict[float, trio.lowlevel.ParkingLot]]("waiting for a tick")
+
 
 async def next_tick(every_seconds: float) -> None:
     """Sleep until trio's clock reaches the next multiple of `every_seconds`."""
-    await trio.sleep_until(next_tick_at(every_seconds))
+    tick = next_tick_at(every_seconds)
+    await _share_timer(tick)
+    while trio.current_time() < tick:  # the task with the timer was cancelled
+        await _share_timer(tick)
+
+
+async def _share_timer(tick: float) -> None:
+    """A timer costs several times as much as a wake-up, so the first task sets one, and wakes the others."""
+    waiting = _waiting.get({})
+    if tick in waiting:
+        await waiting[tick].park()
+        return
+    _waiting.set(waiting)
+    waiting[tick] = trio.lowlevel.ParkingLot()
+    try:
+        await trio.sleep_until(tick)
+    finally:
+        waiting.pop(tick).unpark_all()
 
 
 def next_tick_at(every_seconds: float) -> float:

@@ -24,7 +24,7 @@ import gpulayer
 from gpulayer.node.config import Seed
 from gpulayer.wire.peer.join_token import parse_join_token
 from tests.bench.light_node import GPUS, HOST, LightNode
-from tests.bench.many_nodes import FIRST_PORT, Gpulayer, cpu_seconds, join, until
+from tests.bench.many_nodes import Gpulayer, cpu_seconds, join, until
 
 VOTERS = 3
 STATUS_EVERY_SECONDS = 5
@@ -69,7 +69,7 @@ async def load(real, leader, options):
     async with trio.open_nursery() as nursery:
         began = time.monotonic()
         for node in nodes:
-            await nursery.start(node.run, Seed(host=HOST, port=FIRST_PORT + leader), token)
+            await nursery.start(node.run, Seed(host=HOST, port=Gpulayer.first_port + leader), token)
         assert await trio.to_thread.run_sync(until, lambda: real.alive_at(leader) == members, 120, 2.0)
         print(f"  {len(nodes)} light nodes joined in {time.monotonic() - began:.0f} s")
         await trio.to_thread.run_sync(submit, client, options)

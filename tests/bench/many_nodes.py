@@ -17,7 +17,6 @@ from tests.compat import release
 from tests.integration.daemon import read
 
 AT_ONCE = 6
-FIRST_PORT = 12000
 GPUS = '[[accelerators]]\nkind = "cuda"\nmodel = "H100"\nmemory = "80GiB"\ncount = 8\n'
 CONFIG = '[containers]\nengine = "off"\n'
 
@@ -51,6 +50,7 @@ def cpu_seconds(pid):
 
 
 class Nodes:
+    first_port = 12000
     voter_nice = 0
     asked = None
     """The node through which a client writes."""
@@ -111,11 +111,11 @@ class Gpulayer(Nodes):
         config = self.home / f"{number}.toml"
         config.write_text(CONFIG if number < self.without_gpus else GPUS + CONFIG)
         words = [*self.program, "up", "--data-dir", self.home / str(number), "--config", config]
-        words += ["--name", f"n{number}", "--api-port", "0", "--peer-port", str(FIRST_PORT + number)]
+        words += ["--name", f"n{number}", "--api-port", "0", "--peer-port", str(self.first_port + number)]
         if number and not (self.home / "token").exists():
             token = self.client(0).create_join_token(uses=1000, advertise="127.0.0.1")["token"]
             (self.home / "token").write_text(token)
-        joining = ["--join", f"127.0.0.1:{FIRST_PORT}", "--token-file", self.home / "token"] if number else []
+        joining = ["--join", f"127.0.0.1:{self.first_port}", "--token-file", self.home / "token"] if number else []
         return [*words, "--log-format", "json", *joining]
 
     def alive_at(self, number):
@@ -145,11 +145,11 @@ class Serf(Nodes):
     ready, suspicion, death = rb"Serf agent running", rb"memberlist: Suspect", rb"EventMemberFailed"
 
     def command(self, number):
-        words = ["serf", "agent", f"-node=n{number}", f"-bind=127.0.0.1:{FIRST_PORT + number}", self._rpc(number)]
-        return [*words, f"-encrypt={GOSSIP_KEY}", *([f"-retry-join=127.0.0.1:{FIRST_PORT}"] if number else [])]
+        words = ["serf", "agent", f"-node=n{number}", f"-bind=127.0.0.1:{self.first_port + number}", self._rpc(number)]
+        return [*words, f"-encrypt={GOSSIP_KEY}", *([f"-retry-join=127.0.0.1:{self.first_port}"] if number else [])]
 
     def _rpc(self, number):
-        return f"-rpc-addr=127.0.0.1:{FIRST_PORT + 1000 + number}"
+        return f"-rpc-addr=127.0.0.1:{self.first_port + 1000 + number}"
 
     def alive_at(self, number):
         listed = subprocess.check_output(["serf", "members", "-status=alive", self._rpc(number)], timeout=30)

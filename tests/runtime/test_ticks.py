@@ -33,3 +33,18 @@ def test_a_pace_slows_down_after_a_burst_and_recovers_when_idle() -> None:
     assert pauses[:5] == [0.02] * 5
     assert pauses[10:] == pytest.approx([0.1] * 40)
     assert [pace.pause_after(now + 1) for _ in range(5)] == [0.02] * 5
+
+
+async def test_the_other_tasks_wake_on_time_when_the_first_one_is_cancelled(autojump_clock):
+    woken = []
+
+    async def wait(patience):
+        with trio.move_on_after(patience):
+            await next_tick(10)
+        woken.append(trio.current_time())
+
+    async with trio.open_nursery() as nursery:
+        for patience in (5, 99, 1, 99):
+            nursery.start_soon(wait, patience)
+            await trio.sleep(1)
+    assert woken == [3, 5, 10, 10]
