@@ -34,7 +34,7 @@ def test_a_sweep_of_short_jobs_and_array_tasks_names_none_of_them(make_daemon, t
 def test_the_most_services_have_the_documented_number_of_series(make_daemon):
     daemon = make_daemon().start()
     wait_for(lambda: any(each.name == "gpulayer_disk_free_bytes" for each in Scrape(daemon).samples))
-    assert len(Scrape(daemon).samples) == pytest.approx(100, abs=5)
+    assert len(Scrape(daemon).samples) == pytest.approx(105, abs=5)
     for number in range(SERVICES_MAX + 5):
         exposure = {"expose": True, "public": True, "hold_timeout_seconds": 0} if number < EXPOSED_MAX else {}
         daemon.submit(["true"], name=f"s-{number}", gpus=1, **exposure)
