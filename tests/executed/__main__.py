@@ -5,11 +5,7 @@ import sys
 from collections import Counter
 from itertools import groupby
 
-from tests.executed.record import ROOT, load, measure
-
-
-def layer_of(file):
-    return file.partition("/")[0] if "/" in file else "top"
+from tests.executed.record import ROOT, layer_of, load, measure
 
 
 def print_layers(record):

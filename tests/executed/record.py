@@ -85,6 +85,10 @@ def measure(package, pytest_command):
     return Record(statements, runs, checksums), code
 
 
+def layer_of(file):
+    return file.partition("/")[0] if "/" in file else "top"
+
+
 def checksums_of(package):
     return {str(path.relative_to(package)): zlib.crc32(path.read_bytes()) for path in package.rglob("*.py")}
 

@@ -65,19 +65,25 @@ def run_in_copy(
 ) -> subprocess.CompletedProcess[str]:
     """Run tests of the gate with these files replaced. The copy is on PYTHONPATH, so every process imports it."""
     with tempfile.TemporaryDirectory(prefix="m") as directory:
-        copy = Path(directory)
-        copy.chmod(0o755)  # for processes under other accounts
+        copy = Path(directory, "r")
+        copy.mkdir()
+        copy.parent.chmod(0o755)  # for processes under other accounts
         # The cached bytecode is copied too, so only the mutated module is compiled again.
         subprocess.run(["cp", "-a", "gpulayer", "tests", "pyproject.toml", copy], cwd=ROOT, check=True)
+        # Some tests read the manual, the history or the data beside the repository.
+        for path in ROOT.iterdir():
+            if not (copy / path.name).exists() and path.name != ".hypothesis":
+                (copy / path.name).symlink_to(path)
+        (copy.parent / "shared").symlink_to(ROOT.parent / "shared")
         for file, source in sources.items():
             (copy / "gpulayer" / file).write_text(source)
         env = {key: value for key, value in clean_environment().items() if not key.startswith("PYTEST_")}
-        env["PYTHONPATH"] = directory
+        env["PYTHONPATH"] = str(copy)
         if has_short_waits:
             env[WAIT_VARIABLE] = str(SHORT_WAIT_SECONDS)
         # An interrupt lets the test end its daemons.
         limit = ("timeout", "--foreground", "-s", "INT", "-k", "60", str(TRIAL_SECONDS_MAX))
-        options = ("-q", "-x", "--tb=short", "-m", "not full", f"--basetemp={copy}/tmp")
+        options = ("-q", "-x", "--tb=short", "-m", "not full", f"--basetemp={directory}/tmp")
         command = [*limit, sys.executable, "-m", "pytest", *options, *arguments]
         return subprocess.run(command, cwd=copy, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True)
 

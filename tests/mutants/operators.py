@@ -1,4 +1,7 @@
-"""List the small changes to a module's decisions. Messages, assertions, types and tuning constants are left alone."""
+"""List the small changes to a module's functions: a wrong decision, a lost call or reset, and a lost argument.
+
+Messages, log lines, assertions, types and tuning constants are left alone.
+"""
 
 import ast
 import copy
@@ -18,12 +21,14 @@ COMPARISONS = {
 }
 ARITHMETIC = {ast.Add: ast.Sub, ast.Sub: ast.Add, ast.Mult: ast.Div}
 OPPOSITE_CALLS = {"min": "max", "max": "min", "any": "all", "all": "any"}
-IGNORED = (ast.JoinedStr, ast.Raise, ast.Assert, ast.arguments)
+IGNORED = (ast.JoinedStr, ast.Raise, ast.Assert, ast.arguments, ast.pattern)
 
 
 class Change(NamedTuple):
-    old: ast.expr
+    old: ast.AST
     new: str
+    statement: int
+    """The first line of the statement that has `old`."""
 
     def applied_to(self, source):
         lines = source.encode().splitlines(keepends=True)  # the columns count bytes
@@ -36,13 +41,40 @@ class Change(NamedTuple):
         return f"{self.old.lineno}: `{ast.unparse(self.old)}` -> `{self.new}`"
 
 
-def changes_in(source, names=()):
-    """Return the changes to the functions and methods with these names, or to all."""
-    functions = list(_functions_in(ast.parse(source)))
-    unknown = set(names) - {each.name for each in functions}
-    assert not unknown, f"no function is named {sorted(unknown)}"
-    chosen = [each for each in functions if each.name in names or not names]
-    return [change for function in chosen for statement in function.body for change in _changes_below(statement)]
+def changes_in(source, optional=()):
+    """`optional` has the arguments that a call may lose, from `optional_arguments`."""
+    changes = []
+    for function in _functions_in(ast.parse(source)):
+        for statement in function.body:
+            found = _changes_below(statement, statement.lineno, optional)
+            # Without its first value, an attribute fails any test, which would say nothing about the tests.
+            is_first_value = function.name == "__init__" and isinstance(statement, ast.Assign)
+            changes += [change for change in found if not (is_first_value and change.old is statement)]
+    return changes
+
+
+def optional_arguments(sources):
+    """Return the pairs of a callee and an argument with a default. The loss of any other is only a TypeError."""
+    optional, required = set(), set()
+    for source in sources:
+        for node in ast.walk(ast.parse(source)):
+            for argument, default in _parameters_of(node):
+                (required if default is None else optional).add((node.name, argument))
+    return optional - required
+
+
+def _parameters_of(node):
+    match node:
+        case ast.FunctionDef(args=given) | ast.AsyncFunctionDef(args=given):
+            defaults = [None] * (len(given.posonlyargs + given.args) - len(given.defaults)) + given.defaults
+            names = [argument.arg for argument in given.posonlyargs + given.args + given.kwonlyargs]
+            yield from zip(names, defaults + given.kw_defaults, strict=True)
+        case ast.ClassDef(body=body):
+            for member in body:
+                if isinstance(member, ast.AnnAssign):
+                    yield member.target.id, member.value
+                elif getattr(member, "name", "") == "__init__":
+                    yield from _parameters_of(member)
 
 
 def _functions_in(scope):
@@ -53,17 +85,38 @@ def _functions_in(scope):
             yield from _functions_in(node)
 
 
-def _changes_below(node):
-    if isinstance(node, IGNORED):
+def _changes_below(node, statement, optional):
+    if _is_ignored(node):
         return
-    if isinstance(node, ast.If | ast.IfExp):
-        yield Change(node.test, "False")
-        yield Change(node.test, "True")
-    elif isinstance(node, ast.comprehension):
-        yield from (Change(condition, "True") for condition in node.ifs)
-    yield from (Change(node, ast.unparse(variant)) for variant in _variants_of(node))
+    if isinstance(node, ast.stmt):
+        statement = node.lineno
+    match node:
+        case ast.If(test=condition) | ast.IfExp(test=condition):
+            yield Change(condition, "False", statement)
+            yield Change(condition, "True", statement)
+        case ast.comprehension(ifs=conditions):
+            yield from (Change(condition, "True", statement) for condition in conditions)
+        case ast.Expr(value=ast.Call() | ast.Await()) | ast.Delete() | ast.AugAssign():
+            yield Change(node, "None", statement)
+        case ast.Assign(targets=[ast.Attribute() | ast.Subscript()]):
+            yield Change(node, "None", statement)
+        case ast.Call():
+            yield from (Change(node, ast.unparse(call), statement) for call in _without_an_argument(node, optional))
+    yield from (Change(node, ast.unparse(variant), statement) for variant in _variants_of(node))
     for child in ast.iter_child_nodes(node):
-        yield from _changes_below(child)
+        yield from _changes_below(child, statement, optional)
+
+
+def _is_ignored(node):
+    is_log_line = isinstance(node, ast.Expr) and ast.unparse(node).startswith(("log.", "assert_never("))
+    return is_log_line or isinstance(node, IGNORED)
+
+
+def _without_an_argument(call, optional):
+    callee = ast.unparse(call.func).rpartition(".")[2]
+    for lost in call.keywords:
+        if callee == "replace" or (callee, lost.arg) in optional:
+            yield _with(call, keywords=[keyword for keyword in call.keywords if keyword is not lost])
 
 
 def _variants_of(node):

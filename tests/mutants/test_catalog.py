@@ -8,8 +8,8 @@ import pytest
 
 from tests.mutants.catalog import MUTANTS
 from tests.mutants.mutant import ROOT, trial
-from tests.mutants.rules import RULES
-from tests.mutants.sample import population, result_of, source_of
+from tests.mutants.operators import changes_in, optional_arguments
+from tests.mutants.sample import Drawn, draw, result_of
 
 
 @pytest.mark.parametrize("name", MUTANTS)
@@ -41,16 +41,26 @@ def test_only_the_expected_failure_counts_as_caught(changes, result):
     assert verdict.result == result, verdict.output
 
 
-@pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.file)
-def test_a_sampled_rule_names_functions_and_tests_that_exist(rule):
-    _, change = population([rule])[-1]
-    compile(change.applied_to(source_of(rule)), rule.file, "exec")
-    assert all((ROOT / "tests" / each.partition("::")[0]).exists() for each in rule.tests.split())
+SOURCE = """
+def stop(self, job, grace=10):
+    log.info("stopping", hard=True)
+    self.since = now
+    return stop(job=job, grace=grace)
+"""
+
+
+def test_a_drawn_mutant_loses_a_reset_or_an_optional_argument():
+    drawn = draw({"stop.py": SOURCE}, seed=1, count=5, optional=optional_arguments([SOURCE]))
+    assert {mutant.change.statement: mutant.change.applied_to(SOURCE) for mutant in drawn} == {
+        4: SOURCE.replace("self.since = now", "(None)"),
+        5: SOURCE.replace("stop(job=job, grace=grace)", "(stop(job=job))"),
+    }
 
 
 @pytest.mark.full
 def test_a_sampled_mutant_is_caught_only_by_a_test_that_it_breaks():
-    rule, change = population(each for each in RULES if each.file == "core/job_rights.py")[0]
-    assert result_of(rule, change) == "caught"
-    assert result_of(rule._replace(tests="core/test_fair_slots.py"), change) == "survived"
-    assert result_of(rule._replace(tests="core/missing.py"), change) == "inconclusive"
+    mutant = Drawn("model/units.py", changes_in((ROOT / "gpulayer/model/units.py").read_text())[1])
+    assert result_of(mutant, ["tests/model/test_values.py"])[0] == "caught"
+    assert result_of(mutant, ["tests/core/test_fair_slots.py"])[0] == "survived"
+    assert result_of(mutant, ["tests/core/missing.py"])[0] == "inconclusive"
+    assert result_of(mutant, [])[0] == "unexecuted"
