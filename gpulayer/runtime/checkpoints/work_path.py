@@ -9,6 +9,8 @@ of the data directory:
     checkpoints/running/KEY/         the working directory
     checkpoints/running/KEY.owner    a link to the sandbox; made first and removed last
     sandboxes/ATTEMPT/work           a link to the working directory
+
+The links are absolute, but only their last parts count, because the data directory may have moved since a crash.
 """
 
 from __future__ import annotations
@@ -55,8 +57,9 @@ def moved_work(sandbox: Path) -> Path | None:
     """Return the sandbox's working directory if it is outside the sandbox now."""
     with suppress(OSError):
         target = (sandbox / "work").readlink()
-        if target.parent == _running(sandbox.parent.parent):
-            return target
+        running = _running(sandbox.parent.parent)
+        if target.parent.parts[-2:] == running.parts[-2:]:
+            return running / target.name
     return None
 
 
@@ -79,9 +82,9 @@ def move_out(sandbox: Path, key: str, is_live: Callable[[str], bool]) -> Path | 
     work = _running(sandbox.parent.parent) / key
     owner = Path(f"{work}{_OWNER}")
     with _moving:
-        if moved_work(sandbox) == work and work.is_dir():
+        if (sandbox / "work").resolve() == work.resolve() and work.is_dir():
             return work
-        if owner.is_symlink() and owner.readlink() != sandbox and is_live(owner.readlink().name):
+        if owner.is_symlink() and _sandbox_of(owner) != sandbox and is_live(_sandbox_of(owner).name):
             return None
         _move_back(owner)
         sandbox.parent.mkdir(mode=0o700, exist_ok=True)
@@ -105,7 +108,7 @@ def move_back_abandoned(data_dir: Path, is_live: Callable[[str], bool]) -> None:
     """Finish what a crash has interrupted, for every sandbox that is not live. Raises OSError."""
     with _moving:
         for owner in _running(data_dir).glob(f"*{_OWNER}"):
-            sandbox = owner.readlink()
+            sandbox = _sandbox_of(owner)
             if not is_live(sandbox.name) and not (sandbox / "shim.json").exists():
                 _move_back(owner)
 
@@ -113,7 +116,7 @@ def move_back_abandoned(data_dir: Path, is_live: Callable[[str], bool]) -> None:
 def _move_back(owner: Path) -> None:
     if not owner.is_symlink():
         return
-    sandbox = owner.readlink()
+    sandbox = _sandbox_of(owner)
     work = owner.with_suffix("")
     if (sandbox / "work").is_symlink():
         (sandbox / "work").unlink()
@@ -123,6 +126,11 @@ def _move_back(owner: Path) -> None:
     else:
         remove_tree(work)
     owner.unlink()
+
+
+def _sandbox_of(owner: Path) -> Path:
+    data_dir = owner.parents[2]
+    return data_dir.joinpath(*owner.readlink().parts[-2:])
 
 
 def _running(data_dir: Path) -> Path:
