@@ -6,8 +6,11 @@ import re
 # These files also run from their source or from a copy, as programs of their own, where the probes do not see them.
 PROGRAMS = {
     "probes/": ("tests/probes", "tests/integration/devices/test_gpu_doctor.py"),
-    "runners/slurm_job/": ("tests/runners", "tests/cli/sbatch"),
-    "runners/": ("tests/runners", "tests/client/test_executor.py"),
+    "runners/slurm": ("tests/runners", "tests/cli/sbatch"),
+    "runners/call.py": ("tests/client/test_executor.py",),
+    "runtime/accelerators/nvml_child.py": ("tests/runtime/accelerators",),
+    "runtime/weights/conda_child.py": ("tests/serving/test_conda_builds.py",),
+    "shim/__main__.py": ("tests/shim",),
 }
 # Even an instant test has to be imported.
 _OVERHEAD_SECONDS = 0.3

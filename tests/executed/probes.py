@@ -18,7 +18,9 @@ if not hasattr(builtins, "__executed__"):
     try:
         import mmap, resource
         worker = resource.getrlimit(resource.RLIMIT_RTTIME)[0]
-        with open({directory!r} + "/" + str(worker), "r+b") as file:
+        # mmap keeps a copy of the descriptor. Some tests expect no gap below it.
+        with open("/dev/null") as lowest, open({directory!r} + "/" + str(worker), "r+b") as file:
+            lowest.close()
             builtins.__executed__ = mmap.mmap(file.fileno(), 0)
     except (ImportError, OSError):
         builtins.__executed__ = {{}}
