@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import random
+import uuid
 from contextlib import aclosing
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,7 @@ from tests.client.event_loops import Run, client_of
 from tests.client.event_loops import run as run
 from tests.client.peers import answering, answers_lost, open_sockets, port_of
 from tests.client.raw_responses import ACCEPTED, HEADER, as_json
-from tests.integration.daemon import Daemon, get
+from tests.integration.daemon import Daemon, get, wait_for
 
 SERVE = ["sh", "-c", "exec python3 -u -m http.server --bind $HOST $PORT"]
 SLEEP = ["sleep", "300"]
@@ -146,6 +147,27 @@ def test_logs_and_events_are_followed_to_their_end(daemon: Daemon, run: Run) -> 
         assert [each async for each in job.watch_endpoints()] == [[]]
 
     run(check)
+
+
+def test_a_job_is_entered_and_its_files_and_result_are_fetched(daemon: Daemon, tmp_path: Path, run: Run) -> None:
+    script = 'echo up; until test -e go; do sleep 0.05; done; cp score out; cp score "$GPULAYER_RESULT"'
+    (tmp_path / "score").write_text('{"loss": 2}')
+
+    async def main() -> None:
+        async with client_of(daemon) as client:
+            job = await client.submit(gl.batch(["sh", "-c", script], name=f"entered-{uuid.uuid4().hex[:8]}"))
+            wait_for(lambda: daemon.output(job.id))
+            await job.copy_to(tmp_path / "score")
+            assert (await job.exec(["cat", "score", "-"], input="!")).stdout == b'{"loss": 2}!'
+            with pytest.raises(gl.WaitTimeout):
+                await client.wait_any([job], timeout=0.1)
+            (daemon.data_dir / f"sandboxes/{job.id}.0.1/work/go").touch()
+            assert await client.wait_any([job]) is job
+            assert [row["result"] for row in await client.results("loss", names=job.name)] == [{"loss": 2}]
+            await job.copy_from("out", tmp_path / "copied")
+
+    run(main)
+    assert (tmp_path / "copied").read_text() == '{"loss": 2}'
 
 
 def test_the_cluster_is_looked_at(daemon: Daemon, run: Run) -> None:

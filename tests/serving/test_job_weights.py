@@ -123,7 +123,6 @@ def test_a_rerun_starts_a_model_that_has_never_run_and_a_namesake_does_not(node,
     assert "vocab.txt" in score(node)[1]
 
 
-@pytest.mark.full
 def test_a_dry_run_records_nothing_and_old_weights_can_be_accepted_or_served_again(node, tmp_path):
     training(node, tmp_path / "1", chat_model())()
     good = node.job("train")["id"]

@@ -303,7 +303,6 @@ def test_access_that_job_update_has_set_outlasts_the_command(node):
     assert access_after(shared=True) == ["shared"]
 
 
-@pytest.mark.full
 def test_an_admin_who_names_the_owner_updates_their_model(node):
     engine = chatty_engine(node.home)[1]
     bob = gl.connect(node.url, node.call("POST", "/v1/tokens", {"role": "submit", "user": "bob"})["token"])

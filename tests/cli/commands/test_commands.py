@@ -318,7 +318,6 @@ def test_a_restart_is_a_new_run_and_a_line_in_the_log(daemon: Daemon) -> None:
     daemon.cli("job", "cancel", "again", "--wait", "60s")
 
 
-@pytest.mark.full
 def test_scaling_reports_progress_and_keeps_other_replicas(daemon: Daemon) -> None:
     """`job stop --shrink` removes exactly the named replica."""
     assert daemon.cli("submit", "--name", "many", "--replicas", "3", "--spread", "any", *SLEEP).returncode == 0

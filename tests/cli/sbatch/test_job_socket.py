@@ -161,6 +161,14 @@ def test_a_job_reaches_only_the_batch_jobs_of_its_owner_and_passes_on_only_what_
     job.cancel()
 
 
+def test_a_task_cannot_requeue_another_task_of_its_array(pair: Hosts) -> None:
+    job = pair[1].client().submit(gl.batch([sys.executable, "-c", LISTENER], slurm=True, completions=2))
+    path = socket_of(job, 0)
+    assert ask(path, "POST", f"/v1/jobs/{job.id}.1/requeue")[0] == 403
+    assert ask(path, "POST", f"/v1/jobs/{job.id}/requeue")[1]["replicas"] == [0]
+    job.cancel()
+
+
 def test_a_job_that_is_being_stopped_can_no_longer_act(pair: Hosts) -> None:
     script = 'trap "" TERM; echo "$GPULAYER_JOB_SOCKET"; exec sleep 600'
     cancelled, requeued, removed = (

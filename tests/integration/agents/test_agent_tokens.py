@@ -88,6 +88,8 @@ def test_a_name_means_the_callers_own_job_first(hosts, person):
     assert output_of(evaluations[0].rerun()) == ["hers"]
     with pytest.raises(gl.PermissionDenied):
         shell(agent, "true", after=f"{hers.id}:w")
+    with pytest.raises(gl.PermissionDenied, match="its own jobs only"):
+        shell(agent, "true", weights=f"{hers.id}:w")
     assert [each["id"] for each in person.prune("train", dry_run=True)] == [hers.id]
 
 
@@ -102,6 +104,7 @@ def test_it_gets_only_the_named_secrets_and_no_more_rights_through_its_jobs(host
         lambda: shell(agent, "true", secrets=["CLOUD"]),
         lambda: shell(agent, "true", priority=51),
         lambda: shell(agent, "true", stop_grace_seconds=3600),
+        lambda: shell(agent, "true", reuse="k" * 60),  # which leaves no room for the token's mark
         lambda: queued.keep(False),
         lambda: queued.update(priority=51),
         lambda: agent.create_token("agent", lasts_seconds=60),
@@ -118,6 +121,11 @@ def test_it_gets_only_the_named_secrets_and_no_more_rights_through_its_jobs(host
     cancel = shlex.join([sys.executable, "-m", "gpulayer", "job", "cancel", hers.id])
     assert shell(agent, f"{cancel} --data-dir {hosts[1].data_dir}", env=ENV).wait()["state"] == "failed"
     assert hers.status()["ended_at_utc"] is None
+
+
+def test_a_job_cannot_create_a_token_with_the_account_that_it_runs_under(hosts):
+    done = hosts[1].cli("token", "create", "--role", "agent", "--for", "1h", env={"GPULAYER_JOB_ID": "j-a"})
+    assert (done.stdout, "a job cannot create" in done.stderr) == ("", True)
 
 
 def test_its_slurm_job_submits_and_cancels_within_its_bounds(hosts, person):

@@ -261,7 +261,6 @@ def test_a_backup_that_is_restored_beside_its_living_cluster_takes_nothing_from_
     add(asked, "next")
 
 
-@pytest.mark.full
 @pytest.mark.production_timing
 def test_a_copy_of_a_data_directory_that_is_gone_becomes_the_node_by_a_persons_word(tmp_path: Path) -> None:
     """If the original is gone, `cluster recover` must accept the copy, or the only option would be to abandon all

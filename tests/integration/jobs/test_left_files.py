@@ -66,6 +66,9 @@ def test_the_files_that_a_drain_leaves_behind_outlast_a_full_disk_until_they_are
     assert "put them back: gpulayer job files notebook.0 --restore 1" in status
     assert fetched(leader, drain.stderr, tmp_path / "a") == "attempt 1\n"
 
+    assert len(leader.cli("job", "files", "notebook").stdout.splitlines()) == 3  # a header, and both directories
+    assert leader.cli("notification", "remove", "ops").returncode == 0
+    assert leader.cli("notification", "remove", "ops").returncode == 4
     assert "in use" in leader.cli("job", "files", "notebook", "--discard", "2").stderr
     assert "deleted the files" in leader.cli("job", "files", "notebook", "--discard", "1").stderr
     assert (notes_of(node, job).exists(), left(job)) == (False, {})

@@ -211,7 +211,6 @@ def test_job_cp_never_uses_the_placeholder_of_a_move(cluster):
     assert (fetched(), [each["attempt"] for each in n1.job("nb")["left_files"]]) == ("mine\n", [1])
 
 
-@pytest.mark.full
 def test_an_interrupted_setup_leaves_nothing_in_the_way_of_the_next(daemon):
     again = daemon.home / "again"
     submit(daemon, "--detach", *bundle(daemon, app="1"), "--setup", f"mkdir repo && (test -e {again} || sleep 300)")

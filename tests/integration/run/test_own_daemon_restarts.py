@@ -84,7 +84,6 @@ def test_commands_that_only_report_start_nothing_and_two_others_start_one_daemon
     assert ([process.returncode for process in both], sum(AGAIN in text for text in errors)) == ([0, 0], 1), errors
 
 
-@pytest.mark.full
 def test_only_an_explicit_restart_replaces_the_daemon_of_another_release(project):
     record = project.daemon.data_dir / "own-daemon"
     end_own_daemon(project.daemon)
