@@ -37,7 +37,7 @@ IO_SECONDS_MAX = 600.0
 _TIME = "%Y%m%dT%H%M%SZ"
 
 
-async def keep_backing_up(node: NodeFacade, config: BackupConfig) -> None:
+async def keep_backing_up(node: NodeFacade, config: BackupConfig, note_problem: Callable[[str], None]) -> None:
     due_at = 0.0
     while True:
         await next_tick(POLL_SECONDS)
@@ -50,6 +50,7 @@ async def keep_backing_up(node: NodeFacade, config: BackupConfig) -> None:
             pause = min(config.every_seconds, RETRY_SECONDS)
             problem = f"failed: {why}"
         due_at = trio.current_time() + pause
+        note_problem(problem)
         if problem:
             log.warning("backup.failed", reason=problem)
             with suppress(GpulayerError):

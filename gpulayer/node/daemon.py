@@ -455,7 +455,7 @@ class Daemon:
         nursery.start_soon(announce_low_disks, self.facade)
         nursery.start_soon(remind_nodes, self.facade)
         if self._config.backup is not None:
-            nursery.start_soon(keep_backing_up, self.facade, self._config.backup)
+            nursery.start_soon(keep_backing_up, self.facade, self._config.backup, self._lifecycle.set_backup_problem)
 
     async def _follow_address(self, mesh: Mesh) -> None:
         address = await wait_for_new_address(self._config, self._data.path, is_lost=lambda: bool(mesh.lost_address))

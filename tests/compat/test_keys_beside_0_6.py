@@ -31,3 +31,4 @@ def test_keys_work_and_tokens_are_counted_in_a_mixed_cluster(release, tmp_path, 
         wait_for(lambda: row_of(leader, key).get("requests") == 2)
         leader.client().create_token("submit", user="ops")
         assert "upgrade" in hosts[upgraded].cli("job", "give", "llm", "ops").stderr
+        assert "0.7.0" in hosts[upgraded].cli("job", "list", "--all", "--sort", "loss").stderr

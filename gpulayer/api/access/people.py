@@ -1,5 +1,6 @@
 """List the people of the cluster, and describe one. person_access.py changes their access."""
 
+import math
 import os
 import time
 from collections.abc import Iterable
@@ -21,6 +22,7 @@ from gpulayer.model.access.standing import extension_hint
 from gpulayer.model.access.token_counts import Spent
 from gpulayer.model.errors import NotFound
 from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.units import format_time
 from gpulayer.wire.api.fields import shown
 from gpulayer.wire.api.responses.people import (
     BelongingsJson,
@@ -126,7 +128,7 @@ def _listed(node: NodeFacade, name: str, view: PersonView) -> ListedOwner:
         "live_jobs": sum(job.is_live for job in view.jobs),
         "max_gpus": quota_of(state, name),
         "can_be_locked_out": bool(USER_PATTERN.fullmatch(name)) and not is_local_admin(name),
-        "notes": _open_ways(name, view),
+        "notes": _open_ways(name, view) + _early_end_of_role(name, view, now_utc),
     }
 
 
@@ -142,6 +144,16 @@ def _logins(view: PersonView) -> list[LoginJson]:
         }
         for each in view.logins[-NAMES_MAX:]
     ]
+
+
+def _early_end_of_role(name: str, view: PersonView, now_utc: float) -> list[str]:
+    """A person's row has their highest role and their latest end, which may be those of different logins."""
+    role = view.role(now_utc)
+    until_utc = max((login.expires_at_utc or math.inf for login in view.logins if login.role == role), default=math.inf)
+    if not now_utc < until_utc < (view.ends_at_utc(now_utc) or math.inf) or view.role(until_utc) in (role, None):
+        return []
+    until = format_time(until_utc, seen_from_utc=0)
+    return [f"the role {role} of {name} ends at {until}, and the role {view.role(until_utc)} remains"]
 
 
 def _open_ways(name: str, view: PersonView) -> list[str]:

@@ -150,12 +150,18 @@ async def remove_person(request: Request, query: _RemovalQuery) -> RemovedPerson
     name = name_in(request)
     _refuse_local_admin(name, "whose keys and schedules are the cluster's own", "revoke single tokens instead")
     await _require_person(node, name)
+    left_by_admin = _tokens_since_admin(cluster.state, name)
     is_complete = cluster.state.feature_level >= LEVEL
     is_only_for_jobs = query.cancel_jobs and standing_of(cluster.state, name).is_removed
     if not is_only_for_jobs:
         await cluster.propose(cmd.RemovePerson(name=name, is_complete=is_complete))
     cancelled = await _cancel_own_jobs(node, name, caller_of_request(request).name) if query.cancel_jobs else 0
     status = await _status_after_change(request, name)
+    if some := ", ".join(left_by_admin[:5]):
+        status["notes"].append(
+            f"{name} was an admin, and may have created tokens that stay valid, such as {some}; "
+            "gpulayer token list shows all tokens, and gpulayer events who created them"
+        )
     if not is_complete:
         status["notes"].append("until every node runs 0.7.0, a removal does not keep out a member of user_group")
     return {
@@ -230,3 +236,12 @@ def _require_future(at_utc: float, hint: str) -> None:
 def _refuse_local_admin(name: str, why: str, hint: str) -> None:
     if is_local_admin(name):
         raise Refused(f"{name} is the name of the unix socket's admin, {why}", hint=hint)
+
+
+def _tokens_since_admin(state: ClusterState, name: str) -> list[str]:
+    """Return the other tokens that are newer than this person's first admin token. Unnamed ones come first."""
+    tokens = state.tokens.values()
+    as_admin = (token.created_at_utc for token in tokens if (token.user, token.role) == (name, "admin"))
+    since_utc = min(as_admin, default=math.inf)
+    newer = [token for token in tokens if token.created_at_utc >= since_utc and token.holder != name]
+    return [token.id for token in sorted(newer, key=lambda token: (bool(token.holder), token.role != "admin"))]

@@ -332,6 +332,11 @@ async def _new_token(request: Request, body: TokenRequestBody) -> NewTokenJson:
     gateway_notes = await wait_for_gateways(request) if is_key else []
     reach = reach_of(node.cluster.state, body.job or "", rules or KeyRules()) if is_key else None
     notes = _role_notes(node, role) if reach is None else [*reach.notes, *gateway_notes]
+    if command.user and standing_of(state, command.user).is_removed:
+        notes.append(
+            f"{command.user} had been removed, and this token has the jobs, files and secrets of that name; "
+            "give a different person another name"
+        )
     return {
         "id": token_id,
         "role": role,

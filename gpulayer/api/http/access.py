@@ -6,7 +6,7 @@ from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import Operation
 from gpulayer.api.http.problems import no_such_path
 from gpulayer.core.job_rights import is_sibling
-from gpulayer.core.views.resolve import check_sole_owner, job_of_model, resolve_job, resolve_number
+from gpulayer.core.views.resolve import check_is_no_guess, check_sole_owner, job_of_model, resolve_job, resolve_number
 from gpulayer.model.access.standing import signed_in_person
 from gpulayer.model.errors import GpulayerError, PermissionDenied
 from gpulayer.model.ids import NAME_PATTERN
@@ -104,6 +104,7 @@ def job_for_caller(state: ClusterState, caller: Caller, operation: Operation, te
         raise not_own(caller, job.name, job.owner)
     if operation.method != "GET" and job.owner != caller.name:
         check_sole_owner(state, name)
+        check_is_no_guess(state, name, job, caller.name)
     return f"{job.id if task is None else f'{job.number}_{task}'}{dot}{replica}"
 
 

@@ -23,6 +23,7 @@ from gpulayer.api.transfers.retention_requests import (
 )
 from gpulayer.core.cluster.commands import KeepResults
 from gpulayer.core.disk.pruning import FilesQuery
+from gpulayer.core.views.needed_files import has_ended_on_former_node
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.ids import JobId
@@ -53,7 +54,8 @@ async def keep(request: Request, body: KeepBody) -> KeptJson:
         raise Refused(f"the results of {job.name} are too large to keep: {obstacles[0]}", hint=hint)
     await node.cluster.propose(command)
     job = node.cluster.state.jobs.get(job.id, job)
-    return {"id": job.id, "name": job.name, "results": results_to_json(job.retention)}
+    results = results_to_json(job.retention, on_former_node=has_ended_on_former_node(job, node.cluster.state.nodes))
+    return {"id": job.id, "name": job.name, "results": results}
 
 
 @operation("POST", PATH, role="peer", raw_body=BINARY)

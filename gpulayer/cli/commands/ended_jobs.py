@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from msgspec.structs import replace
 
 from gpulayer.cli.commands.job_control import wait_limit
-from gpulayer.cli.commands.jobs import job_handle
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
+from gpulayer.cli.jobs.handles import job_handle
 from gpulayer.cli.jobs.job_options import add_job_options, given_keys, python_arguments
 from gpulayer.cli.options import JobName, Json, whole_job
 from gpulayer.cli.parameter import Parameter

@@ -10,9 +10,10 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from gpulayer.cli.commands.jobs import check_replica, job_handle, replica_count
+from gpulayer.cli.commands.jobs import check_replica, replica_count
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
+from gpulayer.cli.jobs.handles import job_handle
 from gpulayer.cli.jobs.left_files import WrittenFiles
 from gpulayer.cli.options import Detach, JobName, JobOrReplica, Json, Wait, job_and_replica, whole_job
 from gpulayer.cli.render import note, note_hint, print_json, reason_sentence

@@ -10,6 +10,7 @@ from typing import Annotated, Self
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
+from gpulayer.cli.jobs.handles import job_with_its_owner_noted
 from gpulayer.cli.options import Json, job_and_replica
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.progress_bar import ProgressBar
@@ -81,12 +82,12 @@ def job_cp(
     if remote[1].endswith(".*"):
         if attempt is not None or not remote_source:
             raise InvalidRequest("JOB.* can only be a source, and takes no --attempt", hint="name one task: JOB.N")
-        job = connection.client().job(remote[1].removesuffix(".*"))
+        job = job_with_its_owner_noted(connection.client(), remote[1].removesuffix(".*"))
         return _collect(job, remote[2] or ".", destination, exclude, overwrite=overwrite, json=json)
     (name, replica), path = job_and_replica(remote[1], connection), remote[2] or "."
     if attempt is not None and not remote_source:
         raise InvalidRequest("--attempt is only for copying from a replica", hint="remove it")
-    job = connection.client().job(name)
+    job = job_with_its_owner_noted(connection.client(), name)
     if remote_source and attempt is None and not json:
         _note_earlier_attempts(job, replica)
     with _Progress() as progress:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
+from gpulayer.cli.jobs.handles import job_handle
 from gpulayer.cli.options import JobName, Json, whole_job
 from gpulayer.cli.render import ago, note, print_json, utc
 from gpulayer.model.units import counted
@@ -31,7 +32,7 @@ def job_keep(job: JobName, /, *, release: bool = False, json: Json = False, conn
     release
         Stop keeping them. They then stay only while there is room.
     """
-    response = connection.client().job(whole_job(job, "keep")).keep(not release)
+    response = job_handle(connection.client(), whole_job(job, "keep")).keep(not release)
     if json:
         print_json(response)
         return
@@ -49,6 +50,9 @@ def results_lines(results: ResultsJson, name: str, *, has_ended: bool = False) -
         node = results["removed_from"]
         yield f"removed for lack of room: the files of {sandboxes}, most recently on {node}, {when} ago"
         subject = "remaining logs and files"
+    if results.get("on_former_node"):  # absent before 0.7.0
+        yield "warning: it ran on a host that is no longer in the cluster, so the files there cannot be fetched"
+        subject = "results on other hosts, if any"
     if results["kept"]:
         yield f"{subject}: kept until you run: gpulayer job keep {name} --release"
     elif results["until_utc"] is not None:  # before 0.5.0

@@ -13,6 +13,7 @@ from gpulayer.cli.commands.status import print_events
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.gateway.urls import url_lines
 from gpulayer.cli.help.declaration import Help
+from gpulayer.cli.jobs.handles import job_handle
 from gpulayer.cli.jobs.job_report import (
     is_same_reason,
     print_outlook,
@@ -31,7 +32,6 @@ from gpulayer.cli.render import (
     print_wrapped,
     refusal_lines,
 )
-from gpulayer.client.calls import is_model_name
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound
@@ -376,8 +376,3 @@ def check_replica(status: JobStatusJson, index: int) -> None:
     """Raise NotFound if the job has no such replica. An array's status omits tasks, so the daemon checks those."""
     if not status.get("tasks") and all(replica["index"] != index for replica in status["replicas"]):
         raise NotFound(f"job {status['name']} has no replica {index}", hint=f"see gpulayer job status {status['name']}")
-
-
-def job_handle(client: Client, name: str) -> Job:
-    """Return a handle without a lookup. The request that follows reports an unknown job."""
-    return client.job(name) if is_model_name(name) else Job(client, name, name)

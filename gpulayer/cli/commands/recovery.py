@@ -226,6 +226,7 @@ def cluster_restore(
     if batches := [job.name for job in found.state.jobs.values() if job.is_live and job.spec.kind == "batch"]:
         named = ", ".join(sorted(batches)[:5]) + (" and others" if len(batches) > 5 else "")
         note(f"warning: batch jobs that had not ended at the backup may repeat work that they did since: {named}")
+    note("warning: access is as it was at the backup; repeat every later revocation, suspension and removal")
     if len(found.state.nodes) > 1:
         note(
             "nodes that rejoin will stop the jobs that were submitted after the backup; if one of them still "

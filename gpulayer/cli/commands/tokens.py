@@ -488,6 +488,9 @@ def token_revoke(token_id: str | None = None, /, *, user: str | None = None, con
     if token_id is None:
         _revoke_all(client, user or "")
         return
+    if token_id.startswith(("gpl_", "gpa_")):  # it must not reach a URL, which a proxy may log
+        hint = "find its id by its holder, label or last use in gpulayer token list"
+        raise NotFound("nothing was revoked, because this is the token itself, and not its id", hint=hint)
     tokens = client.tokens()
     keys = [token for token in tokens if token.get("role") == "invoke"]
     is_key = any(key["id"] == token_id for key in keys)

@@ -107,4 +107,4 @@ def note_staying_files(files: Sequence[StayingFilesJson], host: str) -> None:
     note(f"warning: these files stay on {host}, where the cluster can no longer reach them:")
     for each in files:
         note(f"  {each['path']}: {each['name']}, {each['reason']}")
-    note_hint("move them out of the data directory before you delete it, or start another daemon in it")
+    note_hint("move them elsewhere before that data directory is deleted, or is used by another daemon")

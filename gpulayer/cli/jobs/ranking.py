@@ -116,6 +116,10 @@ def _cell(value: Any) -> str | float:
 
 def require_complete(rows: Sequence[ResultRowJson]) -> None:
     """Raise Unreachable if the best result may be among those that could not be read."""
+    # The GPU-hours are unknown for the same jobs whose results the cluster could not store yet.
+    if early := [row for row in rows if row["gpu_hours"] is None and row["task"] is None and row["result"] is None]:
+        jobs = f"{counted(len(early), 'job')}, such as {early[0]['name']},"
+        note(f"warning: {jobs} ran before every node had 0.7.0, when results were not stored")
     if missing := [row for row in rows if row["missing"]]:
         message = f"the table lacks the results of {counted(len(missing), 'task')}, such as {_name(missing[0])}"
         hint = "a very large sweep has them only in its sandboxes, which are removed or on a node that is down"

@@ -6,7 +6,7 @@ import posixpath
 
 from msgspec.structs import replace
 
-from gpulayer.core.views.resolve import dependencies_of_rerun, resolve_job
+from gpulayer.core.views.resolve import check_is_no_guess, dependencies_of_rerun, resolve_job
 from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.inputs import Input
@@ -24,6 +24,7 @@ def with_dependency_ids(state: ClusterState, spec: JobSpec, owner: str, agent: s
         name, _, path = text.partition(":")
         ids[text] = (job := resolve_job(state, name, owner, agent)).id
         if path:
+            check_is_no_guess(state, name, job, owner)
             inputs.add(Input(name=job.name, path=posixpath.normpath(path), job=job.id))
     by_name: dict[str, JobId] = {}
     for each in sorted(inputs):

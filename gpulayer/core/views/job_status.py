@@ -22,6 +22,7 @@ from gpulayer.core.views.batches import (
 from gpulayer.core.views.directories import left_behind
 from gpulayer.core.views.groups import UNREACHED, as_listed
 from gpulayer.core.views.hints import for_user, hint_for, with_hint, with_job_hint
+from gpulayer.core.views.needed_files import has_ended_on_former_node
 from gpulayer.core.views.replica_status import (
     WaitingReasons,
     as_shown,
@@ -122,6 +123,7 @@ def job_view(
         tasks=tasks_view(job),
         failed_start=reason_of_failed_start(job) if state in ("idle", "waiting") else None,
         retention=job.retention,
+        ended_on_former_node=has_ended_on_former_node(job, node_names),
         set_aside=job.set_aside,
         interruptions=job.interruptions,
         overlaps=tuple(overlaps_with_retries(job)),

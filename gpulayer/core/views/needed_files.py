@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import TypeAlias
 
 from gpulayer.core.cluster.checkpoints import checkpoints
@@ -68,6 +68,14 @@ def nodes_with(job: Job, need: Need) -> set[NodeId]:
     """Return the nodes that are known to have these files. The state forgets the nodes of most tasks of an array."""
     if need.places is not None:
         return {each.node for each in need.places}
+    return _last_nodes(job)
+
+
+def has_ended_on_former_node(job: Job, members: Container[NodeId]) -> bool:
+    return not job.is_live and any(node not in members for node in _last_nodes(job))
+
+
+def _last_nodes(job: Job) -> set[NodeId]:
     recorded = (*job.replicas, *(job.tasks.records if job.tasks else ()))
     return {each.last_node for each in recorded if each.last_node is not None}
 

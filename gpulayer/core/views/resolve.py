@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from difflib import get_close_matches
 
+from gpulayer.model.access.owners import USER_PATTERN
 from gpulayer.model.errors import InvalidRequest, NotFound
 from gpulayer.model.ids import JobId, NodeId, name_from_host
 from gpulayer.model.jobs.job_numbers import TASK_NUMBER, find_number, parse_number
@@ -88,8 +89,28 @@ def resolve_number(state: ClusterState, text: str, owner: str = "") -> tuple[Job
 def check_sole_owner(state: ClusterState, name: str) -> None:
     """Raise InvalidRequest if several live jobs have this name."""
     if len(named := state.live_jobs_named(name)) > 1:
-        shown = ", ".join(f"{job.id} of {job.owner}" for job in named[:CANDIDATES_SHOWN])
-        raise InvalidRequest(f"{len(named)} owners have a job named {name}: {shown}", hint="give the id")
+        raise _several_owners(name, named)
+
+
+def check_is_no_guess(state: ClusterState, text: str, job: Job, caller: str) -> None:
+    """Raise InvalidRequest if `text` has found an ended job only because it is the newest of several other people's.
+
+    That is good enough for a status, which shows the owner, but not for a change or an input.
+    """
+    if job.is_live or job.owner == caller or job.name != text:
+        return
+    named = sorted(
+        (each for each in state.jobs.values() if each.name == text), key=lambda each: each.submitted_at_index
+    )
+    # A token without a user is its own owner, so a script that has got a new token is not a second person.
+    newest = {each.owner: each for each in named if USER_PATTERN.fullmatch(each.owner)}
+    if len(newest) > 1:
+        raise _several_owners(text, list(newest.values()))
+
+
+def _several_owners(name: str, jobs: Sequence[Job]) -> InvalidRequest:
+    shown = ", ".join(f"{job.id} of {job.owner}" for job in jobs[:CANDIDATES_SHOWN])
+    return InvalidRequest(f"{len(jobs)} owners have a job named {name}: {shown}", hint="give the id")
 
 
 def own_named(state: ClusterState, name: str, owner: str, agent: str | None) -> Job | None:

@@ -158,6 +158,7 @@ class JobView(Struct, frozen=True, kw_only=True):
     failed_start: Reason | None = None
     """Set for an autoscaled service that has no instance left to show its failure."""
     retention: Retention = Retention()
+    ended_on_former_node: bool = False
     set_aside: tuple[SetAside, ...] = ()
     interruptions: tuple[Interruption, ...] = ()
     overlaps: tuple[Overlap, ...] = ()

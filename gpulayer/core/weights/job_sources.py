@@ -11,7 +11,7 @@ from gpulayer.core.cluster.jobs.dependencies import earlier_users
 from gpulayer.core.cluster.weights import missing_updates
 from gpulayer.core.cluster.weights.source_jobs import outcome_for
 from gpulayer.core.results import plan_of
-from gpulayer.core.views.resolve import newest_named, resolve_job, resolve_number
+from gpulayer.core.views.resolve import check_is_no_guess, newest_named, resolve_job, resolve_number
 from gpulayer.model import ranges
 from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused
 from gpulayer.model.ids import JobId
@@ -39,6 +39,7 @@ def resolve_source(state: ClusterState, reference: str, owner: str, user: str | 
         hint = "see gpulayer job list --all; begin a local path with ./"
         raise NotFound(f"{shown}: no job is named {path.job}", hint=hint, field="weights")
     job = resolve_job(state, path.job, owner, agent)
+    check_is_no_guess(state, path.job, job, owner)
     if agent not in (None, job.agent):
         message = f"{shown}: an agent can read the files of its own jobs only, and {job.name} is not one"
         raise PermissionDenied(message, hint="name a job of this token", field="weights")

@@ -58,7 +58,11 @@ class NodeLifecycle:
     changes: Changes
     is_ready: bool = False
     has_left: bool = False
+    backup_problem: str = ""
     stop_requested: trio.Event = field(default_factory=trio.Event)
+
+    def set_backup_problem(self, problem: str) -> None:
+        self.backup_problem = problem
 
     @property
     def not_ready(self) -> str:
@@ -94,6 +98,8 @@ class NodeLifecycle:
                 f"the disk of {self.data.path} is nearly full: this node gets no new replicas until space is freed"
             )
         found += self.host.own_record.disk_warnings()
+        if raft.leads and self.backup_problem:
+            found.append(f"the last automatic backup {self.backup_problem}")
         found += [f"voter: this node cannot vote: {text}" for text in sorted({*raft.rejections.values()})]
         if self.usage.warning:
             found.append(self.usage.warning)

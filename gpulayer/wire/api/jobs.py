@@ -179,6 +179,7 @@ class ResultsJson(TypedDict):
     removed_sandboxes: Annotated[Count, doc("How many sandboxes have lost their files early, for lack of room.")]
     removed_at_utc: Utc | None
     removed_from: Annotated[str | None, doc("The node that removed any last.")]
+    on_former_node: Annotated[bool, doc("The job has ended, and a node on which it ran is no longer a member.")]
 
 
 JobNumber: TypeAlias = Annotated[
@@ -531,20 +532,21 @@ def _job_fields(view: JobView, spec: JobSpec) -> JobFields:
         "priority": spec.priority,
         "submitted_at_utc": view.submitted_at_utc,
         "ended_at_utc": view.ended_at_utc,
-        "results": results_to_json(view.retention),
+        "results": results_to_json(view.retention, on_former_node=view.ended_on_former_node),
         "use": None if view.use is None else _use_to_json(view.use),
         "preemptible": spec.preemptible,
         "tasks": None if view.tasks is None else _tasks_to_json(view.tasks),
     }
 
 
-def results_to_json(retention: Retention) -> ResultsJson:
+def results_to_json(retention: Retention, *, on_former_node: bool) -> ResultsJson:
     return {
         "kept": retention.kept_at_utc is not None,
         "until_utc": None,
         "removed_sandboxes": retention.removed_sandboxes,
         "removed_at_utc": retention.removed_at_utc or None,
         "removed_from": retention.removed_from or None,
+        "on_former_node": on_former_node,
     }
 
 

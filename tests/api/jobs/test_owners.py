@@ -103,6 +103,22 @@ def test_a_name_means_the_callers_own_job_although_another_owner_runs_one(daemon
     assert daemon.ask("POST", f"/v1/jobs/{first}/rerun").status == 404
 
 
+def test_nothing_is_done_to_a_guess_among_the_ended_jobs_of_two_colleagues(daemon):
+    ids = [submit(daemon, role, name="tune").json["id"] for role in ("alice", "bob")]
+    for job in ids:
+        daemon.ask("POST", f"/v1/jobs/{job}/cancel")
+    refusals = [
+        daemon.ask("POST", "/v1/jobs/tune/keep", {"kept": True}),
+        daemon.ask("POST", "/v1/jobs/tune/rerun"),
+        submit(daemon, None, after=["tune:out"]),
+        submit(daemon, None, weights=["job://tune/out"]),
+    ]
+    for refusal in refusals:
+        assert f"{ids[0]} of alice, {ids[1]} of bob" in refusal.json.get("message", ""), refusal.json
+    assert daemon.ask("GET", "/v1/jobs/tune").json["owner"] == "bob"
+    assert daemon.ask("POST", "/v1/jobs/tune/keep", {"kept": True}, role="alice").json["id"] == ids[0]
+
+
 def test_a_rerun_waits_for_another_owners_job_if_the_first_run_did(daemon):
     shared = submit(daemon, "bob", name="dataset").json["id"]
     first = submit(daemon, "alice", after=["dataset"]).json["id"]

@@ -116,8 +116,10 @@ def test_the_leader_writes_backups_keeps_the_newest_and_announces_a_failure(tmp_
         node.client().set_secret("KEY", "key")
         node.client().set_destination("ops", webhook=receiver.url, signing_secret="KEY")
         wait_for(lambda: receiver.events("backup.failed"))
+        assert "the last automatic backup failed" in node.cli("doctor").stdout
         directory.mkdir()
         wait_for(lambda: receiver.events("backup.recovered"))
+        wait_for(lambda: "automatic backup" not in str(node.call("GET", "/v1/status")))
     (directory / "other.tar").touch()
     first = wait_for(lambda: min(directory.glob("gpulayer-*.tar"), default=None))
     wait_for(lambda: not first.exists())

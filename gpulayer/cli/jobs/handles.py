@@ -1,0 +1,26 @@
+"""Turn the name on a command line into a job's handle."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from gpulayer.cli.render import note
+from gpulayer.client.calls import is_model_name
+from gpulayer.client.sync import Client, Job
+from gpulayer.model.errors import GpulayerError
+
+
+def job_handle(client: Client, name: str) -> Job:
+    """Return a handle without a lookup. The request that follows reports an unknown job."""
+    return client.job(name) if is_model_name(name) else Job(client, name, name)
+
+
+def job_with_its_owner_noted(client: Client, name: str) -> Job:
+    """Say so if a name has found somebody else's job, because colleagues often use the same names."""
+    job = client.job(name)
+    if name != job.id:
+        with suppress(GpulayerError):  # the command reports its own errors
+            owner = job.status().get("owner")
+            if owner and owner != client.whoami()["name"]:
+                note(f"{job.name} is the job {job.id} of {owner}")
+    return job
