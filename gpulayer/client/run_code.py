@@ -83,8 +83,10 @@ def in_snapshot(spec: JobSpec, variables: Mapping[str, str], checkpoint: str | N
     directory = os.path.realpath(spec.workdir or "")
     try:
         project, plan = _planned(spec, directory, checkpoint)
-        if variables.get("GPULAYER_TOKEN", "").startswith(AGENT_PREFIX):
-            copy_likely_outputs(project.root, plan)
+        is_for_agent = variables.get("GPULAYER_TOKEN", "").startswith(AGENT_PREFIX)
+        # A job that waits for another may need the weights that the other one has yet to write in the project.
+        if is_for_agent or not spec.dependencies:
+            copy_likely_outputs(project.root, plan, is_for_agent=is_for_agent)
         original = _recorded(spec, variables, project, directory)
         assert original.record is not None
         code = original.record.code
@@ -197,11 +199,18 @@ def _moved(words: Sequence[str], directory: str, code: Code, snapshot: str, mani
 
 
 def _snapshot_notes(snapshot: str, plan: Plan) -> list[str]:
+    from gpulayer.files.snapshots.plan import shared_weights
+
     notes = [f"it runs in {_shown(snapshot)}"]
     if plan.shared:
         notes.append(f"  shared with the project, also for writing: {changed_text(sorted(plan.shared))}")
     if plan.left_out:
         notes.append(f"  left out as earlier outputs: {changed_text(sorted(plan.left_out))}")
+    if weights := shared_weights(plan):
+        notes.append(
+            f"warning: a job that saves to {changed_text(weights)} overwrites the project's and other jobs' files"
+        )
+        notes.append("  save below out/, or list your directory under `outputs` in [tool.gpulayer] of pyproject.toml")
     return notes
 
 

@@ -13,6 +13,7 @@ names it.
 from __future__ import annotations
 
 import os
+import re
 import stat
 from collections.abc import Collection
 from contextlib import suppress
@@ -34,6 +35,7 @@ COPIED_BYTES_MAX = 2**30
 ENTRIES_MAX = 100_000
 _PACKAGE_ENTRIES_MAX = 1000
 _WEIGHTS_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".h5", ".keras")
+_WEIGHTS_DIRECTORY = re.compile(r"(.*/)?([^/]*[-_])?(models?|weights|ckpts?|checkpoints?|saves?|lightning_logs)/")
 # Python would take the bytecode of another version of a file with the same size and second.
 _NEVER_TAKEN = frozenset(
     (
@@ -72,16 +74,16 @@ def plan_of(root: str, outputs: tuple[str, ...], named: Collection[str], checkpo
     return planner.plan
 
 
-def copy_likely_outputs(root: str, plan: Plan) -> None:
-    """Copy the linked files that a trial may overwrite, such as an ignored best.pt, smallest first.
+def copy_likely_outputs(root: str, plan: Plan, *, is_for_agent: bool) -> None:
+    """Copy the linked weights that a trial may overwrite, such as an ignored best.pt, smallest first.
 
-    This is for an agent's snapshot. A person reads the list of shared files, and knows which of them matter.
+    An agent gets copies of all small files too, because it does not know which of the person's files matter.
     """
     sizes = {}
     for path in plan.shared:
         with suppress(OSError):
             found = os.lstat(f"{root}/{path}")
-            is_likely = found.st_size < LARGE_BYTES or path.endswith(_WEIGHTS_SUFFIXES)
+            is_likely = path.endswith(_WEIGHTS_SUFFIXES) or (is_for_agent and found.st_size < LARGE_BYTES)
             # A database is shared together with its journal.
             is_database = path.endswith((*DATABASE_SUFFIXES, "-wal", "-shm", "-journal"))
             if stat.S_ISREG(found.st_mode) and is_likely and not is_database and os.access(f"{root}/{path}", os.R_OK):
@@ -93,6 +95,13 @@ def copy_likely_outputs(root: str, plan: Plan) -> None:
             del plan.links[path]
             plan.copies.append(path)
     plan.shared = [path for path in plan.shared if path.removesuffix("/") in plan.links]
+
+
+def shared_weights(plan: Plan) -> list[str]:
+    """Return the links through which a training might save. Only the user knows whether they are inputs instead."""
+    return sorted(
+        path for path in plan.shared if path.endswith(_WEIGHTS_SUFFIXES) or _WEIGHTS_DIRECTORY.fullmatch(path)
+    )
 
 
 def _is_package_of_code(directory: str) -> bool:

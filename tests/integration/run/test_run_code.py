@@ -174,3 +174,20 @@ def test_a_rerun_says_that_it_follows_a_later_training(project, first_commit):
 def test_a_refused_submit_leaves_no_snapshot(project, first_commit):
     assert project.run("--snapshot", "--after", "nothing", "true")[0] == 125
     assert [each for each in (project.directory / ".gpulayer/runs").iterdir() if each.is_dir()] == []
+
+
+def test_a_snapshot_does_not_overwrite_the_projects_weights_and_warns_where_it_could(project):
+    files = {".gitignore": "*.pt\nmodels", "model.pt": "mine", "models/best.pt": "mine"}
+    write(project.directory, files | {"train.sh": "printf $1 > model.pt", "score.sh": "cat model.pt"})
+    for name in ("one", "two"):
+        code, _, errors = project.run("--snapshot", "--name", name, "sh", "train.sh", name)
+        assert (code, (project.directory / "model.pt").read_text()) == (0, "mine")
+        assert "warning: a job that saves to models/ " in errors
+    assert project.run("--after", "one", "sh", "score.sh")[:2] == (0, b"one")
+
+    # A copy from the time of the submit would be older than what this training writes.
+    project.queue("--name", "live", "sh", "-c", "until test -e go; do sleep 0.05; done; sh train.sh three")
+    score = project.queue("--snapshot", "--after", "live", "sh", "score.sh")
+    (project.directory / "go").touch()
+    project.daemon.wait_ended(score)
+    assert project.daemon.output(score) == ["three"]
