@@ -100,6 +100,8 @@ def test_the_hints_after_a_failed_training_lead_to_a_score_of_the_new_weights(no
     for view in (("job", "status", "tuned"), ("job", "history", "tuned"), ("model", "list")):
         assert source in node.cli(*view).stdout
     assert "tuned keeps the weights of an earlier run" in node.cli("job", "rerun", "train").stderr
+    # `train:out` would now be other weights than those that the model has.
+    assert f"serve {rerun.stdout.strip()}:out --update" in node.cli("serve", "tuned", "--update", "--shared").stderr
 
 
 @pytest.mark.full

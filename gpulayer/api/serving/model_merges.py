@@ -7,6 +7,7 @@ import re
 from collections.abc import Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from gpulayer.api.serving.model_parts import ModelSource, local_part
 from gpulayer.core.serving.engines import BUILT_IN
@@ -66,7 +67,9 @@ def job_called(own: Sequence[Job], word: str) -> Job | None:
         return None
     job = next((job for job in own if word in (job.name, *job.spec.models)), None)
     if job is not None and (sources := job.sources_of(job.revision)):
-        hint = f"run gpulayer serve {sources[0].shown} --update --name {job.name}, or gpulayer job update {job.name}"
+        # The training's name may mean a later run by now, such as one whose weights were rolled back.
+        exact = replace(sources[0], name=sources[0].job).shown
+        hint = f"run gpulayer serve {exact} --update --name {job.name}, or gpulayer job update {job.name}"
         raise Refused(f"{word} is served from the files of a job, so serve needs their path", hint=hint)
     if job is not None and parse_reference(job.spec.requirements.weights[0]).scheme != "hf":
         hint = f"run gpulayer serve PATH --update --name {job.name}, or gpulayer job update {job.name}"
