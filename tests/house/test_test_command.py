@@ -29,6 +29,13 @@ def test_the_mode_root_refuses_another_account():
     assert (done.returncode, "these tests need root" in done.stderr) == (1, True)
 
 
+@pytest.mark.parametrize(("disk", "needed"), [("100G 6G", ["7"]), ("100G 7G", []), ("2000G 10G", ["11"])])
+def test_the_gate_begins_by_saying_that_the_disk_is_too_full(disk, needed):
+    script = f"df() {{ echo {disk}; }}; mkdir() {{ exit; }}; source .ci/run gate"
+    done = subprocess.run(["bash", "-c", script], cwd=ROOT, capture_output=True, text=True, timeout=60)
+    assert re.findall(r"need (\d+) GiB", done.stderr) == needed
+
+
 def test_only_the_marker_skips_a_test_for_lack_of_root():
     """Otherwise `.ci/run root` would leave it out. Use `pytest.mark.root`, and `require_root` in a helper."""
     own_check = re.compile(r"skipif\(.*(uid\(|IS_ROOT)| if os\.gete?uid\(\)(:| != 0| or)|(skip\(|reason=).*needs? root")
