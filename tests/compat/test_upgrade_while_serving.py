@@ -145,9 +145,9 @@ def test_a_cluster_that_serves_a_model_is_upgraded_under_load(release, hosts, hu
         for node in (first, leader):
             upgrade(node)
             wait_until_seen(hosts)
-            if LEVELS[release.version] < 3:
+            if not release.has_current_level:
                 with pytest.raises(Answered) as refused:
-                    once_led(lambda: first.batch(["true"], software="compiler"))
+                    once_led(lambda: first.submit(["true"], stateful=True))
                 assert refused.value.code == "feature_level_too_low"
                 assert f"{last.name} ({release.version})" in refused.value.message
             # Whichever version leads, the current command serves a model at the release's level.

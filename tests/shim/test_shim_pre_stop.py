@@ -33,7 +33,7 @@ def test_the_signal_waits_for_the_command_which_runs_once(attempt):
     (attempt.directory / "work" / "go").touch()
     end, log = finish(attempt)
     assert end == ("stop:cancelled", signal.SIGTERM)
-    assert log.count(b"bye me") == log.count(b"failed with exit code 3") == 1
+    assert log.count(b"running the pre-stop") == log.count(b"bye me") == log.count(b"failed with exit code 3") == 1
 
 
 def test_a_command_that_hangs_is_killed_at_its_limit_also_after_the_jobs_timeout(new_attempt):

@@ -1,5 +1,7 @@
 """Owners, named and expiring tokens, quotas, and what one user learns about another's job."""
 
+import os
+import pwd
 import time
 
 import pytest
@@ -22,6 +24,7 @@ def submit(daemon, role, headers=None, **keys):
 
 
 def test_a_job_has_its_submitter_as_owner(daemon):
+    assert daemon.ask("GET", "/v1/whoami").json["name"] == pwd.getpwuid(os.geteuid()).pw_name
     ids = {role: submit(daemon, role).json["id"] for role in ("alice", "bob", "submit", None)}
     for role, job in ids.items():
         name = daemon.ask("GET", "/v1/whoami", role=role).json["name"]

@@ -63,7 +63,8 @@ def test_tasks_obey_a_changing_limit_and_yield_to_a_higher_priority(daemon):
     assert urgent.wait(SECONDS_MAX)["state"] == "succeeded"
     assert "this job preempted spare.2" in urgent.explain()["replicas"][0]["why"]
     wait_until_running("1-2")
-    assert "preempted once by urgent" in run(daemon, "job explain spare.2")
+    explanation = run(daemon, "job explain spare.2")
+    assert ("preempted once by urgent" in explanation, "room that is reserved" in explanation) == (True, False)
     tasks = {each["index"]: (each["attempt"], each["retries"]) for each in job.status(99_999)["replicas"]}
     assert tasks == {1: (1, 0), 2: (2, 0), 99_999: (0, 0)}
 

@@ -23,3 +23,9 @@ def test_control_characters_are_escaped_in_every_field(log_format: str) -> None:
     line = done.stderr.decode().removesuffix("\n")
     assert line.isprintable()
     assert line.count("u202e") == 6
+
+
+def test_a_flood_of_failures_to_accept_is_one_line() -> None:
+    flood = "import logging\nfor _ in range(9): logging.getLogger('trio.serve_listeners').error('EMFILE')"
+    done = subprocess.run([sys.executable, "-c", PROGRAM + flood, "text"], capture_output=True, check=True, timeout=60)
+    assert (done.stderr.count(b"EMFILE"), done.stderr.count(b"connections.wait")) == (1, 1)
