@@ -177,7 +177,7 @@ def test_an_upgrade_under_load_restarts_no_replica_and_fails_no_request(fleet, t
     (backup,) = set(leader.path("/var/backups/gpulayer").glob("*")) - backups
     assert backup.stat().st_mode & 0o077 == 0
     assert tarfile.is_tarfile(backup)
-    assert not leader.ask("policy", "show")["gateway_only"]
+    assert not leader.ask("policy", "show")["close_exposed"]  # an upgrade cuts off nobody
 
 
 def test_a_downgrade_is_refused(fleet, three, released):

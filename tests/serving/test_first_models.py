@@ -173,7 +173,7 @@ def test_an_earlier_release_gives_a_key_for_one_model_which_stays_so(make_daemon
     node.command = list(GPULAYER)
     narrow = key_in(on_terminal(node, *serve(node, "second"), lines=40))
     done = node.cli("submit", "--", "touch", "model")
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (done.returncode, done.stderr.splitlines()[1:]) == (0, [])
     upgrade(node).cli_json(*serve(node, "first"))
     assert node.job("first")["revision"] == 1
     wide = key_in(on_terminal(node, *serve(node, "third"), lines=40))

@@ -19,6 +19,7 @@ from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.limits import REPLICAS_MAX
+from gpulayer.model.jobs.name_lists import NODE_NAME_PATTERN
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.hosts import required_directory, required_node
 from gpulayer.wire.api.responses.job_actions import MovedJson
@@ -30,7 +31,7 @@ class MoveBody(Struct, frozen=True):
         Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | None, doc("Required for a service with several replicas.")
     ] = None
     node: Annotated[
-        Annotated[str, Meta(min_length=1, max_length=253)] | None,
+        Annotated[str, Meta(pattern=f"^{NODE_NAME_PATTERN}$")] | None,
         doc("The node's name or id. With `empty`, the default is any node."),
     ] = None
     empty: Annotated[bool, doc("Start in an empty directory, and leave the files on their node.")] = False

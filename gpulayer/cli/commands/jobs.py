@@ -58,6 +58,7 @@ _SCREEN_JOBS_MIN, _SCREEN_JOBS_MAX = 20, 1000
         "Rank the trials of last night.": "gpulayer job list --all --since 12h --sort val_loss 'lr-*'",
     },
     arguments="[PATTERN…]",
+    common_options="--state --all --mine --owner --since --sort --descending --json",
 )
 def job_list(
     *pattern: str,

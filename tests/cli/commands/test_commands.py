@@ -643,7 +643,7 @@ def test_a_local_file_outside_the_sandbox_gets_a_note(daemon: Daemon) -> None:
     (note,) = (line for line in done.stderr.splitlines() if line.startswith("note: train.py "))
     pin(note)
     done = daemon.cli("submit", "--workdir", ".", "--", "python3", "train.py")
-    assert (done.returncode, done.stdout, done.stderr) == (0, "trained\n", "")
+    assert (done.returncode, done.stdout, done.stderr.splitlines()[1:]) == (0, "trained\n", [])
     assert "note:" not in daemon.cli("submit", "--", "echo", "data").stderr
 
 

@@ -344,7 +344,7 @@ def test_a_request_larger_than_any_node_gets_a_warning(daemon: Daemon) -> None:
         (["--gpus", "1", "--gpu-memory", "80GiB"], r"n1 has 40GiB"),
         (["--gpus", "0.5", "--gpu-memory", "30GiB"], r"n1 has 20GiB"),
     ):
-        done = daemon.cli("submit", "--detach", *words, "--", "true")
+        done = daemon.cli("submit", "--detach", *words, "--", "true", *words)  # unlike any queued command
         assert re.match(rf"warning: .*{numbers}", done.stderr), done.stderr
         pin(done.stderr)
         output = submit(daemon, "--dry-run", *words, "--", "true")
