@@ -44,7 +44,8 @@ def test_code_is_copied_data_is_linked_and_outputs_are_left_out(tmp_path, tmp_pa
     git(tmp_path, "submodule", "add", str(library), "lib")
     old = ("out-a/named.pt", "out-a/other.pt", "logs/1.txt", "ckpt/1.pt", "__pycache__/a.pyc", "runs/small")
     write(tmp_path, dict.fromkeys((*old, "data/x", "env/pyvenv.cfg", "new.py", "new.db", "new.json"), ""))
-    large(tmp_path / "weights.pt")
+    large(tmp_path / "tokens.bin")
+    large(tmp_path / "w.pt")
     large(tmp_path / "runs/large")
     (tmp_path / "alias.py").symlink_to(tmp_path / "a.py")
     snapshot_of(tmp_path)
@@ -54,10 +55,10 @@ def test_code_is_copied_data_is_linked_and_outputs_are_left_out(tmp_path, tmp_pa
     links = {path.name: os.readlink(path) for path in found if path.is_symlink()}
     assert links == {
         "alias.py": "a.py",
-        **{name: f"{tmp_path}/{name}" for name in ("data", "env", "new.db", "weights.pt")},
+        **{name: f"{tmp_path}/{name}" for name in ("data", "env", "new.db", "tokens.bin")},
     }
     copies = sorted(str(path.relative_to(snapshot)) for path in found if path.is_file() and not path.is_symlink())
-    assert copies == ["a.py", "lib/lib.py", "logs/.keep", "new.json", "new.py", "out-a/named.pt", "runs/small"]
+    assert copies == ["a.py", "lib/lib.py", "logs/.keep", "new.json", "new.py", "out-a/named.pt", "runs/small", "w.pt"]
     assert not (snapshot / ".gpulayer/runs").exists()
     assert [each.path for each in scan(str(tmp_path)) if each.path.startswith(".gpulayer/runs/")] == []
     assert git(snapshot, "diff", "--name-only") == ""
