@@ -50,6 +50,8 @@ async def keep_backing_up(node: NodeFacade, config: BackupConfig, note_problem: 
             pause = min(config.every_seconds, RETRY_SECONDS)
             problem = f"failed: {why}"
         due_at = trio.current_time() + pause
+        if problem is None:
+            continue
         note_problem(problem)
         if problem:
             log.warning("backup.failed", reason=problem)
@@ -59,15 +61,15 @@ async def keep_backing_up(node: NodeFacade, config: BackupConfig, note_problem: 
                 )
 
 
-async def _if_due(node: NodeFacade, config: BackupConfig) -> tuple[float, str]:
-    """Return the seconds until the next backup, and what this one lacks."""
+async def _if_due(node: NodeFacade, config: BackupConfig) -> tuple[float, str | None]:
+    """Return the seconds until the next backup, and what this one lacks, or None if no backup was due."""
     prefix = f"gpulayer-{node.cluster.state.cluster_id}-"
     now_utc = time.time()
     await _io(partial(_remove_leftovers, config.directory, prefix))
     # A file from the future was written while a clock was wrong. It neither delays nor displaces any other.
     older = [each for each in await _io(partial(_listed, config.directory, prefix)) if each[0] <= now_utc + 60]
     if older and (left := older[-1][0] + config.every_seconds - now_utc) > 0:
-        return left, ""
+        return left, None
     path = config.directory / f"{prefix}{datetime.fromtimestamp(now_utc, UTC):{_TIME}}.tar"
     made = WholeBackup(node)
     await _write(made, path)

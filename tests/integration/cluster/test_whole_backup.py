@@ -6,6 +6,7 @@ import shutil
 import signal
 import subprocess
 import tarfile
+import time
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -14,6 +15,7 @@ import pytest
 import gpulayer as gl
 from gpulayer.core.bundle_holders import needed_bundles
 from gpulayer.model.trees.bundle import digest_of
+from gpulayer.node.backup_upkeep import POLL_SECONDS
 from gpulayer.runtime.storage.backup_file import read_file
 from tests.fakes.webhook import Receiver
 from tests.gateway.harness import request
@@ -127,7 +129,23 @@ def test_the_leader_writes_backups_keeps_the_newest_and_announces_a_failure(tmp_
     kept = sorted(directory.glob("gpulayer-*.tar"))
     assert 2 <= len(kept) <= 3
     assert (directory / "other.tar").exists()
-    run(make_daemon(), "cluster", "restore", str(kept[-1]))
+    restored = make_daemon().cli("cluster", "restore", str(kept[-1]))
+    assert restored.returncode == 0
+    assert "repeat every later revocation" in restored.stderr
+
+
+def test_a_backup_that_lacks_a_bundle_is_reported_until_the_next_one(tmp_path, make_daemon):
+    (tmp_path / "code").mkdir()
+    (tmp_path / "code/file").write_text("lost")
+    node = make_daemon(config=f'[backup]\ndirectory = "{tmp_path}/backups"\n').start()
+    node.client().schedule(gl.batch(["true"], name="nightly", bundle=tmp_path / "code"), "@yearly")
+    node.stop()
+    (node.data_dir / "chunks" / digest_of(b"lost")).unlink()
+    (tmp_path / "backups").mkdir()
+    node.start()
+    wait_for(lambda: "lacks the bundle" in str(node.call("GET", "/v1/status")))
+    time.sleep(1.5 * POLL_SECONDS)  # the leader finds that no backup is due
+    assert "lacks the bundle" in node.cli("doctor").stdout
 
 
 def open_files(pid):
