@@ -293,6 +293,16 @@ async def _new_agent_token(request: Request, body: TokenRequestBody) -> NewToken
     }
 
 
+def _check_may_create(node: NodeFacade, caller: Caller, body: TokenRequestBody) -> None:
+    _check_may_hold_keys(node, caller)
+    is_for_caller = bool(caller.name) and body.user in (None, caller.name)
+    if caller.role != "admin" and not (body.role == "invoke" and is_for_caller):
+        raise _needs_admin(caller, "create a token for the API, or a key for somebody else")
+    if body.job:
+        _check_is_no_job_id(node.cluster.state, body.job)
+    _check_user_name(node.cluster.state, body.role, body.user)
+
+
 async def _new_token(request: Request, body: TokenRequestBody) -> NewTokenJson:
     node = node_of(request)
     caller = caller_of_request(request)
@@ -300,13 +310,7 @@ async def _new_token(request: Request, body: TokenRequestBody) -> NewTokenJson:
     role = body.role
     label = body.label
     is_key = role == "invoke"
-    _check_may_hold_keys(node, caller)
-    is_for_caller = bool(caller.name) and body.user in (None, caller.name)
-    if caller.role != "admin" and not (is_key and is_for_caller):
-        raise _needs_admin(caller, "create a token for the API, or a key for somebody else")
-    if body.job:
-        _check_is_no_job_id(state, body.job)
-    _check_user_name(state, role, body.user)
+    _check_may_create(node, caller, body)
     holder = _holder(state, caller, body.user)
     rules = _rules(state, caller, body) if is_key else None
     asked_utc = None if body.lasts_seconds is None else time.time() + body.lasts_seconds

@@ -87,16 +87,7 @@ class NodeLifecycle:
             found += self.host.devices.inventory.undetected
         raft = self.context.raft
         leader_session = self.context.leader_session
-        if raft.failed is not None:
-            found.append(f"voter: storage failed: {raft.failed.message}")
-        elif raft.stalled is not None:
-            found.append(f"voter: {raft.stalled.message}")
-        elif raft.leads and raft.store is not None and raft.store.disk_low:
-            found.append(f"the disk of {self.data.path} is nearly full: new work is refused until space is freed")
-        elif self._has_flag(DISK_LOW):
-            found.append(
-                f"the disk of {self.data.path} is nearly full: this node gets no new replicas until space is freed"
-            )
+        found += self._storage_warnings()
         found += self.host.own_record.disk_warnings()
         if raft.leads and self.backup_problem:
             found.append(f"the last automatic backup {self.backup_problem}")
@@ -114,6 +105,19 @@ class NodeLifecycle:
         if not raft.is_alone and self.leaderless.seconds >= LEADERLESS_SECONDS and not self.removal_notice:
             found += [f"{each.text}; {each.hint}" for each in self.outages]
         return tuple(found)
+
+    def _storage_warnings(self) -> list[str]:
+        raft = self.context.raft
+        if raft.failed is not None:
+            return [f"voter: storage failed: {raft.failed.message}"]
+        if raft.stalled is not None:
+            return [f"voter: {raft.stalled.message}"]
+        nearly_full = f"the disk of {self.data.path} is nearly full"
+        if raft.leads and raft.store is not None and raft.store.disk_low:
+            return [f"{nearly_full}: new work is refused until space is freed"]
+        if self._has_flag(DISK_LOW):
+            return [f"{nearly_full}: this node gets no new replicas until space is freed"]
+        return []
 
     @property
     def outages(self) -> list[Reason]:
