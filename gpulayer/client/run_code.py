@@ -84,9 +84,7 @@ def in_snapshot(spec: JobSpec, variables: Mapping[str, str], checkpoint: str | N
     try:
         project, plan = _planned(spec, directory, checkpoint)
         is_for_agent = variables.get("GPULAYER_TOKEN", "").startswith(AGENT_PREFIX)
-        # A job that waits for another may need the weights that the other one has yet to write in the project.
-        if is_for_agent or not spec.dependencies:
-            copy_likely_outputs(project.root, plan, is_for_agent=is_for_agent)
+        copy_likely_outputs(project.root, plan, is_for_agent=is_for_agent)
         original = _recorded(spec, variables, project, directory)
         assert original.record is not None
         code = original.record.code
@@ -204,6 +202,8 @@ def _snapshot_notes(snapshot: str, plan: Plan) -> list[str]:
     notes = [f"it runs in {_shown(snapshot)}"]
     if plan.shared:
         notes.append(f"  shared with the project, also for writing: {changed_text(sorted(plan.shared))}")
+    if plan.data:
+        notes.append(f"  copied as they are now: {changed_text(sorted(plan.data))}")
     if plan.left_out:
         notes.append(f"  left out as earlier outputs: {changed_text(sorted(plan.left_out))}")
     if weights := shared_weights(plan):

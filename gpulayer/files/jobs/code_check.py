@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from gpulayer.files.jobs.code_record import Record, Unknown, changed_files
-from gpulayer.files.snapshots.manifest import edited_files, read_manifest
+from gpulayer.files.snapshots.manifest import edited_files, outdated_data, read_manifest
 from gpulayer.model.jobs.code import changed_text, is_source
 
 
@@ -16,17 +16,21 @@ class Verdict(Struct, frozen=True):
     changed: tuple[str, ...] = ()
     problem: str | None = None
     """Why the code could not be examined."""
+    outdated: tuple[str, ...] = ()
+    """The snapshot's copies of data, of which the project has newer ones."""
 
 
 def check_code(recorded: Record, name: str, environ: Mapping[str, str]) -> Verdict:
     """`name` is the command's first word."""
     snapshot = recorded.code.snapshot
     doubt = None
+    outdated = []
     try:
         changed = changed_files(recorded, environ)
         if snapshot is not None:
             changed += edited_files(snapshot.directory)
             doubt = _doubt_about(snapshot.directory, recorded.code.project)
+            outdated = outdated_data(read_manifest(snapshot.directory), recorded.code.project)
     except Unknown as error:
         return Verdict(problem=str(error))
     except OSError as error:
@@ -34,7 +38,7 @@ def check_code(recorded: Record, name: str, environ: Mapping[str, str]) -> Verdi
     program = recorded.code.program
     if program is not None and (now := _found_on_path(name, environ)) not in (None, program):
         changed.append(f"{name} (now {now})")
-    return Verdict(tuple(changed), doubt)
+    return Verdict(tuple(changed), doubt, tuple(outdated))
 
 
 def _doubt_about(snapshot: str, project: str) -> str | None:

@@ -30,7 +30,7 @@ _JOBS_PATH = f"{OWN_DIRECTORY}/jobs"
 
 def make_snapshot(root: str, name: str, plan: Plan, commit: str | None) -> tuple[str, Manifest]:
     """Return the new directory, and what it has."""
-    manifest = Manifest(plan.directories, {}, plan.links, list(plan.outputs))
+    manifest = Manifest(plan.directories, {}, plan.links, list(plan.outputs), data=tuple(plan.data))
     with _new_snapshot(root, name, manifest) as directory:
         for path in plan.copies:
             with suppress(FileNotFoundError):  # it has just been removed

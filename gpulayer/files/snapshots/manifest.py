@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from contextlib import suppress
 from typing import NamedTuple
 
 from gpulayer.model.jobs.code import OWN_DIRECTORY
@@ -25,6 +26,8 @@ class Manifest(NamedTuple):
     """The patterns for the names of directories of outputs."""
     way_back: str | None = None
     """Why the command may use the project's own code nevertheless."""
+    data: tuple[str, ...] = ()
+    """The copies that are not code, such as weights. A job in the project may write newer ones."""
 
 
 def stamp_of(found: os.stat_result) -> str:
@@ -43,6 +46,7 @@ def read_manifest(snapshot: str) -> Manifest:
             links=dict(content["links"]),
             outputs=list(content["outputs"]),
             way_back=content.get("way_back"),
+            data=tuple(content.get("data", ())),
         )
     except (ValueError, LookupError, TypeError):
         raise OSError(0, "the file is damaged", path) from None
@@ -65,3 +69,13 @@ def edited_files(snapshot: str, within: str | None = None) -> list[str]:
         except OSError:
             edited.append(path)
     return edited
+
+
+def outdated_data(manifest: Manifest, project: str) -> list[str]:
+    """Return the copies of data whose originals have been written since."""
+    outdated = []
+    for path in manifest.files.keys() & manifest.data:
+        with suppress(OSError):  # a removed original leaves nothing newer to read
+            if stamp_of(os.lstat(f"{project}/{path}")) != manifest.files[path]:
+                outdated.append(path)
+    return sorted(outdated)

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from gpulayer.files.jobs.project import has_output_name
 from gpulayer.files.snapshots.making import copy_file
-from gpulayer.files.snapshots.manifest import Manifest, read_manifest, stamp_of, write_manifest
+from gpulayer.files.snapshots.manifest import Manifest, outdated_data, read_manifest, stamp_of, write_manifest
 from gpulayer.model.jobs.code import OWN_DIRECTORY, Snapshot, is_source
 
 if sys.platform != "win32":
@@ -90,7 +90,9 @@ def _outputs_of(snapshot: str) -> Iterator[_Output]:
 
 
 def _outputs_in_project(project: str, manifest: Manifest, since_utc: float) -> Iterator[_Output]:
-    """Yield the recent files in the project's directories of outputs. Any other change there may be the user's edit."""
+    """Yield newer weights, and the recent files in directories of outputs. Any other change may be the user's edit."""
+    for path in outdated_data(manifest, project):
+        yield _Output(os.lstat(f"{project}/{path}").st_size, path, f"{project}/{path}")
     directories = set(manifest.directories)
     unvisited = [("", False)]
     while unvisited:

@@ -63,6 +63,8 @@ class Plan:
     shared: list[str] = field(default_factory=list)
     """The links through which a job reaches the project's own files. A directory ends with a slash."""
     left_out: list[str] = field(default_factory=list)
+    data: list[str] = field(default_factory=list)
+    """The copies that are not code."""
 
 
 def plan_of(root: str, outputs: tuple[str, ...], named: Collection[str], checkpoint: str | None) -> Plan:
@@ -94,6 +96,7 @@ def copy_likely_outputs(root: str, plan: Plan, *, is_for_agent: bool) -> None:
         if left_bytes >= 0:
             del plan.links[path]
             plan.copies.append(path)
+            plan.data.append(path)
     plan.shared = [path for path in plan.shared if path.removesuffix("/") in plan.links]
 
 
@@ -194,6 +197,8 @@ class _Planner:
         elif stat.S_ISREG(found.st_mode) and found.st_size < LARGE_BYTES:
             self.plan.copies.append(path)
             self._copied_bytes += found.st_size
+            if path.endswith(_WEIGHTS_SUFFIXES):
+                self.plan.data.append(path)
         elif is_output:
             self._leave_out(path, is_directory=False)
         else:

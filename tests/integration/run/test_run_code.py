@@ -185,9 +185,23 @@ def test_a_snapshot_does_not_overwrite_the_projects_weights_and_warns_where_it_c
         assert "warning: a job that saves to models/ " in errors
     assert project.run("--after", "one", "sh", "score.sh")[:2] == (0, b"one")
 
-    # A copy from the time of the submit would be older than what this training writes.
-    project.queue("--name", "live", "sh", "-c", "until test -e go; do sleep 0.05; done; sh train.sh three")
-    score = project.queue("--snapshot", "--after", "live", "sh", "score.sh")
-    (project.directory / "go").touch()
-    project.daemon.wait_ended(score)
-    assert project.daemon.output(score) == ["three"]
+
+def test_a_snapshot_gets_the_weights_of_a_training_that_it_follows_and_is_warned_about_any_other(project):
+    files = {".gitignore": "model.pt", "model.pt": "old", "small.pt": "old", "go": ""}
+    write(project.directory, files | {"tune.sh": "cat model.pt small.pt; echo; printf tuned > model.pt"})
+    train = "until test -s go; do sleep 0.05; done; printf newer | tee model.pt small.pt"
+    project.queue("--name", "train", "sh", "-c", train)
+    following = project.queue("--snapshot", "--after", "train", "sh", "tune.sh")
+    project.daemon.batch(
+        ["sh", "-c", f"until grep -q newer {project.directory}/small.pt; do sleep 0.05; done"], name="b"
+    )
+    queued = project.queue("--snapshot", "--after", "b", "sh", "tune.sh")
+    (project.directory / "go").write_text("now")
+
+    assert project.daemon.wait_ended(following)["warnings"] == []
+    assert project.daemon.output(following) == ["newernewer"]
+    [warning] = project.daemon.wait_ended(queued)["warnings"]
+    assert warning["code"] == "input_changed"
+    assert "model.pt, small.pt" in warning["text"]
+    assert project.daemon.output(queued)[-1] == "oldold"
+    assert (project.directory / "model.pt").read_text() == "newer"

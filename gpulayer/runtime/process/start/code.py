@@ -84,6 +84,9 @@ async def _prepare(
     elif verdict.problem is not None:
         text = escaped(f"whether the code has changed since the submit is unknown: {verdict.problem}")
         await record_warning(context, "code_unknown", text, notes)
+    if verdict.outdated:
+        text = f"its snapshot has older copies than the project of {changed_text(list(verdict.outdated))}"
+        await record_warning(context, "input_changed", f"{text}; use --after to get a training's files", notes)
     return None
 
 
@@ -96,7 +99,7 @@ async def _check(context: AttemptContext, order: Order, code: Code, shell: Shell
             return await trio.to_thread.run_sync(check, limiter=_threads, abandon_on_cancel=True)
         request = {"action": "check", "fingerprints": shell.fingerprints, "name": name, "variables": variables}
         result = await _ask_child(context, code, shell, request)
-        return Verdict(tuple(result.get("changed", ())), result["problem"])
+        return msgspec.convert(result, Verdict)
     return Verdict(problem="its file system does not respond")
 
 
