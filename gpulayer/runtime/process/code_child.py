@@ -36,7 +36,7 @@ def serve(request: dict[str, Any]) -> dict[str, Any]:
     except ValueError as error:
         return {"problem": str(error)}
     verdict = check_code(Record(code, request["fingerprints"]), request["name"], request["variables"])
-    return msgspec.structs.asdict(verdict)
+    return {"changed": verdict.changed, "problem": verdict.problem, "outdated": verdict.outdated}
 
 
 def main() -> None:
