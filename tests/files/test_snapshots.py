@@ -96,7 +96,7 @@ def test_outputs_are_handed_on_once_and_never_through_a_link(tmp_path, monkeypat
     monkeypatch.setattr(outputs, "COPIED_BYTES_MAX", 1000)
     (first / "out/last").symlink_to(first / "scores/r")
     wanted = Snapshot(directory=str(second), after=(str(first),))
-    assert outputs.take_outputs(str(tmp_path), wanted) == (["out/large"], ["a.py"])
+    assert outputs.take_outputs(str(tmp_path), wanted) == (["out/large"], ["a.py"], [])
     assert [(each / "scores/r").read_text() for each in (tmp_path, second)] == ["of the project", "of the first"]
     assert (edited_files(str(second)), (second / "best.yaml").read_text()) == ([], "tuned")
     write(second, {"out/last": "of the second"})
@@ -195,3 +195,13 @@ def test_an_editable_install_is_imported_from_the_snapshot_and_stays_as_it_is(tm
     write(tmp_path, {f"{package}/__init__.py": "NAME = 'the second'"})
     assert imported(snapshot, prepared, *([python] if installer == "pip" else [uv, "run", "python"])) == "first"
     assert subprocess.check_output([python, "-c", "import pkg; print(pkg.NAME)"], cwd="/") == b"the second\n"
+
+
+def test_a_named_model_of_any_format_is_renewed_and_a_rotated_checkpoint_is_named(tmp_path):
+    write(tmp_path, {".gitignore": "*.pkl\n*.pt\n*.yaml", "m.pkl": "old", "e1.pt": "old", "my.yaml": "old"})
+    snapshot, prepared = snapshot_of(tmp_path, "cat", "m.pkl", "my.yaml")
+    write(tmp_path, {"m.pkl": "newer", "e2.pt": "newer", "my.yaml": "an edit"})
+    (tmp_path / "e1.pt").unlink()
+    assert check_code(prepared.record, "cat", os.environ).data_warning.endswith(" e1.pt, m.pkl")
+    outputs.take_outputs(str(tmp_path), Snapshot(directory=str(snapshot), project_outputs_since_utc=0.0))
+    assert [(snapshot / name).read_text() for name in ("m.pkl", "e2.pt", "my.yaml")] == ["newer", "newer", "old"]

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.access.secrets import assigned_secrets
 from gpulayer.core.replica.messages import Order
-from gpulayer.model.ids import AttemptId, NodeId
+from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.jobs.setup_cache import is_cached
@@ -61,11 +61,20 @@ def _orders(state: ClusterState, job: Job, replica: Replica) -> list[Order]:
             owner=job.owner_of(instance.revision) if _needs_owner(job.spec_of(instance.revision)) else "",
             job_number=job.number,
             is_of_agent=job.agent is not None,
+            awaited_end_utc=_awaited_end_utc(state, job.spec),
             save_seconds_max=job.save_seconds_max,
             is_first_rank_gone=_saves_as_gang(job) and not job.replicas[0].instances,
         )
         for instance in replica.instances
     ]
+
+
+def _awaited_end_utc(state: ClusterState, spec: JobSpec) -> float | None:
+    """A node reads it only at the first start, so it is not sent again when one of those jobs is pruned."""
+    if spec.snapshot is None or spec.snapshot.project_outputs_since_utc is None:
+        return None
+    awaited = (state.jobs[JobId(id)] for id in spec.dependencies if id in state.jobs)
+    return max((job.ended_at_utc for job in awaited if job.ended_at_utc is not None), default=None)
 
 
 def _saves_as_gang(job: Job) -> bool:

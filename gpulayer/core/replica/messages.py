@@ -386,6 +386,8 @@ class Order(Struct, frozen=True, kw_only=True):
     is_first_rank_gone: bool = False
     """For a rank with time to save: rank 0 no longer needs it, as it would in a barrier."""
     is_of_agent: bool = False
+    awaited_end_utc: float | None = None
+    """For a snapshot that takes outputs from its project: when the last job that it runs after has ended."""
 
 
 class OrdersChanged(Struct, frozen=True, kw_only=True):

@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from gpulayer.files.jobs.code_record import Record, Unknown, changed_files
 from gpulayer.files.snapshots.manifest import edited_files, outdated_data, read_manifest
@@ -16,34 +17,46 @@ class Verdict(Struct, frozen=True):
     changed: tuple[str, ...] = ()
     problem: str | None = None
     """Why the code could not be examined."""
-    outdated: tuple[str, ...] = ()
-    """The snapshot's copies of data, of which the project has newer ones."""
+    data_warning: str = ""
+    """Why a snapshot's copies of data, such as weights, may not be the ones that its owner means."""
 
 
 def check_code(recorded: Record, name: str, environ: Mapping[str, str]) -> Verdict:
     """`name` is the command's first word."""
     snapshot = recorded.code.snapshot
-    doubt = None
-    outdated = []
     try:
         changed = changed_files(recorded, environ)
-        if snapshot is not None:
-            changed += edited_files(snapshot.directory)
-            doubt = _doubt_about(snapshot.directory, recorded.code.project)
-            outdated = outdated_data(read_manifest(snapshot.directory), recorded.code.project)
+        verdict = Verdict() if snapshot is None else _check_snapshot(snapshot.directory, recorded.code.project)
     except Unknown as error:
         return Verdict(problem=str(error))
     except OSError as error:
         return Verdict(problem=f"its snapshot cannot be read: {error.strerror}")
+    changed += verdict.changed
     program = recorded.code.program
     if program is not None and (now := _found_on_path(name, environ)) not in (None, program):
         changed.append(f"{name} (now {now})")
-    return Verdict(tuple(changed), doubt, tuple(outdated))
+    return replace(verdict, changed=tuple(changed))
 
 
-def _doubt_about(snapshot: str, project: str) -> str | None:
+def _check_snapshot(snapshot: str, project: str) -> Verdict:
+    manifest = read_manifest(snapshot)
+    edited = set(edited_files(snapshot))
+    untouched = manifest.files.keys() - edited
+    warnings = []
+    if rewritten := sorted(edited.intersection(manifest.data)):
+        warnings.append(
+            f"it starts with files that are not as they were at the first submit: {changed_text(rewritten)}"
+        )
+    if outdated := [path for path in outdated_data(manifest, project) if path in untouched]:
+        warnings.append(
+            f"its snapshot has older copies of files that have changed in the project: {changed_text(outdated)}"
+        )
+    edited_code = tuple(sorted(edited.difference(manifest.data)))
+    return Verdict(edited_code, _doubt_about(snapshot, project, manifest.way_back), "; ".join(warnings))
+
+
+def _doubt_about(snapshot: str, project: str, cause: str | None) -> str | None:
     """Return why edits in the project may have reached the job of a snapshot."""
-    cause = read_manifest(snapshot).way_back
     if cause is None:
         return None
     edited = list(filter(is_source, edited_files(snapshot, within=project)))

@@ -43,11 +43,13 @@ def make_snapshot(root: str, name: str, plan: Plan, commit: str | None) -> tuple
 def repeat_snapshot(root: str, name: str, earlier: str, commit: str | None) -> str:
     """Return a new directory with the code of an earlier snapshot, and without its outputs.
 
-    A file that has been changed there is taken from the project, if that still has the original. Otherwise it keeps its
-    first stamp, so that the new job reports the change.
+    A file that has been changed there is taken from the project, if that still has the original. Changed data is an
+    output of the earlier job, so it comes from the project in any case. Each file keeps its first stamp, so that the
+    new job reports a difference.
     """
     manifest = read_manifest(earlier)
-    restorable = set(edited_files(earlier)) - set(edited_files(earlier, within=root))
+    edited_code_of_project = set(edited_files(earlier, within=root)) - set(manifest.data)
+    restorable = set(edited_files(earlier)) - edited_code_of_project
     with _new_snapshot(root, name, manifest) as directory:
         for path in manifest.files:
             with suppress(FileNotFoundError):

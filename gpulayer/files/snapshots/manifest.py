@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-from contextlib import suppress
 from typing import NamedTuple
 
 from gpulayer.model.jobs.code import OWN_DIRECTORY
@@ -61,21 +60,17 @@ def write_manifest(snapshot: str, manifest: Manifest) -> None:
 
 def edited_files(snapshot: str, within: str | None = None) -> list[str]:
     """Return the files that have been changed or removed, in the snapshot or `within` its project. Raises OSError."""
-    edited = []
-    for path, stamp in read_manifest(snapshot).files.items():
-        try:
-            if stamp_of(os.lstat(f"{within or snapshot}/{path}")) != stamp:
-                edited.append(path)
-        except OSError:
-            edited.append(path)
-    return edited
+    files = read_manifest(snapshot).files
+    return [path for path, stamp in files.items() if _stamp_at(f"{within or snapshot}/{path}") != stamp]
 
 
 def outdated_data(manifest: Manifest, project: str) -> list[str]:
-    """Return the copies of data whose originals have been written since."""
-    outdated = []
-    for path in manifest.files.keys() & manifest.data:
-        with suppress(OSError):  # a removed original leaves nothing newer to read
-            if stamp_of(os.lstat(f"{project}/{path}")) != manifest.files[path]:
-                outdated.append(path)
-    return sorted(outdated)
+    """Return the data that differs between the manifest and the project, or that only one of them has."""
+    return sorted(path for path in manifest.data if _stamp_at(f"{project}/{path}") != manifest.files.get(path))
+
+
+def _stamp_at(path: str) -> str | None:
+    try:
+        return stamp_of(os.lstat(path))
+    except OSError:
+        return None

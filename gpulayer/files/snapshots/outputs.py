@@ -16,6 +16,7 @@ from typing import NamedTuple
 from gpulayer.files.jobs.project import has_output_name
 from gpulayer.files.snapshots.making import copy_file
 from gpulayer.files.snapshots.manifest import Manifest, outdated_data, read_manifest, stamp_of, write_manifest
+from gpulayer.files.snapshots.plan import WEIGHTS_SUFFIXES
 from gpulayer.model.jobs.code import OWN_DIRECTORY, Snapshot, is_source
 
 if sys.platform != "win32":
@@ -33,6 +34,8 @@ class _Output(NamedTuple):
     source: str
     replaced_stamp: str = ""
     """Of the copy that the earlier job has overwritten, if there was one."""
+    written_at_utc: float = 0.0
+    """Only for a file of the project, where others write too."""
 
 
 class Taken(NamedTuple):
@@ -40,10 +43,12 @@ class Taken(NamedTuple):
     """They exceed the limit for copies."""
     skipped: list[str]
     """The job's own version of these sources is not the one that the earlier job has overwritten."""
+    late: list[str]
+    """Something else has written these to the project, after the earlier jobs had ended."""
 
 
-def take_outputs(project: str, wanted: Snapshot) -> Taken:
-    """Raises OSError.
+def take_outputs(project: str, wanted: Snapshot, awaited_end_utc: float | None = None) -> Taken:
+    """`awaited_end_utc` is when the last of the earlier jobs has ended. Raises OSError.
 
     The first task of a sweep does the work, and a retry keeps what its earlier attempt has written.
     """
@@ -52,7 +57,7 @@ def take_outputs(project: str, wanted: Snapshot) -> Taken:
     with open(f"{own}/outputs.lock", "wb") as lock:
         _wait_for_lock(lock.fileno())
         if os.path.exists(f"{own}/outputs.done"):
-            return Taken([], [])
+            return Taken([], [], [])
         manifest = read_manifest(snapshot)
         latest = {}
         if (since_utc := wanted.project_outputs_since_utc) is not None:
@@ -63,7 +68,8 @@ def take_outputs(project: str, wanted: Snapshot) -> Taken:
         linked = _place(snapshot, manifest, sorted(latest[path] for path in latest.keys() - own_code))
         write_manifest(snapshot, manifest)
         open(f"{own}/outputs.done", "wb").close()
-    return Taken(linked, sorted(own_code))
+    late = [path for path, output in latest.items() if awaited_end_utc and output.written_at_utc > awaited_end_utc]
+    return Taken(linked, sorted(own_code), sorted(late))
 
 
 def _wait_for_lock(fd: int) -> None:
@@ -92,7 +98,9 @@ def _outputs_of(snapshot: str) -> Iterator[_Output]:
 def _outputs_in_project(project: str, manifest: Manifest, since_utc: float) -> Iterator[_Output]:
     """Yield newer weights, and the recent files in directories of outputs. Any other change may be the user's edit."""
     for path in outdated_data(manifest, project):
-        yield _Output(os.lstat(f"{project}/{path}").st_size, path, f"{project}/{path}")
+        with suppress(FileNotFoundError):  # the check of the code names a removed one
+            found = os.lstat(f"{project}/{path}")
+            yield _Output(found.st_size, path, f"{project}/{path}", written_at_utc=found.st_mtime)
     directories = set(manifest.directories)
     unvisited = [("", False)]
     while unvisited:
@@ -101,21 +109,22 @@ def _outputs_in_project(project: str, manifest: Manifest, since_utc: float) -> I
             entries = [entry for entry in listing if entry.name not in _NO_OUTPUTS]
         for entry in entries:
             path = prefix + entry.name
+            is_new_weights = path.endswith(WEIGHTS_SUFFIXES) and not (path in manifest.files or path in manifest.links)
             if entry.is_dir(follow_symlinks=False):
                 is_output = is_below_output or has_output_name(entry.name, tuple(manifest.outputs))
                 if is_output or path in directories:
                     unvisited.append((f"{path}/", is_output))
-            elif is_below_output and (entry.is_file() or entry.is_symlink()):
+            elif (is_below_output or is_new_weights) and (entry.is_file() or entry.is_symlink()):
                 found = entry.stat(follow_symlinks=False)
                 if found.st_mtime > since_utc - _CLOCK_SLACK_SECONDS:
-                    yield _Output(found.st_size, path, entry.path)
+                    yield _Output(found.st_size, path, entry.path, written_at_utc=found.st_mtime)
 
 
 def _place(snapshot: str, manifest: Manifest, outputs: Sequence[_Output]) -> list[str]:
     """Place them, smallest first. What they replace leaves the manifest, because it is an output from now on."""
     linked = []
     copied_bytes = 0
-    for size, path, source, _ in outputs:
+    for size, path, source, *_ in outputs:
         _make_parents(snapshot, manifest, path)
         target = f"{snapshot}/{path}"
         if _is_real_directory(target):

@@ -34,7 +34,7 @@ LARGE_BYTES = 16 * 2**20
 COPIED_BYTES_MAX = 2**30
 ENTRIES_MAX = 100_000
 _PACKAGE_ENTRIES_MAX = 1000
-_WEIGHTS_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".h5", ".keras")
+WEIGHTS_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".h5", ".keras")
 _WEIGHTS_DIRECTORY = re.compile(r"(.*/)?([^/]*[-_])?(models?|weights|ckpts?|checkpoints?|saves?|lightning_logs)/")
 # Python would take the bytecode of another version of a file with the same size and second.
 _NEVER_TAKEN = frozenset(
@@ -85,7 +85,7 @@ def copy_likely_outputs(root: str, plan: Plan, *, is_for_agent: bool) -> None:
     for path in plan.shared:
         with suppress(OSError):
             found = os.lstat(f"{root}/{path}")
-            is_likely = path.endswith(_WEIGHTS_SUFFIXES) or (is_for_agent and found.st_size < LARGE_BYTES)
+            is_likely = path.endswith(WEIGHTS_SUFFIXES) or (is_for_agent and found.st_size < LARGE_BYTES)
             # A database is shared together with its journal.
             is_database = path.endswith((*DATABASE_SUFFIXES, "-wal", "-shm", "-journal"))
             if stat.S_ISREG(found.st_mode) and is_likely and not is_database and os.access(f"{root}/{path}", os.R_OK):
@@ -102,9 +102,7 @@ def copy_likely_outputs(root: str, plan: Plan, *, is_for_agent: bool) -> None:
 
 def shared_weights(plan: Plan) -> list[str]:
     """Return the links through which a training might save. Only the user knows whether they are inputs instead."""
-    return sorted(
-        path for path in plan.shared if path.endswith(_WEIGHTS_SUFFIXES) or _WEIGHTS_DIRECTORY.fullmatch(path)
-    )
+    return sorted(path for path in plan.shared if path.endswith(WEIGHTS_SUFFIXES) or _WEIGHTS_DIRECTORY.fullmatch(path))
 
 
 def _is_package_of_code(directory: str) -> bool:
@@ -163,7 +161,7 @@ class _Planner:
         if path in self.plan.shared and not path.endswith(DATABASE_SUFFIXES):
             self.plan.shared.remove(path)
             del self.plan.links[path]
-            self._take_file(path, is_output=False)
+            self._take_file(path, is_output=False, is_data=True)
             return
         is_left_out = any(path == each or (each.endswith("/") and path.startswith(each)) for each in self.plan.left_out)
         if not is_left_out:
@@ -174,7 +172,7 @@ class _Planner:
         if path in self.plan.left_out:
             self.plan.left_out.remove(path)
         # A small one is copied, because the command may name it in order to overwrite it.
-        self._take_file(path, is_output=False)
+        self._take_file(path, is_output=False, is_data=not is_source(path))
 
     def _is_output(self, path: str, entry: os.DirEntry[str], is_excluded: bool) -> bool:
         if not entry.is_dir() or not has_output_name(entry.name, self._outputs):
@@ -186,7 +184,7 @@ class _Planner:
             return True
         return is_excluded and not _is_package_of_code(directory)
 
-    def _take_file(self, path: str, *, is_output: bool) -> None:
+    def _take_file(self, path: str, *, is_output: bool, is_data: bool = False) -> None:
         whole_path = f"{self._root}/{path}"
         try:
             found = os.lstat(whole_path)
@@ -197,7 +195,7 @@ class _Planner:
         elif stat.S_ISREG(found.st_mode) and found.st_size < LARGE_BYTES:
             self.plan.copies.append(path)
             self._copied_bytes += found.st_size
-            if path.endswith(_WEIGHTS_SUFFIXES):
+            if is_data or path.endswith(WEIGHTS_SUFFIXES):
                 self.plan.data.append(path)
         elif is_output:
             self._leave_out(path, is_directory=False)

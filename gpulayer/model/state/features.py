@@ -417,7 +417,7 @@ _ROWS: tuple[Feature, ...] = (
         name="a record of the files that services have left",
         formats=("NoteLeftFiles", "ReleaseLeftFiles", "Replica.left", "Replica.unlisted_attempts"),
     ),
-    Feature(level=6, name="a record of the code", formats=("Origin.code",)),
+    Feature(level=6, name="a record of the code", formats=("Origin.code", "Order.awaited_end_utc")),
     Feature(level=6, name="warnings that stay with a job", formats=("WarnJob", "Job.warnings")),
     Feature(level=6, name="holding a queued job", formats=("HoldJob", "Job.is_on_hold")),
     Feature(

@@ -30,13 +30,13 @@ def serve(request: dict[str, Any]) -> dict[str, Any]:
         os.umask(request["umask"])
         if request["action"] == "outputs":
             assert code.snapshot is not None
-            return take_outputs(code.project, code.snapshot)._asdict()
+            return take_outputs(code.project, code.snapshot, request["awaited_end_utc"])._asdict()
     except OSError as error:
         return {"problem": f"{error.filename}: {error.strerror}" if error.filename else str(error)}
     except ValueError as error:
         return {"problem": str(error)}
     verdict = check_code(Record(code, request["fingerprints"]), request["name"], request["variables"])
-    return {"changed": verdict.changed, "problem": verdict.problem, "outdated": verdict.outdated}
+    return {"changed": verdict.changed, "problem": verdict.problem, "data_warning": verdict.data_warning}
 
 
 def main() -> None:

@@ -170,7 +170,6 @@ def test_a_rerun_says_that_it_follows_a_later_training(project, first_commit):
     assert f"the earlier job followed: {later}\n" in project.cli("job", "rerun", score)[2]
 
 
-@pytest.mark.full
 def test_a_refused_submit_leaves_no_snapshot(project, first_commit):
     assert project.run("--snapshot", "--after", "nothing", "true")[0] == 125
     assert [each for each in (project.directory / ".gpulayer/runs").iterdir() if each.is_dir()] == []
@@ -188,8 +187,8 @@ def test_a_snapshot_does_not_overwrite_the_projects_weights_and_warns_where_it_c
 
 def test_a_snapshot_gets_the_weights_of_a_training_that_it_follows_and_is_warned_about_any_other(project):
     files = {".gitignore": "model.pt", "model.pt": "old", "small.pt": "old", "go": ""}
-    write(project.directory, files | {"tune.sh": "cat model.pt small.pt; echo; printf tuned > model.pt"})
-    train = "until test -s go; do sleep 0.05; done; printf newer | tee model.pt small.pt"
+    write(project.directory, files | {"tune.sh": "cat *.pt; echo; printf tuned > model.pt"})
+    train = "until test -s go; do sleep 0.05; done; printf newer | tee first.pt model.pt small.pt"
     project.queue("--name", "train", "sh", "-c", train)
     following = project.queue("--snapshot", "--after", "train", "sh", "tune.sh")
     project.daemon.batch(
@@ -199,9 +198,26 @@ def test_a_snapshot_gets_the_weights_of_a_training_that_it_follows_and_is_warned
     (project.directory / "go").write_text("now")
 
     assert project.daemon.wait_ended(following)["warnings"] == []
-    assert project.daemon.output(following) == ["newernewer"]
+    assert project.daemon.output(following) == ["newer" * 3]
     [warning] = project.daemon.wait_ended(queued)["warnings"]
     assert warning["code"] == "input_changed"
     assert "model.pt, small.pt" in warning["text"]
     assert project.daemon.output(queued)[-1] == "oldold"
     assert (project.directory / "model.pt").read_text() == "newer"
+
+    assert project.cli("job", "rerun", following)[:2] == (0, b"newer" * 3 + b"\n")
+    (project.directory / "model.pt").write_text("of another job")
+    assert "after the earlier job had ended: model.pt\n" in project.cli("job", "rerun", following)[2]
+
+
+def test_weights_that_a_job_has_saved_are_neither_changed_code_nor_the_start_of_its_rerun(project):
+    write(project.directory, {"model.pt": "base", "train.sh": "cat model.pt; echo; printf +step >> model.pt"})
+    sweep = project.queue("--snapshot", "--completions", "2", "--parallelism", "1", "sh", "train.sh")
+    assert [warning["code"] for warning in project.daemon.wait_ended(sweep)["warnings"]] == ["input_changed"]
+
+    assert project.run("--snapshot", "--name", "once", "sh", "train.sh")[:2] == (0, b"base\n")
+    (project.directory / "model.pt").write_text("newer")
+    code, output, errors = project.cli("job", "rerun", "once")
+    assert (code, output) == (0, b"newer\n")
+    assert "not as they were at the first submit: model.pt" in errors
+    assert "older copies" not in errors

@@ -18,6 +18,7 @@ from gpulayer.core.replica.messages import Order, StartDelayed, StartRun
 from gpulayer.files.jobs import code_record
 from gpulayer.files.jobs.code_check import Verdict, check_code
 from gpulayer.files.snapshots.manifest import PYTHON_DIRECTORY
+from gpulayer.files.snapshots.outputs import Taken
 from gpulayer.model.errors import escaped
 from gpulayer.model.jobs.code import Code, changed_text
 from gpulayer.model.jobs.replica import Reason
@@ -61,18 +62,13 @@ async def _prepare(
 ) -> Reason | None:
     if code.snapshot is not None and (code.snapshot.after or code.snapshot.project_outputs_since_utc is not None):
         context.emit(StartDelayed(run=run, reason=Reason(code="fetching", text="copying the outputs of earlier jobs")))
-        result = await _ask_child(context, code, shell, {"action": "outputs"})
+        request = {"action": "outputs", "awaited_end_utc": order.awaited_end_utc}
+        result = await _ask_child(context, code, shell, request)
         context.emit(StartDelayed(run=run, reason=None))
         if problem := result.get("problem"):
             text = escaped(f"cannot copy the outputs of an earlier job: {problem}")
             return Reason(code="inputs_unavailable", text=text, hint="correct that, and run `RERUN`")
-        if result["linked"]:
-            notes.append(f"shared with the earlier job, and not copied: {changed_text(result['linked'])}")
-        if result["skipped"]:
-            text = (
-                f"it keeps its own version of files that an earlier job has written: {changed_text(result['skipped'])}"
-            )
-            await record_warning(context, "input_changed", text, notes)
+        await _report_outputs(context, Taken(**result), notes)
 
     # Without a record, there is nothing to compare with. A snapshot has its manifest in any case.
     if code.basis == "unknown" and code.snapshot is None:
@@ -84,10 +80,20 @@ async def _prepare(
     elif verdict.problem is not None:
         text = escaped(f"whether the code has changed since the submit is unknown: {verdict.problem}")
         await record_warning(context, "code_unknown", text, notes)
-    if verdict.outdated:
-        text = f"its snapshot has older copies than the project of {changed_text(list(verdict.outdated))}"
-        await record_warning(context, "input_changed", f"{text}; use --after to get a training's files", notes)
+    if verdict.data_warning:
+        await record_warning(context, "input_changed", verdict.data_warning, notes)
     return None
+
+
+async def _report_outputs(context: AttemptContext, taken: Taken, notes: list[str]) -> None:
+    if taken.linked:
+        notes.append(f"shared with the earlier job, and not copied: {changed_text(taken.linked)}")
+    if taken.late:
+        text = f"it gets files that were written after the earlier job had ended: {changed_text(taken.late)}"
+        await record_warning(context, "input_changed", text, notes)
+    if taken.skipped:
+        text = f"it keeps its own version of files that an earlier job has written: {changed_text(taken.skipped)}"
+        await record_warning(context, "input_changed", text, notes)
 
 
 async def _check(context: AttemptContext, order: Order, code: Code, shell: ShellState) -> Verdict:
