@@ -15,7 +15,9 @@ from gpulayer.cli.commands.jobs import job_list
 from gpulayer.cli.commands.nodes import node_list
 from gpulayer.cli.commands.resources import resources_list
 from gpulayer.cli.commands.status import SERVICES_SHOWN_MAX, print_cluster
+from gpulayer.cli.commands.usage import usage
 from gpulayer.cli.jobs import submission
+from gpulayer.cli.jobs.ranking import require_complete
 from gpulayer.core.placement.capacity import node_capacity
 from gpulayer.model.nodes.node import Block
 from gpulayer.wire.api.nodes import node_to_json, resources_to_json
@@ -156,3 +158,38 @@ def test_an_empty_node_that_accepts_no_replicas_does_not_look_full(
         output = render(100, command)
         assert [word for word in output.split() if word.endswith("/8")] == ["8/8", "-/8", "-/8", "-/8"]
         pin("\n".join(line for line in output.splitlines() if " GPU-" not in line))
+
+
+def usage_report(*rows, **fields):
+    columns = ["job", "job_id", "node", "model"]
+    return {
+        **{"columns": columns, "rows": [dict(zip(["gpu_hours", *columns], row, strict=True)) for row in rows]},
+        **{"since_utc": NOW - 86400, "until_utc": NOW, "gpu_hours": sum(row[0] for row in rows)},
+        **{"gaps": [], "omitted_rows": 0, "is_exact": True, "is_complete": True},
+        **fields,
+    }
+
+
+@pytest.mark.parametrize("count", [0, 1, 2, 3])
+def test_usage_adds_up_each_gpu_model_if_that_says_more_than_its_rows(render, count):
+    rows = [(30.0, "train", "j-a", "gpu1", "H100"), (20.0, "llm", "j-b", "gpu2", "A10"), (15.5, "", "", "gpu2", "A10")]
+    output = render(100, lambda: usage(connection=responding(usage=usage_report(*rows[:count]))))
+    assert ("35.5" in output) == (count == 3)
+    pin(output)
+
+
+def test_usage_fails_and_names_what_it_lacks(capsys):
+    assert usage(connection=responding(usage=usage_report())) == 0
+    assert capsys.readouterr().err == ""
+    gap = {"since_utc": NOW - 7200, "until_utc": NOW, "reason": "not_recorded"}
+    report = usage_report(gaps=[gap], omitted_rows=2, is_exact=False, is_complete=False)
+    assert usage(connection=responding(usage=report)) == 1
+    pin(capsys.readouterr().err)
+
+
+def test_a_ranking_names_only_the_jobs_whose_results_an_earlier_release_did_not_store(capsys):
+    old = {"name": "old", "gpu_hours": None, "task": None, "result": None, "missing": False}
+    require_complete([old | {"gpu_hours": 0.0}, old | {"task": 0}, old | {"result": {"loss": 1}}])
+    assert capsys.readouterr().err == ""
+    require_complete([old])
+    assert "1 job, such as old," in capsys.readouterr().err

@@ -129,7 +129,6 @@ def test_threads_share_a_balancer_that_follows_the_job_through_daemon_restarts(d
     job.cancel(wait=60)
 
 
-@pytest.mark.full
 def test_a_request_waits_for_a_replica_until_its_timeout_the_close_or_the_end_of_the_job(daemon: Daemon) -> None:
     client = daemon.client()
     job = client.submit(gl.service(["sleep", "300"], name="never"))
@@ -145,7 +144,6 @@ def test_a_request_waits_for_a_replica_until_its_timeout_the_close_or_the_end_of
         gl.Balancer(client.submit(gl.batch(["true"])))
 
 
-@pytest.mark.full
 def test_the_async_balancer_waits_ejects_reconnects_and_ends(daemon: Daemon, run: Run) -> None:  # noqa: F811
     async def check() -> None:
         async def choose(**arguments: object) -> str:

@@ -206,7 +206,6 @@ def test_a_failed_installation_ends_the_command(node):
     assert node.job("tiny-1-5")["state"] == "parked"
 
 
-@pytest.mark.full
 def test_a_stored_model_is_served_while_the_hub_is_down(node, hub):
     engine = chatty_engine(node.home)[1]
     commit = hub.add("org/stored", chat_model() | {"README.md": b"x"}, token="t").commit
@@ -228,7 +227,6 @@ def test_a_stored_model_is_served_while_the_hub_is_down(node, hub):
         node.client().remove_secret("HF_TOKEN")
 
 
-@pytest.mark.full
 def test_the_hubs_refusals_keep_their_reasons_and_a_rate_limit_is_waited_out(node, hub):
     hub.add("org/limited", chat_model())
     plan = lambda: node.client().plan_model(gl.model("org/limited", engine=chatty_engine(node.home)[1]))  # noqa: E731

@@ -647,7 +647,6 @@ def test_a_local_file_outside_the_sandbox_gets_a_note(daemon: Daemon) -> None:
     assert "note:" not in daemon.cli("submit", "--", "echo", "data").stderr
 
 
-@pytest.mark.full
 def test_cancelling_several_jobs_reports_each_failure(daemon: Daemon) -> None:
     deaf = ("--service", "--no-port", "--stop-grace", "60s", "--", "sh", "-c", "trap '' TERM; sleep 300 & wait; wait")
     daemon.cli("submit", "--name", "deaf", *deaf)

@@ -176,7 +176,6 @@ def test_long_names_are_shortened_in_the_table_and_whole_in_the_document(machine
     assert machine.devices()[0]["model"] == LONG_MODEL
 
 
-@pytest.mark.full
 def test_links_are_listed_one_by_one_where_not_all_have_one(machine: Machine) -> None:
     fake = fake_of(machine)
     fake.add(2)

@@ -12,7 +12,6 @@ import gpulayer as gl
 from tests.integration.daemon import wait_for
 from tests.integration.leaks import FINGERPRINT, files_below, fingerprint, holding
 
-pytestmark = pytest.mark.full
 MISTAKE = "hf_HunterTwo"
 
 
@@ -39,6 +38,7 @@ def connected(daemon, role, **more):
         (b'"tok"', '"tok"', "quotes"),
     ],
 )
+@pytest.mark.full
 def test_a_value_is_read_from_a_file(daemon, tmp_path, content, value, remark):
     (tmp_path / "value").write_bytes(content)
     done = daemon.cli("secret", "set", "filed", "--file", str(tmp_path / "value"))
@@ -103,6 +103,7 @@ def test_submit_suggests_a_secret_and_a_local_run_refuses_one(daemon):
     assert (local.returncode, "--env HF_TOKEN" in local.stderr) == (125, True)
 
 
+@pytest.mark.full
 def test_an_update_adds_and_removes_single_secrets(daemon):
     client = daemon.client()
     for name in "AB":
@@ -130,6 +131,7 @@ def test_an_update_adds_and_removes_single_secrets(daemon):
     assert "changed: secrets.A" in daemon.cli("job", "rollback", "moving", "--min-healthy", "0s").stderr
 
 
+@pytest.mark.full
 def test_a_failing_check_does_not_show_a_secret(daemon):
     daemon.client().set_secret("checked", "s3cret-of-check")
     check = {"command": 'echo "sent $TOKEN"; false'}
@@ -159,6 +161,7 @@ def test_secrets_are_private_to_their_owner_and_an_admin_can_only_list_and_remov
     assert ann.secrets() == []
 
 
+@pytest.mark.full
 def test_the_async_client_has_the_same_methods(daemon):
     async def use():
         async with gl.aio.connect(f"unix://{daemon.socket}") as client:

@@ -373,7 +373,6 @@ def test_a_dry_run_says_where_it_would_go(host_with_gpu: Host) -> None:
     assert host_with_gpu.is_clean()
 
 
-@pytest.mark.full
 def test_a_job_that_never_fits_fails_immediately(host_with_gpu: Host) -> None:
     done = host_with_gpu.submit("--target", "local", "--gpus", "1", "--gpu-model", "B200", "--", "true")
     assert (done.returncode, done.stdout) == (125, "")
@@ -424,7 +423,6 @@ def test_sigterm_and_sighup_stop_the_job_gracefully(host: Host, number: signal.S
     assert host.is_clean()
 
 
-@pytest.mark.full
 def test_a_second_ctrl_c_kills_a_job_that_ignores_sigterm(host: Host) -> None:
     for kind in ("batch", "service"):
         words = ("--service", "--no-port") if kind == "service" else ()
@@ -590,7 +588,6 @@ def test_a_command_that_is_killed_leaves_nothing(host: Host) -> None:
     assert not [path for path in cgroups if path.exists()]
 
 
-@pytest.mark.full
 def test_a_node_that_is_killed_takes_its_replicas_along(host: Host) -> None:
     command = family(host)
     cgroups = host.cgroups()

@@ -78,7 +78,6 @@ def test_the_commands_on_the_path_follow_an_array(slurm: Project) -> None:
     assert numbered(slurm, number).wait(60)["tasks"]["cancelled"] == 1
 
 
-@pytest.mark.full
 def test_the_tables_have_the_layout_of_slurms(slurm: Project) -> None:
     """The expected lines are those of Slurm 22.05, apart from the values."""
     (first,) = printed(slurm, "sbatch --parsable -p all -t 90 --wrap 'sleep 600'")
@@ -156,14 +155,12 @@ echo restarts ${SLURM_RESTART_COUNT-0}
     assert [lines(job, task)[-1] for task in (0, 1)] == ["restarts 1", "restarts 0"]
 
 
-@pytest.mark.full
 def test_a_requeued_job_whose_files_are_gone_does_not_start_from_scratch(project: Project) -> None:
     script = """#!/bin/bash\ntrap '' TERM\necho started\nscontrol requeue $SLURM_JOB_ID\nrm -r "$PWD"\n"""
     status = project.submit(script).wait(60)
     assert (status["state"], status["reason"]["code"]) == ("failed", "inputs_unavailable")
 
 
-@pytest.mark.full
 def test_scancel_signals_the_tasks_of_every_node_or_the_script(slurm: Project) -> None:
     job = slurm.submit("""#!/bin/bash
 #SBATCH --nodes=2

@@ -100,6 +100,9 @@ def test_she_and_the_admins_are_told_a_week_before_her_access_ends(hosts):
     assert "within a week: dave" in run(hosts[1], "cluster", "people")
     (listed,) = (each for each in hosts[1].cli_json("cluster", "people", "--all") if each["name"] == "dave")
     assert (listed["state"], listed["ways_in"], listed["ends_soon"]) == ("active", ["token"], True)
+    shown = run(hosts[1], "cluster", "people", "dave")
+    assert shown.startswith("dave: active, with the role user\ncredentials: token\nend date: ")
+    assert ": role user, until " in shown
 
 
 def test_a_key_that_an_admin_has_suspended_stays_so_until_an_admin_restores_it(hosts, port):
