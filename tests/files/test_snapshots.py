@@ -198,10 +198,10 @@ def test_an_editable_install_is_imported_from_the_snapshot_and_stays_as_it_is(tm
 
 
 def test_a_named_model_of_any_format_is_renewed_and_a_rotated_checkpoint_is_named(tmp_path):
-    write(tmp_path, {".gitignore": "*.pkl\n*.pt\n*.yaml", "m.pkl": "old", "e1.pt": "old", "my.yaml": "old"})
-    snapshot, prepared = snapshot_of(tmp_path, "cat", "m.pkl", "my.yaml")
-    write(tmp_path, {"m.pkl": "newer", "e2.pt": "newer", "my.yaml": "an edit"})
+    write(tmp_path, {".gitignore": "*.pkl\n*.pt\n*.json", "m.pkl": "old", "e1.pt": "old", "my.json": "old"})
+    snapshot, prepared = snapshot_of(tmp_path, "cat", "m.pkl", "my.json")
+    write(tmp_path, {"m.pkl": "newer", "e2.pt": "newer", "my.json": "an edit"})
     (tmp_path / "e1.pt").unlink()
     assert check_code(prepared.record, "cat", os.environ).data_warning.endswith(" e1.pt, m.pkl")
     outputs.take_outputs(str(tmp_path), Snapshot(directory=str(snapshot), project_outputs_since_utc=0.0))
-    assert [(snapshot / name).read_text() for name in ("m.pkl", "e2.pt", "my.yaml")] == ["newer", "newer", "old"]
+    assert [(snapshot / name).read_text() for name in ("m.pkl", "e2.pt", "my.json")] == ["newer", "newer", "old"]

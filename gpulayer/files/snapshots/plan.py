@@ -96,13 +96,19 @@ def copy_likely_outputs(root: str, plan: Plan, *, is_for_agent: bool) -> None:
         if left_bytes >= 0:
             del plan.links[path]
             plan.copies.append(path)
-            plan.data.append(path)
+            if not _is_setting(path):
+                plan.data.append(path)
     plan.shared = [path for path in plan.shared if path.removesuffix("/") in plan.links]
 
 
 def shared_weights(plan: Plan) -> list[str]:
     """Return the links through which a training might save. Only the user knows whether they are inputs instead."""
     return sorted(path for path in plan.shared if path.endswith(WEIGHTS_SUFFIXES) or _WEIGHTS_DIRECTORY.fullmatch(path))
+
+
+def _is_setting(path: str) -> bool:
+    """A person edits these between two submits, so they stay frozen like code."""
+    return is_source(path) or path.endswith((".json", ".env")) or os.path.basename(path).startswith(".")
 
 
 def _is_package_of_code(directory: str) -> bool:
@@ -161,7 +167,7 @@ class _Planner:
         if path in self.plan.shared and not path.endswith(DATABASE_SUFFIXES):
             self.plan.shared.remove(path)
             del self.plan.links[path]
-            self._take_file(path, is_output=False, is_data=True)
+            self._take_file(path, is_output=False, is_data=not _is_setting(path))
             return
         is_left_out = any(path == each or (each.endswith("/") and path.startswith(each)) for each in self.plan.left_out)
         if not is_left_out:
@@ -172,7 +178,7 @@ class _Planner:
         if path in self.plan.left_out:
             self.plan.left_out.remove(path)
         # A small one is copied, because the command may name it in order to overwrite it.
-        self._take_file(path, is_output=False, is_data=not is_source(path))
+        self._take_file(path, is_output=False, is_data=not _is_setting(path))
 
     def _is_output(self, path: str, entry: os.DirEntry[str], is_excluded: bool) -> bool:
         if not entry.is_dir() or not has_output_name(entry.name, self._outputs):
