@@ -14,9 +14,9 @@ from gpulayer.client.pruned_runs import clean_up
 from gpulayer.client.run_code import in_snapshot
 from gpulayer.files.jobs.code_check import check_code
 from gpulayer.files.snapshots import outputs
-from gpulayer.files.snapshots.making import record_job, repeat_snapshot
+from gpulayer.files.snapshots.making import make_snapshot, record_job, repeat_snapshot
 from gpulayer.files.snapshots.manifest import edited_files
-from gpulayer.files.snapshots.plan import LARGE_BYTES
+from gpulayer.files.snapshots.plan import LARGE_BYTES, plan_of
 from gpulayer.files.transfers.bundle_scan import scan
 from gpulayer.model.jobs.code import Snapshot
 from gpulayer.runtime.process.start.code import with_snapshot_variables
@@ -205,3 +205,14 @@ def test_a_named_model_of_any_format_is_renewed_and_a_rotated_checkpoint_is_name
     assert check_code(prepared.record, "cat", os.environ).data_warning.endswith(" e1.pt, m.pkl")
     outputs.take_outputs(str(tmp_path), Snapshot(directory=str(snapshot), project_outputs_since_utc=0.0))
     assert [(snapshot / name).read_text() for name in ("m.pkl", "e2.pt", "my.json")] == ["newer", "newer", "old"]
+
+
+def test_a_snapshot_that_fails_is_removed_without_the_files_that_it_links(tmp_path):
+    commit(tmp_path, {"train.py": "", ".gitignore": "data/\n", "data/train.bin": "tokens"})
+    earlier, _ = snapshot_of(tmp_path)
+    plan = plan_of(str(tmp_path), (), (), None)
+    plan.copies.append("train.py")  # the second copy fails
+    with pytest.raises(FileExistsError):
+        make_snapshot(str(tmp_path), "train", plan, None)
+    assert list(earlier.parent.glob("train-*")) == [earlier]
+    assert (tmp_path / "data/train.bin").read_text() == "tokens"

@@ -162,6 +162,11 @@ def test_a_page_of_any_origin_can_read_a_public_model(gateway, pair):
         assert (response.status, response.headers["Access-Control-Allow-Origin"]) == (200, "*")
 
 
+def test_the_first_list_waits_for_the_context_length_of_every_service(gateway, make_engine):
+    gateway.set_routes(*(route(name, make_engine(name).port, models=(name,)) for name in "abc"))
+    assert [each.get("max_model_len") for each in gateway.get("/v1/models").json["data"]] == [4096] * 3
+
+
 def test_the_list_has_hundreds_of_adapters_with_the_engines_context_length(gateway, make_engine):
     names = ("m", *(f"lora-{number}" for number in range(300)))
     gateway.set_routes(route("llm", make_engine("a").port, models=names), route("idle", models=("z",)))

@@ -79,6 +79,7 @@ def test_serve_takes_the_newest_build_for_the_driver_from_the_users_mirror(make_
     assert not list(node.data_dir.glob("weights/sets/*.cache"))
     with node.files_at_rest():
         assert files_with(PASSWORD, node.home) == []
+        assert not list(node.data_dir.rglob("conda-meta"))
 
 
 @pytest.fixture

@@ -308,6 +308,8 @@ def test_an_admin_who_names_the_owner_updates_their_model(node):
     assert "--owner bob --name tiny-1-5" in node.cli("serve", "org/Tiny-1.5", "--engine", engine).stderr
     assert "without a restart" in serve(node, "--owner", "bob", "--name", "tiny-1-5", "--shared", "--detach").stderr
     assert (job.status()["owner"], job.spec()["shared"]) == ("bob", True)
+    bob.submit(gl.model("org/Tiny-1.5", name="tiny-1-5", merge=True, unset=["shared"]))
+    assert not job.spec()["shared"]
     with pytest.raises(gl.PermissionDenied):
         bob.submit(gl.model("org/Tiny-1.5", engine=engine, update=True, owner="ann"))
     with pytest.raises(gl.NotFound):

@@ -315,6 +315,7 @@ def test_what_waits_says_why_and_explain_names_the_node(daemon: Daemon) -> None:
     explained = daemon.ask("GET", "/v1/jobs/greedy/explain").json
     assert explained["replicas"][0]["refusals"][0]["text"]
     assert explained["replicas"][0]["why"]
+    assert "fits on" not in str(explained["replicas"][0])
     seen = daemon.ask("GET", "/v1/status").json
     assert any(each["name"] == "greedy" for each in seen["queued"])
     daemon.ask("POST", "/v1/jobs/greedy/cancel")

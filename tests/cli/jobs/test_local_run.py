@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from gpulayer.cli.connection import Connection
 from gpulayer.client.sync import connect
 from gpulayer.runtime.accelerators.device_locks import DeviceLocks, who_holds
 from tests.configs import clean_environment, undisturbed
@@ -309,6 +310,14 @@ def test_a_starting_daemon_is_waited_for(host: Host, words: tuple[str, ...]) -> 
     assert command.returncode == (125 if words[0] == "submit" else 3)
     assert "no daemon" in stderr
     assert "gpulayer.sock" in stderr
+
+
+def test_a_process_that_does_not_hold_the_lock_is_not_waited_for(tmp_path: Path) -> None:
+    (tmp_path / "lock").write_text(str(os.getpid()))
+    connection = Connection(data_dir=str(tmp_path))
+    assert connection.starting_daemon() is None
+    with open(tmp_path / "lock"):
+        assert connection.starting_daemon() == os.getpid()
 
 
 @pytest.mark.full
@@ -618,7 +627,6 @@ def test_both_killed_leave_a_directory_and_the_next_run_removes_it(host: Host) -
     assert not host.directories()
 
 
-@pytest.mark.full
 def test_the_next_run_kills_an_orphaned_run(host: Host) -> None:
     command = host.start("--target", "local", "--", "sh", "-c", "trap '' TERM; sleep 300; true")
     run = host.wait_for_run()

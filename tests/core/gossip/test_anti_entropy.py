@@ -57,6 +57,10 @@ tables = st.lists(digests, max_size=30, unique_by=lambda one: one.node).map(
 )
 
 
+def test_a_bucket_is_the_same_in_every_release() -> None:
+    assert [bucket_of(node(number)) for number in range(5)] == [23, 45, 55, 42, 62]
+
+
 def test_a_bucket_is_the_same_in_every_process() -> None:
     code = (
         "from gpulayer.core.gossip.anti_entropy import bucket_of; print([bucket_of(f'n-{n:016x}') for n in range(50)])"

@@ -171,6 +171,7 @@ def test_tasks_are_told_apart(files, task):
         (chat_model() | {"model.safetensors": safetensors()[:-1]}, "is not inside the file"),
         (chat_model() | {"model.safetensors": b"version https://git-lfs"}, "is a Git LFS pointer"),
         ({"a.gguf": b"version https://git-lfs"}, "is a Git LFS pointer"),
+        ({"a-00001-of-00002.gguf": gguf(), "a-00002-of-00002.gguf": b"version https://git-lfs"}, "Git LFS pointer"),
         (chat_model() | {"model.safetensors": safetensors()[:20]}, "ends inside its header"),
         (in_parts(1, 3) | INDEX, "lacks 1 of 3 parts, such as 'model-00002-of"),
         (in_parts(1, 3), "is one of 3 parts, of which it has 2"),
@@ -194,6 +195,13 @@ def test_harmless_oddities_are_accepted():
     assert selected({"m-Q4_K_M.gguf": gguf(), "._m-Q4_K_M.gguf": b"\0\5\x16\7"}) == ["m-Q4_K_M.gguf"]
     converted = in_parts() | INDEX | {"model-00001-of-00001.safetensors": safetensors()}
     assert described(converted).weight_bytes == len(safetensors())
+
+
+def test_the_directories_of_git_and_of_a_download_are_no_weights(tmp_path):
+    for name in (".git", ".cache", "tokenizer"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "config").write_text("{}")
+    assert sizes_in(Reference("file", str(tmp_path))) == {"tokenizer/config": 2}
 
 
 def test_links_to_directories_are_followed_unless_they_lead_back(tmp_path):

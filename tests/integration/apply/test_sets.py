@@ -103,3 +103,20 @@ def test_a_terminal_is_asked_before_a_service_is_cancelled(node, files):
             assert (screen.exit_code(), live_names(node)) == (code, names)
         finally:
             screen.close()
+
+
+def test_a_terminal_is_asked_before_a_change_to_a_colleagues_set_unless_the_files_name_it(node, tmp_path):
+    ann, bob = options_of(node, "ann"), options_of(node, "bob")
+    run(node, "apply", write(tmp_path / "ann/deploy", a="[quotas]\nann = 1"), *ann)
+    for header, code in (("", 2), ('set = "deploy"\n', 0)):
+        directory = write(tmp_path / "bob/deploy", a=f"{header}[quotas]\nann = 2")
+        assert changes(node, directory, *bob, "--dry-run")
+        screen = Screen([*node.command, "apply", directory, "--prune", *bob], node.env)
+        try:
+            if not header:
+                screen.expect("changes quotas.ann of ann's set deploy")
+                screen.type("no\n")
+            assert screen.exit_code() == code
+        finally:
+            screen.close()
+    assert not changes(node, directory, *bob, "--dry-run")

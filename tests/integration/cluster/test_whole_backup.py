@@ -154,7 +154,6 @@ def open_files(pid):
             yield os.readlink(each)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("options", [["--whole"], pytest.param([], marks=pytest.mark.full)], ids=["whole", "plain"])
 def test_a_killed_backup_leaves_no_file(tmp_path, make_daemon, options):
     node, directory = make_daemon().start(), tmp_path / "backups"

@@ -378,3 +378,15 @@ def test_a_restart_keeps_its_gpu(make_daemon: DaemonMaker, tmp_path: Path) -> No
         os.kill(host.replica(job)["pid"], signal.SIGKILL)
         host.wait_replica(job, lambda replica, run=run: replica["run"] == run and replica["state"] == "ready")  # type: ignore[misc]
     assert host.replica(job)["attempt"] == 1
+
+
+def test_the_next_job_waits_until_the_driver_has_freed_the_memory(host: Daemon, nvml: FakeNvml) -> None:
+    first = host.batch(SLEEP, gpus=4)
+    pid = host.wait_replica(first, lambda replica: replica["pid"])["pid"]
+    nvml.processes(0, {pid: 70_000})
+    second = host.batch(["true"], gpus=4)
+    host.call("POST", f"/v1/jobs/{first}/cancel")
+    host.wait_replica(first, lambda replica: (replica["reason"] or {}).get("code") == "devices_not_clear")
+    assert host.job(second)["state"] == "waiting"
+    nvml.processes(0, {})
+    assert host.wait_ended(second)["state"] == "succeeded"

@@ -145,7 +145,6 @@ def test_a_second_daemon_on_the_same_directory_fails_at_once_and_names_the_first
     assert daemon.job(job)["state"] == "running"
 
 
-@pytest.mark.full
 def test_a_pid_that_belongs_to_another_program_by_now_is_never_signalled(make_daemon: DaemonMaker) -> None:
     """After a reboot or pid wraparound, a recorded pid may belong to any process."""
     daemon = make_daemon(config=ONE_GPU).start()

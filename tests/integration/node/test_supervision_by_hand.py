@@ -72,7 +72,6 @@ def test_a_supervisor_whose_files_were_removed_is_found_by_the_next_daemon(daemo
     daemon.wait_in_order()
 
 
-@pytest.mark.full
 def test_a_sandbox_removed_by_hand_is_no_reason_to_run_a_batch_twice(daemon: Daemon, tmp_path: Path) -> None:
     """P4: the next daemon finds no record of the run on disk, and must still not start a second one."""
     count = tmp_path / "count"

@@ -89,9 +89,9 @@ def test_a_job_can_read_its_cgroups_but_not_change_them(site):
 
 
 def test_other_jobs_run_as_the_configured_account(site):
-    job = site.daemon.batch(["id", "-un"])
+    job = site.daemon.batch(["sh", "-c", "id -un; umask"])
     site.daemon.wait_ended(job)
-    assert site.daemon.output(job) == ["jobs"]
+    assert site.daemon.output(job) == ["jobs", "0022"]
     findings = site.daemon.cli("doctor", "--config", str(site.daemon.config_path)).stdout
     assert "jobs of the roles admin and submit run as jobs" in findings
 

@@ -93,7 +93,6 @@ def test_the_model_of_a_removed_colleague_answers_throughout_and_then_needs_noth
 
 
 @pytest.mark.root
-@pytest.mark.full
 def test_an_admin_stops_a_change_that_hangs_and_the_new_owner_never_enters_the_old_replica(site):
     pid = site.node.replica("llm")["pid"]
     site.bob.client().set_secret("WORD", "hang")
@@ -101,6 +100,8 @@ def test_an_admin_stops_a_change_that_hangs_and_the_new_owner_never_enters_the_o
     assert "former owner" in site.bob.cli("job", "exec", "llm", "--", "id").stderr
     with pytest.raises(Refused):
         site.bob.client().job("llm").rollback()
+    assert site.node.cli("job", "rollback", "llm", "--to", "99").returncode != 0
+    assert site.node.job("llm")["owner"] == "bob"
     run(site.node, "job", "rollback", "llm")
     assert (site.node.job("llm")["owner"], site.node.replica("llm")["pid"]) == ("alice", pid)
     assert site.answers() == {"alice hers tuned"}

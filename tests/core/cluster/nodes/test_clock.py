@@ -30,11 +30,13 @@ def test_what_has_expired_stays_so_and_the_rest_keeps_the_time_that_it_had_left(
         for id, (made, ends) in times.items()
     }
     ledger = TokenLedger(spent_by_owner={"ann": Spent(int(WRONG / DAY), 5, 5)})
+    ledger = replace(ledger, used_at_utc={"earlier": NOW - 1, "fresh": WRONG})
     wrong = replace(at(BEFORE, WRONG + 60).state, tokens=tokens, token_ledger=ledger)
     state = at(wrong, NOW + 60, RewindTime(to_utc=NOW + 60)).state
     assert state.time_utc == NOW + 60
     assert [each.expires_at_utc for each in state.tokens.values()] == [NOW + 90 * DAY, NOW + 60, NOW + DAY]
     assert state.token_ledger.spent_by_owner == {"ann": Spent(20_000, 5, 5)}
+    assert state.token_ledger.used_at_utc == {"earlier": NOW - 1, "fresh": NOW + 60}
 
 
 def test_a_clock_that_is_further_behind_than_time_has_jumped_is_not_followed():
