@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import stat
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -99,9 +98,9 @@ def copy_file(source: str, target: str) -> os.stat_result:
 
 
 def _copy_bytes(reader: int, writer: int) -> None:
-    if sys.platform == "linux":
-        with suppress(OSError, AttributeError):  # a file system, or a build of Python, may lack this call
-            while os.copy_file_range(reader, writer, _PIECE_BYTES):
+    if copy_range := getattr(os, "copy_file_range", None):  # conda's Python lacks it, even on Linux
+        with suppress(OSError):  # so may a file system
+            while copy_range(reader, writer, _PIECE_BYTES):
                 pass
             return
     with open(reader, "rb", closefd=False) as source, open(writer, "wb", closefd=False) as target:
