@@ -94,6 +94,8 @@ def filter_failure(
         return False  # an update is judged together with the stored route
     if isinstance(failure, RejectedPositiveData) and b"is after until_utc" in response.content:
         return False  # no schema can compare two parameters
+    if isinstance(failure, RejectedPositiveData) and b"the move names no node" in response.content:
+        return False  # only the description says that `node` is required without `empty`
     is_submit = case.operation.label == "POST /v1/jobs"
     if isinstance(failure, RejectedPositiveData) and is_submit and not isinstance(case.body, dict):
         return False  # the schema requires an object, but the generator labels a scalar as valid

@@ -291,7 +291,7 @@ GUARDS = (
         name="any-owner-captures-a-target",
         file="model/serving/model_route.py",
         old="if each.owner == binding.owner]",
-        new="if each.owner in (stored.owners or ())]",
+        new="if any(each.owner in (route.owners or ()) for route in self.routes.values())]",
         test="core/cluster/gateway/test_route_bindings.py::test_the_owner_of_one_target_cannot_capture_another",
         fails_at="assert site.reached()",
     ),
@@ -1134,7 +1134,7 @@ QUEUE = (
         old="job.owner == body.owner and ",
         new="",
         test="integration/node/test_many_jobs.py::test_a_terminal_gets_a_screenful_and_one_command_cancels_all_jobs_of_an_owner",
-        fails_at="done.stderr.splitlines()",
+        fails_at="[of_carol]",
     ),
 )
 

@@ -29,6 +29,9 @@ def test_a_terminal_gets_a_screenful_and_one_command_cancels_all_jobs_of_an_owne
     )
     running = daemon.batch(["sleep", "300"])
     daemon.wait_replica(running, lambda each: each["pid"])
+    of_carol = client_of(daemon, "carol", "submit").submit_document(gl.batch(["true"], labels=NOWHERE))["id"]
+    assert [each["id"] for each in daemon.call("POST", "/v1/cancel", {"owner": "carol"})["jobs"]] == [of_carol]
+    daemon.wait_ended(of_carol)
     dependent = daemon.batch(["true"], after=[running])
     with ThreadPoolExecutor(8) as threads:
         list(threads.map(lambda _: daemon.batch(["true"], labels=NOWHERE), range(count - 3)))
