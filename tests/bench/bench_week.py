@@ -2,7 +2,7 @@
 
 Five people submit jobs, sweeps and notebooks on five working days, and use the models that `serve` would have created.
 A quarter of the sessions need two models for each question, one job in ten is urgent and short, and a node misses its
-probes twice a day. With `--small`, the models can answer on a CPU, which the latest release cannot do.
+probes twice a day. With `--small`, the present source's models can answer on a CPU.
 
 The load is invented, and grows with the cluster: `light` asks for about half of its GPU time, and `overloaded` for one
 and a half times that time. The leader's real cores decide (tests/sim/pool.py), for the latest release and for the
@@ -11,7 +11,6 @@ present source. The figures are means over all requests and jobs of `--samples` 
 
 import argparse
 import json
-import os
 import statistics
 import subprocess
 import sys
@@ -22,6 +21,8 @@ from msgspec.structs import replace
 
 from gpulayer.core.leader.scheduling import planning
 from gpulayer.model.nodes.record import Load
+from tests.bench import beside
+from tests.compat.release import COMMITS
 from tests.core.cluster.states import batch, service
 from tests.sim.pool import World, model
 
@@ -120,12 +121,14 @@ def main():
     if options.label:
         report(options)
         return
-    from tests.bench import beside  # a release cannot import it
-
     with beside.sources(options.only) as sources:
         for source in sources:
+            if source.directory != beside.ROOT:
+                # The simulator imports internal modules, so a release needs its own.
+                archive = subprocess.check_output(["git", "archive", COMMITS[source.label], "tests"], cwd=beside.ROOT)
+                subprocess.run(["tar", "-x"], input=archive, cwd=source.directory, check=True)
             command = [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--label", source.label]
-            subprocess.run(command, cwd=source.directory, env=os.environ | {"PYTHONPATH": beside.ROOT}, check=True)
+            subprocess.run(command, cwd=source.directory, check=True)
 
 
 if __name__ == "__main__":
