@@ -24,9 +24,10 @@ COMMITS = {
     "0.4.0": "f806a50f810acd8750caf1bf56bf57bf51df946d",
     "0.5.0": "6490c568dc68bed234439d33feea028e3e54eb6b",
     "0.6.0": "bfbc8985c2cf1d5602888f204420e3c379b7827e",
+    "0.7.0": "e4a67dc4c69ab93a818cd2f958cd11d87b0f7af2",
 }
-LEVELS = {"0.1.0": 0, "0.2.0": 1, "0.3.0": 2, "0.4.0": 3, "0.5.0": 4, "0.6.0": 5}
-LATEST = "0.6.0"
+LEVELS = {"0.1.0": 0, "0.2.0": 1, "0.3.0": 2, "0.4.0": 3, "0.5.0": 4, "0.6.0": 5, "0.7.0": 6}
+LATEST = "0.7.0"
 """The gate tests this release, and the full suite the earlier ones."""
 
 

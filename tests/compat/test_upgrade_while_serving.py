@@ -22,8 +22,9 @@ from tests.own_ports import free_port
 from tests.serving.serve_command import engine_in_wheel, offline_index
 from tests.suite import gate_runs_only
 
-pytestmark = pytest.mark.parametrize("version", gate_runs_only(["0.3.0", "0.4.0", "0.5.0", "0.6.0"], LATEST))
+pytestmark = pytest.mark.parametrize("version", gate_runs_only(["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"], LATEST))
 
+WITH_SPECS = ("evaluation", "typed", "db")
 CHAT = {"model": "chat", "messages": [{"role": "user", "content": "hi"}]}
 # The first attempt saves and waits. A later one succeeds only with that checkpoint.
 TRAIN = sh('[ "$(cat saved/step)" = 7 ] && exit; echo 7 >saved/step; echo saved; exec sleep 1000')
@@ -92,6 +93,10 @@ def populate(release, node, engine, directory):
         evaluation = {"kind": "batch", "name": "evaluation", "command": ["true"], "uses": ["org/tiny"]}
         node.call("POST", "/v1/jobs?begin_utc=4000000000", evaluation)
         output_of(release.cli(node, "run", "--detach", "--gpus", "0", "--name", "typed", "true"))
+    if LEVELS[release.version] >= 6:
+        node.client().set_policy(limits={"gpu_hours_per_month": 100}, owner="alice")
+        node.submit(SERVER, name="db", stateful=True, gpus=1, gpu_model="none-such")
+        node.wait_ended(node.batch(["sh", "-c", """echo '{"loss": 0.5}' > "$GPULAYER_RESULT" """], name="scored"))
     node.wait_ended(node.batch(["true"], name="measured"))
     return {"Authorization": f"Bearer {key}"}
 
@@ -114,7 +119,9 @@ def stored(node):
     found |= {key: value for key, value in get("/v1/jobs/later").items() if key in ("number", "results")}
     found |= {key: value for key, value in get("/v1/jobs/measured").items() if key in ("use", "interruptions")}
     jobs = get("/v1/jobs?state=all")["jobs"]
-    found |= {job["name"]: get(f"/v1/jobs/{job['id']}/spec") for job in jobs if job["name"] in ("evaluation", "typed")}
+    found |= {job["name"]: get(f"/v1/jobs/{job['id']}/spec") for job in jobs if job["name"] in WITH_SPECS}
+    if any(job["name"] == "scored" for job in jobs):
+        found["score"] = get("/v1/jobs/scored")["result"]
     return found | {path: get(path) for path in ("/v1/jobs/tiny/spec", "/v1/export")}
 
 
@@ -145,7 +152,7 @@ def test_a_cluster_that_serves_a_model_is_upgraded_under_load(release, hosts, hu
         for node in (first, leader):
             upgrade(node)
             wait_until_seen(hosts)
-            if not release.has_current_level:
+            if LEVELS[release.version] < 6:
                 with pytest.raises(Answered) as refused:
                     once_led(lambda: first.submit(["true"], stateful=True))
                 assert refused.value.code == "feature_level_too_low"
