@@ -6,6 +6,7 @@ from contextvars import ContextVar
 
 from msgspec import Struct
 
+from gpulayer.model.access.principal import Principal
 from gpulayer.model.ids import AttemptId, TokenId
 from gpulayer.model.state.cluster import Job, Role
 
@@ -41,6 +42,10 @@ class Caller(Struct, frozen=True, kw_only=True):
         return self.name if self.role == "user" else None
 
     @property
+    def principal(self) -> Principal:
+        return Principal(owner=self.name, user=self.user, agent=self.agent)
+
+    @property
     def is_limited_to_own(self) -> bool:
         """Whether its role hides the tokens, keys and secrets of others."""
         return self.role in ("user", "consumer") or self.agent is not None
@@ -55,7 +60,7 @@ class Caller(Struct, frozen=True, kw_only=True):
 
     def owns(self, job: Job) -> bool:
         """A person also owns the jobs of their agents."""
-        return job.owner == self.name and self.agent in (None, job.agent)
+        return self.principal.owns(job.principal)
 
     def may_enter(self, job: Job) -> bool:
         """Return whether the job's owner keeps this caller from nothing that its role allows.

@@ -17,6 +17,7 @@ from gpulayer.model.access.agents import Agent
 from gpulayer.model.access.keys import KeyRules, Suspender
 from gpulayer.model.access.owners import token_owner
 from gpulayer.model.access.people import Person, SignInSettings
+from gpulayer.model.access.principal import Principal
 from gpulayer.model.access.token_counts import TokenLedger
 from gpulayer.model.access.trust import Authority, CaRotation, JoinToken, KeyRing
 from gpulayer.model.ids import JobId, NodeId, ReplicaId, TokenId
@@ -439,6 +440,11 @@ class Job(Struct, frozen=True, kw_only=True):
     spent_budget: LowBudget | None = None
     """While it is set, only replicas that have run before are placed (core/cluster/scheduling/gpu_budgets.py)."""
     reported: StoredResults | None = None
+
+    @property
+    def principal(self) -> Principal:
+        """Who has submitted it, or has been given it since."""
+        return Principal(owner=self.owner, user=self.spec.requirements.user, agent=self.agent)
 
     @property
     def is_placeholder(self) -> bool:
