@@ -17,9 +17,9 @@ _INHERITED_LISTS = ("secrets", "volumes", "weights")
 
 def is_sibling(own: Job, other: Job) -> bool:
     """Return whether `other` is a batch job with the same owner and Unix account, and any agent that `own` has."""
+    # Unlike its owner, a job without an account cannot reach the jobs that have one.
     has_same_account = other.spec.requirements.user == own.spec.requirements.user
-    is_within_reach = other.owner == own.owner and own.agent in (None, other.agent)
-    return other.spec.kind == "batch" and is_within_reach and has_same_account
+    return other.spec.kind == "batch" and own.principal.owns(other.principal) and has_same_account
 
 
 def as_submitted_by(parent: JobSpec, spec: JobSpec, *, has_account: bool) -> JobSpec:

@@ -102,12 +102,13 @@ def _runs_of(state: ClusterState, job: Job) -> list[Job]:
 
 def _has_same_command(other: Job, job: Job) -> bool:
     """Return whether `other` is an earlier array with the same name, owner, account and command."""
-    is_alike = (other.name, other.owner) == (job.name, job.owner) and None not in (other.tasks, job.tasks)
+    is_alike = other.name == job.name and None not in (other.tasks, job.tasks)
+    if not is_alike or other.submitted_at_index >= job.submitted_at_index:
+        return False
     # A person may complete their agent's sweep with `job rerun`. Any other sweep of an agent is its own work.
     is_rerun = job.first_run is not None and job.first_run == (other.first_run or other.id)
-    if other.agent != job.agent and not (is_rerun and job.agent is None):
-        return False
-    if not is_alike or other.submitted_at_index >= job.submitted_at_index:
+    completes_it = is_rerun and job.principal.owns(other.principal)
+    if not (completes_it or job.principal.is_same(other.principal)):
         return False
     # A client before release 0.7.0 has recorded no variables, and a sweep may span the upgrade.
     shells = {each.spec.code.variables for each in (other, job) if each.spec.code is not None} - {None}

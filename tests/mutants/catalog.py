@@ -38,7 +38,7 @@ GUARDS = (
     Mutant(
         name="job-reaches-another-owners-jobs",
         file="core/job_rights.py",
-        old="other.owner == own.owner and ",
+        old="own.principal.owns(other.principal) and ",
         new="",
         test="cli/sbatch/test_job_socket.py::test_a_job_reaches_only_the_batch_jobs_of_its_owner_and_passes_on_only_what_it_has",
         fails_at="== [job.id, sibling.id]",

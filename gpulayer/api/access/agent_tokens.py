@@ -74,7 +74,7 @@ def agent_json(node: NodeFacade, id: TokenId | None) -> AgentJson | None:
 def key_of_agent(state: ClusterState, caller: Caller, rules: KeyRules, job_name: str | None) -> KeyRules:
     """An agent's key opens its own services, and models. It never opens its person's notebook."""
     job = state.live_job_named(job_name or "")
-    if job is not None and job.agent == caller.agent:
+    if job is not None and caller.owns(job):
         return rules
     if rules.manages or (job_name and (job is None or not job.spec.models)):
         message = "an agent's key can open models, but any other service and any management path only if it is its own"

@@ -79,7 +79,7 @@ async def _plan(request: Request, reader: DescriptionReader, label: str, model: 
     # The owner's token opens a gated repository, as it will when the nodes fetch it.
     as_owner = Caller(role="submit" if user is None else "user", name=owner)
     if any(
-        is_job_path(resolve_model(reader.state, source.model, owner, user, may_clash=True))
+        is_job_path(resolve_model(reader.state, source.model, as_owner.principal, may_clash=True))
         for source in (body, *body.lora)
     ):
         raise cannot_wait()

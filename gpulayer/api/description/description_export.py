@@ -11,6 +11,7 @@ from starlette.requests import Request
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.core.cluster.description.description import Change, Kind, Value, is_paused, value_of
+from gpulayer.model.access.principal import submitter_of
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.schedule import Schedule
 from gpulayer.model.scheduling.owner_limits import EVERYONE
@@ -38,7 +39,11 @@ async def export(request: Request) -> DescriptionJson:
         *(("services", job.id, job.owner, job.spec) for job in jobs if job.spec.kind == "service" and not job.stopping),
         *(("schedules", key, each.owner, each.spec) for key, each in sorted(state.schedules.items())),
     ]
-    owned = [each for each in owned if caller.user in (None, each[3].requirements.user)]
+    owned = [
+        (kind, id, owner, spec)
+        for kind, id, owner, spec in owned
+        if caller.may_enter_jobs_of(submitter_of(spec, owner))
+    ]
     uses = Counter((kind, spec.name) for kind, _, _, spec in owned)
     for kind, id, owner, spec in owned:
         label = spec.name if uses[kind, spec.name] == 1 else f"{spec.name}@{owner}"

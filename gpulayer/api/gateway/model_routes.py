@@ -50,7 +50,7 @@ async def routes(request: Request, query: _ListQuery) -> RoutesJson:
     resolver = resolver_of(state)
     names = sorted(state.routes)
     if query.job:
-        job = resolve_job(state, query.job, caller_of_request(request).name)
+        job = resolve_job(state, query.job, caller_of_request(request).principal)
         names = [name for name in names if any(leaf.job == job.id for leaf in resolver.leaves(name))]
     # An alias has nothing to compare, but a URL has its figures nowhere else.
     compared = [name for name in names if len(resolver.all_leaves(name)) > 1 or resolver.leaves_cluster(name)]

@@ -7,6 +7,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from starlette.requests import Request
 
 from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.access import principal_in
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ClusterView, caller_of_request, views_of
@@ -81,7 +82,7 @@ async def job_url(request: Request, query: _Query) -> UrlJson:
 
 async def _from_leader(current: ClusterView, text: str, caller: Caller, replica: int | None) -> _Service:
     if current.node.cluster.leads:
-        job = resolve_job(current.state, text, caller.name, caller.agent)
+        job = resolve_job(current.state, text, caller.principal)
         status = full_status(current.view(job), job.spec, sandboxes={}, last_lines={})
         if caller.may_enter(job) and is_port_known(current.state, current.table, job):
             status["open_port"] = reason_to_json(port_warning(current.state, current.table, job))
@@ -98,8 +99,7 @@ async def _from_leader(current: ClusterView, text: str, caller: Caller, replica:
         known = current.state.jobs.get(JobId(status["id"]))  # only a node with the log has it
         if known is not None and not known.spec.port:
             hint = f"give it a port, which restarts it: gpulayer job update {name} --unset no-port --expose"
-        user = status.get("owner") if status.get("user_job") else None
-        if caller.role == "read" or not caller.may_enter_jobs_of(user, status.get("agent")):
+        if caller.role == "read" or not caller.may_enter_jobs_of(principal_in(status)):
             hint = f"ask its owner to {hint}"
         raise Refused(f"{name} is not exposed", hint=hint)
     if replica is not None and all(each["index"] != replica for each in status["replicas"]):

@@ -7,10 +7,12 @@ from gpulayer.api.http.operations import Operation
 from gpulayer.api.http.problems import no_such_path
 from gpulayer.core.job_rights import is_sibling
 from gpulayer.core.views.resolve import check_is_no_guess, check_sole_owner, job_of_model, resolve_job, resolve_number
+from gpulayer.model.access.principal import Precedence, Principal
 from gpulayer.model.access.standing import signed_in_person
 from gpulayer.model.errors import GpulayerError, PermissionDenied
 from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.state.cluster import ROLES, ClusterState, Job, Role
+from gpulayer.wire.api.jobs import JobStatusJson
 
 
 def check_role(caller: Caller | None, operation: Operation) -> None:
@@ -87,13 +89,14 @@ def job_for_caller(state: ClusterState, caller: Caller, operation: Operation, te
     somebody else's job, and the operation is only for their own. Raises InvalidRequest if the operation changes a
     job, and the name is that of several other owners' jobs.
     """
+    asker = caller.principal
     name, dot, replica = text.partition(".")
     is_replica = NAME_PATTERN.fullmatch(name) and replica.isdecimal()
-    if dot and not is_replica and (serving := job_of_model(state, text, caller.name)) is not None:
+    if dot and not is_replica and (serving := job_of_model(state, text, asker)) is not None:
         name, dot, replica = serving.id, "", ""  # a name such as qwen2.5-3b
     try:
-        numbered = resolve_number(state, name, caller.name)
-        job, task = numbered or (resolve_job(state, name, caller.name, caller.agent), None)
+        numbered = resolve_number(state, name, asker)
+        job, task = numbered or (resolve_job(state, name, asker), None)
     except GpulayerError:
         if caller.job is not None:
             raise
@@ -102,10 +105,18 @@ def job_for_caller(state: ClusterState, caller: Caller, operation: Operation, te
         _check_reach_of_job(state.jobs[caller.job.replica.job], operation, job)
     if operation.users == "own" and not caller.may_enter(job):
         raise not_own(caller, job.name, job.owner)
-    if operation.method != "GET" and job.owner != caller.name:
+    if operation.method != "GET" and asker.precedence_of(job.principal) is Precedence.OTHER_OWNER:
         check_sole_owner(state, name)
-        check_is_no_guess(state, name, job, caller.name)
+        check_is_no_guess(state, name, job, asker)
     return f"{job.id if task is None else f'{job.number}_{task}'}{dot}{replica}"
+
+
+def principal_in(status: JobStatusJson) -> Principal:
+    """Return whose a job is, on a node that has only the leader's response about it."""
+    owner = status.get("owner") or ""
+    return Principal(
+        owner=owner, user=status.get("owner") if status.get("user_job") else None, agent=status.get("agent")
+    )
 
 
 def _check_reach_of_job(own: Job, operation: Operation, job: Job) -> None:

@@ -63,11 +63,8 @@ class Caller(Struct, frozen=True, kw_only=True):
         return self.principal.owns(job.principal)
 
     def may_enter(self, job: Job) -> bool:
-        """Return whether the job's owner keeps this caller from nothing that its role allows.
+        """Return whether the job's owner keeps this caller from nothing that its role allows."""
+        return self.may_enter_jobs_of(job.principal)
 
-        The owner's name is not enough for a user: a job that they submitted with another role may run as the daemon.
-        """
-        return self.may_enter_jobs_of(job.spec.requirements.user, job.agent)
-
-    def may_enter_jobs_of(self, user: str | None, agent: str | None) -> bool:
-        return self.role != "consumer" and self.user in (None, user) and self.agent in (None, agent)
+    def may_enter_jobs_of(self, other: Principal) -> bool:
+        return self.role != "consumer" and self.principal.may_change(other)

@@ -33,6 +33,7 @@ from gpulayer.core.views.shared_files import shared_files
 from gpulayer.core.views.snapshots import snapshots_in_use, with_earlier_snapshots
 from gpulayer.model import ranges
 from gpulayer.model.access.owners import OWNER_PATTERN
+from gpulayer.model.access.principal import Precedence
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId
 from gpulayer.model.jobs.declarations import RERUN_OPTIONS
@@ -223,7 +224,7 @@ def _candidates(state: ClusterState, caller: Caller, body: PruneBody, earlier: S
     """Return the jobs that the caller means and may remove, before the filters."""
     listed = [job for job in state.jobs.values() if not job.is_live and caller.may_enter(job)]
     listed.sort(key=lambda job: job.submitted_at_index)
-    ended = [job for job in earlier if caller.may_enter_jobs_of(job.user, job.agent)]
+    ended = [job for job in earlier if caller.may_enter_jobs_of(job.principal)]
     ended += map(ended_job, listed)
     wanted = set[str]()
     if body.jobs is not None:
@@ -235,7 +236,7 @@ def _candidates(state: ClusterState, caller: Caller, body: PruneBody, earlier: S
 
     # A deletion cannot be undone, so a name or a number that happens to be a colleague's is not enough.
     given = set(body.jobs or ())
-    meant = [job for job in ended if job.id in given or (caller.name and job.owner == caller.name)]
+    meant = [job for job in ended if job.id in given or (caller.name and caller.principal.owns(job.principal))]
     unmatched = wanted - {key for job in meant for key in (job.id, job.name)}
     for job in ended:
         if job.id in unmatched or job.name in unmatched:
@@ -320,7 +321,7 @@ def _ids_and_names(state: ClusterState, caller: Caller, given: Sequence[str], en
     wanted = set(given)
     known = {key for job in ended for key in (job.id, job.name)}
     for text in wanted - known:
-        job = resolve_job(state, text, caller.name, caller.agent)
+        job = resolve_job(state, text, caller.principal)
         if not caller.may_enter(job):
             raise not_own(caller, job.name, job.owner)
         if job.is_live:
@@ -345,10 +346,10 @@ def _without_agents_namesakes(
 ) -> list[EndedJob]:
     """A name that a person has used themselves does not stand for their agent's jobs too."""
     jobs: list[Job | EndedJob] = [*state.jobs.values(), *named]
-    own_names = {job.name for job in jobs if (job.owner, job.agent) == (caller.name, caller.agent)}
-    shadowed = {
-        job.id for job in named if job.owner == caller.name and job.agent != caller.agent and job.name in own_names
-    }
+    asker = caller.principal
+    own_names = {job.name for job in jobs if asker.is_same(job.principal)}
+    of_agents = (job for job in named if asker.precedence_of(job.principal) is Precedence.OWN_AGENT)
+    shadowed = {job.id for job in of_agents if job.name in own_names}
     return [job for job in named if job.id in wanted or job.id not in shadowed]
 
 

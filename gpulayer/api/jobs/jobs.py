@@ -59,6 +59,7 @@ from gpulayer.core.views.status_types import JobView, ReplicaView
 from gpulayer.core.views.submit_notes import notes_on
 from gpulayer.core.weights.job_sources import records_failure
 from gpulayer.model import ids
+from gpulayer.model.access.principal import Principal
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.jobs.batch import COMPLETIONS_MAX
@@ -417,12 +418,10 @@ async def _status(
         _add_next_steps(status, is_model=bool(job.spec.models))
         if job.spec.is_exposed and is_port_known(current.state, current.table, job):
             status["open_port"] = reason_to_json(port_warning(current.state, current.table, job))
-    may_have_namesake = not job.is_live or job.agent != caller.agent
-    if (
-        is_latest_wanted
-        and may_have_namesake
-        and own_named(current.state, job.name, job.owner, caller.agent) is not job
-    ):
+    # The hints are commands for the job's owner, or for the agent that asks.
+    reader = Principal(owner=job.owner, agent=caller.agent)
+    may_have_namesake = not job.is_live or not reader.is_same(job.principal)
+    if is_latest_wanted and may_have_namesake and own_named(current.state, job.name, reader) is not job:
         _use_id_in_hints(status)
     return with_check_output(status) if caller.may_enter(job) else without_private(status)
 

@@ -21,6 +21,7 @@ from gpulayer.api.weights.weight_sets import with_pinned_weights
 from gpulayer.core.cluster.commands import RemoveSchedule, RunSchedule, SetSchedule, TimeSchedule
 from gpulayer.core.leader.jobs.timetable import next_due
 from gpulayer.core.placement.gpu_models import with_gpu_models
+from gpulayer.model.access.principal import submitter_of
 from gpulayer.model.errors import InvalidRequest, NotFound
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.schedule import Schedule
@@ -133,7 +134,7 @@ def _named(request: Request, query: _OwnerQuery) -> Schedule:
         raise NotFound(f"there is no schedule {shown(name)}", hint="see gpulayer schedule list")
     if len(named) > 1:
         raise InvalidRequest(f"{len(named)} owners have a schedule {name}", hint="choose one with --owner")
-    if caller.user not in (None, named[0].spec.requirements.user):
+    if not caller.may_enter_jobs_of(submitter_of(named[0].spec, named[0].owner)):
         raise not_own(caller, name, named[0].owner)
     return named[0]
 

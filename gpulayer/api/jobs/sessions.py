@@ -16,7 +16,7 @@ from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
-from gpulayer.api.http.access import not_own
+from gpulayer.api.http.access import not_own, principal_in
 from gpulayer.api.http.caller import ACTOR, Caller
 from gpulayer.api.http.handover import CHANNEL_HEADER
 from gpulayer.api.http.operations import Content, operation
@@ -31,6 +31,7 @@ from gpulayer.api.sessions.duplex import Duplex, RelayResponse, SessionResponse
 from gpulayer.api.sessions.streams import relay_streams
 from gpulayer.api.transfers.result_gathering import find_end, successful_attempts
 from gpulayer.core.views.resolve import check_replica, resolve_job
+from gpulayer.model.access.principal import Principal
 from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused, Unreachable
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId, program_name
 from gpulayer.model.jobs.batch import COMPLETIONS_MAX
@@ -128,10 +129,7 @@ class _FoundJob(Struct, frozen=True, kw_only=True):
 
     id: JobId
     name: str
-    owner: str | None
-    user: str | None
-    """The account that the job runs under, if it is a user's job."""
-    agent: str | None
+    principal: Principal
     replicas: dict[int, tuple[int, NodeId | None]]
     """The attempt and its node, by index."""
     is_array: bool = False
@@ -364,8 +362,8 @@ async def _locate(
         if recorded is None:
             raise
         job = recorded
-    if not caller.may_enter_jobs_of(job.user, job.agent):
-        raise not_own(caller, job.name, job.owner)
+    if not caller.may_enter_jobs_of(job.principal):
+        raise not_own(caller, job.name, job.principal.owner)
     if index is None:
         index = _default_replica(job, source)
     hint = f"see gpulayer job status {job.name}"
@@ -403,7 +401,7 @@ async def _job_from_leader(
 ) -> _FoundJob:
     workdir = None
     if current.node.cluster.leads:
-        job = resolve_job(current.state, text, caller.name, caller.agent)
+        job = resolve_job(current.state, text, caller.principal)
         # The status of an array lists only some of its tasks.
         also = () if index is None or job.tasks is None else (index,)
         for task in also:
@@ -421,9 +419,7 @@ async def _job_from_leader(
     return _FoundJob(
         id=JobId(status["id"]),
         name=status["name"],
-        owner=status.get("owner"),
-        user=status.get("owner") if status.get("user_job") else None,
-        agent=status.get("agent"),
+        principal=principal_in(status),
         replicas={each["index"]: (each["attempt"], node_ids.get(each["node"] or "")) for each in status["replicas"]},
         is_array=bool(status.get("tasks")),
         workdir=workdir,
@@ -447,9 +443,7 @@ def _job_from_records(current: ClusterView, text: str, caller: Caller) -> _Found
     return _FoundJob(
         id=known.id,
         name=known.name,
-        owner=None if stored is None else stored.owner,
-        user=None if stored is None else stored.spec.requirements.user,
-        agent=None if stored is None else stored.agent,
+        principal=Principal(owner="") if stored is None else stored.principal,
         replicas={index: (each.attempt, each.node.id) for index, each in known.replicas.items()},
     )
 

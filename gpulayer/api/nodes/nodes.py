@@ -16,6 +16,7 @@ from gpulayer.core.cluster.commands import BlockNode, CordonNode, DrainNode, Rem
 from gpulayer.core.cluster.nodes.outages import has_default_times
 from gpulayer.core.leader.nodes.node_loss import loss_commands, recorded_outcomes
 from gpulayer.core.views.resolve import resolve_gpu, resolve_node, resolve_replica
+from gpulayer.model.access.principal import Principal
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.replica import Reason
@@ -100,10 +101,10 @@ async def block(request: Request, body: BlockBody) -> NodeCareJson:
     reason = body.reason
     text = request.path_params["node"]
     current = view_of(request)
-    owner = caller_of_request(request).name
+    asker = caller_of_request(request).principal
     # Node names contain no dot, so this is a replica: JOB.N.
     is_replica = "." in text and text.rpartition(".")[2].isdecimal()  # otherwise a dot belongs to a host name
-    named, problem = _node_of_replica(current, text, owner) if is_replica else (_named(current.node, request), "")
+    named, problem = _node_of_replica(current, text, asker) if is_replica else (_named(current.node, request), "")
     gpu = resolve_gpu(current.state.nodes[named], gpu) if gpu else ""
     until_utc = current.node.cluster.time_utc() + seconds
     await current.node.cluster.propose(
@@ -112,9 +113,9 @@ async def block(request: Request, body: BlockBody) -> NodeCareJson:
     return _document(view_of(request), named, gpu)
 
 
-def _node_of_replica(current: ClusterView, text: str, owner: str) -> tuple[NodeId, str]:
+def _node_of_replica(current: ClusterView, text: str, asker: Principal) -> tuple[NodeId, str]:
     """Return a replica's current or last node, and a description of its problem."""
-    job, index = resolve_replica(current.state, text, owner)
+    job, index = resolve_replica(current.state, text, asker)
     # Search by index: scaling down can leave gaps.
     view = next(each for each in current.view(job, also=(index,)).replicas if each.index == index)
     if view.node_id is None or view.node_id not in current.state.nodes:

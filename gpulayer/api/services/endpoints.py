@@ -116,13 +116,13 @@ async def _watch(views: ViewFactory, job: JobId) -> AsyncIterator[Sequence[Item]
 
 def known_job_for(current: ClusterView, text: str, caller: Caller) -> KnownJob | None:
     """Find a job in the nodes' records, which name no owners. This node's log, if it has one, supplies those."""
-    own = own_named(current.state, text, caller.name, caller.agent) if caller.name else None
+    own = own_named(current.state, text, caller.principal) if caller.name else None
     return resolve_known_job(known_jobs(current.table), text if own is None else own.id)
 
 
 async def _resolve(current: ClusterView, text: str, caller: Caller, *, may_ask: bool) -> JobId:
     if current.node.cluster.leads:
-        return resolve_job(current.state, text, caller.name, caller.agent).id
+        return resolve_job(current.state, text, caller.principal).id
     known = known_job_for(current, text, caller)
     # Without a log, only the leader knows whether the caller has another job of this name.
     if known is not None and (known.id == text or current.node.cluster.has_log or current.table.leader is None):
@@ -134,7 +134,7 @@ async def _resolve(current: ClusterView, text: str, caller: Caller, *, may_ask: 
         return JobId((await ask_leader_about(current, text, caller=caller))["id"])
     except Unreachable as error:
         if current.node.cluster.leads:  # it won the election that the request waited for
-            return resolve_job(current.node.cluster.state, text, caller.name, caller.agent).id
+            return resolve_job(current.node.cluster.state, text, caller.principal).id
         if known is not None:
             return known.id
         raise Unreachable(

@@ -204,17 +204,15 @@ def _with_job_ids(state: ClusterState, caller: Caller, body: ModelPlanRequestBod
     """Tie each JOB:PATH to the job that has the name now, and name the adapters among them."""
     adapters = []
     for adapter in body.lora:
-        model = resolve_model(state, adapter.model, caller.name, caller.user, caller.agent)
+        model = resolve_model(state, adapter.model, caller.principal)
         if is_job_path(model):
             adapter = ModelSource(model, adapter.name or default_name(state, model))
         adapters.append(adapter)
     options = dict(body.options)
     weights = _given({"weights": options.get("weights")}).requirements.weights
     if any(map(is_job_path, weights)):
-        options["weights"] = [
-            resolve_source(state, reference, caller.name, caller.user, caller.agent) for reference in weights
-        ]
-    model = resolve_model(state, body.model, caller.name, caller.user, caller.agent)
+        options["weights"] = [resolve_source(state, reference, caller.principal) for reference in weights]
+    model = resolve_model(state, body.model, caller.principal)
     return replace(body, model=model, lora=tuple(adapters), options=options)
 
 

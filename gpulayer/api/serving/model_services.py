@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from gpulayer.api.http.caller import Caller
 from gpulayer.core.cluster.applied import Rejected, error_of, namesake_of
 from gpulayer.core.cluster.jobs.submission import admitted
+from gpulayer.model.access.principal import Precedence
 from gpulayer.model.errors import NotFound, PermissionDenied, Refused
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
@@ -60,7 +61,7 @@ def notes_on_access(job: Job, kept: Mapping[str, object]) -> list[str]:
 def _is_own(job: Job, caller: Caller) -> bool:
     # A job that its owner has submitted with another role runs under another account.
     # An agent's model ends with its token, so it cannot stand for the one that its person asks for.
-    return (job.owner, job.agent) == (caller.name, caller.agent) and job.spec.requirements.user == caller.user
+    return job.principal == caller.principal
 
 
 def service_for(state: ClusterState, caller: Caller, spec: JobSpec, *, is_named: bool) -> Job | None:
@@ -108,11 +109,13 @@ def _check_not_in_the_way(
         raise Refused(f"the earlier job {other.name} is still stopping", hint=hint, code="job_stopping")
     whose = "your job" if _is_own(other, caller) else f"{other.owner or 'another owner'}'s job"
     how_to_update = ""
-    if other.agent not in (None, caller.agent):
+    precedence = caller.principal.precedence_of(other.principal)
+    is_callers = precedence is Precedence.SELF
+    if other.agent is not None and not is_callers:
         whose = f"an agent of {other.owner}, in the job"
-    if other.agent != caller.agent and caller.owns(other):
+    if precedence is Precedence.OWN_AGENT:
         how_to_update = f"it ends with the agent's token, so cancel {other.name} first to keep the model; "
-    elif other.agent != caller.agent and shared is not None:
+    elif (other.agent or caller.agent) and not is_callers and shared is not None:
         how_to_update = f"a job can call it with --uses {shared}; "
     if caller.role == "admin" and other.owner not in ("", caller.name) and is_served_model(other.spec):
         how_to_update = f"to change that job, use --owner {other.owner} --name {other.name}; "

@@ -49,8 +49,8 @@ class PlanRequest(Struct, frozen=True):
 
 
 def plan_here(node: NodeFacade, asked: PlanRequest) -> CollectionPlan:
-    job = resolve_job(node.cluster.state, asked.job, asked.owner, asked.agent)
     caller = Caller(role="submit" if asked.user is None else "user", name=asked.user or asked.owner, agent=asked.agent)
+    job = resolve_job(node.cluster.state, asked.job, caller.principal)
     if not caller.may_enter(job):
         raise not_own(caller, job.name, job.owner)
     state = node.cluster.state

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from gpulayer.core.views.resolve import job_of_model
 from gpulayer.files.serving.gguf_choice import is_projector, quantization_of
+from gpulayer.model.access.principal import Principal
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.serving.ollama_names import find_gguf
 from gpulayer.model.serving.plan_record import engine_of
@@ -40,7 +41,7 @@ def _is_quantization(reference: Reference, name: str) -> bool:
 
 def _weights_of_model(state: ClusterState, name: str, owner: str) -> tuple[str, ...]:
     """Only a model's job knows a name from --model. Its weights are the model, then the adapters, then the engine."""
-    job = job_of_model(state, name, owner)
+    job = job_of_model(state, name, Principal(owner=owner))
     if job is None or job.owner != owner:
         return ()
     # A service with a GGUF adapter is named after the adapter, and that name must not delete the base model.

@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from gpulayer.core.cluster.commands import Placement
 from gpulayer.model.access.owners import share_names
+from gpulayer.model.access.principal import submitter_of
 from gpulayer.model.errors import BY_CODE, GpulayerError, InvalidRequest, NotFound, Refused
 from gpulayer.model.ids import JobId, TokenId
 from gpulayer.model.jobs.job import JobSpec
@@ -110,7 +111,7 @@ def may_share_name(spec: JobSpec, agent: TokenId | None, other: Job) -> bool:
 
 def has_rights_over(wanted: JobSpec, other: JobSpec) -> bool:
     """Return whether a caller who asks for `wanted` may change `other`, and so can follow a hint to do that."""
-    return wanted.requirements.user in (None, other.requirements.user)
+    return submitter_of(wanted, owner="").may_change(submitter_of(other, owner=""))
 
 
 def name_in_use(state: ClusterState, spec: JobSpec, owner: str, agent: TokenId | None = None) -> Rejected | None:
@@ -119,7 +120,7 @@ def name_in_use(state: ClusterState, spec: JobSpec, owner: str, agent: TokenId |
     if namesake is None:
         return None
     user = namesake.spec.requirements.user
-    if user is not None or agent not in (None, namesake.agent) or not has_rights_over(spec, namesake.spec):
+    if user is not None or not submitter_of(spec, owner, agent).may_change(namesake.principal):
         message = f"name {namesake.name} is already used by job {namesake.id} of {user or namesake.owner or 'nobody'}"
         hint = "choose another --name, or wait until that job has ended"
         return Rejected(code="refused", message=message, hint=hint, field="name")

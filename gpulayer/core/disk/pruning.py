@@ -6,6 +6,7 @@ from typing import Literal
 
 from msgspec import Struct
 
+from gpulayer.model.access.principal import Principal
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.state.cluster import Job
 
@@ -22,6 +23,10 @@ class EndedJob(Struct, frozen=True, kw_only=True):
     reuse: str | None
     snapshot: str | None = None
     agent: str | None = None
+
+    @property
+    def principal(self) -> Principal:
+        return Principal(owner=self.owner, user=self.user, agent=self.agent)
 
 
 class FilesQuery(Struct, frozen=True):

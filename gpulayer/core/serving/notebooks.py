@@ -16,6 +16,7 @@ from hashlib import sha256
 
 from gpulayer.core.serving.environments import JUPYTERLAB
 from gpulayer.core.views.addresses import http_url
+from gpulayer.model.access.principal import Principal
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NAME_PATTERN, JobId, TokenId
 from gpulayer.model.serving.gateway import GatewayFacts
@@ -76,7 +77,7 @@ def notebook_of(state: ClusterState, owner: str, user: str | None) -> Job | None
     if job.owner != owner:
         message = f"the name {name} is used by job {job.id} of {job.owner or 'another owner'}"
         raise Refused(message, hint="ask its owner or an admin to cancel that job", code="name_in_use")
-    if user not in (None, job.spec.requirements.user):
+    if not Principal(owner=owner, user=user).may_change(job.principal):
         message = f"{name} was started with another role, and does not run under your account"
         raise Refused(message, hint="ask an admin to copy its files and to cancel it", code="name_in_use")
     if not is_notebook(job):

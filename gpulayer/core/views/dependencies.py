@@ -7,6 +7,7 @@ import posixpath
 from msgspec.structs import replace
 
 from gpulayer.core.views.resolve import check_is_no_guess, dependencies_of_rerun, resolve_job
+from gpulayer.model.access.principal import submitter_of
 from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.inputs import Input
@@ -18,21 +19,20 @@ from gpulayer.model.trees.job_paths import is_job_path, parse_job_path
 
 def with_dependency_ids(state: ClusterState, spec: JobSpec, owner: str, agent: str | None = None) -> JobSpec:
     """Replace each JOB[:PATH] with the job's id, and add the paths to `inputs`."""
+    asker = submitter_of(spec, owner, agent)
     inputs = set(spec.inputs)
     ids = {}
     for text in spec.dependencies:
         name, _, path = text.partition(":")
-        ids[text] = (job := resolve_job(state, name, owner, agent)).id
+        ids[text] = (job := resolve_job(state, name, asker)).id
         if path:
-            check_is_no_guess(state, name, job, owner)
+            check_is_no_guess(state, name, job, asker)
             inputs.add(Input(name=job.name, path=posixpath.normpath(path), job=job.id))
     by_name: dict[str, JobId] = {}
     for each in sorted(inputs):
-        if spec.requirements.user not in (None, state.jobs[each.job].spec.requirements.user):
-            message = f"after: the role user can read the files of its own jobs only, and {each.name} is not one"
-            raise PermissionDenied(message, hint="omit the path to wait for the job", field="after")
-        if agent not in (None, state.jobs[each.job].agent):
-            message = f"after: an agent can read the files of its own jobs only, and {each.name} is not one"
+        if not asker.may_change(state.jobs[each.job].principal):
+            who = "the role user" if agent is None else "an agent"
+            message = f"after: {who} can read the files of its own jobs only, and {each.name} is not one"
             raise PermissionDenied(message, hint="omit the path to wait for the job", field="after")
         if by_name.setdefault(each.name, each.job) != each.job:
             raise InvalidRequest(f"two jobs with paths are named {each.name}", hint="take files from one of them")

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from difflib import get_close_matches
 
+from msgspec.structs import replace
+
 from gpulayer.model.access.owners import USER_PATTERN
+from gpulayer.model.access.principal import ANYBODY, Precedence, Principal
 from gpulayer.model.errors import InvalidRequest, NotFound
 from gpulayer.model.ids import JobId, NodeId, name_from_host
 from gpulayer.model.jobs.job_numbers import TASK_NUMBER, find_number, parse_number
@@ -19,8 +22,8 @@ CANDIDATES_SHOWN = 5
 NEAR_NAMES_MAX = 500
 
 
-def resolve_job(state: ClusterState, text: str, owner: str = "", agent: str | None = None) -> Job:
-    """Return the job that `text` names when `owner`, or that agent of theirs, uses it.
+def resolve_job(state: ClusterState, text: str, asker: Principal = ANYBODY) -> Job:
+    """Return the job that `text` names when `asker` uses it.
 
     Tries an id, a name or a number, then a prefix of an id or of a live job's name, and then the name of a model from
     `serve`. At each step the owner's jobs come first, even ended ones. Raises InvalidRequest for an ambiguous prefix or
@@ -28,23 +31,23 @@ def resolve_job(state: ClusterState, text: str, owner: str = "", agent: str | No
     """
     if not text:
         raise InvalidRequest("no job specified", hint="give a job name or id; see `gpulayer job list`")
-    if (by_number := resolve_number(state, text, owner)) is not None:
+    if (by_number := resolve_number(state, text, asker)) is not None:
         job, index = by_number
         if index is not None:
             message = f"{text} is task {index} of the array {job.name}, and a whole job is needed here"
             hint = f"the array is {job.number}; gpulayer job stop {job.number}_{index} cancels only that task"
             raise InvalidRequest(message, hint=hint, code=TASK_NUMBER)
         return job
-    found = state.jobs.get(JobId(text)) or (own_named(state, text, owner, agent) if owner else None)
+    found = state.jobs.get(JobId(text)) or (own_named(state, text, asker) if asker.owner else None)
     if found is None and state.live_job_named(text) is None:
         check_sole_owner(state, text)
     if (found := found or newest_named(state, text)) is not None:
         return found
-    begun = _beginning_with(state, text, owner, agent)
+    begun = _beginning_with(state, text, asker)
     if len(begun) == 1 and not _is_numbered_otherwise(text, begun[0].name):
         return begun[0]
     # A handler names no owner, and must find only what the check of its caller's rights has found.
-    if owner and (serving := job_of_model(state, text, owner)) is not None:
+    if asker.owner and (serving := job_of_model(state, text, asker)) is not None:
         return serving
     if len(begun) > 1:
         raise InvalidRequest(
@@ -53,20 +56,26 @@ def resolve_job(state: ClusterState, text: str, owner: str = "", agent: str | No
     raise NotFound(f"job {text!r} not found", hint=_near(state, text))
 
 
-def _beginning_with(state: ClusterState, prefix: str, owner: str, agent: str | None) -> list[Job]:
-    """Return the matches that the caller has submitted, or else the owner's, or else everyone's."""
-    matches = [
+def closest_to(asker: Principal, jobs: Iterable[Job]) -> list[Job]:
+    """Return those of the jobs that `asker` has submitted, or else those with the same owner, or else all."""
+    if not asker.owner:
+        return list(jobs)
+    ranked = [(asker.precedence_of(job.principal), job) for job in jobs]
+    highest = max((precedence for precedence, _ in ranked), default=None)
+    return [job for precedence, job in ranked if precedence == highest]
+
+
+def _beginning_with(state: ClusterState, prefix: str, asker: Principal) -> list[Job]:
+    matches = (
         job for job in state.jobs.values() if job.id.startswith(prefix) or (job.is_live and job.name.startswith(prefix))
-    ]
-    of_owner = [job for job in matches if owner and job.owner == owner]
-    of_caller = [job for job in of_owner if job.agent == agent]
-    return of_caller or of_owner or matches
+    )
+    return closest_to(asker, matches)
 
 
-def job_of_model(state: ClusterState, model: str, owner: str) -> Job | None:
-    """Return the job for which `serve` has printed this name: the owner's before others, and a live or newer one."""
-    jobs = [job for job in state.jobs.values() if model in job.spec.models and _planned_model(job) == model]
-    jobs = [job for job in jobs if job.owner == owner] or jobs
+def job_of_model(state: ClusterState, model: str, asker: Principal) -> Job | None:
+    """Return the job for which `serve` has printed this name: the asker's before others, and a live or newer one."""
+    serving = (job for job in state.jobs.values() if model in job.spec.models and _planned_model(job) == model)
+    jobs = closest_to(asker, serving)
     if len({job.owner for job in jobs}) != 1:
         return None
     return max(jobs, key=lambda job: (job.is_live, job.submitted_at_utc))
@@ -77,13 +86,15 @@ def _planned_model(job: Job) -> str | None:
     return None if record is None else record.model
 
 
-def resolve_number(state: ClusterState, text: str, owner: str = "") -> tuple[Job, int | None] | None:
+def resolve_number(state: ClusterState, text: str, asker: Principal = ANYBODY) -> tuple[Job, int | None] | None:
     """Return the job, and the task if any, that NUMBER or NUMBER_I names. A name of only digits takes precedence."""
     if (parsed := parse_number(text)) is None or (found := find_number(state, *parsed)) is None:
         return None
-    is_own = bool(owner) and found[0].owner == owner
-    is_name = state.live_jobs_named(text) or newest_named(state, text)
-    return None if is_name and (not is_own or newest_named(state, text, {owner})) else found
+    if newest_named(state, text) is None and not state.live_jobs_named(text):
+        return found
+    # Another owner's job takes no number away from one's own job.
+    is_own = bool(asker.owner) and asker.precedence_of(found[0].principal) is not Precedence.OTHER_OWNER
+    return found if is_own and own_named(state, text, asker) is None else None
 
 
 def check_sole_owner(state: ClusterState, name: str) -> None:
@@ -92,20 +103,25 @@ def check_sole_owner(state: ClusterState, name: str) -> None:
         raise _several_owners(name, named)
 
 
-def check_is_no_guess(state: ClusterState, text: str, job: Job, caller: str) -> None:
+def check_is_no_guess(state: ClusterState, text: str, job: Job, asker: Principal) -> None:
     """Raise InvalidRequest if `text` has found an ended job only because it is the newest of several other people's.
 
     That is good enough for a status, which shows the owner, but not for a change or an input.
     """
-    if job.is_live or job.owner == caller or job.name != text:
-        return
+    if job.name == text and (clash := name_clash(state, job, asker)) is not None:
+        raise clash
+
+
+def name_clash(state: ClusterState, job: Job, asker: Principal) -> InvalidRequest | None:
+    """Return an error if the job is another owner's and has ended, and several people have a job of its name."""
+    if job.is_live or asker.precedence_of(job.principal) is not Precedence.OTHER_OWNER:
+        return None
     named = sorted(
-        (each for each in state.jobs.values() if each.name == text), key=lambda each: each.submitted_at_index
+        (each for each in state.jobs.values() if each.name == job.name), key=lambda each: each.submitted_at_index
     )
     # A token without a user is its own owner, so a script that has got a new token is not a second person.
     newest = {each.owner: each for each in named if USER_PATTERN.fullmatch(each.owner)}
-    if len(newest) > 1:
-        raise _several_owners(text, list(newest.values()))
+    return _several_owners(job.name, list(newest.values())) if len(newest) > 1 else None
 
 
 def _several_owners(name: str, jobs: Sequence[Job]) -> InvalidRequest:
@@ -113,22 +129,25 @@ def _several_owners(name: str, jobs: Sequence[Job]) -> InvalidRequest:
     return InvalidRequest(f"{len(jobs)} owners have a job named {name}: {shown}", hint="give the id")
 
 
-def own_named(state: ClusterState, name: str, owner: str, agent: str | None) -> Job | None:
-    """Return the owner's newest job with this name. The caller's own submission comes first, even an ended one."""
+def own_named(state: ClusterState, name: str, asker: Principal) -> Job | None:
+    """Return the newest job with this name and the asker's owner. The asker's own comes first, even an ended one."""
     for job in state.live_jobs_named(name):
-        if (job.owner, job.agent) == (owner, agent):
+        if asker.is_same(job.principal):
             return job
-    named = (job for job in state.jobs.values() if job.name == name and job.owner == owner)
-    return max(named, key=lambda job: (job.agent == agent, job.is_live, job.submitted_at_index, job.id), default=None)
+    named = (job for job in state.jobs.values() if job.name == name and job.owner == asker.owner)
+    return max(named, key=lambda job: (asker.precedence_of(job.principal), *_recency(job)), default=None)
 
 
-def newest_named(state: ClusterState, name: str, owners: Container[str] | None = None) -> Job | None:
-    """Return the newest job with this name, among those of `owners` if they are given. A live job is the newest."""
-    own = (job for job in state.live_jobs_named(name) if owners is None or job.owner in owners)
-    if (live := state.live_job_named(name) if owners is None else next(own, None)) is not None:
+def newest_named(state: ClusterState, name: str) -> Job | None:
+    """Return the newest job with this name, of any owner. A live job is the newest."""
+    if (live := state.live_job_named(name)) is not None:
         return live
-    named = (job for job in state.jobs.values() if job.name == name and (owners is None or job.owner in owners))
+    named = (job for job in state.jobs.values() if job.name == name)
     return max(named, key=lambda job: (job.submitted_at_index, job.id), default=None)
+
+
+def _recency(job: Job) -> tuple[bool, int, str]:
+    return job.is_live, job.submitted_at_index, job.id
 
 
 def dependencies_of_rerun(state: ClusterState, job: Job, ids: tuple[str, ...], owner: str) -> tuple[str, ...]:
@@ -147,19 +166,22 @@ def dependencies_of_rerun(state: ClusterState, job: Job, ids: tuple[str, ...], o
         elif first is not None:
             found.add(_latest_run(state, first, owner).id)
         elif id in awaited:
-            if (latest := _newest_of(state, awaited[id], {job.owner, owner}, job.agent)) is None:
+            if (latest := _newest_of(state, awaited[id], job.principal, owner)) is None:
                 raise NotFound(f"after: job {awaited[id]} has been removed", hint="submit it again", field="after")
             found.add(latest.id)
     return tuple(sorted(found))
 
 
-def _newest_of(state: ClusterState, name: str, owners: Container[str], agent: str | None) -> Job | None:
-    named = (job for job in state.jobs.values() if job.name == name and job.owner in owners and job.agent == agent)
-    return max(named, key=lambda job: (job.is_live, job.submitted_at_index, job.id), default=None)
+def _newest_of(state: ClusterState, name: str, submitter: Principal, later_owner: str) -> Job | None:
+    """`later_owner` is the owner of the reruns. It differs from the submitter only for a job without an owner."""
+    later = replace(submitter, owner=later_owner)
+    named = (job for job in state.jobs.values() if job.name == name)
+    runs = (job for job in named if submitter.is_same(job.principal) or later.is_same(job.principal))
+    return max(runs, key=_recency, default=None)
 
 
 def _latest_run(state: ClusterState, first: Job, owner: str) -> Job:
-    namesake = _newest_of(state, first.name, {first.owner, first.owner or owner}, first.agent) or first
+    namesake = _newest_of(state, first.name, first.principal, first.owner or owner) or first
     if first.agent is None:
         return namesake
     # The person may have rerun their agent's job.
@@ -171,12 +193,14 @@ def _latest_rerun(state: ClusterState, job: Job) -> Job:
     return max(reruns, key=lambda each: each.submitted_at_index, default=job)
 
 
-def resolve_replica(state: ClusterState, text: str, owner: str = "", *, also_past: bool = False) -> tuple[Job, int]:
+def resolve_replica(
+    state: ClusterState, text: str, asker: Principal = ANYBODY, *, also_past: bool = False
+) -> tuple[Job, int]:
     """Return the job and replica index for `JOB.2`. `also_past` includes replicas removed by a scale-down."""
     job_text, dot, index_text = text.rpartition(".")
     if not dot or not index_text.isascii() or not index_text.isdecimal() or len(index_text) > 6:
         raise InvalidRequest(f"{text!r} is not a replica name", hint="use JOB.N, such as web.0")
-    job = resolve_job(state, job_text, owner)
+    job = resolve_job(state, job_text, asker)
     index = int(index_text)
     check_replica(job, index, also_past=also_past)
     return job, index

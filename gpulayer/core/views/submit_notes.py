@@ -23,7 +23,7 @@ def notes_on(state: ClusterState, job: Job, asked_name: str) -> Iterator[str]:
         yield f"the same command is still {doing} as {twin.name} ({twin.id}); {undo}"
     for called in job.spec.used_models:
         model = state.jobs.get(called.job)
-        if model is not None and model.agent not in (None, job.agent):
+        if model is not None and model.agent is not None and not job.principal.is_same(model.principal):
             yield f"{called.name} is served by an agent, which may change or cancel it, and ends with the agent's token"
     if not job.spec.requirements.gpus_milli:
         return
@@ -47,14 +47,10 @@ def _earlier_twin(state: ClusterState, job: Job, asked_name: str) -> Job | None:
     first = max(2, own - NAMES_SEARCHED // 2)
     for name in (asked_name, *(f"{asked_name}-{number}" for number in range(first, first + NAMES_SEARCHED))):
         for other in state.live_jobs_named(name):
-            is_candidate = other.id != job.id and other.stopping is None and _submitter(other) == _submitter(job)
+            is_candidate = other.id != job.id and other.stopping is None and other.principal == job.principal
             if is_candidate and _work(other.spec) == _work(job.spec):
                 return other
     return None
-
-
-def _submitter(job: Job) -> tuple[object, ...]:
-    return job.owner, job.agent, job.spec.requirements.user
 
 
 def _work(spec: JobSpec) -> tuple[object, ...]:

@@ -11,8 +11,9 @@ from gpulayer.core.cluster.jobs.dependencies import earlier_users
 from gpulayer.core.cluster.weights import missing_updates
 from gpulayer.core.cluster.weights.source_jobs import outcome_for
 from gpulayer.core.results import plan_of
-from gpulayer.core.views.resolve import check_is_no_guess, newest_named, resolve_job, resolve_number
+from gpulayer.core.views.resolve import check_is_no_guess, newest_named, own_named, resolve_job, resolve_number
 from gpulayer.model import ranges
+from gpulayer.model.access.principal import Principal, submitter_of
 from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec, git_state_of
@@ -29,23 +30,21 @@ from gpulayer.model.units import format_duration
 _CLOCK_SLACK_SECONDS = 2.0
 
 
-def resolve_source(state: ClusterState, reference: str, owner: str, user: str | None, agent: str | None = None) -> str:
+def resolve_source(state: ClusterState, reference: str, asker: Principal) -> str:
     """Return a job:// reference with the job's id, and any other as it is. Raises GpulayerError."""
     if not is_job_path(reference):
         return reference
     path = parse_job_path(reference)
     shown = path.shown(path.job)
-    if not _names_a_job(state, path, owner):
+    if not _names_a_job(state, path, asker):
         hint = "see gpulayer job list --all; begin a local path with ./"
         raise NotFound(f"{shown}: no job is named {path.job}", hint=hint, field="weights")
-    job = resolve_job(state, path.job, owner, agent)
-    check_is_no_guess(state, path.job, job, owner)
-    if agent not in (None, job.agent):
-        message = f"{shown}: an agent can read the files of its own jobs only, and {job.name} is not one"
-        raise PermissionDenied(message, hint="name a job of this token", field="weights")
-    if user not in (None, job.spec.requirements.user):
-        message = f"{shown}: the role user can read the files of its own jobs only, and {job.name} is not one"
-        raise PermissionDenied(message, hint="name a job of your own", field="weights")
+    job = resolve_job(state, path.job, asker)
+    check_is_no_guess(state, path.job, job, asker)
+    if not asker.may_change(job.principal):
+        who, whose = ("the role user", "your own") if asker.agent is None else ("an agent", "this token")
+        message = f"{shown}: {who} can read the files of its own jobs only, and {job.name} is not one"
+        raise PermissionDenied(message, hint=f"name a job of {whose}", field="weights")
     if job.spec.kind != "batch":
         raise Refused(f"{shown}: {job.name} is a service, so it has no results", hint="name a batch job")
     indices = job.spec.task_indices or (0, job.spec.replicas)
@@ -82,9 +81,9 @@ def records_failure(state: ClusterState, spec: JobSpec, model: Job | None = None
     return state.feature_level >= missing_updates.LEVEL and waiting_request(spec) is not None and not has_other_update
 
 
-def _names_a_job(state: ClusterState, path: JobPath, owner: str) -> bool:
+def _names_a_job(state: ClusterState, path: JobPath, asker: Principal) -> bool:
     """A prefix does not count, because the text may be a mistyped path or model."""
-    return bool(path.job in state.jobs or newest_named(state, path.job) or resolve_number(state, path.job, owner))
+    return bool(path.job in state.jobs or newest_named(state, path.job) or resolve_number(state, path.job, asker))
 
 
 def resolve_sources(
@@ -93,28 +92,27 @@ def resolve_sources(
     needs = spec.requirements
     if not needs.has_job_paths:
         return spec
-    weights = tuple(resolve_source(state, reference, owner, needs.user, agent) for reference in needs.weights)
+    asker = submitter_of(spec, owner, agent)
+    weights = tuple(resolve_source(state, reference, asker) for reference in needs.weights)
     if not may_have_failed:
         require_no_failed_source(state, weights)
     return replace(spec, requirements=replace(needs, weights=weights))
 
 
-def resolve_model(
-    state: ClusterState, text: str, owner: str, user: str | None, agent: str | None = None, *, may_clash: bool = False
-) -> str:
+def resolve_model(state: ClusterState, text: str, asker: Principal, *, may_clash: bool = False) -> str:
     """Like `resolve_source`, for the argument of `serve`, in which A:B may also be a name in Ollama's library."""
     if not has_short_form(text):
-        return resolve_source(state, text, owner, user, agent)
+        return resolve_source(state, text, asker)
     path = parse_job_path(text)
     try:
         name = parse_model_name(text)
     except InvalidRequest as error:
-        if _names_a_job(state, path, owner):
-            return resolve_source(state, path.reference, owner, user, agent)
+        if _names_a_job(state, path, asker):
+            return resolve_source(state, path.reference, asker)
         hint = f"for a job's files, see gpulayer job list --all; for a model, {error.hint}"
         raise InvalidRequest(f"{error.message}, and no job is named {path.job}", hint=hint, field="model") from None
     # Neither another owner's job nor a service takes a model's name away.
-    own = newest_named(state, text.partition(":")[0], {owner})
+    own = own_named(state, text.partition(":")[0], asker)
     if own is not None and own.spec.kind == "batch" and not may_clash:
         hint = f"use {own.name}:./{path.path} for the job's files, or {name._replace(alias='')} for the model"
         raise Refused(f"{text} is both a name in Ollama's library and a path of your job {own.name}", hint=hint)

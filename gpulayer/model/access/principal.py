@@ -19,6 +19,8 @@ from enum import IntEnum
 
 from msgspec import Struct
 
+from gpulayer.model.jobs.job import JobSpec
+
 
 class Precedence(IntEnum):
     """How close a job is to a principal. The highest comes first."""
@@ -67,6 +69,11 @@ class Principal(Struct, frozen=True, kw_only=True, gc=False):
     def owns(self, other: Principal) -> bool:
         """Return whether the jobs of `other` are this principal's own, as for `--mine`. A person owns her agents'."""
         return self.precedence_of(other) >= Precedence.OWN_AGENT
+
+
+def submitter_of(spec: JobSpec, owner: str, agent: str | None = None) -> Principal:
+    """Return the principal that a job with this specification will have."""
+    return Principal(owner=owner, user=spec.requirements.user, agent=agent)
 
 
 ANYBODY = Principal(owner="")

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.jobs.dependencies import pending_for
 from gpulayer.core.weights.job_sources import obstacle_to_weights, resolve_model, resolve_sources
+from gpulayer.model.access.principal import Principal
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.scheduling.autoscaling import Autoscaling, Measurements, StartFailure
@@ -49,11 +50,11 @@ def test_a_refusal_names_the_cause(name, error):
 def test_only_an_own_batch_makes_a_name_of_ollama_ambiguous():
     own = state(job(batch("qwen3")))
     with pytest.raises(GpulayerError, match="is both"):
-        resolve_model(own, "qwen3:8b", "ann", None)
-    assert resolve_model(own, "qwen3:8b", "ann", None, may_clash=True) == "qwen3:8b"
-    assert resolve_model(own, "qwen3:8b", "bob", None) == "qwen3:8b"
-    assert resolve_model(state(job(service("qwen3"))), "qwen3:8b", "ann", None) == "qwen3:8b"
-    assert resolve_model(own, "org/model", "ann", None) == "org/model"
+        resolve_model(own, "qwen3:8b", Principal(owner="ann"))
+    assert resolve_model(own, "qwen3:8b", Principal(owner="ann"), may_clash=True) == "qwen3:8b"
+    assert resolve_model(own, "qwen3:8b", Principal(owner="bob")) == "qwen3:8b"
+    assert resolve_model(state(job(service("qwen3"))), "qwen3:8b", Principal(owner="ann")) == "qwen3:8b"
+    assert resolve_model(own, "org/model", Principal(owner="ann")) == "org/model"
 
 
 @pytest.mark.parametrize(

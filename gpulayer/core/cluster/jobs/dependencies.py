@@ -30,8 +30,8 @@ def predecessor_of(state: ClusterState, job: Job) -> Job | None:
     earlier = (
         each
         for each in state.live_jobs()
-        if text in (each.spec.singleton, each.name) and each.owner == job.owner and each.spec.kind == "batch"
-        if each.agent == job.agent and each.submitted_at_index < job.submitted_at_index
+        if text in (each.spec.singleton, each.name) and each.spec.kind == "batch"
+        if job.principal.is_same(each.principal) and each.submitted_at_index < job.submitted_at_index
     )
     return max(earlier, key=lambda each: each.submitted_at_index, default=None)
 

@@ -40,8 +40,8 @@ def as_rerun(state: ClusterState, job: Job, earlier_id: JobId) -> Job:
 
 def _has_later_namesake(state: ClusterState, source: WeightSource, user: Job) -> bool:
     since_index = state.jobs.get(source.job, user).submitted_at_index
-    later = (job for job in state.jobs.values() if job.submitted_at_index > since_index and job.agent == user.agent)
-    return any((job.name, job.owner) == (source.name, user.owner) and job.id != user.id for job in later)
+    later = (job for job in state.jobs.values() if job.submitted_at_index > since_index and job.name == source.name)
+    return any(user.principal.is_same(job.principal) and job.id != user.id for job in later)
 
 
 def renewed(state: ClusterState, rerun: Job) -> tuple[ClusterState, tuple[Event, ...]]:

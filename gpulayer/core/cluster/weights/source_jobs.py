@@ -36,5 +36,5 @@ def may_renew(training: Job, model: Job) -> bool:
 
     Whoever can rerun a job of the role user must not gain control of a model that runs under the daemon's account.
     """
-    has_rights = training.spec.requirements.user in (None, model.spec.requirements.user)
-    return training.owner == model.owner and training.agent in (None, model.agent) and has_rights
+    trainer = training.principal
+    return trainer.owns(model.principal) and trainer.may_change(model.principal)

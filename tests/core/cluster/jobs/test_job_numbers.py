@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.views.resolve import resolve_job, resolve_job_or_replica
+from gpulayer.model.access.principal import Principal
 from gpulayer.model.errors import InvalidRequest, NotFound
 from gpulayer.model.jobs.job_numbers import FIRST_NUMBER, NUMBERS_END
 from gpulayer.model.state.cluster import ClusterState
@@ -58,7 +59,9 @@ def test_a_number_names_a_job_or_a_task_unless_it_is_a_name():
         "1027": ("sweep", 3),
         "1029": ("1029", None),
     }
-    assert resolve_job(cluster.state, "1029", "ann").name == "single", "another owner's name takes nobody's number"
+    assert resolve_job(cluster.state, "1029", Principal(owner="ann")).name == "single", (
+        "another owner's name takes nobody's number"
+    )
     with pytest.raises(InvalidRequest, match="1027 is task 3 of the array sweep"):
         resolve_job(cluster.state, "1027")
     for text in ("1024_5", "1025_0", "1029_0", "1031"):

@@ -17,6 +17,7 @@ from gpulayer.core.cluster.scheduling.owner_limits import commands_to_change
 from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.placement.plan import obstacle, plan
 from gpulayer.core.views.resolve import resolve_job
+from gpulayer.model.access.principal import Principal
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.scheduling.owner_limits import EVERYONE, LIFTED, LIMITS
@@ -256,13 +257,16 @@ def test_two_people_can_each_have_a_job_with_one_name():
     cluster = Shared(1)
     for owner in ("ann", "bob"):
         assert refusal(cluster, submit(batch(), f"j-{owner}", owner=owner)) is None
-        assert resolve_job(cluster.state, "train", owner).id == f"j-{owner}"
+        assert resolve_job(cluster.state, "train", Principal(owner=owner)).id == f"j-{owner}"
     with pytest.raises(InvalidRequest, match="2 owners have a job named train: j-ann of ann, j-bob of bob"):
-        resolve_job(cluster.state, "train", "root")
+        resolve_job(cluster.state, "train", Principal(owner="root"))
     for owner in ("ann", "token:t-1", ""):
         assert "already used" in refusal(cluster, submit(batch(), "j-other", owner=owner))
     cluster.do(StopJob(job="j-ann", reason=Reason(code="cancelled")))
-    assert [resolve_job(cluster.state, "train", each).id for each in ("ann", "root")] == ["j-ann", "j-bob"]
+    assert [resolve_job(cluster.state, "train", Principal(owner=each)).id for each in ("ann", "root")] == [
+        "j-ann",
+        "j-bob",
+    ]
 
 
 def test_a_url_keeps_its_service_and_names_are_global_while_an_older_node_remains():
@@ -272,7 +276,7 @@ def test_a_url_keeps_its_service_and_names_are_global_while_an_older_node_remain
     assert cluster.do(submit(service(expose=True), "j-2", owner="bob", name_is_derived=True)).result.name == "web-2"
     assert refusal(cluster, submit(service(), "j-3", owner="bob")) is None
     assert "the URL /s/web/" in refusal(cluster, UpdateJob(job="j-3", spec=service(expose=True), revision=1))
-    assert resolve_job(cluster.state, "web", "root").id == "j-web"
+    assert resolve_job(cluster.state, "web", Principal(owner="root")).id == "j-web"
     cluster = Shared(1)
     cluster.state = replace(cluster.state, feature_level=1)
     cluster.submit("ann", batch())

@@ -9,6 +9,7 @@ from gpulayer.core.cluster.serving.model_access import old_weights_warning
 from gpulayer.core.views.needed_files import needed_files
 from gpulayer.core.weights.job_sources import obstacle_to_weights, resolve_model
 from gpulayer.files.weights.weight_scan import means_job_path
+from gpulayer.model.access.principal import Principal
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.job import Requirements
 from gpulayer.model.jobs.replica import Outcome, Reason
@@ -123,8 +124,8 @@ def test_released_meanings_win(tmp_path):
     assert [text for text in texts if means_job_path(text, str(tmp_path))] == ["run:2"]
     site = Site()
     site.add("qwen3", "bob")
-    assert resolve_model(site.state, "qwen3:8b", "ann", None) == "qwen3:8b"
-    assert resolve_model(site.state, "qwen3:./8b/", "bob", None) == "job://j-qwen3/8b"
+    assert resolve_model(site.state, "qwen3:8b", Principal(owner="ann")) == "qwen3:8b"
+    assert resolve_model(site.state, "qwen3:./8b/", Principal(owner="bob")) == "job://j-qwen3/8b"
 
 
 @pytest.mark.parametrize("text", ["train:..", "train:a/../../b", "train:a\0", "job://train/../a", "train:a#"])
