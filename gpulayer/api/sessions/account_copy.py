@@ -61,7 +61,7 @@ def serve_copy(request: CopyRequest, alias: Alias | None, io: CopyIo) -> dict[st
         return {"complete": listing.is_complete}
     path = inside(request.root, request.path, alias)
     if request.action == "upload":
-        return _receive(request, path, io)
+        return _receive(request, _upload_destination(request, path, alias), io)
     held = read_held(io.frames).trees.get(Path(request.sandbox).name) if request.resume_key else None
     name = name_of(request.path)
     with closing(frames_of(path, name, may_grow=True, exclude=request.exclude, alias=alias, held=held)) as tree:
@@ -69,6 +69,14 @@ def serve_copy(request: CopyRequest, alias: Alias | None, io: CopyIo) -> dict[st
         for batch in batched(packed(frames) if held else frames):
             io.send(batch)
     return {}
+
+
+def _upload_destination(request: CopyRequest, resolved: str, alias: Alias | None) -> str:
+    """Return the path that an upload gets. If it names a link to a file, that is the link, and not the file."""
+    if not os.path.isfile(resolved):
+        return resolved
+    parent, name = os.path.split(request.path.rstrip("/"))
+    return os.path.join(inside(request.root, parent, alias), name)
 
 
 def _receive(request: CopyRequest, destination: str, io: CopyIo) -> dict[str, Any]:

@@ -227,8 +227,8 @@ class CollectionReceiver:
         self._resumed_bytes = self._meter.resumed_bytes
         self._skipped += [posixpath.normpath(f"{index}/{each}") for each in tree.skipped]
         del self._skipped[SKIPPED_LISTED_MAX:]
-        if tree.warning and tree.warning not in self._warnings and len(self._warnings) < REASONS_MAX:
-            self._warnings.append(tree.warning)
+        self._warnings += [each for each in tree.warnings if each not in self._warnings]
+        del self._warnings[REASONS_MAX:]
         self._report(self._present + self._copied, self._total)
 
     def _discard(self) -> None:

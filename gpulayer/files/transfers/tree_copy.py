@@ -308,6 +308,13 @@ def _check_regular(found: os.stat_result, path: str) -> None:
         raise Refused(f"{path!r} is a device, a socket or a pipe", hint="copy a file or a directory")
 
 
+def same_as_source(destination: str) -> Refused:
+    return Refused(
+        f"{destination!r} is the same file as the source of the copy",
+        hint="the job works in that directory, so use the file where it is, or copy it elsewhere",
+    )
+
+
 def dangling_link(path: str) -> str:
     """Describe the link without a target that `path` is or leads through. Returns an empty string if there is none."""
     path = os.path.abspath(path)

@@ -27,8 +27,9 @@ from gpulayer.files.transfers.tree_copy import (
     dangling_link,
     explained,
     is_as_sent,
+    same_as_source,
 )
-from gpulayer.files.transfers.tree_stream import is_stream
+from gpulayer.files.transfers.tree_stream import is_stream, names_descriptor
 from gpulayer.files.transfers.tree_writer import TreeWriter, UnsafeEntry
 from gpulayer.model.errors import GpulayerError, NotFound, Refused
 from gpulayer.model.jobs.session import Copied, Frame, Kind, malformed, warning_in
@@ -46,6 +47,7 @@ from gpulayer.system.host import IS_WINDOWS
 ENTRIES_MAX = 1_000_000
 DEPTH_MAX = 200
 SKIPPED_LISTED_MAX = 100
+_LINKS_NAMED_MAX = 3
 _STAGED_TOP = "tree"
 _UNSTORABLE_HINT = "skip it with --exclude, copy it alone under another name, or pack the directory with tar"
 
@@ -73,23 +75,20 @@ def directory_for(destination: str, *, must_be_directory: bool = False, written_
     if os.path.isdir(destination):
         return os.path.abspath(destination)
     _refuse_stream(destination)
-    parent = os.path.dirname(_followed(destination))
-    if os.path.isdir(parent) and not must_be_directory and not _is_dangling(destination):
+    parent = os.path.dirname(os.path.abspath(destination))
+    if names_descriptor(destination):
+        # It is closed. Like a stream, it must not be replaced: root could do that to /dev/stdout.
+        _refuse_dangling(destination)
+    if os.path.isdir(parent) and not must_be_directory:
         return parent
-    if dangling := dangling_link(written_as or destination):
-        raise NotFound(f"cannot write {written_as or destination!r}: {dangling}", hint=DANGLING_HINT)
+    _refuse_dangling(written_as or destination)
     missing = destination if must_be_directory else parent
     raise NotFound(f"the directory {missing!r} does not exist", hint="create it, or choose another destination")
 
 
-def _followed(destination: str) -> str:
-    """Return the whole path of a destination, or of the file that it links to."""
-    is_link_to_file = os.path.islink(destination) and os.path.isfile(destination)
-    return os.path.realpath(destination) if is_link_to_file else os.path.abspath(destination)
-
-
-def _is_dangling(path: str) -> bool:
-    return os.path.islink(path) and not os.path.exists(path)
+def _refuse_dangling(destination: str) -> None:
+    if dangling := dangling_link(destination):
+        raise NotFound(f"cannot write {destination!r}: {dangling}", hint=DANGLING_HINT)
 
 
 def _refuse_stream(target: str) -> None:
@@ -103,7 +102,8 @@ def _refuse_stream(target: str) -> None:
 class TreeReceiver:
     """Writes a tree into `destination` if that is a directory, and otherwise as `destination`. Call `close`.
 
-    If `destination` itself is a link, it is followed, as by `cp`. The links below it are replaced instead.
+    A link is followed only if it is `destination` itself and leads to a directory. A file replaces any other link:
+    writing through `latest.pt` would destroy the earlier version that it leads to.
     """
 
     def __init__(
@@ -136,9 +136,11 @@ class TreeReceiver:
         self.files = self.size = 0
         self.skipped: list[str] = []
         self.warning = ""
+        """The sender's warning."""
+        self._replaced_links: list[str] = []
         self._protect = protect
         self._protects_top = protects_top
-        self._destination = _followed(destination)
+        self._destination = os.path.abspath(destination)
         self._is_into = os.path.isdir(destination)
         parent = directory_for(destination, must_be_directory=must_be_directory)
         with explained("write", parent):
@@ -218,6 +220,8 @@ class TreeReceiver:
             raise Refused(f"a copy may have {ENTRIES_MAX} entries in {DEPTH_MAX} levels", hint="pack it with tar first")
         if not below and os.path.lexists(self._top_for(first)):
             self._existing_top = self._top_for(first)
+            if kind == "directory":
+                _refuse_dangling(self._existing_top)  # perhaps its disk is not mounted
         if kind == "file" and self._existing_top is not None:
             _refuse_source_itself(entry, "/".join((self._existing_top, *below)))
         try:
@@ -326,6 +330,8 @@ class TreeReceiver:
                 hint="copy to a new directory, skip them with --exclude, or add --overwrite; nothing was changed",
             )
         for source, target in moves:
+            if os.path.islink(target) and not os.path.islink(source):
+                self._replaced_links.append(f"{target!r} (to {os.readlink(target)!r})")
             os.replace(source, target)
 
     def _is_protected(self, source: str, target: str) -> bool:
@@ -335,10 +341,20 @@ class TreeReceiver:
         return is_covered and not (os.path.isfile(source) and filecmp.cmp(source, target, shallow=False))
 
     @property
+    def warnings(self) -> list[str]:
+        found = [self.warning] if self.warning else []
+        if links := self._replaced_links:
+            named = ", ".join(sorted(links)[:_LINKS_NAMED_MAX])
+            more = f" and {len(links) - _LINKS_NAMED_MAX} more" if len(links) > _LINKS_NAMED_MAX else ""
+            subject = "a file has replaced the link" if len(links) == 1 else "files have replaced the links"
+            found.append(f"{subject} {named}{more}; nothing was written through a link")
+        return found
+
+    @property
     def result(self) -> Copied:
         copied: Copied = {"files": self.files, "bytes": self.size, "skipped": self.skipped}
-        if self.warning:
-            copied["warnings"] = [self.warning]
+        if warnings := self.warnings:
+            copied["warnings"] = warnings
         return copied
 
 
@@ -349,14 +365,11 @@ def _leaves_the_directory(name: str) -> GpulayerError:
 def _refuse_source_itself(entry: CopiedEntry, target: str) -> None:
     """A process that has the file open would go on writing to the one that the copy has replaced."""
     try:
-        is_source = entry.is_from(os.stat(target))
+        is_source = entry.is_from(os.lstat(target))
     except (OSError, ValueError):
         return
     if is_source:
-        raise Refused(
-            f"{target!r} is the same file as the source of the copy",
-            hint="the job works in that directory, so use the file where it is, or copy it elsewhere",
-        )
+        raise same_as_source(target)
 
 
 def _is_real_directory(path: str) -> bool:

@@ -10,8 +10,9 @@ import os
 import re
 import stat
 from contextlib import suppress
+from typing import NamedTuple
 
-from gpulayer.files.transfers.tree_copy import CopiedEntry, explained
+from gpulayer.files.transfers.tree_copy import CopiedEntry, explained, same_as_source
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.session import Copied, Frame, Kind, malformed, warning_in
 from gpulayer.model.meter import Meter
@@ -20,15 +21,21 @@ from gpulayer.system.files import O_BINARY
 STANDARD_OUTPUT = "-"
 # Linux follows no more links in one path.
 _LINKS_MAX = 40
+_DESCRIPTOR = re.compile(r"(?:/dev|/proc/(?P<process>[0-9]+)(?:/task/[0-9]+)?)/fd/(?P<number>[0-9]{1,9})")
+
+
+class _Descriptor(NamedTuple):
+    number: int
+    is_own: bool
 
 
 def is_stream(path: str) -> bool:
-    """Return whether `path` is, or links to, a device, a socket, a pipe or a descriptor of this process."""
+    """Return whether `path` is, or links to, a device, a socket, a pipe or an open descriptor."""
     try:
         mode = os.stat(path).st_mode
     except (OSError, ValueError):
         return False
-    return not stat.S_ISDIR(mode) and (not stat.S_ISREG(mode) or _descriptor_named(path) is not None)
+    return not stat.S_ISDIR(mode) and (not stat.S_ISREG(mode) or names_descriptor(path))
 
 
 def is_stream_destination(destination: str) -> bool:
@@ -36,17 +43,22 @@ def is_stream_destination(destination: str) -> bool:
 
 
 def is_standard_output(destination: str) -> bool:
-    return destination == STANDARD_OUTPUT or _descriptor_named(destination) == 1
+    return destination == STANDARD_OUTPUT or _descriptor_named(destination) == _Descriptor(1, is_own=True)
 
 
-def _descriptor_named(path: str) -> int | None:
+def names_descriptor(path: str) -> bool:
+    """Return whether `path` is like /dev/stdout, also if its descriptor is closed."""
+    return _descriptor_named(path) is not None
+
+
+def _descriptor_named(path: str) -> _Descriptor | None:
     """Return the descriptor that a path stands for, such as 1 for /dev/stdout, whatever file is open there."""
     with suppress(OSError, ValueError):  # the last name is not a link
         for _ in range(_LINKS_MAX):
             parent, name = os.path.split(os.path.abspath(path))
             parent = os.path.realpath(parent)
-            if match := re.fullmatch(rf"(?:/dev|/proc/{os.getpid()})/fd/([0-9]{{1,9}})", f"{parent}/{name}"):
-                return int(match[1])
+            if match := _DESCRIPTOR.fullmatch(f"{parent}/{name}"):
+                return _Descriptor(int(match["number"]), is_own=match["process"] in (None, str(os.getpid())))
             path = os.path.join(parent, os.readlink(path))
     return None
 
@@ -66,10 +78,16 @@ class StreamReceiver:
         self._entry: CopiedEntry | None = None
         self._written = 0
         self._warning = ""
-        descriptor = 1 if destination == STANDARD_OUTPUT else _descriptor_named(destination)
+        self._must_truncate = False
+        descriptor = _Descriptor(1, is_own=True) if destination == STANDARD_OUTPUT else _descriptor_named(destination)
         with explained("write", destination):
-            # Opening the path of a descriptor would lose the position of a shell's `>>`, and fails for a socket.
-            fd = os.open(destination, os.O_WRONLY | O_BINARY) if descriptor is None else os.dup(descriptor)
+            if descriptor is not None and descriptor.is_own:
+                # Opening the path would lose the position of a shell's `>>`, and fails for a socket.
+                fd = os.dup(descriptor.number)
+            else:
+                fd = os.open(destination, os.O_WRONLY | O_BINARY)
+                # Another process's descriptor may lead to a regular file.
+                self._must_truncate = stat.S_ISREG(os.fstat(fd).st_mode)
             self._file = open(fd, "wb")  # noqa: SIM115
 
     def take(self, frame: Frame) -> bool:
@@ -78,6 +96,8 @@ class StreamReceiver:
             self._entry = CopiedEntry.of(frame)
             if self._entry.type != "file":
                 raise not_one_file(self._destination)
+            if self._must_truncate:
+                self._truncate(self._entry)
             self._meter.total_bytes += self._entry.size
             return False
         left = -1 if self._entry is None else self._entry.size - self._written
@@ -88,6 +108,12 @@ class StreamReceiver:
             raise malformed("a file does not have its stated size")
         self._warning = warning_in(frame)
         return True
+
+    def _truncate(self, entry: CopiedEntry) -> None:
+        with explained("write", self._destination):
+            if entry.is_from(os.fstat(self._file.fileno())):
+                raise same_as_source(self._destination)
+            self._file.truncate(0)
 
     def _write(self, data: bytes) -> None:
         try:

@@ -88,7 +88,7 @@ class Copied(TypedDict):
     skipped: list[str]
     """The first paths that were excluded, were virtual environments or had vanished."""
     warnings: NotRequired[list[str]]
-    """Present if files have changed since their job has ended."""
+    """Present if files have changed since their job has ended, or have replaced links."""
 
 
 class CopyProgress(TypedDict):

@@ -1,15 +1,18 @@
 """A copied tree arrives whole or not at all, and never reaches outside its destination."""
 
 import os
-from contextlib import nullcontext
+import subprocess
+from contextlib import closing, nullcontext
 
 import pytest
 
 from gpulayer.files.transfers.collection import CollectionReceiver
 from gpulayer.files.transfers.tree_copy import CopiedEntry, frames_of, inside
 from gpulayer.files.transfers.tree_receiver import TreeReceiver
+from gpulayer.files.transfers.tree_stream import StreamReceiver
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused, StorageFailed
 from gpulayer.model.jobs.session import Frame, Kind
+from gpulayer.model.meter import Meter
 from tests.files.copying import copy, receive
 
 EOF = Frame(Kind.EOF)
@@ -226,7 +229,7 @@ def test_a_tree_that_is_removed_during_the_copy_does_not_pass_for_complete(tmp_p
 
 @pytest.mark.parametrize(
     ("path", "destination"),
-    [("src", "."), ("src/.", "src"), ("src/sub/big", "src/sub"), ("src/sub/big", "src/link"), ("src", "alias")],
+    [("src", "."), ("src/.", "src"), ("src/sub/big", "src/sub"), ("src", "alias")],
 )
 def test_a_file_is_not_copied_onto_itself(source, tmp_path, path, destination):
     (tmp_path / "alias").symlink_to(".")
@@ -255,14 +258,38 @@ def test_an_earlier_copy_with_the_inode_number_of_its_source_on_another_host_is_
     assert receive([entry.frame(), *rest], into).files == 1
 
 
-def test_a_link_that_is_named_as_the_destination_is_followed(source, into, tmp_path):
+@pytest.mark.parametrize("destination", ["big", "."])
+@pytest.mark.parametrize("target", ["../real", "../src/sub/big", "nowhere"])
+def test_a_link_to_a_file_or_to_nothing_is_replaced_and_named(source, into, tmp_path, destination, target):
     (tmp_path / "real").write_text("old")
-    (into / "link").symlink_to(tmp_path / "real")
-    copy(source / "sub/big", into / "link")
-    assert ((into / "link").is_symlink(), (tmp_path / "real").stat().st_size) == (True, 700_000)
-    (tmp_path / "real").unlink()
-    with pytest.raises(NotFound, match="which does not exist"):
-        copy(source / "sub/big", into / "link")
+    before = (source / "sub/big").stat()
+    (into / "big").symlink_to(target)
+    (warning,) = copy(source / "sub/big", into / destination).result["warnings"]
+    assert f"big' (to {target!r})" in warning
+    assert ((into / "big").is_symlink(), (into / "big").stat().st_size, os.listdir(into)) == (False, 700_000, ["big"])
+    assert ((tmp_path / "real").read_text(), os.path.samestat((source / "sub/big").stat(), before)) == ("old", True)
+
+
+def test_a_link_that_arrives_again_is_not_named(source, into):
+    copy(source, into)
+    assert "warnings" not in copy(source, into).result
+
+
+def test_a_dangling_link_stays_if_it_names_a_descriptor_or_a_directory_arrives(source, into):
+    (into / "closed").symlink_to("/proc/self/fd/999999")
+    (into / "unmounted").symlink_to("nowhere")
+    for path, destination in (("sub/big", "closed"), ("sub", "unmounted")):
+        with pytest.raises(NotFound, match="which does not exist"):
+            copy(source / path, into / destination)
+        assert (into / destination).is_symlink()
+
+
+def test_a_descriptor_of_the_source_is_not_emptied(source):
+    with open(source / "sub/big", "ab") as file, subprocess.Popen("cat", stdin=subprocess.PIPE, stdout=file) as other:
+        path = f"/proc/{other.pid}/fd/1"
+        with closing(StreamReceiver(path, Meter())) as stream, pytest.raises(Refused, match="is the same file"):
+            stream.take(next(frames_of(str(source / "sub/big"), "big", may_grow=False)))
+    assert (source / "sub/big").stat().st_size == 700_000
 
 
 @pytest.mark.parametrize("kind", ["pipe", "link to a pipe", "link to a descriptor"])

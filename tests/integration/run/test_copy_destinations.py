@@ -1,4 +1,4 @@
-"""`job cp` treats its destination as `cp` does. These tests use links of their own, and never the host's /dev."""
+"""`job cp` to links, pipes and its own source. These tests use links of their own, and never the host's /dev."""
 
 import os
 import stat
@@ -33,6 +33,37 @@ def result(project, daemon):
 
 
 NUMBERS = "".join(f"{number}\n" for number in range(1, 100001)).encode()
+
+
+def test_a_link_to_a_file_is_replaced_and_that_file_stays(project, result):
+    (project.directory / "v1").write_text("first")
+    (latest := project.directory / "latest").symlink_to("v1")
+    code, _, errors = project.cli("job", "cp", result, "latest")
+    assert (code, (project.directory / "v1").read_text()[:9], latest.read_bytes() == NUMBERS) == (0, "first", True)
+    assert "latest' (to 'v1')" in errors
+
+
+def test_an_upload_replaces_a_link_to_a_file_and_follows_a_link_to_a_directory(project, daemon):
+    script = f"mkdir v1; echo first >v1/model; ln -s v1 best; ln -s model v1/latest; echo >made; {UNTIL_GO}"
+    project.queue("--name", "links", "sh", "-c", script)
+    project.wait_file("made")
+    (project.directory / "new").write_text("second")
+    code, _, errors = project.cli("job", "cp", "new", "links:best/latest")
+    assert (code, "latest' (to 'model')" in errors) == (0, True), errors
+    assert project.cli("job", "cp", "new", "links:best")[0] == 0
+    project.go()
+    daemon.wait_ended("links")
+    found = {each.name: each.read_text() for each in (project.directory / "v1").iterdir()}
+    assert found == {"model": "first\n", "latest": "second", "new": "second"}
+
+
+@pytest.mark.full
+def test_a_link_to_a_descriptor_of_another_process_is_written_to(project, result):
+    (project.directory / "open").write_bytes(NUMBERS + b"longer")
+    with open(project.directory / "open", "rb") as file:
+        (link := project.directory / "theirs").symlink_to(f"/proc/{os.getpid()}/fd/{file.fileno()}")
+        assert project.cli("job", "cp", result, "theirs")[0] == 0
+        assert (file.read() == NUMBERS, link.is_symlink()) == (True, True)
 
 
 def test_a_file_goes_to_standard_output(project, result):
