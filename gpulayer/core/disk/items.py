@@ -31,7 +31,7 @@ class Cost(IntEnum):
     UNUSED = 1
     """No live job uses it, and it can be fetched or built again."""
     ENVIRONMENT = 2
-    """The packages that an ended job has installed in its sandbox."""
+    """The packages that an ended job has installed in its sandbox, or a service in a directory that it has left."""
     SPARE = 3
     """A live job may need it here later, and it can be fetched again."""
     FORGOTTEN = 4

@@ -51,6 +51,11 @@ class Need(Struct, frozen=True, omit_defaults=True):
         """Whether the files are needed only for their owner's sake, who may therefore discard them."""
         return self.cause in ("kept", "left", "unreported")
 
+    @property
+    def is_of_left_files(self) -> bool:
+        """Whether a live service has left the directory behind, so that only its own files there matter."""
+        return self.cause in ("left", "unreported")
+
     def on_node(self, node: NodeId | None) -> Need:
         if self.places is None:
             return self

@@ -40,19 +40,22 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     is_awaited: bool = False
     """For the nodes and leaders of release 0.6.0, which have no `needs`: a live job needs some of its files."""
     may_lose_environment: bool = False
-    """No job needs the packages in its ended sandboxes. A leader of an earlier release never sets this."""
+    """It has ended, and no job needs its packages. A leader of an earlier release never sets this."""
     asks_if_empty: bool = False
     """The node is to report if the job has left no files."""
     needs: tuple[Need, ...] = ()
     """Why its files on the asking node must stay."""
     service_files: ServiceFiles | None = None
 
-    def need_of(self, replica: int, attempt: int) -> Need | None:
+    def needs_of(self, replica: int, attempt: int) -> Iterator[Need]:
         if self.kept_at_utc is not None:
-            return Need("kept")
+            yield Need("kept")
         if self.is_awaited and not self.needs:  # the leader runs release 0.6.0
-            return Need("input")
-        return next((each for each in self.needs if each.covers(replica, attempt)), None)
+            yield Need("input")
+        yield from (each for each in self.needs if each.covers(replica, attempt))
+
+    def need_of(self, replica: int, attempt: int) -> Need | None:
+        return next(self.needs_of(replica, attempt), None)
 
 
 class Standings(Struct, frozen=True):
@@ -130,13 +133,22 @@ def may_be_discarded(sandbox: EndedSandbox, standings: Standings) -> bool:
     return all(each.yields_to_discard for each in needs)
 
 
+def may_lose_packages(sandbox: EndedSandbox, standing: Standing) -> bool:
+    """Return whether the packages that are installed in a sandbox may go before any result."""
+    if not standing.is_live_service:
+        return standing.may_lose_environment and need_of(sandbox, standing) is None
+    # A directory that a service has left is needed for the service's own files. A restore runs the setup again.
+    is_stateful = standing.service_files is not None and standing.service_files.is_stateful
+    is_needed_whole = any(not each.is_of_left_files for each in standing.needs_of(sandbox.replica, sandbox.attempt))
+    return not (is_stateful or is_needed_whole or sandbox.is_being_read)
+
+
 def items_of_sandbox(sandbox: EndedSandbox, standings: Standings | None, now_utc: float) -> list[Item]:
     """Return the sandbox's result, and its environments as a separate item if they may go first."""
     result = result_of(sandbox, standings, now_utc)
     packages = sandbox.packages
-    if standings is None or result.cost is not Cost.RESULT or not packages.inodes:
-        return [result]
-    if not standings.jobs[sandbox.job].may_lose_environment:
+    standing = None if standings is None else standings.jobs.get(sandbox.job)
+    if standing is None or not packages.inodes or not may_lose_packages(sandbox, standing):
         return [result]
     rest = Size(sandbox.size.bytes - packages.bytes, sandbox.size.inodes - packages.inodes)
     environments = Item(

@@ -19,7 +19,7 @@ from gpulayer.core.bundle_holders import needed_bundles
 from gpulayer.core.cluster.commands import AnnounceDisk, KeepResults, NoteLeftFiles, ReleaseLeftFiles, RemoveResults
 from gpulayer.core.cluster.jobs.retention import describe_removal
 from gpulayer.core.disk.budget import Victim
-from gpulayer.core.disk.results import EndedSandbox, need_of
+from gpulayer.core.disk.results import EndedSandbox, may_lose_packages, need_of
 from gpulayer.core.weights.eviction import Needed
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, JobId
@@ -75,8 +75,9 @@ async def may_still_go(node: NodeFacade, victims: Collection[Victim], sandboxes:
         return False
     for sandbox in chosen:
         standing = standings.jobs.get(sandbox.job)
-        keeps_environment = standing is not None and not standing.may_lose_environment
-        if need_of(sandbox, standing) is not None or (sandbox.name in environments and keeps_environment):
+        if sandbox.name in results and need_of(sandbox, standing) is not None:
+            return False
+        if sandbox.name in environments and standing is not None and not may_lose_packages(sandbox, standing):
             return False
     return True
 

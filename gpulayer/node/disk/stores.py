@@ -185,7 +185,7 @@ class Stores:
                         has_removed_sandbox = True
                 case "environments":
                     attempt = attempt_id(item.name)
-                    if attempt is not None and not self.is_any_in_use([attempt], live):
+                    if attempt is not None and not self.is_any_in_use(self.sandboxes.users_of(attempt), live):
                         log.info("disk.environment_removed", attempt=item.name, bytes=item.size.bytes)
                         self._usage.remove_environments(attempt)
                 case "arriving":

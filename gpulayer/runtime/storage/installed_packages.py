@@ -44,6 +44,17 @@ def package_directories(work: Path) -> list[Path]:
     return found + [path for path in _subdirectories(work, Path(".cache")) if path in _INSTALLER_CACHES]
 
 
+def environments_with_packages(work: Path) -> set[Path]:
+    """Return the environments that `remove_packages` would empty, relative to `work`."""
+    return {path.parents[2] for path in package_directories(work) if path not in _INSTALLER_CACHES}
+
+
+def rename_environment(work: Path, path: Path, name: str) -> None:
+    """Raises OSError."""
+    with _opened(work, path.parent) as parent_fd:
+        os.rename(path.name, name, src_dir_fd=parent_fd, dst_dir_fd=parent_fd)
+
+
 def remove_packages(work: Path, trash: Path) -> None:
     """Move each package directory to `trash` and delete it there, so that a crash leaves none half removed."""
     remove_tree(trash)

@@ -11,8 +11,9 @@ from gpulayer.core.cluster.commands import KeepResults
 from gpulayer.core.disk import results
 from gpulayer.core.disk.budget import choose, expired
 from gpulayer.core.disk.items import Cost, Size
+from gpulayer.core.disk.left_sandboxes import RevisionFiles, ServiceFiles
 from gpulayer.core.disk.levels import Space
-from gpulayer.core.disk.needs import Need
+from gpulayer.core.disk.needs import Need, Place
 from gpulayer.core.disk.results import Standing, Standings, local_result_of, over_limit, result_of, too_many
 from gpulayer.core.leader.jobs import forgetting
 from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
@@ -104,6 +105,38 @@ def local_result(*, days=2):
 def test_a_result_goes_only_if_room_is_short_and_nothing_else_helps(free_gib, items, is_removed):
     space = Space(total_bytes=100 * GIB, free_bytes=int(free_gib * GIB), free_min_bytes=0)
     assert ("mine" in [victim.item.name for victim in choose(items, space.shortages()).victims]) == is_removed
+
+
+HERE, ELSEWHERE = (Place("n-a", 0, 0),), (Place("n-a", 0, 2),)
+LEFT = Need("left", places=HERE)
+
+
+@pytest.mark.parametrize(
+    ("needs", "changes", "is_being_read", "is_removed"),
+    [
+        ([LEFT, Need("directory", places=ELSEWHERE)], {}, False, True),
+        ([Need("unreported", places=HERE)], {}, False, True),
+        ([], {}, False, True),
+        ([], {"service_files": None}, False, True),
+        ([LEFT], {}, True, False),
+        ([LEFT], {"kept_at_utc": 0}, False, False),
+        ([LEFT], {"service_files": ServiceFiles(is_stateful=True)}, False, False),
+        ([LEFT, Need("input")], {}, False, False),
+        ([Need("directory", places=HERE)], {}, False, False),
+        ([Need("lost", places=HERE)], {}, False, False),
+        ([Need("requeue", places=HERE)], {}, False, False),
+        ([Need("of a later release")], {}, False, False),
+        ([], {"is_awaited": True}, False, False),
+    ],
+)
+def test_only_a_directory_that_a_service_has_left_loses_its_packages(needs, changes, is_being_read, is_removed):
+    files = ServiceFiles(current=RevisionFiles(may_own_files=True))
+    standing = Standing(is_live_service=True, needs=tuple(needs), is_awaited=bool(needs), service_files=files)
+    left = replace(sandbox("web", 5 * GIB), packages=Size(4 * GIB, 1), is_being_read=is_being_read)
+    items = results.items_of_sandbox(left, Standings({"web": replace(standing, **changes)}), 0)
+    space = Space(total_bytes=100 * GIB, free_bytes=GIB // 2, free_min_bytes=0)
+    victims = choose([*items, result()], space.shortages()).victims
+    assert [each.item.kind for each in victims] == (["environments"] if is_removed else ["results"])
 
 
 @pytest.mark.parametrize(

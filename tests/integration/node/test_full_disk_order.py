@@ -48,6 +48,52 @@ def test_an_environment_goes_before_any_result_unless_it_is_kept_or_needed(small
 
 
 @pytest.mark.root
+@pytest.mark.parametrize("cause", ["update", pytest.param("drain", marks=pytest.mark.full)])
+def test_the_packages_that_a_service_has_left_go_before_a_result_and_return_with_a_restore(small_disks, cause):
+    node = small_disks(1 if cause == "update" else 2, small=2).all[0]
+    client = node.client()
+
+    def ok(*arguments):
+        done = node.cli(*arguments)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    if cause == "drain":
+        client.cordon("n2")
+    # Like `uv venv` and `conda create`, this setup refuses an environment that exists.
+    setup = f"mkdir .venv && {{ {INSTALL}; }}"
+    ok("submit", "--service", "--no-port", "--name", "web", "--setup", setup, "--", "sleep", "600")
+    web = client.job("web")
+    ok("job", "exec", "web", "--", "sh", "-c", "echo mine | tee state.json >.venv/notes")
+    model = result(client, "model", 60)
+    if cause == "update":
+        ok("job", "update", "web", "--env", "N=1", "--min-healthy", "0s")
+    else:
+        client.uncordon("n2")
+        ok("node", "drain", "n1", "--wait")
+        client.uncordon("n1")
+    wait_for(lambda: [each["state"] for each in web.directories()] == ["current", "kept"])
+
+    leave_free(node, 14)
+    wait_for_room(node)
+    assert (has_files(node, model), events(node, "results.removed")) == (True, [])
+    assert not (sandbox_of(node, web) / "work" / PACKAGES).exists()
+    ok("job", "exec", "web", "--", "test", "-s", f"{PACKAGES}/torch.so")
+
+    (node.data_dir / "foreign").unlink()
+    if cause == "drain":
+        client.cordon("n2")
+    ok("job", "files", "web", "--restore", "1")
+    check = f"cat state.json .venv*/notes; ls {PACKAGES}"
+    assert ok("job", "exec", "web", "--", "sh", "-c", check).split() == ["mine", "mine", "torch.so"]
+    if cause == "drain":
+        ok("node", "drain", "n1", "--deadline", "0s", "--wait")
+        client.uncordon("n1")
+        node.wait_replica("web", lambda each: (each["state"], each["attempt"]) == ("ready", 4))
+        assert "the setup has already run" in ok("job", "logs", "web")
+
+
+@pytest.mark.root
 @pytest.mark.full
 def test_the_last_copy_of_a_model_outlasts_old_results_but_not_new_ones(small_disks, tmp_path):
     node = small_disks()[1]

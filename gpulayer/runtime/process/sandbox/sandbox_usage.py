@@ -17,8 +17,9 @@ from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.checkpoints.work_path import moved_work
 from gpulayer.runtime.process.sandbox import saved_usage
 from gpulayer.runtime.process.sandbox.inherited_directories import holder_of, is_handed_on
+from gpulayer.runtime.process.sandbox.removed_packages import require_setup
 from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
-from gpulayer.runtime.storage.installed_packages import package_directories, remove_packages
+from gpulayer.runtime.storage.installed_packages import environments_with_packages, package_directories, remove_packages
 from gpulayer.runtime.storage.removal import freed_by_removing, remove_tree, usage_below
 
 log = structlog.get_logger()
@@ -155,8 +156,11 @@ class SandboxUsage:
         # A copy that begins meanwhile need not wait, because it skips environments.
         if self._is_being_read(attempt):
             return
+        emptied = environments_with_packages(path / _WORK)
+        _note_emptied(path, emptied)
         with suppress(OSError), saved_usage.keeping_time(path):
             remove_packages(path / _WORK, path / _REMOVED)
+        _note_emptied(path, emptied)  # the disk may have been too full for the first try
         if package_directories(path / _WORK):
             self._with_irremovable_packages.add(str(attempt))
 
@@ -164,6 +168,12 @@ class SandboxUsage:
         """Remove the reused directories of the sandboxes that are gone."""
         if self._sandboxes.reused.has_been_used():
             self._sandboxes.reused.remove_unowned()
+
+
+def _note_emptied(sandbox: Path, environments: set[Path]) -> None:
+    if environments:
+        with suppress(OSError), saved_usage.keeping_time(sandbox):
+            require_setup(sandbox, environments)
 
 
 def _detach_work(sandbox: Path) -> None:

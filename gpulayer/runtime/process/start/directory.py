@@ -24,6 +24,7 @@ from gpulayer.runtime.checkpoints.sources import Unusable
 from gpulayer.runtime.checkpoints.transfer import BUSY
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.sandbox.placed_files import UNCOPIED, has_been_used, is_placed, mark_placed, save_names
+from gpulayer.runtime.process.sandbox.removed_packages import require_setup
 from gpulayer.runtime.process.start.bundle import RETRY_SECONDS
 from gpulayer.runtime.storage.own_files import note_first_ready
 from gpulayer.runtime.storage.removal import remove_tree
@@ -43,8 +44,12 @@ async def await_directory(context: AttemptContext, order: Order, run: int) -> Re
     if (holder := holder_for(order)) is None:
         return None
     is_required = order.spec.stateful or order.assignment.gate != "open"
-    if is_required and not await trio.to_thread.run_sync(os.path.isdir, context.host.sandboxes.work(holder)):
-        return _unavailable(order, f"the directory of attempt {holder.attempt} is no longer on its node")
+    if not await trio.to_thread.run_sync(os.path.isdir, context.host.sandboxes.work(holder)):
+        if is_required:
+            return _unavailable(order, f"the directory of attempt {holder.attempt} is no longer on its node")
+        # It is created again. If its sandbox still has the logs, they suggest that the setup has run there.
+        with suppress(OSError):
+            await trio.to_thread.run_sync(require_setup, context.host.sandboxes.path(holder))
 
     async def wait() -> None:
         why = Reason(code="starting", text="waiting until the earlier attempt in its directory has stopped")

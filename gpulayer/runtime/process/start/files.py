@@ -13,7 +13,9 @@ from gpulayer.model.jobs.replica import Reason
 from gpulayer.runtime.checkpoints.work_path import MOUNTED
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.run_notes import RunNotes
+from gpulayer.runtime.process.sandbox.inherited_directories import holder_of
 from gpulayer.runtime.process.sandbox.placed_files import note_used
+from gpulayer.runtime.process.sandbox.removed_packages import note_setup_done, set_aside_environments
 from gpulayer.runtime.process.shim_connection import ShimConnection
 from gpulayer.runtime.process.shim_link import ShimLink
 from gpulayer.runtime.process.start.bundle import RunBundle
@@ -55,6 +57,9 @@ class RunFiles:
         lines = earlier_files(order) if effect.run == 1 else []
         if not effect.is_setup and (failure := await place_copied_directory(context, order, effect.run, lines)):
             return failure
+        holder = None if holder_for(order) is None else holder_of(context.directory)
+        if holder is not None:
+            lines += await trio.to_thread.run_sync(set_aside_environments, holder, context.id.attempt)
         if failure := await self._bundle.unpack(order.spec.bundle, effect.run):
             return failure
         if failure := await prepare_code(context, effect, order, self._origin.shell(order), lines):
@@ -73,8 +78,9 @@ class RunFiles:
             return failure
         if not effect.is_setup and (failure := await self._pass_gate(effect.run, order)):
             return StartRefused(run=effect.run, reason=failure) if failure.code in REFUSALS else failure
-        if not effect.is_setup and holder_for(order) is not None:
+        if not effect.is_setup and holder is not None:
             await trio.to_thread.run_sync(note_used, context.directory)
+            await trio.to_thread.run_sync(note_setup_done, holder)
         for text in await claim_cache(context, effect, order, image_id):
             await self._notes.write(link, text)
         has_image_user = image is not None and not image.runs_as_root

@@ -17,6 +17,7 @@ from gpulayer.model.jobs.setup_cache import CACHE_VARIABLE, is_cached
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.sandbox.inherited_directories import holder_of
 from gpulayer.runtime.process.sandbox.placed_files import has_been_used
+from gpulayer.runtime.process.sandbox.removed_packages import is_setup_due
 from gpulayer.runtime.process.sandbox.sandboxes import attempt_id, has_exited_well
 from gpulayer.runtime.process.start.kept_access import directory_key, give_to_job, owner_of
 from gpulayer.runtime.storage.setup_cache import is_done, lock_files
@@ -110,11 +111,12 @@ def setup_line(context: AttemptContext, order: Order) -> str:
 def _in_inherited_directory(context: AttemptContext, order: Order, line: str) -> str:
     """A setup such as `git clone` would fail in the directory that it has filled, or overwrite the service's work."""
     own = order.assignment
-    if own.inherits is None or own.inherits.node != own.node or not has_been_used(holder_of(context.directory)):
+    holder = holder_of(context.directory)
+    if own.inherits is None or own.inherits.node != own.node or not has_been_used(holder):
         return line
-    if own.inherits.revision == own.revision:
+    if own.inherits.revision == own.revision and not is_setup_due(holder):
         return "echo 'gpulayer: the setup has already run in this directory' >&2"
     if order.spec.stateful:
         return line  # an update, which is rolled back if its setup fails
-    # The owner has put back the directory of an earlier revision, and wants its files above all.
+    # The owner has put back an earlier directory, and wants its files above all.
     return f"({line}\n) || echo 'gpulayer: the setup has failed in the restored directory; starting anyway' >&2"
