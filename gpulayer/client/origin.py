@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 # The codes of the two refusals.
 OTHER_ACCOUNT = "other_account"
 NOT_SHARED = "directory_not_shared"
+_PYTHONS_LOCALES = ("C.UTF-8", "C.utf8", "UTF-8")
 _SHIP_IT = "submit the job with a bundle instead"
 _OPEN_FILES_MAX = 2**31 - 1
 _Submitted = TypeVar("_Submitted", bound="SubmittedJson")
@@ -156,7 +157,23 @@ def shell_variables(forced: Iterable[str]) -> dict[str, str]:
     """Return the variables of this process that a job gets."""
     if sys.platform != "linux":
         raise _not_linux()
-    return passed_on(os.environ, os.uname().nodename) | {name: os.environ[name] for name in forced}
+    return passed_on(_without_pythons_locale(), os.uname().nodename) | {name: os.environ[name] for name in forced}
+
+
+def _without_pythons_locale() -> dict[str, str]:
+    """Return the environment with the shell's own LC_CTYPE. In the C locale, Python sets it at its start (PEP 538)."""
+    variables = dict(os.environ)
+    if variables.get("LC_CTYPE") not in _PYTHONS_LOCALES:
+        return variables
+    try:
+        with open("/proc/self/environ", "rb") as file:
+            at_start = dict(os.fsdecode(entry).partition("=")[::2] for entry in file.read().split(b"\0"))
+    except OSError:
+        return variables
+    del variables["LC_CTYPE"]
+    if "LC_CTYPE" in at_start:
+        variables["LC_CTYPE"] = at_start["LC_CTYPE"]
+    return variables
 
 
 def store_shell(transport: Transport, prepared: Prepared, nodes: Iterable[SurveyedNode]) -> StoredOriginJson:
