@@ -26,7 +26,7 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from gpulayer.shim import deadline, launch, limits, linux, log_format, notes, pre_stop, requests, results, saves, tree
-from gpulayer.shim.background import IDLE_SECONDS_MAX, Background
+from gpulayer.shim.background import Background
 from gpulayer.shim.channel import SOCKET_NAME, Channel, Connection, failure, listen
 from gpulayer.shim.container_run import ContainerRun
 from gpulayer.shim.log_writer import LogWriter
@@ -367,9 +367,9 @@ class Shim:
                     if self._streams is not None:
                         self._streams.link.note_left()
                     return {"ok": True}
-                case "gpu_busy":
+                case "gpu_busy" | "gpu_open" as report:
                     if self._background is not None:
-                        self._background.note_work(time.monotonic())
+                        self._background.note_gpu(time.monotonic(), is_busy=report == "gpu_busy")
                     return {"ok": True}
                 case "hold":
                     return self._hold(connection, request)
@@ -692,9 +692,9 @@ class Shim:
             return
         if _is_due(background.poll_at, now):
             run.sample_background(background, now, has_daemon=self._channel.has_connection)
-            if background.is_idle(now) and run.stopping is None:
+            if run.stopping is None and (why := background.why_stop(now)):
                 if background.is_computing:
-                    run.output.note(f"the background processes have been idle for {IDLE_SECONDS_MAX:g} s")
+                    run.output.note(f"the background processes {why}")
                 self._end_background(run)
                 self._settle()
                 return
@@ -762,8 +762,8 @@ class Shim:
         extend it.
         """
         self._reap()
-        if self._run is not None and self._background is not None and not self._background.is_computing:
-            self._end_background(self._run)  # an idle leftover must not cost the command its success
+        if self._run is not None and self._background is not None and not self._background.is_working(time.monotonic()):
+            self._end_background(self._run)  # a leftover that only waits must not cost the command its success
         self._settle()
         run = self._run
         if run is not None and reason == "shutdown":

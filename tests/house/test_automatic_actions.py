@@ -31,6 +31,7 @@ TABLES = {
         "others wait for": "a_waiting_job_fails_only",
         "one replica": "only_a_final_failure",
         "idle shell": "a_shell_stops_only",
+        "background processes": "leftovers_of_run_stop_only",
     },
     "core/cluster/services/test_left_files.py": {"earlier directories": "a_keep_has_precedence"},
     "core/cluster/nodes/test_outages.py": {"loses power": "only_a_batch_that_may_run_again"},

@@ -10,7 +10,7 @@ def idle_after(cpu_seconds_at, *, waits_for_disk=False, daemon_from=0.0):
     background = Background(0.0, 0.0)
     while (now := background.poll_at) < 600:
         background.sample(now, cpu_seconds_at(now), waits_for_disk=waits_for_disk, has_daemon=now >= daemon_from)
-        if background.is_idle(now):
+        if background.why_stop(now):
             return now
     return None
 

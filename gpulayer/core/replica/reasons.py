@@ -186,9 +186,14 @@ def left_in_background(exit: Exit, spec: JobSpec) -> Reason | None:
     """Return a warning if the run's main process exited before its children."""
     if not _has_left(exit):
         return None
-    trap = command_lint.after_exit(spec, exit) if exit.succeeded else None
-    otherwise = "a run ends with its main process: end the script with `exec PROGRAM` or `wait`, and do not daemonize"
-    return Reason(code="left_background_processes", text=f"left {_left(exit)}", hint=str(trap or otherwise))
+    if spec.origin is not None and spec.kind == "batch":
+        # What `gpulayer run` stops is often an endless loop, for which `wait` would be bad advice.
+        hint = "if they had work left, such as a last upload, let the script do that work before it exits"
+    elif exit.succeeded and (trap := command_lint.after_exit(spec, exit)):
+        hint = str(trap)
+    else:
+        hint = "a run ends with its main process: end the script with `exec PROGRAM` or `wait`, and do not daemonize"
+    return Reason(code="left_background_processes", text=f"left {_left(exit)}", hint=hint)
 
 
 def _has_left(exit: Exit) -> bool:

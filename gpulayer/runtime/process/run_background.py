@@ -20,10 +20,19 @@ async def report_gpu_work(context: AttemptContext, connection: ShimConnection, h
     await trio.sleep(SETTLE_SECONDS)  # the driver's figure still includes the command's own work
     while not has_ended():
         link = connection.link
-        if link is not None and _uses_gpu(context, link.shim.pid):
+        if link is not None and (report := _report_for(context, link.shim.pid)):
+            # A shim of 0.7.0 replies to gpu_open with an error, and keeps to its own rule.
             with suppress(ShimGone, ShimSilent):
-                await link.request("gpu_busy", timeout_seconds=REPLY_SECONDS_MAX)
+                await link.request(report, timeout_seconds=REPLY_SECONDS_MAX)
         await trio.sleep(POLL_SECONDS)
+
+
+def _report_for(context: AttemptContext, shim_pid: int) -> str | None:
+    if _uses_gpu(context, shim_pid):
+        return "gpu_busy"
+    # The driver's list leaves out monitors such as nvidia-smi, although they have the device's files open.
+    is_listed = any(process.shim_pid == shim_pid for process in context.host.devices.inventory.processes)
+    return "gpu_open" if is_listed else None
 
 
 def _uses_gpu(context: AttemptContext, shim_pid: int) -> bool:

@@ -13,6 +13,7 @@ from gpulayer.core.replica.messages import ShimDied
 from gpulayer.model.jobs.replica import ReplicaStatus, Streaks
 from gpulayer.model.nodes.record import Load
 from gpulayer.model.scheduling.pool import may_move_for_room
+from gpulayer.shim.background import Background
 from gpulayer.shim.terminal import Terminal
 from tests.core.cluster.batches import Batches
 from tests.core.cluster.outages import JOB, running
@@ -190,3 +191,43 @@ def test_a_shell_stops_only_after_a_whole_period_without_work_or_a_client(second
         if has_client:
             terminal.attach(near.fileno(), 0)
         assert any(terminal.poll(lambda is_idle=is_idle: is_idle) for is_idle in was_idle) == stops
+
+
+def uploads(second):
+    return second % 22 < 2
+
+
+def leftovers_until(seconds, is_busy, *, has_gpu_open=False, has_daemon=True, waits_for_disk=False):
+    """Return the second at which the leftovers are stopped, or else whether a timeout after `seconds` cuts work."""
+    background = Background(0.0, 0.0)
+    cpu_seconds = 0.0
+    for now in range(1, seconds + 1):
+        cpu_seconds += 0.9 if is_busy(now - 1) else 0.02
+        if has_gpu_open:
+            background.note_gpu(now, is_busy=False)
+        background.sample(now, cpu_seconds, waits_for_disk=waits_for_disk, has_daemon=has_daemon)
+        if background.why_stop(now):
+            return now
+    return "timeout" if background.is_working(seconds) else "success"
+
+
+@pytest.mark.parametrize(
+    ("seconds", "is_busy", "conditions", "outcome"),
+    [
+        (HOUR, uploads, {}, 300),
+        (HOUR, lambda second: second % 23 < 2, {}, 302),  # after the round that is under way
+        (HOUR, lambda second: second < 1000 or uploads(second), {}, 1165),  # after a training in the background
+        (100, uploads, {}, "success"),
+        (111, uploads, {}, "success"),  # in the middle of a round
+        (50, lambda second: second < 10, {}, "success"),  # within the idle minute
+        (HOUR, uploads, {"has_gpu_open": True}, "timeout"),
+        (HOUR, uploads, {"has_daemon": False}, "timeout"),
+        (HOUR, uploads, {"waits_for_disk": True}, "timeout"),
+        (HOUR, lambda second: second % 22 < 15, {}, "timeout"),
+        (HOUR, lambda second: second > 280 or uploads(second), {}, "timeout"),  # a training after a slow download
+        (100, lambda second: second > 80 or uploads(second), {}, "timeout"),
+        (1, lambda second: True, {}, "timeout"),
+    ],
+)
+def test_leftovers_of_run_stop_only_if_they_mostly_sleep(seconds, is_busy, conditions, outcome):
+    assert leftovers_until(seconds, is_busy, **conditions) == outcome

@@ -6,9 +6,11 @@ from contextlib import closing
 
 import pytest
 
+from gpulayer.core.agent.notebooks import SETTLE_SECONDS
 from gpulayer.shim.background import IDLE_SECONDS_MAX
+from tests.compat.release import extract, upgrade
 from tests.fakes.nvml import FakeNvml
-from tests.integration.daemon import wait_for
+from tests.integration.daemon import ENDED, wait_for
 from tests.integration.running import PYTHON, UNTIL_GO, Project
 
 pytestmark = pytest.mark.shared_daemon
@@ -22,10 +24,83 @@ sys.stderr.write(("x" * 999 + "\\n") * 3000)
 print("trained")
 """
 IN_BACKGROUND = f"nohup {shlex.join([*PYTHON, TRAINING])} > result &"
+# Like `aws s3 sync`, it computes for a moment. Each round adds a line to the file `uploads`.
+UPLOAD = shlex.join([*PYTHON, "import time\nwhile time.process_time() < 0.3: pass\nprint('uploaded')"])
+WITH_UPLOADS = f"while :; do {UPLOAD} >> uploads; sleep 8; done & echo $! > pid; echo trained >> trainings"
 
 
 def wait_for_background(daemon, job):
     wait_for(lambda: (daemon.replica(job)["reason"] or {}).get("code") == "background_work")
+
+
+def wait_for_uploads(project, count):
+    wait_for(lambda: project.wait_file("uploads").count("\n") >= count)
+
+
+def time_out(project, job):
+    assert project.cli("job", "update", job, "--timeout", "5s", "--detach")[0] == 0
+
+
+def assert_succeeded_once_with_a_warning(project, job):
+    assert project.daemon.job(job)["state"] == "succeeded"
+    assert (project.directory / "trainings").read_text() == "trained\n"
+    assert "in the background" in project.daemon.cli("job", "status", job).stdout
+
+
+def test_an_upload_loop_does_not_turn_a_success_into_a_timeout(project):
+    job = project.queue("--timeout", "1h", "--retries", "1", "sh", "-c", WITH_UPLOADS)
+    wait_for_uploads(project, 2)
+    time_out(project, job)
+    project.daemon.wait_ended(job)
+    assert_succeeded_once_with_a_warning(project, job)
+
+
+@pytest.mark.full
+def test_an_upload_loop_keeps_the_gpu_for_only_five_minutes(project, daemon):
+    job = project.queue("sh", "-c", WITH_UPLOADS)
+    wait_for(lambda: daemon.job(job)["state"] in ENDED, 400)
+    assert_succeeded_once_with_a_warning(project, job)
+
+
+@pytest.mark.full
+def test_a_preemption_does_not_repeat_a_job_that_has_only_an_upload_loop_left(project, daemon):
+    job = project.queue("--gpus", "2", "--preemptible", "sh", "-c", WITH_UPLOADS)
+    wait_for_uploads(project, 2)
+    assert project.run("--priority", "90", "true")[0] == 0
+    daemon.wait_ended(job)
+    assert_succeeded_once_with_a_warning(project, job)
+
+
+@pytest.mark.full
+def test_a_timeout_stays_one_if_a_sleeping_process_has_the_gpu_open(make_daemon, tmp_path):
+    nvml = FakeNvml(tmp_path, gpus=1)
+    daemon = make_daemon(env=nvml.env()).start()
+    with closing(Project(daemon, tmp_path / "project")) as project:
+        job = project.queue("sh", "-c", WITH_UPLOADS)
+        nvml.processes(0, {int(project.wait_file("pid")): 1000})
+        wait_for_uploads(project, 3)
+        time_out(project, job)
+        daemon.wait_replica(job, lambda replica: (replica["reason"] or {}).get("code") == "timeout")
+        nvml.processes(0, {})
+        assert daemon.wait_ended(job)["state"] == "failed"
+
+
+@pytest.mark.full
+def test_background_work_under_a_shim_of_0_7_finishes_after_an_upgrade(make_daemon, tmp_path):
+    nvml = FakeNvml(tmp_path, gpus=1)
+    release = extract("0.7.0")
+    daemon = release.start(make_daemon(env=nvml.env()))
+    with closing(Project(daemon, tmp_path / "project")) as project:
+        job = project.queue("sh", "-c", f"{IN_BACKGROUND} echo $! > pid")
+        nvml.processes(0, {int(project.wait_file("pid")): 1000})
+        wait_for_background(daemon, job)
+        wait_for_background(upgrade(daemon), job)
+        time.sleep(SETTLE_SECONDS + 5)  # the daemon reports the open GPU, in a request that this shim does not know
+        assert release.runs_shims_of(daemon)
+        nvml.processes(0, {})
+        project.go()
+        assert daemon.wait_ended(job)["state"] == "succeeded"
+        assert (project.directory / "result").read_text() == "trained\n"
 
 
 def test_the_client_returns_and_the_job_lasts_until_its_background_work_is_done(project, daemon):
