@@ -36,7 +36,7 @@ PARTS = {
     "simulations": ("sim/", "core/"),
     "year": ("hosts/test_bad_year.py", "virtual/"),
     "hosts": ("hosts/", "compat/"),
-    "daemons": ("integration/",),
+    "daemons": ("integration/", "against_shell/"),
     "cases": ("",),
 }
 
