@@ -151,7 +151,7 @@ def next_while_waiting(replica: Replica, reason: Reason | None, now_utc: float) 
         case "node_unreachable":
             limit = format_time(replica.retry_at_utc, seen_from_utc=now_utc)
             return f"ends as lost unless its node returns before {limit}"
-        case "held":
+        case "held" if replica.assignment is None:  # a service's held replica keeps its node and its GPUs
             return "joins the queue when it is released"
         case "gpu_hours_spent":
             return "joins the queue when its owner has GPU-hours again"

@@ -30,7 +30,7 @@ def test_a_held_replica_is_fixed_by_hand_across_daemon_restarts(make_daemon, tmp
     assert "gpulayer job release web.0" in daemon.cli("job", "status", "web").stdout
     assert daemon.cli("job", "restart", "web").returncode == 5
 
-    daemon.restart9().wait_replica("web", is_held)
+    assert daemon.restart9().wait_replica("web", is_held)["next"] == "starts again when it is released"
     assert daemon.client().job("web").exec(["sh", "-c", "echo $CUDA_VISIBLE_DEVICES"]).stdout == b"GPU-a\n"
     daemon.kill9()
     for pid in daemon.shims_on_host():  # as after a reboot
