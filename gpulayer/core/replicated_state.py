@@ -28,7 +28,7 @@ from gpulayer.core.consensus import messages as raft
 from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.core import Consensus
 from gpulayer.core.consensus.log import Base, Entry
-from gpulayer.core.usage.meter import HoldChange, hold_changes, interrupted_holds
+from gpulayer.core.usage.meter import UsageChange, hold_changes, interrupted_holds, refunds_of
 from gpulayer.model.ids import NodeId
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.event import Event
@@ -122,8 +122,8 @@ class Advanced(Struct, frozen=True, kw_only=True):
     state: ClusterState
     events: tuple[Event, ...] = ()
     plan: PlanMade | None = None
-    holds: tuple[HoldChange, ...] | None = ()
-    """The GPU holds that the entries began and ended, in log order; None if the state is from a snapshot."""
+    holds: tuple[UsageChange, ...] | None = ()
+    """The GPU holds that the entries began, ended and refunded, in log order; None if the state is from a snapshot."""
 
 
 ReplicatedStateEffect: TypeAlias = (
@@ -140,10 +140,10 @@ class _Pending(Struct, frozen=True):
     result: Result
 
 
-def _outputs(before: ClusterState, applied: Applied) -> list[Event | HoldChange]:
+def _outputs(before: ClusterState, applied: Applied) -> list[Event | UsageChange]:
     if applied.events and (event := applied.events[0]).kind == "clock.jumped":
         return [event, *interrupted_holds(applied.state, max(before.time_utc, float(dict(event.data)["since_utc"])))]
-    return [*applied.events, *hold_changes(before, applied.state)]
+    return [*applied.events, *hold_changes(before, applied.state), *refunds_of(before, applied.state)]
 
 
 def config_of(state: ClusterState) -> Config:
@@ -176,7 +176,7 @@ class ReplicatedState:
         self._read = read
         self._tip: ClusterState | None = None
         """The state after the uncommitted entries."""
-        self._tip_events: list[Event | HoldChange] = []
+        self._tip_events: list[Event | UsageChange] = []
         """The events and hold changes of the entries between `state` and the tip."""
         self._proposed: deque[tuple[bytes, Applied]] = deque(maxlen=PROPOSED_MAX)
         """The payloads and results of the latest proposals, which a busy leader would otherwise apply twice."""
@@ -187,7 +187,7 @@ class ReplicatedState:
         self._reads: list[tuple[int, int]] = []
         """The (read index, id) of reads that are waiting for entries to be applied."""
         self._effects: list[ReplicatedStateEffect] = []
-        self._events: list[Event | HoldChange] = []
+        self._events: list[Event | UsageChange] = []
         self._has_installed = False
         self._plan: PlanMade | None = None
         self._recent: deque[ClusterState] = deque(maxlen=RECENT_MAX)
@@ -213,7 +213,7 @@ class ReplicatedState:
             place = next((at for at, each in enumerate(self._effects) if isinstance(each, Decided)), len(self._effects))
             events = tuple(each for each in self._events if isinstance(each, Event))
             holds = (
-                None if self._has_installed else tuple(each for each in self._events if isinstance(each, HoldChange))
+                None if self._has_installed else tuple(each for each in self._events if isinstance(each, UsageChange))
             )
             self._effects.insert(place, Advanced(state=self.state, events=events, plan=self._plan, holds=holds))
             self._events = []
@@ -298,10 +298,10 @@ class ReplicatedState:
         """The state that look_ahead() has reached."""
         return self._valid_tip()
 
-    def uncommitted_holds(self) -> tuple[HoldChange, ...]:
+    def uncommitted_holds(self) -> tuple[UsageChange, ...]:
         """Return the hold changes between `state` and `tip`."""
         self._valid_tip()
-        return tuple(each for each in self._tip_events if isinstance(each, HoldChange))
+        return tuple(each for each in self._tip_events if isinstance(each, UsageChange))
 
     def _valid_tip(self) -> ClusterState:
         """Return the tip if the log still contains its entries, otherwise the committed state."""

@@ -75,6 +75,7 @@ from gpulayer.node.rpc.peer_http import BulkRequests, PeerApi
 from gpulayer.node.rpc.peer_router import PeerRouter
 from gpulayer.node.sd_notify import ServiceNotifier
 from gpulayer.node.weight_upkeep import WeightUpkeep
+from gpulayer.node.worker.downtime import find_downtime, record_uptime
 from gpulayer.node.worker.event_relay import EventRelay
 from gpulayer.node.worker.health_flags import watch_disk, watch_supervision
 from gpulayer.node.worker.leader_session import LeaderSession, SessionTransport
@@ -440,6 +441,7 @@ class Daemon:
         """Start what a private node does without."""
         nursery.start_soon(self._certificates.run)
         nursery.start_soon(self._leaderless.run)
+        nursery.start_soon(record_uptime, self._data.path, lambda: self._context.orders)
         if self._config.follows_address:
             nursery.start_soon(self._follow_address, mesh)
         nursery.start_soon(watch_supervision, mesh, self._host.agent_loop, self._host.supervisor)
@@ -493,8 +495,11 @@ class Daemon:
         for text in recovered.warnings:
             log.warning("orders.recovered", text=text)
         received = recovered.heard
+        downtime = None
         if peers is not None:
             self._host.secret_keys.node_key = self._trust.secrets_key()
+            orders = received.orders if received is not None else ()
+            downtime = find_downtime(self._data.path, self._host.supervisor.sandboxes, orders)
         self._context.leader_session = LeaderSession(
             store,
             received,
@@ -513,6 +518,7 @@ class Daemon:
             found=self._host.agent.found_here,
             on_lease=self._host.supervisor.renew_leases,
             secrets_key=self._host.secret_keys.node_key,
+            downtime=downtime,
         )
         if peers is not None:
             assert member is not None, "the node has bootstrapped or joined a cluster"

@@ -420,12 +420,12 @@ class Daemon:
             end_process(pid)
         # A new shim can be found only once it has opened its sandbox, and its spawner stays until then.
         wait_for(lambda: not any(map(is_spawner, self._orphaned_spawners)))
-        wait_for(lambda: not self._kill_all_on_host(), what=lambda: describe(self.all_on_host()))
+        wait_for(lambda: not self.kill_all_on_host(), what=lambda: describe(self.all_on_host()))
         self._remove_cgroups()
         self._remove_port_filter()
         assert not disordered, disordered
 
-    def _kill_all_on_host(self) -> set[int]:
+    def kill_all_on_host(self) -> set[int]:
         found = self.all_on_host()
         for pid in found:
             end_process(pid)

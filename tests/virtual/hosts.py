@@ -11,6 +11,7 @@ from gpulayer.node import startup
 from gpulayer.node.config import UpOptions
 from gpulayer.node.config_loader import load_config
 from gpulayer.node.sd_notify import ServiceNotifier
+from gpulayer.node.worker import downtime
 from gpulayer.runtime.process.shim_link import lock_holders
 from gpulayer.shim import linux, tree
 from tests.virtual import edges
@@ -106,7 +107,7 @@ class Host:
                 tree.signal_process(process, 9)
         edges.expect_processes()
         await trio.sleep(1)
-        for note in sandboxes.rglob("*"):
+        for note in (self.data_dir / downtime.FILE_NAME, *sandboxes.rglob("*")):
             if note.is_file() and linux.boot_id().encode() in (content := note.read_bytes()):
                 note.write_bytes(content.replace(linux.boot_id().encode(), linux.boot_id()[::-1].encode()))
 

@@ -60,6 +60,7 @@ from gpulayer.core.cluster.scheduling import (
     owner_limits,
     plans,
     policy,
+    refunds,
 )
 from gpulayer.core.cluster.scheduling.claims import with_claims
 from gpulayer.core.cluster.services import (
@@ -227,6 +228,7 @@ HANDLERS = dict(
         _handles(cmd.WarnJob, job_warnings.warn_job),
         _handles(cmd.FilesFound, returned_copies.files_found),
         _handles(cmd.NoteShutdown, shutdowns.note_shutdown),
+        _handles(cmd.RefundDowntime, refunds.refund_downtime),
         _handles(cmd.KeepResults, retention.keep_results),
         _handles(cmd.RemoveResults, retention.remove_results),
         _handles(cmd.NoteEmptyJobs, retention.note_empty_jobs),

@@ -29,7 +29,7 @@ from gpulayer.model.jobs.secret import Sealed
 from gpulayer.model.jobs.used_models import ModelPin, UseStage
 from gpulayer.model.jobs.warnings import KeptCode
 from gpulayer.model.jobs.weight_sources import WeightSource
-from gpulayer.model.nodes.node import Accelerator, Capabilities, Shutdown
+from gpulayer.model.nodes.node import Accelerator, Capabilities, Downtime, Shutdown
 from gpulayer.model.ranges import Ranges
 from gpulayer.model.scheduling.autoscaling import Decision, Measurements, StartFailure, Surplus, Use
 from gpulayer.model.scheduling.owner_limits import OUTSIDE_BUDGET
@@ -657,6 +657,13 @@ class NoteShutdown(Struct, frozen=True, kw_only=True):
     shutdown: Shutdown | None
 
 
+class RefundDowntime(Struct, frozen=True, kw_only=True):
+    """Take back the GPU time that a node's instances were charged while its host was off."""
+
+    node: NodeId
+    downtime: Downtime
+
+
 class FilesFound(Struct, frozen=True, kw_only=True):
     """Report what an instance that competes with another one has written."""
 
@@ -1219,6 +1226,7 @@ Command: TypeAlias = (
     | FilesArrived
     | KeepModels
     | NoteShutdown
+    | RefundDowntime
     | CheckpointCopied
     | MarkLost
     | Reconcile

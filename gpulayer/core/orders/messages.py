@@ -23,6 +23,7 @@ from gpulayer.core.cluster.commands import (
 )
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.ids import AttemptId, NodeId
+from gpulayer.model.nodes.node import Downtime
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.model.state.cluster import ClusterState
 
@@ -53,6 +54,8 @@ class OrdersAsked(WithSecrets, frozen=True, kw_only=True):
     heard: OrderStamp
     secrets_key: bytes = b""
     """The key with which the leader encrypts the secrets in this node's orders. The shells set and use it."""
+    downtime: Downtime | None = None
+    """The time for which the node's host was off before this boot. The shells set and use it."""
 
 
 class OrdersHeard(Struct, frozen=True, kw_only=True):
@@ -76,6 +79,8 @@ class Reported(Struct, frozen=True, kw_only=True):
         | FilesArrived
         | WarnJob
     )
+    downtime: Downtime | None = None
+    """As in OrdersAsked. A report may overtake that request, and must not overtake the refund."""
 
 
 class Returned(Struct, frozen=True, kw_only=True):

@@ -15,7 +15,8 @@ from typing import TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.core.usage.spans import Account, Segment, Span, clipped, to_ms
+from gpulayer.core.cluster.scheduling import refunds
+from gpulayer.core.usage.spans import Account, Refund, Segment, Span, clipped, to_ms
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.shared_map import differences
@@ -33,6 +34,9 @@ class HoldChange(Struct, frozen=True):
     attempt: AttemptId | None
     """None if cluster time was set back to `at_ms`, which concerns every hold."""
     held: Held = ()
+
+
+UsageChange: TypeAlias = HoldChange | Refund
 
 
 def hold_changes(before: ClusterState, after: ClusterState) -> list[HoldChange]:
@@ -53,6 +57,18 @@ def hold_changes(before: ClusterState, after: ClusterState) -> list[HoldChange]:
                 HoldChange(at_ms, id, _held(after, new, instance)) for id, instance in has.items() if id not in had
             ]
     return changes
+
+
+def refunds_of(before: ClusterState, after: ClusterState) -> list[Refund]:
+    """Return the refunds that one entry has granted."""
+    if before.nodes is after.nodes:
+        return []
+    return [
+        Refund(hold.job, node.name, (to_ms(hold.since_utc), to_ms(hold.until_utc)))
+        for node in after.nodes.values()
+        if node.downtime is not None and refunds.is_due(before, node.id, node.downtime)
+        for hold in refunds.idle_holds(after, node.id, node.downtime)
+    ]
 
 
 def interrupted_holds(state: ClusterState, since_utc: float) -> list[HoldChange]:

@@ -58,6 +58,22 @@ class Segment(Struct, frozen=True):
         return self if period == self.period else Segment(*period, tuple(clipped(self.spans, period)))
 
 
+class Refund(Struct, frozen=True):
+    """A period in which a job has held GPUs on a host that was off. It is removed from the records afterwards."""
+
+    job_id: str
+    node: str
+    period: Period
+
+    def applied_to(self, spans: Iterable[Span]) -> Iterator[Span]:
+        for span in spans:
+            if (span.account.job_id, span.account.node) != (self.job_id, self.node):
+                yield span
+                continue
+            for since_ms, until_ms in uncovered((span.since_ms, span.until_ms), [self.period]):
+                yield replace(span, since_ms=since_ms, until_ms=until_ms)
+
+
 def to_ms(at_utc: float) -> int:
     return round(at_utc * 1000)
 

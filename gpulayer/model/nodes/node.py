@@ -222,6 +222,15 @@ class Shutdown(Struct, frozen=True, kw_only=True):
         return f"shut down at {format_time(self.at_utc, seen_from_utc=0)}"
 
 
+class Downtime(Struct, frozen=True, kw_only=True):
+    """The time from a node's last record of its jobs to its daemon's first start after the next boot."""
+
+    since_utc: float
+    until_utc: float
+    next_boot: str
+    """The id of that boot, which identifies the downtime even if a clock is corrected."""
+
+
 class Node(Struct, frozen=True, kw_only=True):
     """A node's entry in the registry."""
 
@@ -248,6 +257,8 @@ class Node(Struct, frozen=True, kw_only=True):
     """Expired automatic blocks, which lengthen the next one."""
     shutdown: Shutdown | None = None
     """Set until its daemon is back."""
+    downtime: Downtime | None = None
+    """The latest one for which GPU time has been refunded."""
 
     @property
     def is_ephemeral(self) -> bool:

@@ -33,9 +33,13 @@ class GpuTime(Struct, frozen=True, kw_only=True):
         """Leave out a period over which the clock has jumped."""
         return GpuTime(hours=self.hours_at(since_utc), held_milli=self.held_milli, at_utc=now_utc)
 
+    def less(self, hours: float, now_utc: float) -> GpuTime:
+        """Take back hours that have been charged."""
+        return GpuTime(hours=max(0.0, self.hours_at(now_utc) - hours), held_milli=self.held_milli, at_utc=now_utc)
+
     def in_month_of(self, now_utc: float) -> GpuTime:
         """Drop the time of earlier months."""
-        start_utc = float(month_start(day_of(now_utc)) * DAY_SECONDS)
+        start_utc = month_start_utc(now_utc)
         return self if self.at_utc >= start_utc else GpuTime(held_milli=self.held_milli, at_utc=start_utc)
 
 
@@ -52,6 +56,10 @@ class LowBudget(Struct, frozen=True, kw_only=True):
 
 def gpu_hours(milli: int, seconds: float) -> float:
     return milli / MILLI * max(0.0, seconds) / 3600
+
+
+def month_start_utc(now_utc: float) -> float:
+    return float(month_start(day_of(now_utc)) * DAY_SECONDS)
 
 
 def next_month_utc(now_utc: float) -> float:

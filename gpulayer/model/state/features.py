@@ -463,6 +463,7 @@ _ROWS: tuple[Feature, ...] = (
     Feature(level=6, name="results that jobs report", formats=("Job.reported",)),
     # Not gated: `apply` ignores the field below level 6, as older nodes do.
     Feature(level=0, name="reporting a result", formats=("ReplicaEnded.reported",)),
+    Feature(level=7, name="refunds for a host that was off", formats=("RefundDowntime", "Node.downtime")),
     # Add new features above this line.
 )
 

@@ -18,10 +18,11 @@ import trio
 from msgspec import Struct
 
 from gpulayer.core.cluster.access.credentials import KEY_BYTES
-from gpulayer.core.cluster.commands import Command, MarkLost
+from gpulayer.core.cluster.commands import Command, MarkLost, RefundDowntime
 from gpulayer.core.cluster.nodes.key_rotation import next_step
 from gpulayer.core.cluster.nodes.maintenance import overdue_drains
 from gpulayer.core.cluster.nodes.node_blocks import overdue_blocks
+from gpulayer.core.cluster.scheduling import refunds
 from gpulayer.core.leader.access_ends import AccessEnds
 from gpulayer.core.leader.core import ClosedNodesChanged, Leader, LeaderEvent, ProposalFailed, Propose, StateAdvanced
 from gpulayer.core.leader.gateway.reports import LoadObserved
@@ -64,6 +65,7 @@ from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.replica import ReplicaStatus
 from gpulayer.model.nodes.activity import Activity
+from gpulayer.model.nodes.node import Downtime
 from gpulayer.model.nodes.node_view import Table
 from gpulayer.model.nodes.record import Load, NodeFacts
 from gpulayer.model.state.cluster import ClusterState
@@ -151,6 +153,7 @@ class LeaderCallbacks(Struct, frozen=True, kw_only=True):
     """Called when `hosts` has changed."""
     env: Mapping[str, str] = {}
     """The node's `[env]`."""
+    own_downtime: Downtime | None = None
 
 
 class LeaderLoop:
@@ -240,6 +243,8 @@ class LeaderLoop:
 
     def from_peer(self, node: NodeId, frame: PeerFrame) -> bool:
         """Handle a frame from an authenticated node, and return whether it was meant for the leader."""
+        if isinstance(frame, OrdersAsked | Reported):
+            self._refund(node, frame.downtime)
         match frame:
             case OrdersAsked():
                 assert self._nursery is not None, "the loop is running"
@@ -273,6 +278,12 @@ class LeaderLoop:
             case _:
                 return False
         return True
+
+    def _refund(self, node: NodeId, downtime: Downtime | None) -> Proposal | None:
+        """Propose the refund for a host that was off, ahead of whatever else its node reports."""
+        if downtime is None or not refunds.is_due(self.raft.state.value, node, downtime):
+            return None
+        return self.raft.propose_nowait(RefundDowntime(node=node, downtime=downtime))
 
     async def _asked(self, node: NodeId, asked: OrdersAsked) -> None:
         """Confirm leadership first: only then are the assignments in the response current."""
@@ -414,6 +425,10 @@ class LeaderLoop:
     async def _keep_timetable(self) -> None:
         timetable = Timetable(_first_after, lambda: ids.job_id(secrets.token_bytes(8)))
         access_ends = AccessEnds()
+        # Until this host's downtime is refunded, budgets look spent, and that would cancel an agent's jobs.
+        if (refund := self._refund(self.raft.own, self._callbacks.own_downtime)) is not None:
+            with suppress(GpulayerError):  # the node's request for its assignments repeats it
+                await refund.wait()
         while True:
             await next_tick(TIMETABLE_POLL_SECONDS)
             state = self.raft.state.value

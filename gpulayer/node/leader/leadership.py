@@ -139,6 +139,7 @@ class Leadership:
                     context.raft.state.value, owner, name, self._config.secrets_keys, self._config.name
                 ),
                 notice_details=self._notice_details,
+                own_downtime=context.session.downtime,
                 env=dict(self._config.env),
                 report_throttle=self._own_events.report_throttle,
                 on_lending=self._membership.note_lending,

@@ -28,6 +28,7 @@ ENDING = (
     cmd.FilesArrived,
     cmd.WarnJob,
     cmd.NoteShutdown,
+    cmd.RefundDowntime,  # it must precede the ends of the attempts
     cmd.MarkLost,
     cmd.Reconcile,
     cmd.KeepInstance,

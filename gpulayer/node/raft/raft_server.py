@@ -43,7 +43,7 @@ from gpulayer.core.replicated_state import (
     StateArrived,
 )
 from gpulayer.core.steady_clock import JUMP_SECONDS_MIN, SteadyClock
-from gpulayer.core.usage.meter import HoldChange
+from gpulayer.core.usage.meter import UsageChange
 from gpulayer.model.errors import GpulayerError, StorageFailed
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.state.cluster import ClusterState
@@ -87,7 +87,7 @@ class RaftCallbacks(Struct, frozen=True, kw_only=True):
     on_events: Callable[[tuple[Event, ...]], None]
     before_snapshot: Callable[[], Awaitable[None]]
     """Flushes the events and the usage that could not be derived again after a snapshot."""
-    on_holds: Callable[[ClusterState, Sequence[HoldChange] | None], None] = lambda state, holds: None
+    on_holds: Callable[[ClusterState, Sequence[UsageChange] | None], None] = lambda state, holds: None
     """Called with each committed state, and the hold changes that led to it; None for a state from a snapshot."""
     send: Callable[[NodeId, raft.Message], None] = lambda node, message: None
     send_snapshot: Callable[[raft.SendSnapshot, bytes], Awaitable[bool]] | None = None

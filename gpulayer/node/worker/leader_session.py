@@ -29,6 +29,7 @@ from gpulayer.core.orders.reports import LogReport
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.nodes.address import Address
+from gpulayer.model.nodes.node import Downtime
 from gpulayer.node.worker.orders import AssignmentSubscriber, SentReport
 from gpulayer.runtime.drive import now
 from gpulayer.runtime.storage.order_store import OrderStore
@@ -82,8 +83,10 @@ class LeaderSession:
         found: Callable[[], tuple[AttemptId, ...] | None],
         on_lease: Callable[[float], None],
         secrets_key: bytes = b"",
+        downtime: Downtime | None = None,
     ) -> None:
-        """`first` is the last known leader. The last three arguments are passed to AssignmentSubscriber."""
+        """`first` is the last known leader. The last four arguments are passed to AssignmentSubscriber."""
+        self.downtime = downtime
         self._transport = transport
         self._search = LeaderSearch(first, own=own)
         self._here = AssignmentSubscriber(
@@ -95,6 +98,7 @@ class LeaderSession:
             found=found,
             on_lease=on_lease,
             secrets_key=secrets_key,
+            downtime=downtime,
         )
         self._asked: NodeId | None = None
         self._reported_leader: NodeId | None = None

@@ -36,6 +36,7 @@ from gpulayer.core.replica.messages import Order
 from gpulayer.model.errors import BY_CODE, GpulayerError, Refused, StorageFailed, Unreachable
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.replica import DeviceShare
+from gpulayer.model.nodes.node import Downtime
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.runtime.drive import Inbox, drive, uptime
 from gpulayer.runtime.drive import now as clock
@@ -94,6 +95,7 @@ class AssignmentSubscriber:
     - `found` returns the local attempts for a leader that had marked this node lost, or None if not known yet.
     - `on_lease` renews the `--stop-after` leases from the given uptime.
     - `secrets_key` is the key with which the leader encrypts the secrets in the assignments.
+    - `downtime` is the time for which the host was off before this boot, which the leader refunds.
     """
 
     def __init__(
@@ -108,10 +110,12 @@ class AssignmentSubscriber:
         on_lease: Callable[[float], None] = lambda _: None,
         uptime: Callable[[], float] = uptime,
         secrets_key: bytes = b"",
+        downtime: Downtime | None = None,
     ) -> None:
         """`received` is what the store recovered. `uptime` returns the host's uptime in seconds, including sleep."""
         self._store = store
         self._secrets_key = secrets_key
+        self._downtime = downtime
         self._send = send
         self._on_orders = on_orders
         self._on_registry = on_registry
@@ -210,7 +214,8 @@ class AssignmentSubscriber:
         while len(self._reports) > REPORTS_WAITING_MAX:
             oldest = self._reports.pop(next(iter(self._reports)))
             oldest.resolve(Unreachable("too many reports are pending", hint="the report is retried automatically"))
-        self._send(self._leader, msg.Reported(serial=self._serial, report=report))
+        downtime = None if self.is_current else self._downtime  # a leader that has sent orders has got it
+        self._send(self._leader, msg.Reported(serial=self._serial, report=report, downtime=downtime))
         return sent
 
     def _give_up_reports(self) -> None:
@@ -234,7 +239,7 @@ class AssignmentSubscriber:
     def _perform(self, effect: msg.SubscriberEffect) -> None:
         match effect:
             case msg.ToLeader(node=node, message=msg.OrdersAsked() as asked):
-                self._send(node, replace(asked, secrets_key=self._secrets_key))
+                self._send(node, replace(asked, secrets_key=self._secrets_key, downtime=self._downtime))
             case msg.ToLeader(node=node, message=message):
                 self._send(node, message)
             case msg.Persist(stamp=stamp, orders=orders, registry=registry):

@@ -10,6 +10,7 @@ peers.json    the last known addresses of other nodes (peer_cache.py)
 peer-port     the last peer port (node/startup.py)
 address       the last advertise address (node/membership/advertise.py)
 last-leader   when a leader last confirmed the assignments (node/worker/leaderless.py)
+boot.json     the boot in which the daemon last ran, and until when (node/worker/downtime.py)
 voters.json   the high-water marks of the other Raft members (node/raft/peers.py)
 shared-entries.json  the last committed entry shared with each of them (node/raft/history_check.py)
 """

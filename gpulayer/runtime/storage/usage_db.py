@@ -19,7 +19,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from gpulayer.core.usage.spans import Account, Period, Segment, Span, clipped, joined, uncovered
+from gpulayer.core.usage.spans import Account, Period, Refund, Segment, Span, clipped, joined, uncovered
 from gpulayer.runtime.storage import usage_checksums as checksums
 from gpulayer.runtime.storage.sqlite_file import ensure_schema
 
@@ -99,6 +99,10 @@ def _coverage(db: sqlite3.Connection) -> Coverage:
 
 def _span(row: Sequence[Any]) -> Span:
     return Span(Account(*row[4:]), row[0], row[1], row[2], bool(row[3]))
+
+
+def _row(span: Span) -> tuple[object, ...]:
+    return span.since_ms, span.until_ms, span.milli, span.is_merged, *astuple(span.account)
 
 
 # --- reading ----------------------------------------------------------------------------------------------------------
@@ -186,6 +190,18 @@ def drop_after(path: Path, at_ms: int) -> None:
             db.execute(f"UPDATE {table} SET until_ms = :at WHERE until_ms > :at", {"at": at_ms})
 
 
+def refund(path: Path, refunds: Iterable[Refund]) -> None:
+    """Remove the refunded periods from the spans. Repeating a refund changes nothing."""
+    overlapping = "FROM spans WHERE until_ms > ? AND since_ms < ? AND job_id = ? AND node = ?"
+    with _transaction(path, writes=True) as db:
+        for each in refunds:
+            checksums.verify(db, (each.period[0] - DAY_MS, _ALWAYS[1]))  # a new checksum must not hide old damage
+            values = (*each.period, each.job_id, each.node)
+            spans = list(map(_span, db.execute(f"SELECT {_COLUMNS} {overlapping}", values)))
+            db.execute(f"DELETE {overlapping}", values)
+            db.executemany(_INSERT, map(_row, each.applied_to(spans)))
+
+
 def repair(path: Path) -> None:
     """Turn the periods of damaged spans into gaps, which other nodes can fill."""
     with _transaction(path, writes=True) as db:
@@ -214,7 +230,7 @@ def _insert(db: sqlite3.Connection, segment: Segment) -> None:
         if span.since_ms == segment.since_ms and (ids := cut.get((span.account, span.milli, span.is_merged))):
             extended.append((span.until_ms, ids.pop()))
         else:
-            added.append((span.since_ms, span.until_ms, span.milli, span.is_merged, *astuple(span.account)))
+            added.append(_row(span))
     db.executemany("UPDATE spans SET until_ms = ? WHERE rowid = ?", extended)
     db.executemany(_INSERT, added)
 

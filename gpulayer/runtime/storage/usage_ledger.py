@@ -17,9 +17,10 @@ from typing import TypeVar
 
 import structlog
 import trio
+from msgspec.structs import replace
 
-from gpulayer.core.usage.meter import HoldChange, Meter
-from gpulayer.core.usage.spans import Period, Segment, to_ms, uncovered
+from gpulayer.core.usage.meter import HoldChange, Meter, UsageChange
+from gpulayer.core.usage.spans import Period, Refund, Segment, to_ms, uncovered
 from gpulayer.files.atomic import atomic_write
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.state.cluster import ClusterState
@@ -51,10 +52,12 @@ class UsageLedger:
         self._certain_ms = 0
         self._wrong_since_ms: int | None = None
         """The file has records from this time on that a wrong clock has made."""
+        self._refunds: list[Refund] = []
+        """Those that have yet to be applied to the file."""
         self._writing = trio.Lock()
         self._reading = trio.CapacityLimiter(1)
 
-    def follow(self, state: ClusterState, changes: Sequence[HoldChange] | None) -> None:
+    def follow(self, state: ClusterState, changes: Sequence[UsageChange] | None) -> None:
         """Take a committed state. `changes` lead to it from the previous one, or are None if it is a snapshot."""
         self._certain_ms = to_ms(state.certain_time_utc)
         if changes is None:
@@ -62,10 +65,19 @@ class UsageLedger:
             self._meter = Meter(state)
             self.resets.set(self.resets.value + 1)
             return
-        for change in changes:
+        holds = [change for change in changes if isinstance(change, HoldChange)]
+        for change in holds:
             if change.attempt is None:
                 self._drop_after(change.at_ms)
-        self._meter.advance(changes, state.time_utc)
+        self._meter.advance(holds, state.time_utc)
+        for refund in changes:
+            if isinstance(refund, Refund):
+                self._refund(refund)
+
+    def _refund(self, refund: Refund) -> None:
+        self._cut()
+        self._unwritten = [replace(each, spans=tuple(refund.applied_to(each.spans))) for each in self._unwritten]
+        self._refunds = [*self._refunds, refund][-UNWRITTEN_MAX:]
 
     def _drop_after(self, at_ms: int) -> None:
         self._wrong_since_ms = min(at_ms, self._wrong_since_ms or at_ms)
@@ -79,6 +91,11 @@ class UsageLedger:
         while size > UNWRITTEN_MAX and len(self._unwritten) > 1:
             size -= len(self._unwritten.pop(0).spans) + 1
 
+    @property
+    def _is_file_outdated(self) -> bool:
+        """Whether the file may have records that a later entry has taken back."""
+        return self._wrong_since_ms is not None or bool(self._refunds)
+
     async def run(self) -> None:
         while True:
             await next_tick(FLUSH_SECONDS)
@@ -89,7 +106,7 @@ class UsageLedger:
         async with self._writing:
             self._cut()
             segments = tuple(self._unwritten)
-            if not segments and self._wrong_since_ms is None:
+            if not segments and not self._is_file_outdated:
                 return
             try:
                 await self._add(segments)
@@ -114,6 +131,10 @@ class UsageLedger:
             await self._in_thread("write", partial(self._set_aside_after, self._wrong_since_ms))
             self._wrong_since_ms = None
         await self._in_thread("write", partial(usage_db.add, self.path, segments, now_ms))
+        # This comes last, because a refund may have arrived while its period was being written.
+        if refunds := tuple(self._refunds):
+            await self._in_thread("write", partial(usage_db.refund, self.path, refunds))
+            del self._refunds[: len(refunds)]
 
     def _set_aside_after(self, at_ms: int) -> None:
         """Keep a copy of the file first, because the clock that is behind may be the wrong one."""
@@ -128,8 +149,8 @@ class UsageLedger:
 
     async def totals(self, window: Period, fields: Sequence[str], now_ms: int) -> usage_db.Totals:
         """Sum the usage in a window. The current holds count until `now_ms`. Raise StorageFailed."""
-        if self._wrong_since_ms is not None:
-            await self.flush()  # the records of the wrong clock would hide the true ones
+        if self._is_file_outdated:
+            await self.flush()  # its records would hide the true ones
         unwritten = (*self._unwritten, self._meter.peek(now_ms))
         return await self._in_thread("read", partial(usage_db.totals, self.path, window, fields, unwritten))
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from gpulayer.api.scheduling.usage import report
 from gpulayer.core.usage.meter import HoldChange
-from gpulayer.core.usage.spans import Account, Segment, Span, clipped
+from gpulayer.core.usage.spans import Account, Refund, Segment, Span, clipped
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.runtime.storage import usage_db
@@ -149,6 +149,20 @@ async def test_a_report_ignores_the_records_of_a_wrong_clock_at_once(tmp_path):
     await ledger.flush()
     ledger.follow(replace(state, time_utc=1.0), [HoldChange(1000, None)])
     assert (await ledger.totals((0, 12_000), ["job"], 2000)).milli_ms == {("web",): 1_000_000}
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+async def test_a_refund_is_cut_out_of_one_jobs_records_on_one_node_also_when_it_is_replayed(tmp_path, is_written):
+    ledger, state = running_ledger(tmp_path)
+    if is_written:
+        await ledger.flush()
+    (job,) = state.jobs
+    (node,) = (each.name for each in state.nodes.values())
+    others = [Refund("j-other", node, (0, 10_000)), Refund(job, "other", (0, 10_000))]
+    for _ in range(2):
+        ledger.follow(replace(state, time_utc=10.0), [*others, Refund(job, node, (4000, 9000))])
+        assert (await ledger.totals((0, 10_000), ["job"], 10_000)).milli_ms == {("web",): 2_000_000}
+    assert usage_db.totals(ledger.path, (4000, 9000), ["job"]).milli_ms == {}
 
 
 async def test_a_damaged_file_is_set_aside_and_its_period_becomes_a_gap(tmp_path):

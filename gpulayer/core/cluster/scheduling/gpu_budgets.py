@@ -39,7 +39,12 @@ def outdated_owners(state: ClusterState, now_utc: float) -> set[str]:
 
 
 def check_budgets(state: ClusterState, command: CheckBudgets) -> Applied:
-    return _updated(Applied(state=state, result=Accepted()), outdated_owners(state, state.time_utc))
+    return rechecked(Applied(state=state, result=Accepted()))
+
+
+def rechecked(applied: Applied) -> Applied:
+    """Apply the budgets to totals that have changed without a change of their jobs."""
+    return _updated(applied, outdated_owners(applied.state, applied.state.time_utc))
 
 
 def followed(before: ClusterState, applied: Applied) -> Applied:

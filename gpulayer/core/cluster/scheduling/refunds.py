@@ -1,0 +1,101 @@
+"""Refund the GPU time for which a host was off.
+
+GPUs are charged for as long as they are assigned, because the leader cannot tell a partition from a power cut. The node
+can: after a power cut it has a new boot id (node/worker/downtime.py). For example, gpu1 last recorded its jobs on
+Friday at 18:00, and boots on Monday at 08:00. Each instance that is still assigned to it gets those 62 hours back.
+
+The refund must precede the node's other reports. An instance that has ended no longer says what it has held, and one
+that has returned from being lost was not charged in between.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
+from gpulayer.core.cluster.commands import RefundDowntime
+from gpulayer.core.cluster.instances import with_job
+from gpulayer.core.cluster.scheduling import gpu_budgets
+from gpulayer.core.cluster.scheduling.gpu_totals import counts_for_owner
+from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.nodes.node import Downtime
+from gpulayer.model.scheduling.gpu_time import gpu_hours, month_start_utc
+from gpulayer.model.scheduling.quota import milli_of
+from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.state.event import Event
+from gpulayer.model.state.features import level_of
+from gpulayer.model.units import format_duration
+
+_LEVEL = level_of("RefundDowntime")
+
+
+class IdleHold(Struct, frozen=True, kw_only=True):
+    """The GPUs that one instance was charged for while its host was off."""
+
+    job: JobId
+    milli: int
+    since_utc: float
+    until_utc: float
+
+    def hours_from(self, start_utc: float) -> float:
+        return gpu_hours(self.milli, self.until_utc - max(start_utc, self.since_utc))
+
+
+def is_due(state: ClusterState, node: NodeId, downtime: Downtime) -> bool:
+    """A node repeats its downtime to every leader, until its next boot."""
+    known = state.nodes.get(node)
+    if known is None or state.feature_level < _LEVEL:
+        return False
+    return known.downtime is None or known.downtime.next_boot != downtime.next_boot
+
+
+def idle_holds(state: ClusterState, node: NodeId, downtime: Downtime) -> Iterator[IdleHold]:
+    for instance in state.assignments(node):
+        since_utc = max(downtime.since_utc, instance.placed_at_utc)
+        was_charged = bool(instance.devices) and not instance.awaits_files
+        if was_charged and since_utc < downtime.until_utc:
+            job = instance.replica.job
+            yield IdleHold(job=job, milli=milli_of(instance), since_utc=since_utc, until_utc=downtime.until_utc)
+
+
+def refund_downtime(state: ClusterState, command: RefundDowntime) -> Applied:
+    node = state.nodes.get(command.node)
+    if node is None:
+        return rejected(state, "not_found", f"node {command.node} not found")
+    if not is_due(state, node.id, command.downtime):
+        return Applied(state=state, result=Accepted(name=node.name))
+
+    # The node's clock may be ahead of the cluster's.
+    downtime = replace(command.downtime, until_utc=min(command.downtime.until_utc, state.time_utc))
+    state = replace(state, nodes={**state.nodes, node.id: replace(node, downtime=downtime)})
+    holds = list(idle_holds(state, node.id, downtime))
+    for hold in holds:
+        state = _refunded(state, hold)
+
+    events: tuple[Event, ...] = ()
+    if holds:
+        length = format_duration(round(downtime.until_utc - downtime.since_utc))
+        hours = sum(hold.hours_from(0.0) for hold in holds)
+        text = f"the host of node {node.name} was off for {length}; refunded {hours:.3f} GPU-hours"
+        events = (event_of(state, "node.refunded", text, node=node.name, data=(("id", node.id),)),)
+    return gpu_budgets.rechecked(Applied(state=state, result=Accepted(name=node.name), events=events))
+
+
+def _refunded(state: ClusterState, hold: IdleHold) -> ClusterState:
+    now_utc = state.time_utc
+    job = state.jobs[hold.job]
+    hours = hold.hours_from(0.0)
+    state = with_job(state, replace(job, gpu_time=job.gpu_time.less(hours, now_utc)))
+
+    if job.agent is not None and (agent := state.agents.get(job.agent)) is not None:
+        agent = replace(agent, gpu_time=agent.gpu_time.less(hours, now_utc))
+        state = replace(state, agents={**state.agents, job.agent: agent})
+
+    if counts_for_owner(job) and (total := state.gpu_time.get(job.owner)) is not None:
+        # The total has only this month's hours.
+        total = total.in_month_of(now_utc).less(hold.hours_from(month_start_utc(now_utc)), now_utc)
+        state = replace(state, gpu_time={**state.gpu_time, job.owner: total})
+    return state
