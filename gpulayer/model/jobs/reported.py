@@ -16,6 +16,9 @@ BYTES_MAX = 4096
 DEPTH_MAX = 8
 # What the replicated state keeps of one job. The further results of a sweep stay in their sandboxes.
 STORED_BYTES_MAX = 256 * 1024
+# The same for all jobs together. Beyond it, a job stores only ALWAYS_STORED_BYTES, which is room for any one result.
+CLUSTER_BYTES_MAX = 64 * 1024 * 1024
+ALWAYS_STORED_BYTES = 5 * 1024
 _RECORD_BYTES = 64
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol, TypeAlias, TypeVar
 
 from gpulayer.model.ids import JobId
+from gpulayer.model.jobs.reported import StoredResults
 from gpulayer.model.shared_map import SharedMap
 
 # Bounds the bit set of a name's suffixes to 4 KiB. Higher suffixes are found by searching.
@@ -28,6 +29,8 @@ class _Indexed(Protocol):
     def claims(self) -> tuple[object, ...]: ...
     @property
     def reservation(self) -> object | None: ...
+    @property
+    def reported(self) -> StoredResults | None: ...
 
 
 Job = TypeVar("Job", bound=_Indexed)
@@ -36,7 +39,7 @@ _Changes: TypeAlias = Sequence[tuple[Job | None, Job | None]]
 
 
 class JobTable(SharedMap[JobId, Job]):
-    __slots__ = ("_suffixes", "active", "live_names", "reserving")
+    __slots__ = ("_suffixes", "active", "live_names", "reported_bytes", "reserving")
 
     def __init__(self, jobs: Mapping[JobId, Job] | None = None) -> None:
         super().__init__(jobs)
@@ -45,6 +48,8 @@ class JobTable(SharedMap[JobId, Job]):
         self.active: SharedMap[JobId, Job] = SharedMap()
         self.reserving: SharedMap[JobId, Job] = SharedMap()
         """The live jobs that have a claim or a reservation."""
+        self.reported_bytes = 0
+        """The size of all stored scores."""
         self._suffixes: SharedMap[str, int] = SharedMap()
         """Bit n is set if a live job is named KEY-n."""
         self._index([(None, job) for job in self.values()])
@@ -67,6 +72,7 @@ class JobTable(SharedMap[JobId, Job]):
         made.live_names = self.live_names
         made.active = self.active
         made.reserving = self.reserving
+        made.reported_bytes = self.reported_bytes
         made._suffixes = self._suffixes
         made._index([(self.get(id), job) for id, job in changes.items()])
         return made
@@ -74,6 +80,11 @@ class JobTable(SharedMap[JobId, Job]):
     def _index(self, changes: _Changes[Job]) -> None:
         self.active = _updated_subset(self.active, changes, _is_active)
         self.reserving = _updated_subset(self.reserving, changes, _is_reserving)
+        for old, new in changes:
+            if old is not None and old.reported is not None:
+                self.reported_bytes -= old.reported.size
+            if new is not None and new.reported is not None:
+                self.reported_bytes += new.reported.size
         if names := self._changed_names(changes):
             self.live_names = self.live_names.changed(names)
             self._suffixes = self._suffixes.changed(self._changed_suffixes(names))

@@ -60,7 +60,7 @@ def within_bounds(state: ClusterState, id: TokenId | None, spec: JobSpec, before
 
 
 def _check_time_to_stop(spec: JobSpec, before: JobSpec | None) -> None:
-    """A job holds its GPUs for this long beyond the token's end."""
+    """The token's end would cut a longer time short (agents.py)."""
     for name in ("stop_grace_seconds", "pre_stop_timeout_seconds", "drain_timeout_seconds"):
         option = OPTIONS[name]
         seconds = option.value_in(spec)

@@ -6,14 +6,17 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
+from gpulayer.core.cluster.instances import with_grace_limit
 from gpulayer.core.cluster.jobs.job_control import stop_jobs
 from gpulayer.model.access.agents import AGENTS_MAX, END_TEXTS, PER_OWNER_MAX, Agent
 from gpulayer.model.ids import TokenId
 from gpulayer.model.jobs.replica import Reason
-from gpulayer.model.state.cluster import ClusterState, Job, Token
+from gpulayer.model.jobs.save_time import SAVE_SECONDS_MAX
+from gpulayer.model.state.cluster import ClusterState, Job, Replica, Token
 
 # A cancellation has up to three events, and an entry keeps 1,000.
 JOBS_PER_ENTRY = 250
+_STOP_LIMIT_LEVEL = 7
 
 
 def create_agent(state: ClusterState, command: cmd.CreateAgent) -> Applied:
@@ -77,7 +80,24 @@ def end_agent(state: ClusterState, command: cmd.EndAgent) -> Applied:
     tokens = {key: token for key, token in state.tokens.items() if token.agent != id}
     state = replace(state, tokens=tokens, agents={**state.agents, id: agent})
     stopped = stop_jobs(state, cmd.StopJobs(jobs=jobs[:JOBS_PER_ENTRY], reason=Reason(code="cancelled", text=text)))
-    return replace(stopped, events=(*events, *stopped.events))
+    return replace(stopped, state=_with_stop_limits(stopped.state, id), events=(*events, *stopped.events))
+
+
+def _with_stop_limits(state: ClusterState, id: TokenId) -> ClusterState:
+    """A drain, a pre-stop command, a grace period and a save each have a limit, but would add up."""
+    if state.feature_level < _STOP_LIMIT_LEVEL:
+        return state
+    limited = []
+    for job in state.job_table.active.values():
+        if job.agent == id and job.stopping is not None:
+            limited.append(replace(job, replicas=tuple(map(_with_stop_limit, job.replicas))))
+    return replace(state, jobs=state.job_table.with_jobs(limited))
+
+
+def _with_stop_limit(replica: Replica) -> Replica:
+    for instance in replica.instances:
+        replica = with_grace_limit(replica, instance.attempt, SAVE_SECONDS_MAX)
+    return replica
 
 
 def forget_agent(state: ClusterState, command: cmd.ForgetAgent) -> Applied:

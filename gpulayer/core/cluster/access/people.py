@@ -17,7 +17,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
-from gpulayer.core.cluster.access.person_access import end_suspension, has_room_for, with_holds
+from gpulayer.core.cluster.access.person_access import REMOVAL_HOLDS_LEVEL, end_suspension, has_room_for, with_holds
 from gpulayer.core.cluster.access.secrets import set_secret
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.serving.model_access import is_removed
@@ -223,11 +223,13 @@ def remove_person(state: ClusterState, command: cmd.RemovePerson) -> Applied:
     elif not _is_full(state):
         removed.setdefault(name, Person())
     if command.is_complete:
-        # A person who is admitted again starts without restrictions. Jobs that are held stay so until then.
+        # A person who is admitted again starts without restrictions. Their jobs are held until then.
         unrestricted = replace(removed[name], is_suspended=False, end_date_utc=None, has_ended=False)
         removed[name] = replace(unrestricted, removed_at_utc=state.time_utc)
     people = _without(state.people, name)
     changed = replace(state, tokens=tokens, schedules=schedules, people=people, removed_people=removed)
+    if command.is_complete and state.feature_level >= REMOVAL_HOLDS_LEVEL:
+        changed = with_holds(changed, name)
     what = f"removed, with {ended_tokens} of their tokens and keys, and {counted(ended_schedules, 'schedule')}"
     return Applied(state=changed, result=Accepted(name=name), events=(_event(state, "person.removed", name, what),))
 

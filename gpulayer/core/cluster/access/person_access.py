@@ -23,6 +23,7 @@ from gpulayer.model.state.features import level_of
 from gpulayer.model.units import counted, format_time
 
 LEVEL = level_of("SuspendPerson")
+REMOVAL_HOLDS_LEVEL = 7
 ACTIVITY_STEP_SECONDS = 60.0
 
 
@@ -163,7 +164,7 @@ def _shown(at_utc: float) -> str:
 def with_holds(state: ClusterState, name: str) -> ClusterState:
     """Hold or release a person's queued work, as their record demands. Nothing that runs is stopped."""
     jobs = [job for job in state.live_jobs() if job.owner == name]
-    if record_of(state, name).is_barred:
+    if _is_kept_out(state, name):
         return _with_held(state, jobs)
     # The time on hold is no wait that would let a job go ahead of other owners.
     released = [
@@ -172,6 +173,13 @@ def with_holds(state: ClusterState, name: str) -> ClusterState:
         if job.is_held_for_owner
     ]
     return replace(state, jobs=state.job_table.with_jobs(released))
+
+
+def _is_kept_out(state: ClusterState, name: str) -> bool:
+    if record_of(state, name).is_barred:
+        return True
+    is_removed = standing_of(state, name).without_token(state.time_utc).is_removed
+    return is_removed and state.feature_level >= REMOVAL_HOLDS_LEVEL
 
 
 def _with_held(state: ClusterState, jobs: Iterable[Job]) -> ClusterState:
@@ -199,7 +207,7 @@ def after_request(state: ClusterState, entry: cmd.LogEntry, result: Accepted | R
     if not entry.by or isinstance(result, Rejected) or state.feature_level < LEVEL:
         return state
     command = entry.command
-    if isinstance(command, cmd.SubmitJob) and command.job in state.jobs and record_of(state, command.owner).is_barred:
+    if isinstance(command, cmd.SubmitJob) and command.job in state.jobs and _is_kept_out(state, command.owner):
         state = _with_held(state, [state.jobs[command.job]])
     is_recorded = abs(state.time_utc - state.last_changes.get(entry.by, -math.inf)) < ACTIVITY_STEP_SECONDS
     has_room = entry.by in state.last_changes or len(state.last_changes) < PEOPLE_MAX

@@ -11,13 +11,20 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Applied, Rejected
 from gpulayer.core.cluster.commands import ReplicaEnded
 from gpulayer.core.cluster.jobs.job_warnings import with_warning
-from gpulayer.model.jobs.reported import STORED_BYTES_MAX, StoredResult, StoredResults
+from gpulayer.model.jobs.reported import (
+    ALWAYS_STORED_BYTES,
+    CLUSTER_BYTES_MAX,
+    STORED_BYTES_MAX,
+    StoredResult,
+    StoredResults,
+)
 from gpulayer.model.scheduling.gpu_time import gpu_hours
 from gpulayer.model.scheduling.quota import milli_of
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.features import level_of
 
 LEVEL = level_of("Job.reported")
+_CLUSTER_BOUND_LEVEL = 7
 
 
 def recorded(before: ClusterState, applied: Applied, command: ReplicaEnded) -> Applied:
@@ -41,7 +48,7 @@ def recorded(before: ClusterState, applied: Applied, command: ReplicaEnded) -> A
     record = StoredResult(
         replica=command.replica, attempt=command.attempt, reported=command.reported, gpu_hours=hours, is_final=is_final
     )
-    job = replace(job, reported=_with_record(stored, record))
+    job = replace(job, reported=_with_record(stored, record, _bytes_allowed(before, stored)))
     if is_final and command.reported.problem:
         job = with_warning(job, "bad_result", f"$GPULAYER_RESULT {command.reported.problem}", command.replica)
     return replace(applied, state=replace(applied.state, jobs=applied.state.job_table.with_jobs([job])))
@@ -55,12 +62,20 @@ def _has_ended_it(job: Job, before: Replica, command: ReplicaEnded) -> bool:
     return command.attempt == before.current_attempt or (before.outcome is None and outcome == command.outcome)
 
 
-def _with_record(stored: StoredResults, record: StoredResult) -> StoredResults:
+def _bytes_allowed(state: ClusterState, stored: StoredResults) -> int:
+    """Return how large one job's results may become. Old sweeps never take the place of a training's only result."""
+    if state.feature_level < _CLUSTER_BOUND_LEVEL:
+        return STORED_BYTES_MAX
+    left_bytes = max(0, CLUSTER_BYTES_MAX - state.job_table.reported_bytes)
+    return min(STORED_BYTES_MAX, max(ALWAYS_STORED_BYTES, stored.size + left_bytes))
+
+
+def _with_record(stored: StoredResults, record: StoredResult, bytes_max: int) -> StoredResults:
     at = stored.position(record.replica)
     earlier = stored.find(record.replica)
     lower = stored.records[:at]
     higher = stored.records[at + 1 if earlier else at :]
     size = stored.size - (earlier.size if earlier else 0)
-    if size + record.size > STORED_BYTES_MAX:
+    if size + record.size > bytes_max:
         return StoredResults(records=(*lower, *higher), size=size, is_incomplete=True)
     return replace(stored, records=(*lower, record, *higher), size=size + record.size)

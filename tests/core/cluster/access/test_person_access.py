@@ -183,3 +183,19 @@ def test_no_extension_reaches_the_keys_of_a_brief_login_or_of_one_that_once_had_
     cluster.do(login("hour", 0.04), key("hours", 0.04), login("main", 90), login("lost", 95), key("thiefs", 95))
     cluster.do(extend(180, "main", "lost"), cmd.RevokeToken(token="lost"), extend(270, "main"), seconds_later=DAY)
     assert days_of(cluster) == pytest.approx({"hour": 0.04, "hours": 0.04, "main": 270, "thiefs": 180})
+
+
+@pytest.mark.parametrize("readmit", [RESTORE, login("new", None)], ids=["restored", "new token"])
+def test_a_removal_holds_her_work_until_she_may_run_jobs_again(readmit):
+    cluster = Cluster(cmd.CreateCluster(cluster_id="c", feature_level=7))
+    cluster.do(submit(batch("sweep", completions=9), owner="ann"), submit(batch("bobs"), owner="bob"), REMOVE)
+    assert held(cluster) == ["sweep"]
+    cluster.do(login("reader", None, "read"), SUSPEND, RESTORE)
+    assert held(cluster) == ["sweep"]
+    cluster.do(readmit)
+    assert held(cluster) == []
+
+
+def test_older_nodes_hold_nothing_after_a_removal():
+    cluster = Cluster(cmd.CreateCluster(cluster_id="c", feature_level=6), submit(batch(), owner="ann"), REMOVE)
+    assert (held(cluster), state_of(cluster)) == ([], "removed")

@@ -197,3 +197,35 @@ def test_the_state_keeps_a_bounded_part_of_a_sweeps_results_and_none_beside_olde
 def test_any_file_becomes_valid_json_or_a_problem(content, text, problem):
     found = parse_result(content)
     assert (found.text, problem in found.problem, bool(found.problem)) == (text, True, bool(problem))
+
+
+@pytest.mark.parametrize(("level", "seconds"), [(7, 900), (6, None)])
+def test_an_agents_jobs_are_gone_15_minutes_after_its_end_also_if_they_were_stopping(level, seconds):
+    cluster = cluster_of(3, level)
+    slow = {"gpus": 1, "stop_grace_seconds": 900, "pre_stop": "true", "pre_stop_timeout_seconds": 900}
+    cluster.do(agent(), hers(batch("hers", **slow)), *(hers(batch(name, **slow), agent="t-1") for name in "ab"))
+    cluster.plan()
+    cluster.do(*(cmd.StopJob(job=id, reason=CANCELLED.reason) for id in ("j-b", "j-hers")))
+    wait(cluster, DAY)
+    jobs = cluster.state.jobs.values()
+    limits = {job.name: each.grace_seconds_max for job in jobs for each in job.replicas[0].instances}
+    assert limits == {"a": seconds, "b": seconds, "hers": None}
+
+
+@pytest.mark.parametrize(("level", "stored"), [(7, [5, 1, 5]), (6, [5, 5, 5])])
+def test_beyond_the_clusters_bound_a_job_stores_only_its_first_results(monkeypatch, level, stored):
+    monkeypatch.setattr("gpulayer.core.cluster.jobs.reported_results.CLUSTER_BYTES_MAX", 22_000)
+    cluster = cluster_of(0, level)
+
+    def sweep(id):
+        cluster.do(submit(batch(completions=5, parallelism=5), id))
+        cluster.plan()
+        score = ResultFile(text=json.dumps({"x": "x" * 4000}))
+        cluster.do(*(replace(ended(succeeded(), job=id, replica=index), reported=score) for index in range(5)))
+        results = cluster.job(id).reported
+        assert results.is_incomplete == (len(results.records) < 5)
+        return len(results.records)
+
+    counts = [sweep("j-old"), sweep("j-new")]
+    cluster.do(cmd.ForgetJobs(jobs=("j-old", "j-new")))
+    assert [*counts, sweep("j-last")] == stored
