@@ -96,11 +96,11 @@ def resolved(
     return spec
 
 
-def with_checked_models(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
+def with_checked_models(state: ClusterState, spec: JobSpec, owner: str, agent: str | None = None) -> JobSpec:
     """Return a new job's specification with its models. Raises an error if it could never run beside them."""
     if not spec.uses:
         return spec
-    if isinstance(found := with_used_models(state, owner, spec), Rejected):
+    if isinstance(found := with_used_models(state, owner, spec, agent), Rejected):
         raise error_of(found)
     if (obstacle := obstacle_to_use(state, _as_submitted(state, found, owner))) is not None:
         raise Refused(f"uses: {obstacle.text}", hint=obstacle.hint, field="uses")

@@ -37,7 +37,7 @@ from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.state.cluster import Claim, ClusterState
 
 # The planner's version. Increase it whenever the same state can yield another plan or digest: versions may be mixed.
-RULES = 21
+RULES = 22
 
 
 class Plan(Struct, frozen=True, kw_only=True):

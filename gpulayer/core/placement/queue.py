@@ -52,7 +52,8 @@ def family_of(job: Job) -> Hashable:
     shape = _other_requirements(needs), tuple(needs.limits), needs.image is None
     together = spec.nodes, spec.same, job.starts_together and job.size
     names = spec.node_names
-    return spec.priority, job.owner, shape, names, together, spec.kind, spec.preemptible, leaves_room_for_models(job)
+    whose = job.owner, job.agent  # an agent's jobs may use the room that it has reserved
+    return spec.priority, whose, shape, names, together, spec.kind, spec.preemptible, leaves_room_for_models(job)
 
 
 def class_of(job: Job) -> Hashable:

@@ -77,6 +77,21 @@ class PlannedReservation:
         seconds = run_seconds_max(job)
         return seconds is not None and seconds <= self.loan_seconds
 
+    def lends_without_recall(self, job: Job) -> bool:
+        return self.ends_in_time(job) or self._lends_within_token(job)
+
+    def _lends_within_token(self, job: Job) -> bool:
+        """Let an agent's batch jobs use room that its own job waits for without a known start.
+
+        Nobody watches an agent, so a GPU would otherwise stay idle all night. The loans end with the work that was in
+        the way first. If the borrowers counted too, they could keep the room from other owners for ever.
+        """
+        if job.agent is None or job.spec.kind != "batch" or not self.job.principal.is_same(job.principal):
+            return False
+        since_utc = self._now_utc if self.job.reservation is None else self.job.reservation.since_utc
+        endless = (each for each in self.place.releases if each.latest_utc == UNKNOWN and each.is_certain)
+        return any(release.instances[0].placed_at_utc <= since_utc for release in endless)
+
     def could_recall(self, job: Job) -> bool:
         """Return whether a new replica of the job could be stopped when its room is needed, and be useful before."""
         if would_be_surplus(job):
@@ -195,7 +210,7 @@ class Reservations:
         yield plain
         if not self._lends:
             return
-        lasting = [each for each in reservations if not each.ends_in_time(job)]
+        lasting = [each for each in reservations if not each.lends_without_recall(job)]
         if len(lasting) < len(reservations):
             yield plain._replace(binding=lasting, is_loan=True)
         # An instance has one lender at most, because no other job could stop it.
@@ -212,7 +227,7 @@ class Reservations:
         reservations = [each for each in self.by_job.values() if each.job.owner == job.owner and each.binds(job)]
         if not self._lends:
             return Access(reservations)
-        lasting = [each for each in reservations if not (starts_now and each.ends_in_time(job))]
+        lasting = [each for each in reservations if not (starts_now and each.lends_without_recall(job))]
         lender = next((each for each in lasting if each.could_recall(job)), None)
         return Access(
             [each for each in lasting if each is not lender],

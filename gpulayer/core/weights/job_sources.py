@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.instances import describe_outcome
 from gpulayer.core.cluster.jobs.dependencies import earlier_users
+from gpulayer.core.cluster.serving.model_access import may_delay_update
 from gpulayer.core.cluster.weights import missing_updates
 from gpulayer.core.cluster.weights.source_jobs import outcome_for
 from gpulayer.core.results import plan_of
@@ -133,9 +134,8 @@ def obstacle_to_weights(state: ClusterState, job: Job) -> Reason | None:
             return failure
     if running:
         return _waiting(running[0], "to succeed")
-    # Other owners must not be able to hold an update back.
     for user in earlier_users(state, job):
-        if not _cannot_start(user, job):
+        if may_delay_update(state, user, job) and not _cannot_start(user, job):
             reason = _waiting(user, "to end, because it uses the current weights")
             return replace(reason, hint=f"{reason.hint}; to update now, cancel that job")
     return None

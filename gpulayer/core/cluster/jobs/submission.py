@@ -96,7 +96,7 @@ def _job_of(state: ClusterState, command: cmd.SubmitJob) -> Job | Rejected:
         return name
     if isinstance(spec := admitted(state, command.owner, command.spec.named(name)), Rejected):
         return spec
-    if isinstance(spec := with_used_models(state, command.owner, spec), Rejected):
+    if isinstance(spec := with_used_models(state, command.owner, spec, command.agent), Rejected):
         return spec
     if (conflict := exposure_conflict(state, command.job, spec)) is not None:
         return conflict

@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Rejected
+from gpulayer.model.access.principal import Precedence, Principal
 from gpulayer.model.access.standing import readmits, signed_in_person
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
@@ -13,21 +14,24 @@ from gpulayer.model.jobs.used_models import UsedModel
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
 
+# From this level on, a person's models and jobs come before those of her agents.
+PERSON_FIRST_LEVEL = 7
 _NAMES_SHOWN = 8
 _JOBS_SHOWN = 20
 
 
-def with_used_models(state: ClusterState, owner: str, spec: JobSpec) -> JobSpec | Rejected:
+def with_used_models(state: ClusterState, owner: str, spec: JobSpec, agent: str | None = None) -> JobSpec | Rejected:
     """Return the specification with what its names mean now."""
     if not spec.uses:
         return spec
     live = (job for job in state.job_table.active.values() if job.stopping is None)
     models = [job for job in live if _newest_names(job) and may_call(state, owner, spec, job)]
+    asker = Principal(owner=owner, agent=agent)
     used = []
     for name in spec.uses:
-        model = _model_named(name, owner, models)
+        model = _model_named(state, name, asker, models)
         if model is None:
-            return _not_found(state, name, owner, models)
+            return _not_found(state, name, asker, models)
         used.append(UsedModel(name=name, job=model.id, revision=model.newest_revision))
     return replace(spec, used_models=tuple(used))
 
@@ -38,31 +42,46 @@ def _newest_names(model: Job) -> tuple[str, ...]:
     return (*model.intended_spec.models, *coming)
 
 
-def _model_named(name: str, owner: str, models: list[Job]) -> Job | None:
-    """The owner's own service comes first, so that nobody can attract a job's prompts by the choice of a name."""
-    with_id = [model for model in models if model.id == name]
+def precedence_for_models(state: ClusterState, asker: Principal, job: Job) -> Precedence:
+    """Below PERSON_FIRST_LEVEL, `apply` does not tell a person from her agents."""
+    precedence = asker.precedence_of(job.principal)
+    if state.feature_level < PERSON_FIRST_LEVEL and precedence is not Precedence.OTHER_OWNER:
+        return Precedence.SELF
+    return precedence
+
+
+def _model_named(state: ClusterState, name: str, asker: Principal, models: list[Job]) -> Job | None:
+    """The asker's own service comes first, so that nobody can attract a job's prompts by the choice of a name."""
+    if with_id := [model for model in models if model.id == name]:
+        return with_id[0]
     matches = [model for model in models if name in _newest_names(model)]
     matches += [model for model in models if model.name == name]
-    own = [model for model in matches if model.owner == owner]
-    return next(iter(with_id or own or matches), None)
+    found = max(matches, key=lambda model: precedence_for_models(state, asker, model), default=None)
+    # A person whose training has failed must learn that, and not get the scores of her agent's model instead.
+    is_of_agent = found is not None and precedence_for_models(state, asker, found) is Precedence.OWN_AGENT
+    if is_of_agent and _failure_of_placeholder(state, name, asker) is not None:
+        return None
+    return found
 
 
-def _not_found(state: ClusterState, name: str, owner: str, models: list[Job]) -> Rejected:
+def _not_found(state: ClusterState, name: str, asker: Principal, models: list[Job]) -> Rejected:
     """The response is the same for a model that is closed to the owner."""
-    if (why := _failure_of_placeholder(state, name, owner)) is not None:
+    if (why := _failure_of_placeholder(state, name, asker)) is not None:
         return Rejected(code="not_found", message=f"uses: {name} {why.text}", hint=why.hint, field="uses")
     hint = "serve it first, or ask its owner to share it; for a route, name one of its models"
     if models:
         hint += f"; available: {', '.join(sorted(model.name for model in models)[:_NAMES_SHOWN])}"
-    message = f"uses: there is no model named {name} that {owner} may call"
+    message = f"uses: there is no model named {name} that {asker.owner} may call"
     return Rejected(code="not_found", message=message, hint=hint, field="uses")
 
 
-def _failure_of_placeholder(state: ClusterState, name: str, owner: str) -> Reason | None:
+def _failure_of_placeholder(state: ClusterState, name: str, asker: Principal) -> Reason | None:
     if state.feature_level < level_of("Job.missing_update"):  # a schedule keeps the text of a refusal
         return None
-    named = (job for job in state.jobs.values() if job.owner == owner and name in (job.name, *job.spec.models))
-    latest = max(named, key=lambda job: job.submitted_at_index, default=None)
+    named = (job for job in state.jobs.values() if job.owner == asker.owner and name in (job.name, *job.spec.models))
+    latest = max(
+        named, key=lambda job: (precedence_for_models(state, asker, job), job.submitted_at_index), default=None
+    )
     if latest is None or latest.stopping is None or not latest.is_placeholder:
         return None
     return latest.stopping.reason if latest.stopping.reason.code == "dependency_failed" else None
@@ -90,6 +109,11 @@ def may_call(state: ClusterState, owner: str, spec: JobSpec, model: Job) -> bool
     if model.owner == owner or model.spec.shared or model.spec.public:
         return True
     return spec.may_use_unshared and may_be_admin(state, owner) and not model.spec.private
+
+
+def may_delay_update(state: ClusterState, user: Job, model: Job) -> bool:
+    """Return whether a job with `--uses` may hold up an update of its model. A person's agents may not hold up hers."""
+    return precedence_for_models(state, model.principal, user) in (Precedence.SELF, Precedence.SAME_OWNER)
 
 
 def open_models(state: ClusterState, job: Job) -> dict[JobId, Job]:

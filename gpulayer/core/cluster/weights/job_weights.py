@@ -21,6 +21,7 @@ from gpulayer.core.cluster.jobs.submission import admitted
 from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.core.cluster.services import updates
 from gpulayer.core.cluster.services.scaling import changeable, park_job, resized
+from gpulayer.core.cluster.serving.model_access import may_delay_update
 from gpulayer.core.cluster.serving.used_models import fail_user
 from gpulayer.core.cluster.weights.missing_updates import after_drop, after_patch, with_way_on
 from gpulayer.model.ids import JobId
@@ -89,7 +90,7 @@ def _with_missing_update(applied: Applied, id: JobId, missing: MissingUpdate | N
 def _postpone(state: ClusterState, job: Job, command: UpdateJob) -> Applied:
     earlier = Applied(state=state, result=Accepted())
     if job.pending is not None and job.pending.sources != sources_of(command.spec):
-        if own := [user for user in _waiting_users(state, job) if user.owner == job.owner]:
+        if own := [user for user in _waiting_users(state, job) if may_delay_update(state, user, job)]:
             message = f"{own[0].name} still waits for the weights that {job.name} was last given"
             return rejected(state, "refused", message, "wait until that job has started, or choose another --name")
         earlier = _drop(state, job, _SUPERSEDED)

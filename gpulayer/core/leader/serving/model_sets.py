@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.serving.model_access import open_models
 from gpulayer.core.placement.side_by_side import Arrangement, amount_for_one, as_intended, obstacle_to_use
+from gpulayer.model.access.principal import Precedence
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment, Reason
 from gpulayer.model.scheduling import pool
@@ -31,7 +32,7 @@ def kind_of(job: Job) -> Hashable:
     spec = job.spec
     models = tuple(each.job for each in spec.used_models)
     return (
-        job.owner,
+        job.principal,
         models,
         spec.requirements,
         job.at_once,
@@ -122,7 +123,7 @@ class ModelSets:
         models = self._models_of(job)
         further = [model for model in models if model.id not in self.models]
         # A backlog of jobs with a model each would otherwise fill the cluster with idle models.
-        unstarted = (each for each in self._admitted.values() if each.owner == job.owner and not each.attempts)
+        unstarted = (each for each in self._admitted.values() if not each.attempts and _takes_turns_with(job, each))
         if further and (other := next(unstarted, None)):
             return _waiting(f"for {other.name} to start, before it loads further models")
         for other in (each for each in self._queued if each.spec.priority >= job.spec.priority):
@@ -221,6 +222,11 @@ class ModelSets:
 
 def _waiting(what: str) -> Reason:
     return Reason(code="dependency", text=f"waiting {what}")
+
+
+def _takes_turns_with(job: Job, other: Job) -> bool:
+    """One owner's jobs load their models in turn, except that a person does not wait for her agents."""
+    return job.principal.precedence_of(other.principal) in (Precedence.SELF, Precedence.SAME_OWNER)
 
 
 def _goes_before(other: Job, job: Job) -> bool:

@@ -9,6 +9,7 @@ from gpulayer.core.cluster.serving.model_access import old_weights_warning
 from gpulayer.core.views.needed_files import needed_files
 from gpulayer.core.weights.job_sources import obstacle_to_weights, resolve_model
 from gpulayer.files.weights.weight_scan import means_job_path
+from gpulayer.model.access.agents import Agent
 from gpulayer.model.access.principal import Principal
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.job import Requirements
@@ -28,8 +29,9 @@ def model(weights):
 
 
 class Site(Cluster):
-    def __init__(self, weights=OLD):
-        super().__init__(cmd.CreateCluster(cluster_id="c-1", feature_level=5))
+    def __init__(self, weights=OLD, level=5):
+        super().__init__(cmd.CreateCluster(cluster_id="c-1", feature_level=level))
+        self.do(cmd.CreateAgent(token="t-1", digest="t", owner="ann", expires_at_utc=9e9, agent=Agent(role="submit")))
         self.add("train")
         self.do(submit(model(weights), "j-tuned", owner="ann"))
 
@@ -37,12 +39,15 @@ class Site(Cluster):
     def tuned(self):
         return self.state.jobs["j-tuned"]
 
-    def add(self, name, owner="ann", **options):
-        self.do(submit(batch(name, **options), f"j-{name}", owner=owner))
+    def add(self, name, owner="ann", agent=None, **options):
+        self.do(submit(batch(name, **options), f"j-{name}", owner=owner, agent=agent))
 
-    def use(self, name, owner="ann"):
+    def use(self, name, owner="ann", agent=None):
         self.add(
-            name, owner, used_models=(UsedModel(name="tuned", job="j-tuned", revision=self.tuned.newest_revision),)
+            name,
+            owner,
+            agent,
+            used_models=(UsedModel(name="tuned", job="j-tuned", revision=self.tuned.newest_revision),),
         )
 
     def change(self, spec, **more):
@@ -245,3 +250,32 @@ def test_a_batch_takes_only_the_weights_from_their_arrival():
     index = site.job("j-eval").pending.asked_at_index
     site.do(cmd.SettleWeights(job="j-eval", asked_at_index=index, revision=1, reason=FAILED, spec=model(NEW)))
     assert site.job("j-eval").spec == batch("eval", weights=(NEW,))
+
+
+@pytest.mark.parametrize(("agent", "waits"), [(None, True), ("t-1", False)])
+def test_her_update_waits_for_her_own_earlier_job_but_not_for_her_agents(agent, waits):
+    site = Site(level=7)
+    site.use("early", agent=agent)
+    site.change(model(AWAITED))
+    assert (site.obstacle_after_training() is not None) == waits
+
+
+@pytest.mark.parametrize(("level", "agent", "is_refused"), [(7, None, True), (7, "t-1", False), (6, "t-1", True)])
+def test_a_job_of_her_agent_does_not_keep_her_from_replacing_an_update(level, agent, is_refused):
+    site = Site(level=level)
+    site.add("other")
+    site.change(model(AWAITED))
+    site.use("late", agent=agent)
+    assert isinstance(site.change(model("job://j-other/out")), Rejected) == is_refused
+    assert (site.state.jobs["j-late"].stopping is None) == is_refused
+
+
+@pytest.mark.parametrize(
+    ("name", "agent", "is_refused"), [("tuned", None, True), ("j-its", None, False), ("tuned", "t-1", False)]
+)
+def test_her_agents_model_does_not_stand_in_for_hers_whose_training_has_failed(name, agent, is_refused):
+    site = Site(AWAITED, level=7)
+    site.do(site.settlement())
+    site.do(submit(model(NEW), "j-its", owner="ann", agent="t-1"))
+    result = site.do(submit(batch("score", uses=(name,)), owner="ann", agent=agent)).result
+    assert isinstance(result, Rejected) == is_refused
