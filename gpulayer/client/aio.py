@@ -378,12 +378,15 @@ class Client:
     async def job(self, name: str) -> Job:
         """Return a job by name, id or unique prefix, or the live service of a model such as "Qwen/Qwen3-8B".
 
-        Raises NotFound, or InvalidRequest for an ambiguous prefix.
+        Raises NotFound, or InvalidRequest for an ambiguous prefix. If only the ended jobs of several other owners have
+        the name, you get the newest one to read, and a change such as `keep` raises InvalidRequest.
         """
         if calls.is_model_name(name):
             name = await self._call(model_calls.job_of_model(name))
         found = await self._call(calls.find_job(name))
-        return Job(self, found["id"], found["name"])
+        job = Job(self, found["id"], found["name"])
+        job._name_clash = calls.name_clash_of(found, name)
+        return job
 
     async def ready(self) -> bool:
         """Return whether a daemon is serving. Never raises Unreachable."""
@@ -429,6 +432,7 @@ class Job:
         self.id = job_id
         self.name = name
         self._client = client
+        self._name_clash: str | None = None
 
     def __repr__(self) -> str:
         return f"<aio.Job {self.name} {self.id}>"
@@ -656,6 +660,7 @@ class Job:
         raise forgotten(self.name)
 
     async def _call(self, call: Call[T]) -> T:
+        calls.refuse_guessed_change(call, self._name_clash)
         return await self._client._call(call)
 
     def _follow(self, feed: Feed[T]) -> AsyncGenerator[T, None]:

@@ -101,6 +101,17 @@ def is_model_name(name: object) -> bool:
     return isinstance(name, str) and "/" in name
 
 
+def name_clash_of(found: JobStatusJson, asked: str) -> str | None:
+    """Return why a job that a lookup of `asked` has found must not be changed, or None."""
+    return found.get("name_clash") if asked == found["name"] else None
+
+
+def refuse_guessed_change(call: Call[T], name_clash: str | None) -> None:
+    """A handle sends its job's id, so the daemon cannot refuse the name as it would for a command."""
+    if name_clash is not None and call.method != "GET":
+        raise InvalidRequest(name_clash, hint="give the id")
+
+
 def find_job(name: str, task: int | None = None) -> Call[JobStatusJson]:
     return Call(path=path_of(job_path(name), task=task), read=_job_document)
 

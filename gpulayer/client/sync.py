@@ -357,12 +357,15 @@ class Client:
     def job(self, name: str) -> Job:
         """Return a job by name, id or unique prefix, or the live service of a model such as "Qwen/Qwen3-8B".
 
-        Raises NotFound, or InvalidRequest for an ambiguous prefix.
+        Raises NotFound, or InvalidRequest for an ambiguous prefix. If only the ended jobs of several other owners have
+        the name, you get the newest one to read, and a change such as `keep` raises InvalidRequest.
         """
         if calls.is_model_name(name):
             name = self._call(model_calls.job_of_model(name))
         found = self._call(calls.find_job(name))
-        return Job(self, found["id"], found["name"])
+        job = Job(self, found["id"], found["name"])
+        job._name_clash = calls.name_clash_of(found, name)
+        return job
 
     def ready(self) -> bool:
         """Return whether a daemon is serving. Never raises Unreachable."""
@@ -402,6 +405,7 @@ class Job:
         self.id = job_id
         self.name = name
         self._client = client
+        self._name_clash: str | None = None
 
     def __repr__(self) -> str:
         return f"<Job {self.name} {self.id}>"
@@ -624,6 +628,7 @@ class Job:
         raise forgotten(self.name)
 
     def _call(self, call: Call[T]) -> T:
+        calls.refuse_guessed_change(call, self._name_clash)
         return self._client._call(call)
 
     def _follow(self, feed: Feed[T]) -> Generator[T, None, None]:

@@ -134,7 +134,7 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
     spec = with_callers_origin(spec, body.origin, caller_of_request(request), continues=only_failed)
     spec = with_earlier_snapshots(state, spec)
     spec = with_model_rights(spec, caller_of_request(request), owner, job.spec)
-    spec = with_checked_models(state, spec, owner)
+    spec = with_checked_models(state, spec, owner, agent)
     command = SubmitJob(job=new_job_id(), spec=spec, name_is_derived=True, indices=indices, owner=owner, agent=agent)
     if state.feature_level >= level_of("SubmitJob.rerun_of"):
         command = replace(command, rerun_of=job.id)
@@ -236,12 +236,17 @@ def _candidates(state: ClusterState, caller: Caller, body: PruneBody, earlier: S
 
     # A deletion cannot be undone, so a name or a number that happens to be a colleague's is not enough.
     given = set(body.jobs or ())
-    meant = [job for job in ended if job.id in given or (caller.name and caller.principal.owns(job.principal))]
+    own = {job.id for job in ended if caller.name and caller.principal.owns(job.principal)}
+    if given:
+        # Nor is a name that only the caller's agent has. She may have just deleted her own job of that name.
+        own -= {job.id for job in ended if job.id not in wanted and not caller.principal.is_same(job.principal)}
+    meant = [job for job in ended if job.id in given or job.id in own]
     unmatched = wanted - {key for job in meant for key in (job.id, job.name)}
     for job in ended:
         if job.id in unmatched or job.name in unmatched:
+            whose = f"an agent of {job.owner}" if job.agent else job.owner or "nobody"
             hint = f"to delete its files, add --owner {job.owner}" if job.owner else f"name it by its id, {job.id}"
-            raise Refused(f"job {job.name} belongs to {job.owner or 'nobody'}", hint=hint)
+            raise Refused(f"job {job.name} belongs to {whose}", hint=hint)
     return meant
 
 

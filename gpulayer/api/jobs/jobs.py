@@ -48,12 +48,14 @@ from gpulayer.core.cluster.jobs.submission import admitted
 from gpulayer.core.cluster.serving.model_access import jobs_keeping, old_weights_warning
 from gpulayer.core.cluster.weights.missing_updates import refusal_of_use
 from gpulayer.core.job_rights import as_submitted_by
+from gpulayer.core.placement.explainer import Explainer
 from gpulayer.core.replica.start_errors import start_error
+from gpulayer.core.views import idle_reservations
 from gpulayer.core.views.batches import reason_of_budget
 from gpulayer.core.views.hints import with_hint
 from gpulayer.core.views.open_replicas import is_port_known, port_warning
 from gpulayer.core.views.outlook import with_outlook
-from gpulayer.core.views.resolve import check_replica, own_named, resolve_job, resolve_job_or_replica
+from gpulayer.core.views.resolve import check_replica, name_clash, own_named, resolve_job, resolve_job_or_replica
 from gpulayer.core.views.snapshots import with_earlier_snapshots
 from gpulayer.core.views.status_types import JobView, ReplicaView
 from gpulayer.core.views.submit_notes import notes_on
@@ -205,7 +207,7 @@ async def submit_job(request: Request, query: SubmitQuery, asked: SubmitRequest)
         spec = within_bounds(node.cluster.state, caller.agent, spec)
         spec = resolved(node.cluster.state, spec, caller.name, caller.agent, may_have_failed=may_have_failed)
         spec = with_earlier_snapshots(node.cluster.state, spec)
-        spec = with_checked_models(node.cluster.state, spec, caller.name)
+        spec = with_checked_models(node.cluster.state, spec, caller.name, caller.agent)
         check_relayed_port(spec.expose_port, node.service_ports, node.cluster.state.feature_level)
     if query.dry_run:
         in_use = None if asked.name_is_derived else name_in_use(node.cluster.state, spec, caller.name, caller.agent)
@@ -266,7 +268,10 @@ async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
     assert accepted.job is not None
     job = node.cluster.state.jobs.get(accepted.job)
     warning = None if job is None else reason_to_json(reason_of_budget(job))
+    warning = warning or warning_of(node, job.spec if job else command.spec, accepted.name, command.owner)
     is_new = not accepted.replayed
+    if warning is None and job is not None and is_new:
+        warning = _warning_of_idle_gpus(node, job)
     return {
         "id": accepted.job,
         "name": accepted.name,
@@ -274,9 +279,17 @@ async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
         # An idempotency key can outlive its job.
         "revision": job.revision if job is not None else 1,
         "replayed": accepted.replayed,
-        "warning": warning or warning_of(node, job.spec if job else command.spec, accepted.name, command.owner),
+        "warning": warning,
         "notes": list(notes_on(node.cluster.state, job, command.spec.name)) if job and is_new else [],
     }
+
+
+def _warning_of_idle_gpus(node: NodeFacade, job: Job) -> ReasonJson | None:
+    state = node.cluster.state
+    if not idle_reservations.is_worth_an_outlook(state, job, len(node.planner.index.queue.jobs)):
+        return None
+    outlook = Explainer(node.planner).outlook(state, job, node.closed_nodes.now())
+    return None if outlook is None else reason_to_json(idle_reservations.warning_for(state, job, outlook))
 
 
 def warning_of(node: NodeFacade, spec: JobSpec, name: str, owner: str) -> ReasonJson | None:
@@ -418,6 +431,8 @@ async def _status(
         _add_next_steps(status, is_model=bool(job.spec.models))
         if job.spec.is_exposed and is_port_known(current.state, current.table, job):
             status["open_port"] = reason_to_json(port_warning(current.state, current.table, job))
+    if is_latest_wanted and (clash := name_clash(current.state, job, caller.principal)) is not None:
+        status["name_clash"] = clash.message
     # The hints are commands for the job's owner, or for the agent that asks.
     reader = Principal(owner=job.owner, agent=caller.agent)
     may_have_namesake = not job.is_live or not reader.is_same(job.principal)

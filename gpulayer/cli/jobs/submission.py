@@ -283,6 +283,12 @@ def print_detached(response: "SubmittedJson", *, json: bool) -> int:
     return 0
 
 
+def print_idle_gpus(response: "SubmittedJson") -> None:
+    """Print the warning that reserved GPUs stay idle, which following a job does not show."""
+    if (warning := response.get("warning")) and warning["code"] == "queued":
+        _print_warning(warning)
+
+
 def print_notes(response: "SubmittedJson") -> None:
     for text in response.get("notes", ()):  # absent before 0.7.0
         note(f"note: {text}")
@@ -319,7 +325,7 @@ def _restarts_forever(request: JobRequest) -> bool:
 
 def _is_shown_while_waiting(warning: "ReasonJson", spec: JobSpec) -> bool:
     """Return whether following the job shows this warning anyway."""
-    if warning["code"] == "dependency_failed":
+    if warning["code"] in ("dependency_failed", "queued"):
         return False
     if warning["code"] == "blocked":
         return not (spec.dependencies or spec.singleton)  # a job has an outlook only once it is in the queue

@@ -386,6 +386,9 @@ OpenPort: TypeAlias = Annotated[
 
 
 class JobStatusJson(JobFields):
+    name_clash: NotRequired[
+        Annotated[str, doc("Set if its name alone is not enough to change it, because several other owners use it.")]
+    ]
     open_port: NotRequired[OpenPort]
     result: ReportedValues
     failure: Failure

@@ -5,6 +5,7 @@ import shlex
 import sys
 import time
 
+import anyio
 import pytest
 
 import gpulayer as gl
@@ -91,6 +92,49 @@ def test_a_name_means_the_callers_own_job_first(hosts, person):
     with pytest.raises(gl.PermissionDenied, match="its own jobs only"):
         shell(agent, "true", weights=f"{hers.id}:w")
     assert [each["id"] for each in person.prune("train", dry_run=True)] == [hers.id]
+
+
+def test_a_repeated_prune_does_not_go_on_to_the_agents_job(hosts, person):
+    hers, its = (shell(each, "true", name="twice") for each in (person, Agent(hosts[2], person).client))
+    hers.wait()
+    number = its.wait()["number"]
+    assert [each["id"] for each in person.prune("twice", free=True)] == [hers.id]
+    with pytest.raises(gl.Refused, match="an agent"):
+        person.prune("twice", free=True)
+    assert [each["id"] for each in person.prune(str(number), free=True, dry_run=True)] == [its.id]
+    assert [each["id"] for each in person.prune("twice", owner=person.whoami()["name"], free=True)] == [its.id]
+
+
+def test_a_handle_changes_neither_of_two_colleagues_jobs_by_their_name(hosts, person):
+    for name in ("dora", "emil"):
+        theirs = shell(Colleague(hosts[2], name, "submit").client, "true", name="theirs")
+        theirs.wait()
+    found = person.job("theirs")
+    assert found.status()["id"] == theirs.id
+    for change in (found.keep, found.rerun):
+        with pytest.raises(gl.InvalidRequest, match="2 owners have a job named theirs"):
+            change()
+    assert person.job(theirs.id).keep()["id"] == theirs.id
+
+    async def keep():
+        async with gl.aio.connect(f"unix://{hosts[1].socket}") as client:
+            await (await client.job("theirs")).keep()
+
+    with pytest.raises(gl.InvalidRequest, match="2 owners"):
+        anyio.run(keep)
+
+
+def test_the_submit_of_a_job_that_keeps_a_gpu_idle_warns_and_an_agent_uses_that_gpu(hosts, person):
+    hosts[1].wait_job(person.submit(gl.batch(SLEEP, name="long", gpus=1)).id, lambda job: job["state"] == "running")
+    agent = Agent(hosts[2], person)
+    warning = agent.cli("submit", "--detach", "--name", "big", "--gpus", "1", "--nodes", "2", "--", "true").stderr
+    assert ("long has no time limit" in warning, "--after-any j-" in warning) == (True, True)
+    hosts[1].wait_job("big", lambda job: job["outlook"]["reserved_since_utc"])
+
+    small = agent.client.submit_document(gl.batch(["true"], gpus=1))
+    assert (small["warning"], hosts[1].wait_ended(small["id"])["state"]) == (None, "succeeded")
+    with pytest.warns(gl.JobWaits, match="reserved for big.*--preemptible"):
+        person.submit(gl.batch(["true"], gpus=1))
 
 
 def test_it_gets_only_the_named_secrets_and_no_more_rights_through_its_jobs(hosts, person):
