@@ -31,6 +31,7 @@ from gpulayer.api.http.request_context import (
     view_of,
     views_of,
 )
+from gpulayer.api.jobs import early_retries
 from gpulayer.api.jobs.job_filters import JobFilter
 from gpulayer.api.jobs.replica_owner import AttemptDetails
 from gpulayer.api.jobs.reported_results import add_results, gpu_hours_of
@@ -549,7 +550,10 @@ async def cancel(request: Request, body: CancelBody) -> CancelledJson:
 
 @operation("POST", "/v1/jobs/{job}/restart", role="submit", users="own", status=202, errors=(404, 409, 507))
 async def restart(request: Request, body: RestartBody) -> RestartedJson:
-    """Restart replicas of a service on their current nodes."""
+    """Restart replicas of a service on their current nodes.
+
+    For a batch job whose retry waits for an unreachable attempt in the same directory, start that retry now.
+    """
     node = node_of(request)
     listed = None if body.replicas is None else tuple(sorted(set(body.replicas)))
     job, index = resolve_job_or_replica(node.cluster.state, request.path_params["job"])
@@ -557,17 +561,20 @@ async def restart(request: Request, body: RestartBody) -> RestartedJson:
         raise InvalidRequest(
             f"replicas: {shown(list(listed))} conflicts with {job.name}.{index}", hint="remove one of them"
         )
+    replicas = (index,) if index is not None else listed
+    table = node.peers.table()
+    if unreachable := early_retries.in_the_way_of_retries(node.cluster.state, table, job, replicas or None):
+        await early_retries.give_up(node, table, unreachable)
+        return {"id": job.id, "name": job.name, "replicas": sorted({each.replica.index for each in unreachable})}
     if job.spec.kind == "batch" and (job.is_live or job.tasks is not None):
         hint = f"run it again with gpulayer job rerun {job.name}"
         if job.is_live:
             hint = f"stop it with gpulayer job cancel --wait 1m {job.name}, and {hint}"
         raise Refused(f"{job.name} is a batch job, and only services can be restarted", hint=hint)
-    replicas = (index,) if index is not None else listed
     for number in replicas or ():
         check_replica(job, number)
     if replicas is None:
         replicas = _restartable(job)
-    table = node.peers.table()
     away = {index: why for index in replicas if (why := _why_away(table, job, index))}
     here = tuple(index for index in replicas if index not in away)
     if not here:

@@ -51,6 +51,8 @@ def job_restart(job: JobOrReplica, /, *, json: Json = False, connection: Connect
     """Restart all replicas of a service at once, or one replica, on their current nodes.
 
     Replicas that have ended permanently start again too. For a rolling restart, use gpulayer job update JOB --renew.
+
+    If the retry of a batch job waits for a node whose daemon is down, this command starts that retry now.
     """
     name, index = job_and_replica(job, connection)
     handle = job_handle(connection.client(), name)

@@ -327,10 +327,8 @@ def with_node_warning(
     elif node.state == "silent":
         hint = _hint_without_retries(job.spec, replica, now_utc)
     elif node.state == "unsupervised" and _holds_back_a_retry(job, replica):
-        hint = (
-            f"start the daemon on {view.node}; the replica may still write to its directory, so no retry starts "
-            f"for up to {format_duration(shared_directory_seconds(job))} while that host is up"
-        )
+        view = _with_unknown_state(view, job)
+        hint = _hint_of_held_retry(job, view)
     warning = Reason(code=code, text=f"{view.node} is {node.state}: {node.reason}", hint=hint)
     if node.is_shut_down:
         warning = Reason(code=code, text=f"{view.node} was {node.reason}", hint=f"switch on {view.node}")
@@ -346,6 +344,25 @@ def with_node_warning(
             wait = f"wait until the daemon on {view.node} responds again; `gpulayer node list` shows its state"
             view = replace(view, reason=replace(view.reason, hint=wait))
     return replace(view, is_verified=node.is_verified, warning=with_hint(warning, job.name))
+
+
+def _with_unknown_state(view: ReplicaView, job: Job) -> ReplicaView:
+    """Drop the last report of an attempt that holds back its retry, because that report may stand for a day."""
+    if view.state == "stopping":
+        return view
+    why = Reason(
+        code="node_unsupervised",
+        text=f"its state is unknown, because the daemon on {view.node} is down",
+        hint=_hint_of_held_retry(job, view),
+    )
+    limit = format_duration(shared_directory_seconds(job))
+    step = f"it may still write to its directory, so its retry waits for up to {limit} while {view.node} is up"
+    return replace(view, state="unready", reason=why, next=step, ready_since_utc=None)
+
+
+def _hint_of_held_retry(job: Job, view: ReplicaView) -> str:
+    retry = f"`gpulayer job restart {job.name}.{view.index}` retries it now"
+    return f"start the daemon on {view.node}; if the command no longer runs there, {retry}"
 
 
 def _holds_back_a_retry(job: Job, replica: Replica) -> bool:
