@@ -253,6 +253,7 @@ provide_for_part() {
     platforms)
       provide_containers
       install_programs systemd-nspawn:systemd-container debootstrap:debootstrap dbus-daemon:dbus /usr/lib/wine/wine64:wine64
+      install_programs pkcheck:polkitd pgrep:procps "/lib/$(uname -m)-linux-gnu/security/pam_systemd.so:libpam-systemd"
       provide_ansible
       provide_executable
       announce "other Pythons, Kubernetes and a small Debian, as tests ask for them" "$CACHE"

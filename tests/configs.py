@@ -14,11 +14,13 @@ _KEPT = (timing.VARIABLE, ROOT_VARIABLE, "GPULAYER_CONTAINER_ENGINE")
 
 def clean_environment() -> dict[str, str]:
     """Return this process's environment without gpulayer's settings, except for those that conftest.py makes."""
-    return {
+    kept = {
         key: value
         for key, value in os.environ.items()
         if key in _KEPT or not (key.startswith("GPULAYER_") or key.endswith("_VISIBLE_DEVICES"))
     }
+    # Without the system bus, no test can make an account of this host linger.
+    return kept | {"DBUS_SYSTEM_BUS_ADDRESS": "unix:path=/nonexistent"}
 
 
 def undisturbed(config: str, ports: str = "") -> str:

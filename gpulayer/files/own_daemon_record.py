@@ -1,21 +1,25 @@
 """Record that a daemon which `gpulayer run` has started is meant to be running, and which release it is.
 
 The daemon writes the record at its start, and removes it when it is stopped deliberately. A record without a daemon
-therefore means a crash or a reboot.
+therefore means a crash or a reboot. A second file has the daemon's variables, for the start that follows those.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import platform
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from gpulayer import __version__
 from gpulayer.files.atomic import atomic_write, sync_directory
-from gpulayer.model.locations import OWN_LOG_NAME, OWN_RECORD_NAME
+from gpulayer.model.locations import OWN_LOG_NAME, OWN_RECORD_NAME, OWN_VARIABLES_NAME
 
 _BYTES_MAX = 512
+# More than Linux lets a process have, unless its stack limit was raised.
+_VARIABLES_BYTES_MAX = 4 * 2**20
 
 
 def is_own_daemon(pid: int, data_dir: Path) -> bool:
@@ -38,6 +42,7 @@ def note_start(data_dir: Path) -> None:
 def note_stop(data_dir: Path) -> None:
     with suppress(OSError):
         (data_dir / OWN_RECORD_NAME).unlink()
+        (data_dir / OWN_VARIABLES_NAME).unlink(missing_ok=True)
         sync_directory(data_dir)
 
 
@@ -49,3 +54,22 @@ def recorded_version(data_dir: Path) -> str | None:
     except OSError:
         return None
     return version if host == platform.node() else None
+
+
+def record_variables(data_dir: Path, variables: Mapping[str, str]) -> None:
+    """Only the owner can read the file, because a proxy's address may have a password."""
+    with suppress(OSError):  # a full disk must not prevent the start
+        atomic_write(data_dir / OWN_VARIABLES_NAME, json.dumps(variables).encode(), mode=0o600)
+
+
+def recorded_variables(data_dir: Path) -> dict[str, str] | None:
+    """Return the variables of the daemon that should be running on this host, or None."""
+    if recorded_version(data_dir) is None:
+        return None
+    try:
+        with open(data_dir / OWN_VARIABLES_NAME, "rb") as file:
+            variables = json.loads(file.read(_VARIABLES_BYTES_MAX))
+    except (OSError, ValueError):
+        return None  # 0.7.0 has written no such file
+    is_valid = isinstance(variables, dict) and all(isinstance(value, str) for value in variables.values())
+    return variables if is_valid else None

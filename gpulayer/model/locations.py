@@ -15,6 +15,7 @@ LEFT_NAME = "cluster-left.json"
 OWN_LOG_NAME = "daemon.log"
 # Exists while that daemon is meant to be running (files/own_daemon_record.py).
 OWN_RECORD_NAME = "own-daemon"
+OWN_VARIABLES_NAME = "own-daemon-variables"
 # Exists if the last daemon was started with options (node/last_start.py).
 HAD_OPTIONS_NAME = "started-with-options"
 API_PORT = 7450

@@ -134,6 +134,7 @@ def _run(
 ) -> int:
     origin.require_linux()
     from gpulayer.cli.run.follow import follow
+    from gpulayer.cli.run.logout import protect_job
     from gpulayer.cli.run.streams import own_streams
 
     # 1. Validate everything before a daemon is started.
@@ -169,6 +170,7 @@ def _run(
             return run_borrowing(lender, spec)
 
     # 3. Submit, and follow.
+    protect_job(client, connection)
     if is_attached and has_one_command(spec):
         wanted = wanted._replace(streams=own_streams())
     elif not spec.interactive and has_waiting_input():

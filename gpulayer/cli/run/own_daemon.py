@@ -18,12 +18,13 @@ from gpulayer import __version__
 from gpulayer.cli.connection import Connection
 from gpulayer.cli.render import note
 from gpulayer.cli.run.advice import account_setup
+from gpulayer.cli.run.logout import cgroup_of, prepare_own_daemon
 from gpulayer.cli.run.own_scope import in_own_scope
 from gpulayer.client.address import UnixSocket, is_loopback
 from gpulayer.client.sync import Client, connect_as_account, transport_of
 from gpulayer.client.system_daemon import no_access
 from gpulayer.core.serving import conda_settings
-from gpulayer.files.own_daemon_record import is_own_daemon
+from gpulayer.files.own_daemon_record import is_own_daemon, record_variables, recorded_variables
 from gpulayer.files.transfers.environments import is_environment
 from gpulayer.model.errors import GpulayerError, Refused, Unreachable
 from gpulayer.model.locations import (
@@ -77,10 +78,11 @@ def start_own_daemon(client: Client, connection: Connection, absence: Unreachabl
     if connection.starting_daemon() is not None:
         _wait_until_ready(client, connection, None, data_dir)
         return
-    if hint := _other_way_to_start(_config(connection), data_dir):
+    variables = _variables_for_automatic_start(data_dir)
+    if hint := _other_way_to_start(_config(connection, variables), data_dir):
         absence.hint = hint
         raise absence
-    if (pid := _start(connection, data_dir)) is not None:
+    if (pid := _start(connection, data_dir, variables)) is not None:
         _announce("started your own daemon on loopback", pid, data_dir)
 
 
@@ -88,9 +90,12 @@ def revive_own_daemon(connection: Connection, data_dir: Path) -> None:
     """Start the daemon that a crash or a reboot has ended, unless the host has been set up differently since."""
     is_member = (data_dir / "cluster.json").exists()  # not after `gpulayer leave`
     # A container that shares the directory can reach the daemon without seeing its process.
-    if not is_member or connect_as_account(str(data_dir)).ready() or _other_way_to_start(_config(connection), data_dir):
+    if not is_member or connect_as_account(str(data_dir)).ready():
         return
-    if (pid := _start(connection, data_dir)) is not None:
+    variables = _variables_for_automatic_start(data_dir)
+    if _other_way_to_start(_config(connection, variables), data_dir):
+        return
+    if (pid := _start(connection, data_dir, variables)) is not None:
         note(f"gpulayer: started your own daemon again, after a reboot or a crash; `kill {pid}` stops it")
 
 
@@ -98,7 +103,8 @@ def restart_own_daemon(given_data_dir: str | None) -> None:
     """Replace the daemon that `run` has started by one of this release, or start one if none runs."""
     if "GPULAYER_JOB_ID" in os.environ:
         raise Refused("a daemon cannot be restarted from inside a job", hint="run this command in your own shell")
-    config = _config(Connection(data_dir=given_data_dir))
+    variables = daemon_environment(os.environ)
+    config = _config(Connection(data_dir=given_data_dir), variables)
     data_dir = config.data_dir.absolute()
     connection = Connection(data_dir=str(data_dir))
     with suppress(OSError):
@@ -114,7 +120,7 @@ def restart_own_daemon(given_data_dir: str | None) -> None:
     stop_own_daemon(str(data_dir))
     if pid is not None and connection.starting_daemon() == pid:
         raise Refused(f"your own daemon (pid {pid}) has not stopped", hint=f"see {data_dir / OWN_LOG_NAME}")
-    if (started := _start(connection, data_dir)) is not None:
+    if (started := _start(connection, data_dir, variables)) is not None:
         _announce(f"started your own daemon, as gpulayer {__version__}", started, data_dir)
 
 
@@ -132,18 +138,33 @@ def stop_own_daemon(data_dir: str) -> None:
             time.sleep(POLL_SECONDS)
 
 
-def _config(connection: Connection) -> Config:
-    return load_config(UpOptions(data_dir=connection.data_dir), daemon_environment(os.environ), uid=os.getuid())
+def _variables_for_automatic_start(data_dir: Path) -> dict[str, str]:
+    """After a crash or a reboot, return the earlier daemon's variables, because this command may come from cron."""
+    current = daemon_environment(os.environ)
+    earlier = recorded_variables(data_dir)
+    if earlier is None:
+        return current
+    # The daemon must be the same installation of gpulayer as this command, which may have moved since.
+    earlier.pop("PYTHONPATH", None)
+    if "PYTHONPATH" in current:
+        earlier["PYTHONPATH"] = current["PYTHONPATH"]
+    return earlier
 
 
-def _start(connection: Connection, data_dir: Path) -> int | None:
+def _config(connection: Connection, variables: Mapping[str, str]) -> Config:
+    return load_config(UpOptions(data_dir=connection.data_dir), variables, uid=os.getuid())
+
+
+def _start(connection: Connection, data_dir: Path, variables: dict[str, str]) -> int | None:
     """Return the new daemon's pid once it responds, or None if another command has started it."""
     try:
         data_dir.mkdir(0o700, parents=True, exist_ok=True)
         with _open_log(data_dir) as turn:
             fcntl.flock(turn, fcntl.LOCK_EX)  # its holder waits for at most START_SECONDS_MAX
-            environment = daemon_environment(os.environ) | _free_ports(_config(connection))
-            process = None if connection.starting_daemon() else _spawn(data_dir, environment)
+            process = None
+            if not connection.starting_daemon():
+                record_variables(data_dir, variables)
+                process = _spawn(data_dir, variables | _free_ports(_config(connection, variables)))
             _wait_until_ready(connect_as_account(str(data_dir)), connection, process, data_dir)
     except OSError as error:
         hint = "set GPULAYER_DATA_DIR to a directory on a local disk that you can write to"
@@ -223,8 +244,9 @@ def _spawn(data_dir: Path, environment: Mapping[str, str]) -> subprocess.Popen[b
     with suppress(OSError):  # after taskset, the daemon and all later jobs would have only those CPUs
         os.sched_setaffinity(0, range(os.cpu_count() or 1))
     command = [*program, "up", "--data-dir", str(data_dir)]
-    with suppress(OSError):
-        command = in_own_scope(command, environment, cgroup=Path("/proc/self/cgroup").read_text(), uid=os.geteuid())
+    cgroup = cgroup_of(os.getpid())
+    leaves_session = prepare_own_daemon(cgroup)
+    command = in_own_scope(command, environment, cgroup=cgroup, uid=os.geteuid(), leaves_session=leaves_session)
     with _open_log(data_dir) as log:  # opened again, so that the daemon does not inherit the lock
         if log.tell() > LOG_BYTES_MAX:
             log.truncate(0)

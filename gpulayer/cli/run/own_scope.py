@@ -3,8 +3,8 @@
 tmux and desktop terminals put each pane in a scope of the user's service manager. By default, systemd stops such a
 scope as a whole when the kernel kills one of its processes for lack of memory, which would end the daemon and all jobs.
 
-A daemon elsewhere stays where it is. A login session's scope already has OOMPolicy=continue, and may outlast the
-logout, whereas the user's manager stops with the last session unless the user lingers.
+A login session's scope already has OOMPolicy=continue, and needs no lingering to outlast the logout. A daemon leaves it
+only on a host that kills sessions (logout.py).
 """
 
 from __future__ import annotations
@@ -20,11 +20,14 @@ _OPTIONS = ("--scope", "--quiet", "--collect", "--description=gpulayer", "--prop
 _CONTINUE = "--property=OOMPolicy=continue"
 
 
-def in_own_scope(command: Sequence[str], environment: Mapping[str, str], *, cgroup: str, uid: int) -> list[str]:
+def in_own_scope(
+    command: Sequence[str], environment: Mapping[str, str], *, cgroup: str, uid: int, leaves_session: bool = False
+) -> list[str]:
     """Wrap a command in systemd-run, which keeps its pid, if a trial succeeds. `cgroup` is /proc/self/cgroup."""
     manager = re.search(r"/user@(\d+)\.service/", cgroup)
+    is_in_pane = manager is not None and uid in (0, int(manager[1]))
     would_be_expanded = any("$" in word for word in command)  # by some releases of systemd-run
-    if manager is None or uid not in (0, int(manager[1])) or would_be_expanded:
+    if not (is_in_pane or leaves_session) or would_be_expanded:
         return list(command)
     plain = ["systemd-run", *(["--user"] if uid else []), *_OPTIONS]
     for wrapper in ([*plain, _CONTINUE, "--"], [*plain, "--"]):

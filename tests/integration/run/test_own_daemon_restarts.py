@@ -13,6 +13,7 @@ from tests.integration.daemon import SECONDS_MAX, Daemon, wait_for
 from tests.integration.running import Project
 from tests.journeys.walk import FREE_PORTS, end_own_daemon, environment_of
 from tests.own_ports import free_port
+from tests.suite import gate_runs_only
 
 AGAIN = "started your own daemon again"
 
@@ -59,6 +60,44 @@ def test_a_crashed_daemon_is_started_again_and_a_stopped_one_is_not(project):
     terminate(project)
     code, _, errors = call(project, "job", "list")
     assert (code, "gpulayer up --restart" in errors, pid_of(project)) == (3, True, None), errors
+
+
+def with_tool(project, tmp_path):
+    """Return the variables of a shell that has the program `tool`, and those of cron, which has not."""
+    tool = tmp_path / "bin/tool"
+    tool.write_text("#!/bin/sh\n")
+    tool.chmod(0o755)
+    return {"PATH": project.env["PATH"]}, {"PATH": os.defpath}
+
+
+def finds_tool(project):
+    return call(project, "submit", "--target", "remote", "tool")[0] == 0
+
+
+@pytest.mark.parametrize("command", gate_runs_only(["job list", "run true"], "job list"))
+def test_a_restart_from_cron_keeps_the_variables_of_the_shell(project, tmp_path, command):
+    _, of_cron = with_tool(project, tmp_path)
+    end_own_daemon(project.daemon)
+    assert call(project, *command.split(), env=of_cron)[0] == 0
+    assert finds_tool(project)
+    assert (project.daemon.data_dir / "own-daemon-variables").stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.full
+def test_an_explicit_restart_records_the_current_variables(project, tmp_path):
+    of_shell, of_cron = with_tool(project, tmp_path)
+    end_own_daemon(project.daemon)
+    assert call(project, "up", "--restart", env=of_cron)[0] == 0
+    end_own_daemon(project.daemon)
+    assert call(project, "job", "list", env=of_shell)[0] == 0
+    assert not finds_tool(project)
+
+    variables = project.daemon.data_dir / "own-daemon-variables"
+    end_own_daemon(project.daemon)
+    variables.write_text("[damaged")
+    assert finds_tool(project)
+    terminate(project)
+    assert not variables.exists()  # a proxy's address may have a password
 
 
 @pytest.mark.full

@@ -1,7 +1,8 @@
 """Decide what a new shim confines its runs to: the device files of their GPUs, and a private /dev/shm.
 
 attempt.json keeps both decisions, so they hold for the shim's lifetime, whatever a later daemon's configuration says.
-A container needs neither, because its engine provides both.
+A container needs neither, because its engine provides both. An account whose job needs the host's /dev/shm
+is made to linger instead.
 """
 
 from __future__ import annotations
@@ -13,9 +14,11 @@ from pathlib import Path
 from gpulayer.core.replica.messages import Order
 from gpulayer.runtime.accelerators.device_files import denied_ranges
 from gpulayer.runtime.accelerators.host_root import host_root
+from gpulayer.runtime.host import logind
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.shim_link import Json
 from gpulayer.shim import shared_memory
+from gpulayer.shim.account import Account
 
 # CUDA's Multi-Process Service shares memory with its clients through the host's /dev/shm.
 _MPS_VARIABLE, _MPS_DIRECTORY = "CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps"
@@ -32,9 +35,22 @@ def confinement(context: AttemptContext, order: Order) -> Json:
             elif context.host.devices.kinds([share]) & {"cuda", "rocm"}:
                 raise OSError(errno.ENODEV, f"gpu_isolation is on, but no driver reports {share.uuid}")
         keys["denied_devices"] = denied_ranges(host_root(), held)
-    if order.spec.image is None and context.runs_as.account is not None and not _needs_host_shm(context, order):
-        keys["private_shm"] = True
+    if order.spec.image is None and (account := context.runs_as.account) is not None:
+        if _needs_host_shm(context, order):
+            _protect_host_shm(context, account)
+        else:
+            keys["private_shm"] = True
     return keys
+
+
+def _protect_host_shm(context: AttemptContext, account: Account) -> None:
+    """Keep logind from deleting the account's files there at its last logout, which may be on any node."""
+    if logind.threat_of_logout(account.uid, daemon_cgroup="") is None:
+        return
+    if logind.enable_lingering(account.uid):
+        context.log.info("account.lingering_enabled", account=account.name)
+    else:
+        context.log.warning("account.lingering_failed", account=account.name)
 
 
 def confinement_in(content: Json) -> Json:
