@@ -83,6 +83,11 @@ class Routes:
         for seconds in (FIRST_TRY_SECONDS, CONNECT_SECONDS_MAX - FIRST_TRY_SECONDS):
             yield from ((route, seconds) for route in routes)
 
+    @property
+    def token(self) -> str:
+        """The token of the route that has worked last, whether it is from an option, a variable or a login."""
+        return "" if self._first is None else self._first.headers.get("Authorization", "").removeprefix("Bearer ")
+
     def mark_working(self, route: Route) -> None:
         self._first = route
 

@@ -160,6 +160,16 @@ def shell_variables(forced: Iterable[str]) -> dict[str, str]:
     return passed_on(_without_pythons_locale(), os.uname().nodename) | {name: os.environ[name] for name in forced}
 
 
+def variables_of_agent(transport: Transport) -> dict[str, str]:
+    """Ask the daemon whether this client acts for an agent. Return what its jobs then get, or else nothing.
+
+    A job inherits the agent's $GPULAYER_TOKEN, so it must get the same from --token, and never its person's.
+    """
+    if not transport.token or transport.call(cluster_calls.whoami(None))["role"] != "agent":
+        return {}
+    return {"GPULAYER_TOKEN": transport.token}
+
+
 def _without_pythons_locale() -> dict[str, str]:
     """Return the environment with the shell's own LC_CTYPE. In the C locale, Python sets it at its start (PEP 538)."""
     variables = dict(os.environ)
@@ -216,8 +226,9 @@ def submit(
         from gpulayer.client.weight_upload import with_weights
 
         call = with_weights(call, transport, on_upload)
-    variables = shell_variables(run.forced_variables)
-    prepared = _prepared(transport, run, nodes, variables)
+    of_agent = variables_of_agent(transport)
+    variables = shell_variables(run.forced_variables) | of_agent
+    prepared = _prepared(transport, run, nodes, variables, is_for_agent=bool(of_agent))
     prepared = prepared._replace(notes=[*prepared.notes, *missed_outputs_notes(transport, prepared)])
     spec = cast(dict[str, Any], call.body)
     if prepared.spec is not run.request.spec:
@@ -237,7 +248,9 @@ def submit(
     return send_job(transport, run, prepared, variables, nodes, send, on_note, is_new_snapshot=True)
 
 
-def _prepared(transport: Transport, run: Run, nodes: Sequence[SurveyedNode], variables: dict[str, str]) -> Prepared:
+def _prepared(
+    transport: Transport, run: Run, nodes: Sequence[SurveyedNode], variables: dict[str, str], *, is_for_agent: bool
+) -> Prepared:
     from gpulayer.client import run_code
 
     spec = run.request.spec
@@ -247,7 +260,7 @@ def _prepared(transport: Transport, run: Run, nodes: Sequence[SurveyedNode], var
     if not records_code(nodes):
         message = "a snapshot needs release 0.7.0 on every node"
         raise Refused(message, hint="upgrade and restart the daemons, or add --no-snapshot", field="snapshot")
-    prepared = run_code.in_snapshot(spec, variables, run.checkpoint)
+    prepared = run_code.in_snapshot(spec, variables, run.checkpoint, is_for_agent=is_for_agent)
     if cause is not None and spec.dependencies:
         return prepared._replace(notes=[f"the job gets a snapshot, because {cause}", *prepared.notes])
     return prepared

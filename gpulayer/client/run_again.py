@@ -78,7 +78,8 @@ def rerun(
     """Repeat a rerun that was refused for want of an origin."""
     body = cast(dict[str, Any], call.body)
     recorded = recorded_variables.read(earlier.id)
-    callers = origin.shell_variables(())
+    of_agent = origin.variables_of_agent(transport)
+    callers = origin.shell_variables(()) | of_agent
     takes_recorded = choices.recorded_variables or earlier.snapshot is not None
     if choices.recorded_variables and recorded is None:
         message = f"the variables of {earlier.spec.name} are not in {recorded_variables.directory()}"
@@ -97,7 +98,7 @@ def rerun(
     elif earlier.snapshot is None or earlier.code is None:
         prepared = run_code.in_place(spec, variables)
     elif choices.current_code:
-        prepared = run_code.in_snapshot(spec, variables, earlier.checkpoint)
+        prepared = run_code.in_snapshot(spec, variables, earlier.checkpoint, is_for_agent=bool(of_agent))
     else:
         continues = bool(body["failed"] or body.get("resume"))
         prepared = run_code.in_same_code(spec, variables, earlier.code, earlier.snapshot, continues=continues)

@@ -14,7 +14,6 @@ from gpulayer.client.programs import which
 from gpulayer.client.transport import Transport
 from gpulayer.files.jobs.code_record import Examiner, Record, Unknown, is_input, named_files, record
 from gpulayer.files.jobs.project import Project, project_of, settings_of
-from gpulayer.model.access.headers import AGENT_PREFIX
 from gpulayer.model.errors import InvalidRequest, NotFound, StorageFailed, escaped
 from gpulayer.model.jobs.code import Code, Snapshot, changed_text
 from gpulayer.model.jobs.job import JobSpec
@@ -75,7 +74,9 @@ def in_place(spec: JobSpec, variables: Mapping[str, str]) -> Prepared:
     return _recorded(spec, variables, project_of(directory), directory)
 
 
-def in_snapshot(spec: JobSpec, variables: Mapping[str, str], checkpoint: str | None) -> Prepared:
+def in_snapshot(
+    spec: JobSpec, variables: Mapping[str, str], checkpoint: str | None, *, is_for_agent: bool = False
+) -> Prepared:
     """Make a snapshot of the project around the job's directory. Raises GpulayerError."""
     from gpulayer.files.snapshots.making import make_snapshot
     from gpulayer.files.snapshots.plan import copy_likely_outputs
@@ -83,7 +84,6 @@ def in_snapshot(spec: JobSpec, variables: Mapping[str, str], checkpoint: str | N
     directory = os.path.realpath(spec.workdir or "")
     try:
         project, plan = _planned(spec, directory, checkpoint)
-        is_for_agent = variables.get("GPULAYER_TOKEN", "").startswith(AGENT_PREFIX)
         copy_likely_outputs(project.root, plan, is_for_agent=is_for_agent)
         original = _recorded(spec, variables, project, directory)
         assert original.record is not None

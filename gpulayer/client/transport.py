@@ -47,6 +47,10 @@ class Transport:
         self.address = address
         self._routes = Routes(address, token)
 
+    @property
+    def token(self) -> str:
+        return self._routes.token
+
     def call(self, call: Call[T]) -> T:
         """Send a request and return its result. Raises the error that the response describes."""
         for _ in range(LISTING_REPEATS_MAX):

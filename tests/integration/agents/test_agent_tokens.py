@@ -199,6 +199,28 @@ def test_at_its_budget_its_jobs_save_and_stop_and_their_results_stay(hosts, pers
     assert agent.client.results("saved")[0]["id"] == running.id
 
 
+def test_the_time_to_stop_is_cut_at_its_end(hosts, person):
+    agent = Agent(hosts[2], person)
+    slow = agent.client.submit(
+        gl.batch(SLEEP, pre_stop="sleep 600", pre_stop_timeout_seconds=900, stop_grace_seconds=900)
+    )
+    hosts[1].wait_replica(slow.id, lambda replica: replica["pid"])
+    person.revoke_token(agent.made["id"])
+    assert hosts[1].wait_replica(slow.id, lambda replica: replica["kill_at_utc"])["kill_at_utc"] < time.time() + 901
+    person.job(slow.id).cancel(wait=True, force=True)
+
+
+def test_a_removed_persons_sweep_starts_no_further_task(hosts, person, tmp_path):
+    waits = f"until [ -e {tmp_path}/go ]; do sleep 0.05; done"
+    sweep = shell(Colleague(hosts[2], "gone", "submit").client, waits, completions=2, parallelism=1)
+    hosts[1].wait_job(sweep.id, lambda status: status["tasks"]["running"])
+    person.remove_person("gone")
+    (tmp_path / "go").touch()
+    hosts[1].wait_job(sweep.id, lambda status: "gone has no access" in str(status["reason"]))
+    person.restore_person("gone")
+    assert hosts[1].wait_ended(sweep.id)["state"] == "succeeded"
+
+
 def test_after_its_end_it_does_not_fall_back_on_the_account(hosts, person):
     expired = Agent(hosts[2], person, lasts_seconds=1)
     revoked = Agent(hosts[2], person)
