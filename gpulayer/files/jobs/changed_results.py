@@ -7,6 +7,7 @@ before 0.7.0 ignore.
 from __future__ import annotations
 
 import posixpath
+import shlex
 from collections.abc import Iterable, Iterator
 
 from gpulayer.files.transfers.tree_copy import CopiedEntry
@@ -53,7 +54,13 @@ def _refuse_if_unrelated(entry: CopiedEntry, end: JobEnd, root: str, name: str) 
     if visit is not None and written_at_utc > end.at_utc:
         message = (
             f"{changed_text([name])} was written after the job {end.name} had ended, "
-            f"while the job {visit.name} ran in the same directory"
+            f"while the job {visit.name} ran in the same directory; "
+            # A job that fails for its inputs shows no hint, and must not show the directory to other owners.
+            "name only the files that you need, or read this one directly from that directory"
         )
-        hint = f"to use it anyway, read it from {root}; `gpulayer run --snapshot` keeps the outputs of jobs apart"
+        hint = (
+            f"to take it anyway, use {posixpath.join(root, name)}; "
+            f"to copy the rest, add --exclude {shlex.quote(posixpath.basename(name))}; "
+            "`gpulayer run --snapshot` keeps the outputs of jobs apart"
+        )
         raise Refused(message, hint=hint)

@@ -26,6 +26,8 @@ def test_an_edited_result_warns_and_that_of_another_job_is_refused(project):
     code, output, errors = project.cli("job", "cp", f"{first}:out/w", "-")
     assert (code != 0, output) == (True, b"")
     assert "while the job other ran in the same directory" in errors
+    assert f"{project.directory}/out/w" in errors
+    assert project.cli("job", "cp", f"{first}:out", "rest", "--exclude", errors.split("--exclude ")[1][0])[0] == 0
 
 
 @pytest.mark.full
