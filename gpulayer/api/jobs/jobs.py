@@ -37,12 +37,13 @@ from gpulayer.api.jobs.replica_owner import AttemptDetails
 from gpulayer.api.jobs.reported_results import add_results, gpu_hours_of
 from gpulayer.api.scheduling.explain import dry_run, resolved, with_checked_models
 from gpulayer.api.scheduling.queue_limit import propose_submit
+from gpulayer.api.services.stops import stop_command
 from gpulayer.api.transfers.bundle_copies import require_stored
 from gpulayer.api.weights.missing_updates import refuse_if_failed
 from gpulayer.api.weights.weight_sets import with_pinned_weights
 from gpulayer.core.cluster.access.agent_rights import within_bounds
 from gpulayer.core.cluster.applied import Rejected, error_of, name_in_use
-from gpulayer.core.cluster.commands import ParkJob, RestartReplicas, ScaleJob, StopJob, StopReplica, SubmitJob
+from gpulayer.core.cluster.commands import ParkJob, RestartReplicas, ScaleJob, StopJob, SubmitJob
 from gpulayer.core.cluster.gateway.exposure import check_relayed_port
 from gpulayer.core.cluster.jobs.job_control import obstacle_to_restart
 from gpulayer.core.cluster.jobs.submission import admitted
@@ -637,7 +638,7 @@ async def stop(request: Request, body: StopBody) -> StoppedJson:
             f"as their rank, so removing replica {index} would leave a gap",
             hint=f"gpulayer job scale {job.name} {job.spec.replicas - 1} removes the last replica",
         )
-    await node.cluster.propose(StopReplica(job=job.id, replica=index, shrinks=shrinks))
+    await node.cluster.propose(stop_command(node, job, index, shrinks=shrinks))
     now = node.cluster.state.jobs.get(job.id, job)
     return {"id": job.id, "name": job.name, "replicas": now.spec.replicas, "stopped": [index]}
 

@@ -34,7 +34,7 @@ _REMIND_SECONDS = 5.0
 _REPEAT_SECONDS = 60.0
 _NAMED_MAX = 5
 # Replica warnings that are printed while waiting, because the user can fix them at once.
-_URGENT_WARNINGS = ("files_kept", "no_gpu_index", "gpu_not_held", "gpu_shared")
+_URGENT_WARNINGS = ("files_kept", "new_directory", "no_gpu_index", "gpu_not_held", "gpu_shared")
 _LAST_LINES = 5
 # A run's last lines are accompanied by the shim's notes about its start, its end and the consequence.
 _LINES_ABOUT_A_RUN = 4

@@ -66,6 +66,7 @@ from gpulayer.core.cluster.scheduling.claims import with_claims
 from gpulayer.core.cluster.services import (
     autoscaling,
     directories,
+    directory_trials,
     groups,
     left_files,
     returned_copies,
@@ -214,6 +215,7 @@ HANDLERS = dict(
         _handles(cmd.PermitRestart, relocation.permit_restart),
         _handles(cmd.MoveReplica, relocation.move_replica),
         _handles(cmd.RestartWithFiles, directories.restart_with_files),
+        _handles(cmd.TryOtherDirectory, directory_trials.try_other_directory),
         _handles(cmd.StopGroup, groups.stop_group),
         _handles(cmd.CommitPlan, plans.commit_plan),
         _handles(cmd.ReplicaEnded, _replica_ended),

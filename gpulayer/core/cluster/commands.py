@@ -806,6 +806,14 @@ class RestartWithFiles(Struct, frozen=True, kw_only=True):
     node: NodeId | None = None
 
 
+class TryOtherDirectory(Struct, frozen=True, kw_only=True):
+    """Replace a service's instance that cannot start by one in a new directory, or in the one that it had before."""
+
+    attempt: AttemptId
+    is_requested: bool = False
+    """A user has stopped the replica."""
+
+
 class ForgetJobs(Struct, frozen=True, kw_only=True):
     """Garbage-collect ended jobs, idempotency results, join tokens and lost nodes past their retention."""
 
@@ -822,6 +830,8 @@ class KeepResults(Struct, frozen=True, kw_only=True):
     kept: bool
     over_limit: str = ""
     """For a release that a node asks for: by how much the results exceed their owner's limit there."""
+    agent: str | None = None
+    """The id of the agent's token that asks to keep them. None for a person."""
 
 
 class RemoveResults(Struct, frozen=True, kw_only=True):
@@ -1300,6 +1310,7 @@ Command: TypeAlias = (
     | ReplaceEngine
     | KeepEngine
     | RestartWithFiles
+    | TryOtherDirectory
     | SettleWeights
     | StartStandIn
     | EndStandIn

@@ -111,8 +111,8 @@ def replica_view(
         view = _with_run_warnings(view, job, assignment, status, nodes, now_utc)
         if replica.next_start is not None and replica.is_to_move:
             view = replace(view, warning=stateful.warning_of_move(job, replica, nodes, waiting_reasons(replica.index)))
-        elif view.warning is None:
-            view = replace(view, warning=stateful.warning_of_kept_files(job, assignment))
+        else:
+            view = _with_directory_warning(view, job, replica, assignment)
 
     # 3. A group restarts as a whole, so its head shows the crash loop, even while the group waits.
     is_head_of_group = job.spec.has_groups and view.rank == 0
@@ -221,6 +221,16 @@ def _with_run_warnings(
     if node is not None and view.warning is None and (shared := _shared_device(view, node)) is not None:
         return replace(view, warning=shared)
     return view
+
+
+def _with_directory_warning(view: ReplicaView, job: Job, replica: Replica, assignment: Assignment) -> ReplicaView:
+    of_trial = stateful.warning_of_trial(job, replica, assignment, is_ready=view.state == "ready")
+    if view.warning is None:
+        return replace(view, warning=of_trial or stateful.warning_of_kept_files(job, assignment))
+    if of_trial is None:
+        return view
+    # A crash loop must not hide that the replica has changed its directory.
+    return replace(view, warning=replace(view.warning, text=f"{view.warning.text}; {of_trial.text}"))
 
 
 def _with_crash_loop(view: ReplicaView, crash_loop: Reason | None) -> ReplicaView:

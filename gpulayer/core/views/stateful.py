@@ -1,4 +1,4 @@
-"""Explain what a stateful replica waits for, and which files of its bundle it lacks. Pure."""
+"""Explain what a stateful replica waits for, and which files a replica lacks. Pure."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping
 
 from gpulayer.core.cluster.nodes.shutdowns import stateful_wait_seconds
+from gpulayer.core.cluster.services.left_files import restore_command
 from gpulayer.core.serving.notebooks import is_notebook
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.directories import missing_files_texts
@@ -98,3 +99,23 @@ def warning_of_kept_files(job: Job, instance: Assignment) -> Reason | None:
             f"to use the bundle's version, run `gpulayer job cp FILE {name}:FILE`; this warning stays until an update"
         )
     return Reason(code="files_kept", text="; ".join(texts), hint=hint)
+
+
+def warning_of_trial(job: Job, replica: Replica, instance: Assignment, *, is_ready: bool) -> Reason | None:
+    """Say that an instance has a new directory because it could not start in its own, or that this has not helped."""
+    trial = replica.directory_trial
+    if trial is None:
+        return None
+    name = f"{job.name}.{replica.index}"
+    earlier = trial.earlier.attempt
+    if trial.stage == "new" and instance.directory_attempt == trial.attempt:
+        text = f"it could not start in the directory of attempt {earlier}, so it has a new one, without those files"
+        hint = f"see `gpulayer job logs {name} --previous` for the cause"
+        if replica.left_files(earlier) is not None:
+            hint += f"; `{restore_command(job, replica.index, earlier)}` puts the files back"
+        return Reason(code="new_directory", text=text, hint=hint)
+    has_returned = trial.stage == "returned" and instance.attempt == trial.attempt
+    if has_returned and instance.directory_attempt == earlier and not is_ready:
+        text = f"it could not start in a new directory either, so it is back in that of attempt {earlier}"
+        return Reason(code="new_directory", text=text, hint=f"`gpulayer job stop {name}` tries a new directory again")
+    return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Literal
 
 from msgspec import Struct
 
@@ -31,6 +32,15 @@ class NextStart(Struct, frozen=True, kw_only=True):
     """None for the node that the replica would get anyway."""
     source: Directory | None = None
     """None for an empty directory."""
+
+
+class DirectoryTrial(Struct, frozen=True, kw_only=True):
+    """Why one attempt starts in the directory that it does (core/cluster/services/directory_trials.py)."""
+
+    stage: Literal["new", "returned", "chosen"]
+    """It tries a new directory instead of `earlier`, has gone back to `earlier`, or its owner has named `earlier`."""
+    attempt: int
+    earlier: Directory
 
 
 def missing_files_texts(kept: Sequence[str], uncopied: Sequence[str]) -> list[str]:

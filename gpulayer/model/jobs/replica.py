@@ -118,6 +118,7 @@ REASON_CODES: tuple[str, ...] = (
     "awaits_host",
     "files_unavailable",
     "files_kept",
+    "new_directory",
     "superseded",
     "background_work",
 )

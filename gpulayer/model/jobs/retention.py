@@ -32,6 +32,8 @@ class Retention(Struct, frozen=True, kw_only=True):
     """The name of the node that did so last."""
     is_empty: bool = False
     """The job is known to have left no files."""
+    kept_by_agent: str | None = None
+    """The id of an agent's token, if only that agent has asked to keep them."""
 
 
 class Removal(Struct, frozen=True, kw_only=True):

@@ -22,7 +22,7 @@ from gpulayer.model.access.token_counts import TokenLedger
 from gpulayer.model.access.trust import Authority, CaRotation, JoinToken, KeyRing
 from gpulayer.model.ids import JobId, NodeId, ReplicaId, TokenId
 from gpulayer.model.jobs.batch import PARALLELISM_MAX
-from gpulayer.model.jobs.directories import Directory, NextStart
+from gpulayer.model.jobs.directories import Directory, DirectoryTrial, NextStart
 from gpulayer.model.jobs.image import IMAGE_FAILURES, WantedImage
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.left_files import LeftFiles
@@ -121,6 +121,7 @@ class Replica(Struct, frozen=True, kw_only=True):
     """The attempts whose directories were released, and dropped from `left` to bound its size."""
     unstarted_attempts: tuple[int, ...] = ()
     """The latest attempts that are known to have executed nothing (core/cluster/jobs/shared_directory.py)."""
+    directory_trial: DirectoryTrial | None = None
 
     @property
     def awaited_instance(self) -> Assignment | None:

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.commands import MoveReplica
+from gpulayer.core.cluster.commands import MoveReplica, StopReplica, TryOtherDirectory
 from gpulayer.core.leader.services.failing_replicas import FailingReplicas
 from gpulayer.core.replica.messages import ShimDied
 from gpulayer.model.jobs.replica import ReplicaStatus, Streaks
@@ -17,7 +17,7 @@ from gpulayer.shim.background import Background
 from gpulayer.shim.terminal import Terminal
 from tests.core.cluster.batches import Batches
 from tests.core.cluster.outages import JOB, running
-from tests.core.cluster.states import batch, failed, service, succeeded
+from tests.core.cluster.states import batch, ended, failed, service, succeeded
 from tests.core.replica.story import Story, found_run
 from tests.sim.pool import World, model
 from tests.sim.small_models import served
@@ -48,6 +48,40 @@ def moves_for_failing(spec, *, failed_starts=3, state="backing_off", has_room=Tr
 )
 def test_a_service_moves_only_after_three_failed_starts(spec, case, moves):
     assert moves_for_failing(spec, **case) == moves
+
+
+def tries_new_directory(spec, *, is_inherited=True, level=7, has_room=False, failed_starts=3, **reported):
+    cluster = running(spec, level=level)
+    if is_inherited:
+        cluster.do(StopReplica(job=JOB, replica=0))
+        cluster.do(ended(failed(), job=JOB, replica=0, attempt=1))
+        cluster.plan()
+    instance = cluster.job(JOB).replica(0).assignment
+    reported = {"state": "backing_off", "start_failed": "exit_nonzero", "run": 3, **reported}
+    status = ReplicaStatus(attempt=instance.id, streaks=Streaks(failed_starts=failed_starts), **reported)
+    core = FailingReplicas(fits_elsewhere=lambda *_: has_room)
+    core.observe(instance.node, {instance.id: status}, 0)
+    return any(isinstance(command, TryOtherDirectory) for command in core.due(cluster.state, 0))
+
+
+@pytest.mark.parametrize(
+    ("spec", "case", "tries"),
+    [
+        (service(), {}, True),
+        (service(port=False), {"start_failed": ""}, True),
+        (service(port=False, setup="true"), {"start_failed": "", "run": 4}, True),
+        (service(port=False), {"start_failed": "", "run": 4}, False),
+        (service(), {"start_failed": ""}, False),
+        (service(), {"failed_starts": 2}, False),
+        (service(), {"state": "starting"}, False),
+        (service(), {"is_inherited": False}, False),
+        (service(), {"has_room": True}, False),
+        (service(), {"level": 6}, False),
+        (service(stateful=True), {}, False),
+    ],
+)
+def test_a_service_leaves_an_inherited_directory_only_if_it_has_never_started_there(spec, case, tries):
+    assert tries_new_directory(spec, **case) == tries
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@
     is --stateful                    its directory, always. It is bound to that node (model/state/hosts.py).
     may have files of its own        its directory, if it starts on the same node and in the same revision
     has a user's `next_start`        the directory that the user has named, or an empty one
+    cannot start in that directory   an empty one, on trial (directory_trials.py)
     keeps no state, as a model       an empty directory
 
 An instance that must not start without its files waits at a gate (gates.py) until it has them. `Replica.directory`
@@ -22,7 +23,7 @@ from gpulayer.core.cluster.nodes.eviction import judged
 from gpulayer.core.cluster.scheduling.claims import inheriting, with_claims
 from gpulayer.core.cluster.services.scaling import changeable
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.directories import Directory, NextStart
+from gpulayer.model.jobs.directories import Directory, DirectoryTrial, NextStart
 from gpulayer.model.jobs.replica import Assignment, Reason
 from gpulayer.model.shared_map import differences
 from gpulayer.model.state.cluster import Claim, ClusterState, Job, Replica
@@ -143,6 +144,9 @@ def restart_with_files(state: ClusterState, command: RestartWithFiles) -> Applie
         replica = replace(replica, directory=None)
     else:
         text = f"{name} starts again{where}, with the files of attempt {source.attempt}"
+        if state.feature_level >= level_of("Replica.directory_trial"):
+            chosen = DirectoryTrial(stage="chosen", attempt=replica.attempts + 1, earlier=source)
+            replica = replace(replica, directory_trial=chosen)
     for instance in replica.instances:
         replica = stopped_there(replica, instance, Reason(code="moved", text=text))
     # An instance that returns with its node must not overrule the user.

@@ -1,16 +1,18 @@
-"""Decide which failing replica may restart next, and which one moves to another node. Pure; runs on the leader.
+"""Decide which failing replica may restart next, and which moves or changes its directory. Pure; runs on the leader.
 
 Nodes report failing checks and failed starts in their records. A node never restarts a replica for its check without
-the leader's permit, so a fault that all replicas share cannot restart them all at once. relocation.py applies the
-commands.
+the leader's permit, so a fault that all replicas share cannot restart them all at once. relocation.py and
+directory_trials.py apply the commands.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from typing import TypeAlias
 
-from gpulayer.core.cluster.commands import MoveReplica, PermitRestart
+from gpulayer.core.cluster.commands import MoveReplica, PermitRestart, TryOtherDirectory
 from gpulayer.core.cluster.jobs.relocation import may_move_after_failures
+from gpulayer.core.cluster.services.directory_trials import has_only_failed, next_trial
 from gpulayer.core.placement.fit import Choice, fit, left_of
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment, Reason, ReplicaStatus
@@ -22,6 +24,8 @@ MOVE_AFTER_FAILED_STARTS = 3
 MOVE_AFTER_CHECK_RESTARTS = 2
 # Room elsewhere can appear without a report from the failing replica, and a proposal can be lost.
 POLL_SECONDS = Duration(1.0)
+
+_Remedy: TypeAlias = PermitRestart | MoveReplica | TryOtherDirectory
 
 
 class FailingReplicas:
@@ -49,7 +53,7 @@ class FailingReplicas:
             if self._poll_at == NEVER:
                 self._poll_at = now
 
-    def due(self, state: ClusterState, now: Instant) -> list[PermitRestart | MoveReplica]:
+    def due(self, state: ClusterState, now: Instant) -> list[_Remedy]:
         """Return the commands to propose now: at most one per job."""
         if now < self._poll_at:
             return []
@@ -64,7 +68,7 @@ class FailingReplicas:
         commands = (self._next(state, state.jobs[id], instances) for id, instances in by_job.items())
         return [command for command in commands if command is not None]
 
-    def _next(self, state: ClusterState, job: Job, instances: list[Assignment]) -> PermitRestart | MoveReplica | None:
+    def _next(self, state: ClusterState, job: Job, instances: list[Assignment]) -> _Remedy | None:
         may_restart = not self._is_recovering(job)
         # Take turns, so that a replica that fails again and again does not keep the others waiting.
         last = -1 if job.recovering is None else job.recovering
@@ -80,6 +84,10 @@ class FailingReplicas:
                 if _can_escape_foreign_process(state, job, instance):
                     why = Reason(code=why.code, text=f"{why.text} beside a foreign process")
                     return MoveReplica(attempt=instance.id, reason=why, restarts=restarts, keeps_files=True)
+            # This comes second, because a move also brings a new directory, and helps if the node is at fault.
+            may_be_its_directory = _cannot_start(status) and has_only_failed(job.spec, status)
+            if may_be_its_directory and next_trial(state, job, instance, is_requested=False) is not None:
+                return TryOtherDirectory(attempt=instance.id)
             if status.is_restart_due and instance.restart_permit != status.run:
                 return PermitRestart(attempt=instance.id, run=status.run)
         return None

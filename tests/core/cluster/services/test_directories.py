@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Rejected
 from gpulayer.core.cluster.nodes.shutdowns import wait_seconds
+from gpulayer.core.cluster.services import directory_trials
 from gpulayer.core.cluster.services.directories import LEVEL
 from gpulayer.core.cluster.services.returned_copies import SOON_SECONDS, with_the_work
 from gpulayer.core.placement.plan import obstacle
@@ -108,6 +109,44 @@ def test_a_service_without_state_or_with_its_own_rule_inherits_nothing(options):
     cluster = started(1, **options)
     maintain(cluster)
     assert own(cluster).inherits is None
+
+
+def after_failed_starts(cluster, *, is_requested=False):
+    cluster.do(cmd.TryOtherDirectory(attempt=own(cluster).id, is_requested=is_requested))
+    settle(cluster)
+    return place_of(cluster)[1]
+
+
+def test_a_failing_replica_tries_a_new_directory_once_and_again_after_a_stop_or_maintenance():
+    cluster = started(1, directory_trials.LEVEL)
+    assert (after_failed_starts(cluster), own(cluster).attempt) == (1, 1)
+    maintain(cluster)
+    assert [after_failed_starts(cluster) for _ in range(3)] == [3, 1, 1]
+    assert [each.attempt for each in cluster.job().replica(0).left] == [3]
+    assert [after_failed_starts(cluster, is_requested=True) for _ in range(2)] == [5, 1]
+    maintain(cluster)
+    assert after_failed_starts(cluster) == 8
+    maintain(cluster)
+    assert [after_failed_starts(cluster) for _ in range(2)] == [10, 8]
+
+
+def test_a_trial_keeps_the_gpu_from_a_queued_job():
+    cluster = started(1, directory_trials.LEVEL)
+    maintain(cluster)
+    cluster.do(submit(batch("queued", gpus=1)))
+    assert [after_failed_starts(cluster) for _ in range(2)] == [3, 1]
+
+
+def test_a_trial_overrules_neither_a_restore_nor_a_discard():
+    cluster = started(1, directory_trials.LEVEL)
+    maintain(cluster)
+    first = cluster.job().replica(0).directory
+    assert after_failed_starts(cluster) == 3
+    cluster.do(cmd.RestartWithFiles(job=WEB, replica=0, current=cluster.job().replica(0).directory, source=first))
+    settle(cluster)
+    assert (after_failed_starts(cluster), after_failed_starts(cluster, is_requested=True)) == (1, 5)
+    cluster.do(cmd.ReleaseLeftFiles(job=WEB, replica=0, attempt=1, cause="discarded"))
+    assert (after_failed_starts(cluster), own(cluster).attempt) == (5, 5)
 
 
 def test_nothing_is_inherited_below_the_level_but_a_running_service_is_recorded_when_that_is_reached():

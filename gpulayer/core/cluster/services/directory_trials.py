@@ -1,0 +1,90 @@
+"""Let a replica that cannot start in the directory that it has inherited try a new one, and go back if that fails too.
+
+For example, the setup of web.0 stages a model in /dev/shm. After a reboot, the replica gets its directory back, the
+setup is skipped, and every start fails. Its next instance gets a new directory, in which the setup runs.
+
+    inherited ── its starts fail ──► new ── its starts fail too ──► returned
+                                                                    (the directory was not the cause)
+
+The directory that it leaves is kept like any other (left_files.py). A trial describes one attempt, so the instance
+after the next drain or `job stop` may try again. A stateful replica never does, and neither does one whose owner has
+just chosen its directory.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
+from gpulayer.core.cluster.commands import TryOtherDirectory
+from gpulayer.core.cluster.instances import running, stopped_there, with_replica
+from gpulayer.core.cluster.jobs.termination import finish
+from gpulayer.core.cluster.scheduling.claims import inheriting
+from gpulayer.model.jobs.directories import DirectoryTrial
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.replica import Assignment, Reason, ReplicaStatus
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.features import level_of
+
+LEVEL = level_of("TryOtherDirectory")
+
+
+def has_only_failed(spec: JobSpec, status: ReplicaStatus) -> bool:
+    """Return whether an instance has failed to start, and has never been at work in its directory."""
+    if status.start_failed:
+        return True
+    if spec.port:
+        return False
+    # Without a port, a run is ready as soon as it exists. So count whether every run has been a failed start.
+    commands_run = status.run if spec.setup is None else status.run - 1
+    return 0 < commands_run <= status.streaks.failed_starts
+
+
+def next_trial(state: ClusterState, job: Job, instance: Assignment, *, is_requested: bool) -> DirectoryTrial | None:
+    """Return what a failing instance is to try next, or None. `is_requested` is for `job stop`."""
+    replica = job.replica(instance.replica.index)
+    if state.feature_level < LEVEL or job.spec.stateful or not job.spec.may_own_files:
+        return None
+    is_alone = all(other.withdrawn is not None for other in replica.others)
+    is_settled = instance is replica.assignment and instance.revision == job.revision and replica.next_start is None
+    if not (is_alone and is_settled) or instance.withdrawn or instance.leaving or instance.held:
+        return None
+
+    trial = replica.directory_trial
+    attempt = replica.attempts + 1
+    if trial is not None and trial.attempt == instance.attempt:
+        if trial.stage == "new":
+            left = replica.left_files(trial.earlier.attempt)
+            is_discarded = left is not None and left.state == "discarded"
+            may_return = instance.node == trial.earlier.node and not is_discarded
+            return replace(trial, stage="returned", attempt=attempt) if may_return else None
+        if not is_requested:
+            return None
+    if instance.inherits is None:
+        return None
+    return DirectoryTrial(stage="new", attempt=attempt, earlier=instance.inherits)
+
+
+def try_other_directory(state: ClusterState, command: TryOtherDirectory) -> Applied:
+    found = running(state, command.attempt)
+    trial = found and next_trial(state, found[0], found[2], is_requested=command.is_requested)
+    if found is None or trial is None:
+        message = f"instance {command.attempt} has just ended or changed"
+        return rejected(state, "refused", message, "repeat the command")
+    job, replica, instance = found
+
+    name = f"{job.name}.{replica.index}"
+    if trial.stage == "new":
+        text = f"{name} cannot start in the directory of attempt {trial.earlier.attempt}, and tries a new one"
+        directory = None
+    else:
+        text = f"{name} also fails in a new directory, and goes back to that of attempt {trial.earlier.attempt}"
+        directory = trial.earlier
+    replica = stopped_there(replica, instance, Reason(code="moved", text=text))
+    replica = replace(replica, directory=directory, directory_trial=trial)
+
+    kind = "replica.stop_requested" if command.is_requested else "replica.relocated"
+    data = (("attempt", str(instance.attempt)), ("reason", "start_failures"))
+    event = event_of(state, kind, text, job=job.id, replica=replica.index, data=data)
+    finished = finish(state, inheriting(state, with_replica(job, replica)), (event,))
+    return replace(finished, result=Accepted(job=job.id, name=job.name, replicas=(replica.index,)))
