@@ -27,6 +27,7 @@ from gpulayer.core.views.needed_files import has_ended_on_former_node
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.ids import JobId
+from gpulayer.model.state.features import level_of
 from gpulayer.wire.api.jobs import results_to_json
 from gpulayer.wire.api.responses.job_actions import KeptJson
 from gpulayer.wire.api.schema import doc
@@ -45,10 +46,12 @@ async def keep(request: Request, body: KeepBody) -> KeptJson:
     job = resolve_job(node.cluster.state, request.path_params["job"])
     if not body.kept and caller_of_request(request).agent is not None:
         raise not_for_agents("release results, which its person may have kept")
-    command = KeepResults(job=job.id, kept=body.kept)
+    may_record_agent = node.cluster.state.feature_level >= level_of("KeepResults.agent")
+    agent = caller_of_request(request).principal.agent if may_record_agent else None
+    command = KeepResults(job=job.id, kept=body.kept, agent=agent)
     require_level(node, command, node.cluster.state.feature_level)
     # Also a release asks the nodes, so that they survey their disks again.
-    obstacles = await obstacles_to_keep(node, job)
+    obstacles = await obstacles_to_keep(node, job, agent)
     if obstacles and body.kept and not job.is_kept:
         hint = "copy them with gpulayer job cp, or ask an admin to raise the limit with gpulayer policy set --max-kept"
         raise Refused(f"the results of {job.name} are too large to keep: {obstacles[0]}", hint=hint)

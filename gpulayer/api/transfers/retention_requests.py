@@ -119,10 +119,10 @@ async def remind_of_left_files(node: NodeFacade, holder: NodeId, jobs: Collectio
         await ask(node, holder, "POST", LEFT_PATH, bool, list(jobs)[:JOBS_MAX])
 
 
-async def obstacles_to_keep(node: NodeFacade, job: Job) -> list[str]:
+async def obstacles_to_keep(node: NodeFacade, job: Job, agent: str | None) -> list[str]:
     """On the leader: ask every node, because the state does not say where all of an array's tasks have run."""
     state = node.cluster.state
-    as_kept = replace(job, retention=replace(job.retention, kept_at_utc=node.cluster.time_utc()))
+    as_kept = replace(job, retention=replace(job.retention, kept_at_utc=node.cluster.time_utc(), kept_by_agent=agent))
     query = KeepQuery(job.id, standing_of(state, as_kept))
     found = list[str]()
 

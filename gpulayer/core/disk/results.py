@@ -12,6 +12,7 @@ from gpulayer.core.disk.budget import Shortage
 from gpulayer.core.disk.items import Cost, Item, Size
 from gpulayer.core.disk.left_sandboxes import ServiceFiles
 from gpulayer.core.disk.needs import Need
+from gpulayer.model.access.principal import Precedence, Principal
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.retention import KEPT_SHARE
 from gpulayer.model.scheduling.owner_limits import LIFTED
@@ -46,6 +47,12 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     needs: tuple[Need, ...] = ()
     """Why its files on the asking node must stay."""
     service_files: ServiceFiles | None = None
+    kept_by_agent: str | None = None
+
+    @property
+    def precedence_of_keeper(self) -> Precedence:
+        """Whose wish it is that the job is kept, from the owner's view. It does not matter who has submitted it."""
+        return Principal(owner=self.owner).precedence_of(Principal(owner=self.owner, agent=self.kept_by_agent))
 
     def needs_of(self, replica: int, attempt: int) -> Iterator[Need]:
         if self.kept_at_utc is not None:
@@ -206,7 +213,8 @@ def too_many(sandboxes: Collection[EndedSandbox]) -> list[Shortage]:
 def over_limit(sandboxes: Iterable[EndedSandbox], standings: Standings, disk_bytes: int) -> dict[JobId, str]:
     """Return the kept jobs whose results do not fit into their owner's limit on this node, each with the figures.
 
-    A job may be kept before it has written anything. The results that were kept and complete first have precedence.
+    What a person keeps has precedence over what her agents keep. Next come the results that were kept and complete
+    first, because a job may be kept before it has written anything.
     """
     sizes: Counter[JobId] = Counter()
     since: dict[JobId, float] = {}
@@ -218,7 +226,7 @@ def over_limit(sandboxes: Iterable[EndedSandbox], standings: Standings, disk_byt
 
     found: dict[JobId, str] = {}
     held: Counter[str] = Counter()
-    for job in sorted(sizes, key=lambda each: (since[each], each)):
+    for job in sorted(sizes, key=lambda each: (-standings.jobs[each].precedence_of_keeper, since[each], each)):
         standing = standings.jobs[job]
         owner = standing.owner
         if figures := _excess(sizes[job], held[owner], standing, disk_bytes):

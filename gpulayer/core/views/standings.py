@@ -24,6 +24,7 @@ def standing_of(state: ClusterState, job: Job, needs: Sequence[Need] = (), node:
         owner=job.owner,
         is_live_service=job.is_live and job.spec.kind == "service",
         kept_at_utc=job.retention.kept_at_utc,
+        kept_by_agent=job.retention.kept_by_agent,
         kept_mib_max=state.policy.kept_mib(job.owner) if job.is_kept or service is not None else None,
         is_awaited=any(each.cause != "kept" for each in of_results),
         may_lose_environment=has_ended and job.spec.reuse is None and not of_results,

@@ -176,6 +176,9 @@ def test_too_many_sandboxes_cost_only_the_owner_who_has_most(monkeypatch, oldest
     ("mine", "other", "disk_mib", "is_released"),
     [
         ({}, {}, 79, True),
+        ({"kept_at_utc": 0, "kept_by_agent": "t-a"}, {}, 79, True),
+        ({"kept_by_agent": "t-a"}, {"kept_by_agent": "t-b"}, 79, True),
+        ({}, {"kept_by_agent": "t-a"}, 79, False),
         ({}, {}, 80, False),
         ({"kept_mib_max": 20}, {}, 79, False),
         ({"kept_mib_max": LIFTED}, {}, 79, False),

@@ -29,26 +29,34 @@ def kept_jobs(state: ClusterState, owner: str) -> list[Job]:
     return [job for job in state.jobs.values() if job.is_kept and job.owner == owner]
 
 
+def _is_at_limit(state: ClusterState, job: Job, agent: str | None) -> bool:
+    """Return whether no further job may be kept. What her agents keep does not count against a person."""
+    kept = kept_jobs(state, job.owner)
+    counted_jobs = kept if agent is not None else [each for each in kept if each.retention.kept_by_agent is None]
+    return len(counted_jobs) >= KEPT_JOBS_MAX
+
+
 def keep_results(state: ClusterState, command: KeepResults) -> Applied:
     job = state.jobs.get(command.job)
     if job is None:
         return rejected(state, "not_found", f"there is no job {command.job}")
     accepted = Accepted(job=job.id, name=job.name)
-    if job.is_kept == command.kept:
+    is_taken_over = command.kept and command.agent is None and job.retention.kept_by_agent is not None
+    if job.is_kept == command.kept and not is_taken_over:
         return Applied(state=state, result=accepted)
     if command.kept and job.spec.reuse is not None:
         message = f"{job.name} cannot be kept, because --reuse passes its directory on to the next job with that key"
         return rejected(state, "refused", message, "copy its results with gpulayer job cp")
-    if command.kept and len(kept_jobs(state, job.owner)) >= KEPT_JOBS_MAX:
+    if command.kept and _is_at_limit(state, job, command.agent):
         message = f"{job.owner or 'its owner'} already keeps {KEPT_JOBS_MAX} jobs, which is the limit"
         return rejected(state, "refused", message, "release one with gpulayer job keep JOB --release")
 
     if command.kept:
-        retention = replace(job.retention, kept_at_utc=state.time_utc)
+        retention = replace(job.retention, kept_at_utc=state.time_utc, kept_by_agent=command.agent)
         kind = "results.kept"
         text = f"the results of {job.name} are kept until they are released"
     else:
-        retention = replace(job.retention, kept_at_utc=None, released_at_utc=state.time_utc)
+        retention = replace(job.retention, kept_at_utc=None, kept_by_agent=None, released_at_utc=state.time_utc)
         kind = "results.released"
         text = f"the results of {job.name} are no longer kept"
     if command.over_limit:

@@ -62,6 +62,15 @@ def test_an_owner_keeps_a_bounded_number_of_jobs(monkeypatch):
     assert not cluster.do(RELEASE).state.jobs["j-a"].is_kept
 
 
+def test_what_an_agent_keeps_does_not_use_up_its_persons_number(monkeypatch):
+    monkeypatch.setattr(retention, "KEPT_JOBS_MAX", 1)
+    cluster = with_ended("a", "b", "c")
+    asked = [("j-a", "t-1"), ("j-b", "t-1"), ("j-b", None), ("j-b", "t-1"), ("j-a", None), ("j-c", None)]
+    results = [cluster.do(KeepResults(job=job, kept=True, agent=agent)).result for job, agent in asked]
+    assert [isinstance(each, Rejected) for each in results] == [False, True, False, False, True, True]
+    assert [cluster.state.jobs[id].retention.kept_by_agent for id in ("j-a", "j-b")] == ["t-1", None]
+
+
 def test_a_job_whose_directory_passes_to_the_next_one_cannot_be_kept():
     cluster = Shared(1)
     cluster.start("ann", batch("a", reuse="key"))
