@@ -26,6 +26,7 @@ TABLES = {
     "core/automatic/test_jobs.py": {
         "shim is killed": "a_run_ends_with_its_shim",
         "keeps failing": "a_service_moves_only",
+        "cannot start in the directory": "a_service_leaves_an_inherited_directory_only",
         "GPUs of a served model": "a_model_yields_only",
         "on a CPU": "a_model_stays_on_the_cpu",
         "others wait for": "a_waiting_job_fails_only",
