@@ -483,6 +483,8 @@ def _with_job_options(rows: Sequence[Feature]) -> tuple[Feature, ...]:
 FEATURES = _with_job_options(_ROWS)
 SUPPORTED_LEVEL = max(feature.level for feature in FEATURES)
 """The highest level that this version can decode and apply."""
+# The leader asks for levels several times in each entry and each report.
+_LEVELS = {name: feature.level for feature in FEATURES for name in feature.formats}
 
 
 def release_of(level: int) -> str:
@@ -492,7 +494,7 @@ def release_of(level: int) -> str:
 
 def level_of(format_name: str) -> int:
     """Return the level that one of the table's formats requires."""
-    return next(feature.level for feature in FEATURES if format_name in feature.formats)
+    return _LEVELS[format_name]
 
 
 def features_needed(value: Struct, *, above: int = 0, table: Sequence[Feature] = FEATURES) -> list[Feature]:
