@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.against_shell.differences import File, Outcome, without_intended
+from tests.against_shell.differences import File, Outcome, prefix_in_shell, without_intended
 from tests.against_shell.scripts import Case, draw
 from tests.compat.release import extract
 from tests.integration.daemon import ENDED, SECONDS_MAX, Daemon, all_pids, end_process, environment, wait_for
@@ -74,7 +74,7 @@ class _Trial:
         self.job = f"seed{case.seed}"
 
     def in_shell(self) -> Outcome:
-        code = self._type(run="")
+        code = self._type(run=prefix_in_shell(self._case))
         wait_for(self._is_work_done, what="the background work in the shell")
         self.end_processes()
         return self._outcome(code, has_succeeded=code == 0)
@@ -105,7 +105,7 @@ class _Trial:
         return all(path.with_suffix(".done").exists() for path in self._project.glob("runs/*.started"))
 
     def _type(self, run: str) -> int:
-        """Make the project anew, type the case's line there, and return the command's exit code."""
+        """Create the project again, type the case's line there, and return the command's exit code."""
         shutil.rmtree(self._place, ignore_errors=True)
         for directory in ("out", "runs", "synced"):
             (self._project / directory).mkdir(parents=True)

@@ -1,6 +1,6 @@
 """The intended differences between `gpulayer run COMMAND` and COMMAND in a shell. The manual shows the same list.
 
-Each entry removes from an outcome what may differ. Everything that is left must be equal.
+Each entry removes from an outcome what may differ, or adjusts the shell's command. Everything else must be equal.
 """
 
 from __future__ import annotations
@@ -8,6 +8,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+
+from tests.against_shell.scripts import Case
 
 
 @dataclass(frozen=True)
@@ -44,7 +46,9 @@ class Outcome:
 @dataclass(frozen=True)
 class Difference:
     text: str
-    hide: Callable[[Outcome], Outcome]
+    hide: Callable[[Outcome], Outcome] = lambda outcome: outcome
+    prefix: Callable[[Case], str] = lambda _: ""
+    """What the shell gets in place of `gpulayer run`."""
 
 
 def _of_variables(text: str) -> Difference:
@@ -63,6 +67,11 @@ def _without_work_after_a_failure(outcome: Outcome) -> Outcome:
     return outcome if outcome.code == 0 else outcome.without_files("runs/")
 
 
+def _bash_without_first_line(case: Case) -> str:
+    is_started_directly = "$RUN ./job.sh" in case.line
+    return "/bin/bash" if is_started_directly and not case.files["job.sh"].startswith("#!") else ""
+
+
 DIFFERENCES = (
     Difference(
         "gpulayer writes its own messages to standard error, also in place of the shell's, such as `not found`.",
@@ -74,6 +83,7 @@ DIFFERENCES = (
         "`MASTER_ADDR`, `MASTER_PORT`, `NODE_RANK`, `NNODES` and `PET_*`."
     ),
     _of_variables("The [variables of your login session](#variables), such as `DISPLAY`, are not passed on."),
+    Difference("A script without a `#!` line is run by bash, whatever your shell is.", prefix=_bash_without_first_line),
     Difference(
         "[Background processes](#background-processes) that only wait, such as an upload loop, are stopped.",
         lambda outcome: outcome.without_files("synced/"),
@@ -90,3 +100,7 @@ def without_intended(outcome: Outcome) -> Outcome:
     for difference in DIFFERENCES:
         outcome = difference.hide(outcome)
     return outcome
+
+
+def prefix_in_shell(case: Case) -> str:
+    return "".join(difference.prefix(case) for difference in DIFFERENCES)

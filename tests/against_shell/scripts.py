@@ -160,7 +160,7 @@ class _Author:
         source = self._one_of("seq 20", "seq 50000", "sort data.txt", "yes | head -n 3", "ls out")
         fifo = f"fifo{self._number()}"
         return self._one_of(
-            f"{source} | tee {self._file()}",
+            f"seq 50000 | tee {self._file()}",  # the other sources could read what tee is writing
             f"{source} | gzip -n | gunzip | tail -n 2",
             f"{source} | sort -r | head -n 1",
             f"{source} | xargs -n 20000 echo | wc -l",
@@ -241,5 +241,10 @@ class _Author:
             "python3 -S -c 'raise MemoryError'",
             f"test -e {self._file()} || exit {self._one_of(1, 2, 75, 124, 125, 137, 255)}",
             f"exit {self._one_of(0, 1, 3, 126, 127)}",
-            f"kill -{self._one_of('TERM', 'KILL', 'HUP')} $$",
+            f"kill -{self._signal()} $$",
         )
+
+    def _signal(self) -> str:
+        name = self._one_of("TERM", "KILL", "HUP")
+        # For the other signals, bash reports the death of a second script with its pid, which differs in each run.
+        return name if self._depth == 0 else "TERM"
