@@ -17,7 +17,7 @@ _ENDED_AS = {"succeeded": "has ended", "failed": "failed", "cancelled": "was can
 
 
 class JobWaits(UserWarning):
-    """A job was accepted, but cannot start until a user intervenes."""
+    """A job was accepted, but cannot start until a user intervenes, or waits beside an idle reserved GPU."""
 
 
 class UntilReady:

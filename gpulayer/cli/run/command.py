@@ -11,7 +11,7 @@ from gpulayer.cli.connection import Connection
 from gpulayer.cli.errors import Interrupted
 from gpulayer.cli.jobs.job_options import given_keys, request_from_keys
 from gpulayer.cli.jobs.preflight import has_waiting_input, run_notes
-from gpulayer.cli.jobs.submission import print_detached, print_dry_run, print_notes, wait_seconds_of
+from gpulayer.cli.jobs.submission import print_detached, print_dry_run, print_idle_gpus, print_notes, wait_seconds_of
 from gpulayer.cli.render import note, note_hint
 from gpulayer.cli.run.advice import OtherNodes, advise, gpu_notes, waits_in_project
 from gpulayer.cli.run.options import ONLY_FOR_SUBMIT, only_for_submit
@@ -186,6 +186,7 @@ def _run(
         raise Interrupted(message, hint="it may have been submitted; see gpulayer job list") from None
     job = Job(client, response["id"], response["name"])
     if is_attached:
+        print_idle_gpus(response)
         print_notes(response)
         return follow(client, job, wanted, wait_seconds, while_queued=others.report_free_gpus)
     print_detached(response, json=json)

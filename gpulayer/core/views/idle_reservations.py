@@ -43,8 +43,9 @@ def warning_for(state: ClusterState, job: Job, outlook: Outlook) -> Reason | Non
 
 def _warning_of_large_job(job: Job, in_the_way: Job) -> Reason:
     name = in_the_way.name
-    kept_from = "other jobs" if job.agent is None else "all jobs but this token's"
-    text = f"{name} has no time limit, and until it ends, the other GPUs of this job are kept from {kept_from}"
+    text = f"{name} has no time limit, and until it ends, the free GPUs that this job reserves stay idle"
+    if job.agent is not None:
+        text += ", unless this token's other jobs use them"
     # In an agent's command, the name could mean a job of its own.
     awaited = name if job.principal.is_same(in_the_way.principal) else in_the_way.id
     hint = f"to reserve nothing until then, cancel this job and submit it with --after-any {awaited}"
