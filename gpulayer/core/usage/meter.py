@@ -15,10 +15,10 @@ from typing import TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.scheduling import refunds
 from gpulayer.core.usage.spans import Account, Refund, Segment, Span, clipped, to_ms
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.replica import Assignment
+from gpulayer.model.scheduling.idle_holds import idle_holds, is_refund_due
 from gpulayer.model.shared_map import differences
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 
@@ -66,8 +66,8 @@ def refunds_of(before: ClusterState, after: ClusterState) -> list[Refund]:
     return [
         Refund(hold.job, node.name, (to_ms(hold.since_utc), to_ms(hold.until_utc)))
         for node in after.nodes.values()
-        if node.downtime is not None and refunds.is_due(before, node.id, node.downtime)
-        for hold in refunds.idle_holds(after, node.id, node.downtime)
+        if node.downtime is not None and is_refund_due(before, node.id, node.downtime)
+        for hold in idle_holds(after, node.id, node.downtime)
     ]
 
 

@@ -22,7 +22,6 @@ from gpulayer.core.cluster.commands import Command, MarkLost, RefundDowntime
 from gpulayer.core.cluster.nodes.key_rotation import next_step
 from gpulayer.core.cluster.nodes.maintenance import overdue_drains
 from gpulayer.core.cluster.nodes.node_blocks import overdue_blocks
-from gpulayer.core.cluster.scheduling import refunds
 from gpulayer.core.leader.access_ends import AccessEnds
 from gpulayer.core.leader.core import ClosedNodesChanged, Leader, LeaderEvent, ProposalFailed, Propose, StateAdvanced
 from gpulayer.core.leader.gateway.reports import LoadObserved
@@ -68,6 +67,7 @@ from gpulayer.model.nodes.activity import Activity
 from gpulayer.model.nodes.node import Downtime
 from gpulayer.model.nodes.node_view import Table
 from gpulayer.model.nodes.record import Load, NodeFacts
+from gpulayer.model.scheduling.idle_holds import is_refund_due
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.features import level_of
 from gpulayer.model.units import Duration
@@ -281,7 +281,7 @@ class LeaderLoop:
 
     def _refund(self, node: NodeId, downtime: Downtime | None) -> Proposal | None:
         """Propose the refund for a host that was off, ahead of whatever else its node reports."""
-        if downtime is None or not refunds.is_due(self.raft.state.value, node, downtime):
+        if downtime is None or not is_refund_due(self.raft.state.value, node, downtime):
             return None
         return self.raft.propose_nowait(RefundDowntime(node=node, downtime=downtime))
 

@@ -4,11 +4,11 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
-from gpulayer.core.cluster.scheduling import refunds
 from gpulayer.core.cluster.scheduling.gpu_budgets import used_hours
 from gpulayer.core.usage.meter import refunds_of
 from gpulayer.model.access.agents import Agent
 from gpulayer.model.nodes.node import Downtime
+from gpulayer.model.scheduling.idle_holds import is_refund_due
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from tests.core.cluster.outages import JOB, come_back, cut_off, running
 from tests.core.cluster.states import Cluster, admit, batch, gpu, submit
@@ -86,9 +86,9 @@ def test_the_time_for_which_a_job_was_not_charged_is_not_refunded():
     command = refund(10 * HOUR, 2 * DAY, node=instance.node)
     cluster.do(command, seconds_later=2 * DAY)
     come_back(cluster, instance)
-    assert not refunds.is_due(cluster.state, instance.node, command.downtime)
+    assert not is_refund_due(cluster.state, instance.node, command.downtime)
     assert cluster.job(JOB).gpu_time.hours_at(cluster.state.time_utc) == pytest.approx(10, abs=0.1)
 
 
 def test_no_refund_is_proposed_while_an_older_node_could_not_read_it():
-    assert not refunds.is_due(running(level=6).state, "n-a", refund(0, HOUR).downtime)
+    assert not is_refund_due(running(level=6).state, "n-a", refund(0, HOUR).downtime)
