@@ -236,17 +236,12 @@ def _candidates(state: ClusterState, caller: Caller, body: PruneBody, earlier: S
 
     # A deletion cannot be undone, so a name or a number that happens to be a colleague's is not enough.
     given = set(body.jobs or ())
-    own = {job.id for job in ended if caller.name and caller.principal.owns(job.principal)}
-    if given:
-        # Nor is a name that only the caller's agent has. She may have just deleted her own job of that name.
-        own -= {job.id for job in ended if job.id not in wanted and not caller.principal.is_same(job.principal)}
-    meant = [job for job in ended if job.id in given or job.id in own]
+    meant = [job for job in ended if job.id in given or (caller.name and caller.principal.owns(job.principal))]
     unmatched = wanted - {key for job in meant for key in (job.id, job.name)}
     for job in ended:
         if job.id in unmatched or job.name in unmatched:
-            whose = f"an agent of {job.owner}" if job.agent else job.owner or "nobody"
             hint = f"to delete its files, add --owner {job.owner}" if job.owner else f"name it by its id, {job.id}"
-            raise Refused(f"job {job.name} belongs to {whose}", hint=hint)
+            raise Refused(f"job {job.name} belongs to {job.owner or 'nobody'}", hint=hint)
     return meant
 
 

@@ -94,15 +94,12 @@ def test_a_name_means_the_callers_own_job_first(hosts, person):
     assert [each["id"] for each in person.prune("train", dry_run=True)] == [hers.id]
 
 
-def test_a_repeated_prune_does_not_go_on_to_the_agents_job(hosts, person):
+def test_a_person_deletes_her_agents_job_by_name_once_she_has_none_of_that_name(hosts, person):
     hers, its = (shell(each, "true", name="twice") for each in (person, Agent(hosts[2], person).client))
     hers.wait()
-    number = its.wait()["number"]
+    its.wait()
     assert [each["id"] for each in person.prune("twice", free=True)] == [hers.id]
-    with pytest.raises(gl.Refused, match="an agent"):
-        person.prune("twice", free=True)
-    assert [each["id"] for each in person.prune(str(number), free=True, dry_run=True)] == [its.id]
-    assert [each["id"] for each in person.prune("twice", owner=person.whoami()["name"], free=True)] == [its.id]
+    assert [each["id"] for each in person.prune("twice", free=True)] == [its.id]
 
 
 def test_a_handle_changes_neither_of_two_colleagues_jobs_by_their_name(hosts, person):
