@@ -35,7 +35,7 @@ PARTS = {
     "mutants": ("mutants/",),
     "simulations": ("sim/", "core/"),
     "year": ("hosts/test_bad_year.py", "virtual/"),
-    "hosts": ("hosts/", "compat/"),
+    "hosts": ("hosts/", "compat/", "against_releases/"),
     "daemons": ("integration/", "against_shell/"),
     "cases": ("",),
 }

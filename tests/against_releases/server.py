@@ -1,0 +1,35 @@
+"""The service of the sequences. It answers each connection with what it has loaded, and with the notes that it has."""
+
+import json
+import os
+import signal
+import socket
+import sys
+
+if os.environ["HAS_LOCK"]:
+    os.mkdir("lock")  # it stays after a crash
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(os.rmdir("lock")))
+if os.environ["SETUP"] == "venv":
+    from big_library import MODEL
+elif os.environ["MODEL_PATH"]:
+    with open(os.environ["MODEL_PATH"]) as file:
+        MODEL = file.read()
+else:
+    MODEL = "model"
+with open("version") as file:
+    VERSION = file.read()
+
+listener = socket.create_server((os.environ["HOST"], int(os.environ["PORT"])))
+while True:
+    link, _ = listener.accept()
+    with link:
+        try:
+            if not (label := link.recv(100).decode()):
+                continue  # the daemon's check of the port
+            notes = [name.removesuffix(".json") for name in os.listdir() if name.endswith(".json")]
+            if os.environ["WRITES"]:
+                with open(f"{label}.json", "w") as file:
+                    file.write(f"<<{label}>>")
+            link.sendall(json.dumps({"loaded": [MODEL, VERSION, os.environ["SETTING"]], "notes": notes}).encode())
+        except ConnectionError:
+            pass
