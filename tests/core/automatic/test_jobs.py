@@ -78,6 +78,9 @@ def tries_new_directory(spec, *, is_inherited=True, level=7, has_room=False, fai
         (service(), {"has_room": True}, False),
         (service(), {"level": 6}, False),
         (service(stateful=True), {}, False),
+        (service(workdir="/srv/app"), {}, True),
+        (service(setup="cp seed.db app.db"), {}, True),
+        (service(setup="cp seed.db app.db", workdir="/srv/app"), {}, False),
     ],
 )
 def test_a_service_leaves_an_inherited_directory_only_if_it_has_never_started_there(spec, case, tries):

@@ -45,6 +45,9 @@ def next_trial(state: ClusterState, job: Job, instance: Assignment, *, is_reques
     replica = job.replica(instance.replica.index)
     if state.feature_level < LEVEL or job.spec.stateful or not job.spec.may_own_files:
         return None
+    # A --workdir stays the same directory. The setup could overwrite the service's work there, with no way back.
+    if job.spec.workdir is not None and job.spec.setup is not None:
+        return None
     is_alone = all(other.withdrawn is not None for other in replica.others)
     is_settled = instance is replica.assignment and instance.revision == job.revision and replica.next_start is None
     if not (is_alone and is_settled) or instance.withdrawn or instance.leaving or instance.held:
