@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
 from tests.against_releases.host import SECONDS_MAX
-from tests.compat.release import COMMITS, ROOT, extract
+from tests.compat.release import COMMITS, LEVELS, ROOT, extract
 from tests.configs import clean_environment
 
 EARLIER = tuple(COMMITS)[-2:]
@@ -31,14 +31,19 @@ BRIEF_SECONDS = 15
 class Change:
     """An intended difference. It can never be a lost file."""
 
-    action: str
-    fact: str
-    """A pattern for the fact that a step with this action may lose."""
+    error: str
+    """A pattern for the message with which a step may now fail."""
     release_note: str
     """Words from the entry of CHANGELOG.md that announces it."""
 
 
-CHANGES = ()
+CHANGES = (
+    # A file that another job has only added should get a warning. That needs a record of the job's own files.
+    Change(
+        error=r"out/score-\d+\.json was written after the job \w+ had ended",
+        release_note="refuse the file if an unrelated job has run in that directory at that time",
+    ),
+)
 
 
 @dataclass(frozen=True)
@@ -82,18 +87,21 @@ def step_of(fact):
     return int(number) if number.isdigit() else None
 
 
-def is_intended(fact, steps):
-    if (number := step_of(fact)) is None or number > len(steps):
-        return False
-    action, _ = steps[number - 1]
-    return any(change.action == action and re.search(change.fact, fact) for change in CHANGES)
+def is_intended(fact, record):
+    of_its_step = (line for number, line in _lines_by_step(record) if number == step_of(fact))
+    return any(re.search(change.error, line) for line in of_its_step for change in CHANGES)
+
+
+def can_take(release, steps):
+    """A release without `--stateful` would have other directories on its disk, and thus delete other files."""
+    return LEVELS[release] >= 6 or not any(arguments.get("is_stateful") for _, arguments in steps)
 
 
 def patiences_after(records, steps):
     """Wait long only where a failure would be reported, which is not the case if every earlier release has failed."""
     failed = [{number for number, line in _lines_by_step(record) if line.startswith("NO: ")} for record in records]
-    always_failed = set.intersection(*failed)
-    return [BRIEF_SECONDS if number in always_failed else SECONDS_MAX for number in range(1, len(steps) + 2)]
+    numbers = range(1, len(steps) + 2)  # the last is for the end
+    return [BRIEF_SECONDS if all(number in each for each in failed) else SECONDS_MAX for number in numbers]
 
 
 def _lines_by_step(record):
@@ -112,10 +120,11 @@ def comparison(earlier=EARLIER, later=None):
 
         def compare(steps):
             brief = [BRIEF_SECONDS] * (len(steps) + 1)
-            records = dict(zip(earlier, threads.map(lambda each: users[each](steps, brief), earlier), strict=True))
+            able = [release for release in earlier if can_take(release, steps)]
+            records = dict(zip(able, threads.map(lambda release: users[release](steps, brief), able), strict=True))
             expected = frozenset().union(*(record.facts for record in records.values()))
             records[later] = users[later](steps, patiences_after(records.values(), steps))
-            lost = sorted(fact for fact in expected - records[later].facts if not is_intended(fact, steps))
+            lost = sorted(fact for fact in expected - records[later].facts if not is_intended(fact, records[later]))
             return lost, records
 
         yield compare

@@ -48,9 +48,8 @@ class Training:
 
 
 class User:
-    def __init__(self, host, has_stateful):
+    def __init__(self, host):
         self.host = host
-        self.has_stateful = has_stateful
         self.facts = set()
         self.transcript = []
         self.trainings = {}
@@ -128,7 +127,7 @@ class User:
         variables |= {"WRITES": "1" * writes, "HAS_LOCK": "1" * has_lock}
         options = [word for key, value in variables.items() for word in ("--env", f"{key}={value}")]
         options += ["--setup", VENV if setup == "venv" else f"printf model > {path}"] if setup else []
-        options += ["--stateful"] if is_stateful and self.has_stateful else []
+        options += ["--stateful"] if is_stateful else []
         options += ["--gpus", "1" if name == "web" else "0", "--bundle", self.code("first")]
         python = ".venv/bin/python" if setup == "venv" else "python"
         self.services[name] = [["first", "first"]]
@@ -222,7 +221,8 @@ class User:
         options = {"": [], "retries": ["--retries", "3"], "checkpoint": ["--checkpoint", "saved"]}[option]
         save = writing("saved/model.pt", label, 1)
         save = f"test $GPULAYER_ATTEMPT != 1 || {save}" if option == "checkpoint" else save
-        log = f"printf '<<log-{self.number}-%s>>' $GPULAYER_ATTEMPT > out/log-$GPULAYER_ATTEMPT"
+        # Whether a later attempt gets as far as writing depends on the timing of the next event.
+        log = f"test $GPULAYER_ATTEMPT != 1 || {writing('out/first.log', f'log-{self.number}')}"
         wait = f"touch {started}; until test -e {go}; do sleep 0.3; done"
         script = f"mkdir -p saved; {save}; {log}; {wait}; cp saved/model.pt out/model.pt"
         training = self.trainings["long"] = Training(content(label, 1), self.new_directory("project"))
@@ -337,13 +337,11 @@ def main():
     """Read a JSON line with the steps of each sequence, and write one with its facts."""
     become_init()
     preload()
-    import gpulayer
-
     host = Host(Path(sys.argv[1]))
     for line in sys.stdin:
         asked = json.loads(line)
         host.install()
-        user = User(host, has_stateful=not gpulayer.__version__.startswith("0.6."))
+        user = User(host)
         user.take(asked["steps"], asked["patiences"])
         print(json.dumps({"facts": sorted(user.facts), "transcript": user.transcript}), flush=True)
 
