@@ -46,6 +46,7 @@ from gpulayer.core.cluster.applied import Rejected, error_of, name_in_use
 from gpulayer.core.cluster.commands import ParkJob, RestartReplicas, ScaleJob, StopJob, SubmitJob
 from gpulayer.core.cluster.gateway.exposure import check_relayed_port
 from gpulayer.core.cluster.jobs.job_control import obstacle_to_restart
+from gpulayer.core.cluster.jobs.shared_directory import is_shared
 from gpulayer.core.cluster.jobs.submission import admitted
 from gpulayer.core.cluster.serving.model_access import jobs_keeping, old_weights_warning
 from gpulayer.core.cluster.weights.missing_updates import refusal_of_use
@@ -571,7 +572,12 @@ async def restart(request: Request, body: RestartBody) -> RestartedJson:
         hint = f"run it again with gpulayer job rerun {job.name}"
         if job.is_live:
             hint = f"stop it with gpulayer job cancel --wait 1m {job.name}, and {hint}"
-        raise Refused(f"{job.name} is a batch job, and only services can be restarted", hint=hint)
+        problem = f"{job.name} is a batch job, and only services can be restarted"
+        if job.is_live and is_shared(job.spec):  # such as after a repeated command
+            asked = f"{job.name}.{replicas[0]}" if replicas and len(replicas) == 1 else job.name
+            problem = f"{asked} cannot be restarted: it is a batch job, and no retry of it waits for a node's daemon"
+            hint = f"see its state with gpulayer job status {job.name}; to start over, {hint}"
+        raise Refused(problem, hint=hint)
     for number in replicas or ():
         check_replica(job, number)
     if replicas is None:

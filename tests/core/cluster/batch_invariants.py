@@ -7,7 +7,7 @@ from collections import Counter
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.commands import CommitPlan, DeviceFailed, MarkLost, ReplicaEnded
+from gpulayer.core.cluster.commands import CommitPlan, DeviceFailed, MarkLost, Reconcile, ReplicaEnded
 from gpulayer.model import ranges
 from gpulayer.model.scheduling.pool import surplus
 from gpulayer.model.shared_map import differences
@@ -130,6 +130,11 @@ class BatchInvariants:
     def _check_retries(self, command, old, job):
         used = [each for each in job.replicas if each.retries != old.replica(each.index).retries]
         if not used:
+            return
+        if isinstance(command, Reconcile):
+            for each in used:
+                assert each.assignment.id in command.found, f"{job.id} got a retry back, but not its attempt"
+                assert 0 <= each.retries == old.replica(each.index).retries - 1
             return
         assert isinstance(command, ReplicaEnded | DeviceFailed | MarkLost), f"{command} used a retry"
         assert all(each.retries == old.replica(each.index).retries + 1 <= job.spec.retries for each in used)

@@ -1,6 +1,8 @@
 """What the owner of a job sees, and is charged, after the job has died together with its daemon."""
 
+import os
 import re
+import signal
 import time
 
 import pytest
@@ -66,5 +68,30 @@ def test_a_retry_that_waits_for_a_dead_daemon_starts_on_request(tmp_path):
         assert done.returncode == 0, done.stderr
         assert leader.wait_ended("train")["state"] == "succeeded"
         assert (tmp_path / "attempts").read_text() == "started\n" * 2
+    finally:
+        hosts.end()
+
+
+@pytest.mark.full
+@pytest.mark.production_timing
+def test_a_requested_retry_runs_if_the_daemon_returns_while_it_is_queued(tmp_path):
+    hosts = Hosts(tmp_path, 2)
+    try:
+        leader, worker = hosts.start().all
+        leader.call("POST", "/v1/nodes/n1/cordon")  # as on a full cluster, the retry finds no other node
+        script = sh("echo $$ >> attempts; test $GPULAYER_ATTEMPT = 2 || exec sleep 600")
+        leader.batch(script, name="train", workdir=str(tmp_path), retries=1)
+        leader.wait_ready("train")
+        wait_for(lambda: (tmp_path / "attempts").read_text())
+
+        worker.kill9()
+        os.kill(int((tmp_path / "attempts").read_text()), signal.SIGKILL)
+        leader.wait_job("train", lambda status: status["ready"] == 0)
+        assert leader.cli("job", "restart", "train").returncode == 0
+        repeated = leader.cli("job", "restart", "train")
+
+        worker.start()
+        assert leader.wait_ended("train")["state"] == "succeeded"
+        assert "no retry of it waits" in repeated.stderr
     finally:
         hosts.end()

@@ -11,10 +11,12 @@ from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import EndBackoff
 from gpulayer.core.cluster.instances import describe_outcome, failed_on, reset_replica, with_job, with_replica
 from gpulayer.model.jobs import backoff
-from gpulayer.model.jobs.replica import Reason
-from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.jobs.replica import Assignment, Reason
+from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
 from gpulayer.model.units import format_duration
+
+_REFUND_LEVEL = 7
 
 
 def retried(state: ClusterState, job: Job) -> tuple[Job, tuple[Event, ...]]:
@@ -47,6 +49,21 @@ def retried(state: ClusterState, job: Job) -> tuple[Job, tuple[Event, ...]]:
         data = (("retry", str(number)), ("reason", outcome.reason.code))
         events += (event_of(state, "replica.retrying", text, job=job.id, replica=replica.index, data=data),)
     return job, events
+
+
+def refunded(state: ClusterState, job: Job, replica: Replica, returned: Assignment) -> Replica:
+    """Give back the retry that the loss of an attempt has used, if that attempt returns before the retry is placed.
+
+    The attempt's own outcome counts again. Without the refund, its failure would use a second retry.
+    """
+    if state.feature_level < _REFUND_LEVEL or job.spec.kind != "batch":
+        return replica
+    # Losses use --retry-max-attempts first. After one loss has used a retry, every later loss therefore does.
+    has_used_a_retry = replica.last_failure is not None and replica.last_failure.code == "node_lost"
+    was_replaced = returned.attempt != replica.attempts
+    if was_replaced or not has_used_a_retry:
+        return replica
+    return replace(replica, retries=replica.retries - 1, retry_at_utc=0.0, last_failure=None)
 
 
 def end_backoff(state: ClusterState, command: EndBackoff) -> Applied:

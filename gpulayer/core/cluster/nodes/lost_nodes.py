@@ -21,7 +21,7 @@ from gpulayer.core.cluster.instances import (
     without_drains,
     without_instance,
 )
-from gpulayer.core.cluster.jobs import shared_directory
+from gpulayer.core.cluster.jobs import retries, shared_directory
 from gpulayer.core.cluster.jobs.termination import by_policy, finish
 from gpulayer.core.cluster.nodes import outages
 from gpulayer.core.cluster.nodes.eviction import is_leaving
@@ -239,7 +239,7 @@ def _with_returned(state: ClusterState, job: Job, replica: Replica, instance: As
     if own is None and had_replacement and keeps_the_work and job.spec.kind == "batch":
         return returned_copies.compared(job, with_primary(replica, instance), instance)
     if own is None:
-        return with_primary(replica, instance)
+        return with_primary(retries.refunded(state, job, replica, instance), instance)
     back = next((other for other in replica.others if other.withdrawn is None), None)
     if job.spec.kind == "batch" and back is not None:
         why = Reason(code="moved", text=f"attempt {back.attempt} is also still running, and returned first")
