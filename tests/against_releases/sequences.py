@@ -38,7 +38,7 @@ SUBJECTS = (
     ("train", "keep", "follow", "prune", "fill_disk"),
     ("train", "evaluate", "copy", "follow"),
     ("serve", "stop", "maintain", "begin", "reboot"),
-    (),
+    ("train", "begin", "follow", "prune", "maintain"),
 )
 PREFERENCE = 6
 
@@ -140,9 +140,10 @@ class Drawer:
     def follow(self):
         if (result := self.result()) is None:
             return None
-        is_queued = self.is_training and not self.has_queued
-        self.has_queued |= is_queued
-        return result | {"path": self.pick("out", "out", "out/model.pt"), "is_queued": is_queued}
+        may_wait = self.is_training and not self.has_queued
+        self.has_queued |= may_wait
+        path = self.pick("out", "out", "out/model.pt")
+        return result | {"path": path, "waits": self.pick("in the queue", "running") if may_wait else ""}
 
     keep = result
 

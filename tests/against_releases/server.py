@@ -5,6 +5,7 @@ import os
 import signal
 import socket
 import sys
+from pathlib import Path
 
 if os.environ["HAS_LOCK"]:
     os.mkdir("lock")  # it stays after a crash
@@ -27,7 +28,11 @@ while True:
             if not (label := link.recv(100).decode()):
                 continue  # the daemon's check of the port
             notes = [name.removesuffix(".json") for name in os.listdir() if name.endswith(".json")]
+            settings = Path("settings").read_text() if os.path.exists("settings") else None
+            notes += ["its own settings"] if settings == "edited" else []
             if os.environ["WRITES"]:
+                if settings == "default":
+                    Path("settings").write_text("edited")  # a file of its bundle
                 with open(f"{label}.json", "w") as file:
                     file.write(f"<<{label}>>")
             link.sendall(json.dumps({"loaded": [MODEL, VERSION, os.environ["SETTING"]], "notes": notes}).encode())

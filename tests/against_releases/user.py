@@ -118,6 +118,8 @@ class User:
         directory = self.new_directory("code")
         shutil.copy(Path(__file__).with_name("server.py"), directory)
         (directory / "version").write_text(version)
+        if version == "first" or self.number % 2:  # later versions drop the file, and bring it back
+            (directory / "settings").write_text("default")
         return directory
 
     def serve(self, name, setup, writes, has_lock, is_stateful):
@@ -197,9 +199,9 @@ class User:
 
     # Trainings
 
-    def start(self, name, how, script, *options, directory):
-        script = f"set -e; mkdir -p out; {script}"
-        options = "--detach", "--name", name, "--gpus", "1", *options
+    def start(self, name, how, script, *options, directory, gpus=1):
+        script = f"set -e; mkdir -p out; echo true > out/predict.sh; chmod +x out/predict.sh; {script}"
+        options = "--detach", "--name", name, "--gpus", str(gpus), *options
         if how == "run":
             return self.command("run", *options, "sh", "-c", script, cwd=directory)
         workdir = ["--workdir", directory] if how == "workdir" else []
@@ -245,19 +247,30 @@ class User:
             return
         self.command("run", "sh", "-c", writing(f"out/{label}.json", label), cwd=directory)
 
-    def follow(self, name, path, is_queued):
-        """Start a job with `--after`, which compares its input with the model. It may have to wait for `long`."""
+    def follow(self, name, path, waits):
+        """Start a job with `--after`, which describes its input. It may wait for `long`, in the queue or running."""
         follower = f"follower-{self.number}"
+        inputs = f"$GPULAYER_INPUTS/{name}/out"
+        # It changes the label, because a copy would hide the loss of the original.
+        script = f"tr -d '\\000' < {inputs}/model.pt | tr '<>' '[]' > out/model.pt"
+        script += f"; wc -c < {inputs}/model.pt >> out/model.pt"
         model = self.trainings[name].model
-        script = f"tr -d '\\000' < $GPULAYER_INPUTS/{name}/out/model.pt | tr '<>' '[]' > out/model.pt"
-        script += f"; wc -c < $GPULAYER_INPUTS/{name}/out/model.pt >> out/model.pt"
         expected = model.rstrip(b"\0").replace(b"<", b"[").replace(b">", b"]") + b"%d\n" % len(model)
-        waits = ["--after-any", "long"] if is_queued else []
-        self.start(follower, "submit", script, "--after", f"{name}:{path}", *waits, directory=None)
-        if is_queued:
-            self.queued = follower, expected
-        else:
+        if path == "out":
+            script = f"{inputs}/predict.sh; {script}"
+        options = ["--after", f"{name}:{path}"]
+        if waits == "in the queue":
+            options += ["--after-any", "long"]
+        elif waits == "running":
+            options += ["--retries", "3"]
+            script = f"until test -e {self.host.home}/go; do sleep 0.3; done; {script}"
+        self.start(follower, "submit", script, *options, directory=None, gpus=0)
+        if not waits:
             self.judge_follower(follower, expected)
+            return
+        self.queued = follower, expected
+        if waits == "running":
+            wait_until(lambda: self.status(follower)["state"] in ("running", *ENDED), self.patience)
 
     def judge_follower(self, name, expected):
         has_succeeded = self.final_state(name) == "succeeded"
@@ -279,6 +292,8 @@ class User:
         model = copied / "model.pt" if path == "out" else copied
         has_succeeded = self.gpulayer("job", "cp", f"{name}:{path}", destination)
         self.note("the copy has the right bytes", has_succeeded and has_content(model, self.trainings[name].model))
+        if path == "out":
+            self.note("the copy's program can be run", os.access(copied / "predict.sh", os.X_OK))
         # A copy would hide the loss of the original.
         shutil.rmtree(copied) if copied.is_dir() else copied.resolve().unlink(missing_ok=True)
 

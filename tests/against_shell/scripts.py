@@ -16,6 +16,9 @@ WORDS = ("loss=0.25", "two words", "it's", '"quoted"', "$HOME", "naïve ✓", "-
 EXPORTED = ("LR", "WANDB_MODE", "HF_TOKEN", "OMP_NUM_THREADS", "http_proxy", "PORT", "DISPLAY", "CUDA_VISIBLE_DEVICES")
 READ = (*EXPORTED, "HOME", "PATH", "USER", "LANG", "PWD", "TMPDIR", "RANK", "MASTER_ADDR", "PYTHONUNBUFFERED")
 OPTIONS = (("--timeout", "1h"), ("--gpus", "0"), ("--priority", "60"))
+MISTAKES = ("./jbo.sh", "pyhton train.py", "./train.py")
+# Names that `export` refuses. The second is how bash passes on a function, such as `module` or `conda`.
+ODD_VARIABLES = "optim.lr=0.1 'BASH_FUNC_module%%=() { echo loaded; }'"
 
 # Uses argv[1] seconds of CPU time, and then appends a line to the file argv[2].
 TRAIN = """\
@@ -96,19 +99,21 @@ class _Author:
         self._case.files["job.sh"] = first_line + self._one_of("", "", "set -e\n", "set -u\n") + body
         start = self._one_of("sh job.sh", "bash job.sh", "./job.sh", "./job.sh", 'sh -c "$(cat job.sh)" job')
         if self._chance(0.04):
-            start = self._one_of("./jbo.sh", "pyhton train.py", "./train.py")
+            start = self._one_of(*MISTAKES)
         return self._one_of("", "", "", "env SEED=1 ", "nice ") + start + arguments
 
     def _typed(self, command: str) -> str:
         before = [f"export {name}={self._word()}" for name in EXPORTED if self._chance(0.25)]
         before += [text for text in ("umask 027", "ulimit -Sn 512", "export LANG=C") if self._chance(0.2)]
         source = self._one_of("", "", "seq 5 | ", "seq 100000 | ", "<data.txt ")
+        is_found = not any(mistake in command for mistake in MISTAKES)  # env would report it in its own words
+        run = f"env {ODD_VARIABLES} $RUN" if is_found and self._chance(0.3) else "$RUN"
         sink = self._one_of("", "", " 2>&1", " >job.log", " >>job.log 2>&1", " 2>>errors.log")
         # The braces keep the command's own exit code, whatever follows in the pipe.
         if source.startswith("<"):
-            call = f'{{ $RUN {command} {source}{sink}; echo $? >"$CODE"; }}'
+            call = f'{{ {run} {command} {source}{sink}; echo $? >"$CODE"; }}'
         else:
-            call = f'{source}{{ $RUN {command}{sink}; echo $? >"$CODE"; }}'
+            call = f'{source}{{ {run} {command}{sink}; echo $? >"$CODE"; }}'
         return "; ".join([*before, call + self._one_of("", "", " | cat")])
 
     # --- steps ---
@@ -189,6 +194,7 @@ class _Author:
             "printf '[%s]\\n' \"$@\"",
             'echo "$0 in $(pwd -P)"',
             "umask; ulimit -n; id -u",
+            "bash -c 'module load cuda'",
             f"export LR={self._word()}; printenv LR",
         )
 
@@ -211,6 +217,10 @@ class _Author:
         name = f"runs/{self._number()}"
         train = self._train(f"{name}.pt")
         work = self._one_of(train, f"{self._train(f'{name}.data')} && {train}", f"sleep 0.3; {train}")
+        if self._chance(0.1):
+            # Many short commands, for longer than the time that any background process gets.
+            step = "python3 -S train.py 0.02 /dev/null; sleep 0.02"
+            work = f"end=$(($(date +%s) + 8)); while [ $(date +%s) -lt $end ]; do {step}; done; {train}"
         work += f"; echo background {name} has ended; touch {name}.done"
         start = self._one_of(
             f"({work}) &",
