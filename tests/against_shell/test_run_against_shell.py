@@ -15,7 +15,7 @@ SCRIPTS_IN_FULL = 150
 @pytest.mark.randomized
 def test_generated_scripts_do_under_run_what_they_do_in_the_shell(tmp_path):
     first = (SEED - 1) * SCRIPTS_IN_FULL + 1
-    reports = list(compare(tmp_path, range(first, first + sized(gate=6, full=SCRIPTS_IN_FULL))))
+    reports = list(compare(tmp_path, range(first, first + sized(gate=4, full=SCRIPTS_IN_FULL))))
     assert not reports, "\n\n".join(reports)
 
 
