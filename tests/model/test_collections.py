@@ -62,6 +62,7 @@ class Job(NamedTuple):
     is_active: bool
     claims: tuple = ()
     reservation: object = None
+    reported: object = None
 
 
 names = st.sampled_from(["a", "a-1", "a-2", "a-3", "a-4", "a-02", "a-2-2"])
