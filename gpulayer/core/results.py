@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from gpulayer.model import ranges
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.job_end import JobEnd
-from gpulayer.model.jobs.snapshot_paths import as_in_project
+from gpulayer.model.jobs.snapshot_paths import as_in_project, divided_snapshot, workdir_of_task
 from gpulayer.model.state.cluster import ClusterState, Job
 
 RUNS_MAX = 1000
@@ -30,6 +31,8 @@ class Run(Struct, frozen=True, kw_only=True):
     """The last attempt and its node, where the state has them."""
     end: JobEnd | None = None
     """Set by core/job_ends.py, for an ended job with a workdir."""
+    divided: str | None = None
+    """Its snapshot, if each task has worked in a copy of that."""
 
 
 class CollectionPlan(Struct, frozen=True, kw_only=True):
@@ -76,7 +79,8 @@ def plan_of(state: ClusterState, job: Job) -> CollectionPlan:
         placed = {one.index: (one.shown_attempt, one.last_node) for one in recorded if one.last_node}
         workdir = each.spec.workdir if each.spec.image is None else None
         if succeeded or each is job:
-            runs.append(Run(job=each.id, workdir=workdir, succeeded=ranges.of(succeeded), placed=placed))
+            run = Run(job=each.id, workdir=workdir, succeeded=ranges.of(succeeded), placed=placed)
+            runs.append(replace(run, divided=divided_snapshot(each.spec)))
     is_single = job.tasks is None and job.spec.replicas == 1
     return CollectionPlan(name=job.name, is_single=is_single, runs=tuple(runs), unsuccessful=ranges.of(left))
 
@@ -117,9 +121,9 @@ def _has_same_command(other: Job, job: Job) -> bool:
 
 
 def _command_of(job: Job) -> tuple[object, ...]:
-    # sbatch keeps the tasks, the resources and the time limit in variables.
-    env = [each for each in job.spec.env if not each[0].startswith(("SLURM_", "GL_SBATCH_"))]
     in_project = as_in_project(job.spec)
+    # sbatch keeps the tasks, the resources and the time limit in variables.
+    env = [each for each in in_project.env if not each[0].startswith(("SLURM_", "GL_SBATCH_"))]
     return in_project.argv, env, in_project.workdir, job.spec.requirements.weights
 
 
@@ -158,5 +162,6 @@ def choose(plan: CollectionPlan, kept: Mapping[NodeId, Iterable[Kept]], *, any_o
             else:
                 is_wanted = any_outcome and run is plan.runs[0] and ranges.contains(plan.unsuccessful, each.index)
             if is_wanted and (each.index not in chosen or chosen[each.index].attempt.attempt < each.attempt):
-                chosen[each.index] = Source(AttemptId(ReplicaId(each.job, each.index), each.attempt), node, run.workdir)
+                workdir = workdir_of_task(run.workdir, run.divided, each.index)
+                chosen[each.index] = Source(AttemptId(ReplicaId(each.job, each.index), each.attempt), node, workdir)
     return chosen

@@ -122,6 +122,7 @@ async def _survey_here(node: NodeFacade, asked: _PeerSurvey) -> SurveyedNode:
         "reason": "" if lack is None else lack[1],
         "cluster": node.cluster.state.cluster_id,
         "records_code": node.cluster.state.feature_level >= level_of("Origin.code"),
+        "has_private_snapshots": node.cluster.state.feature_level >= level_of("Snapshot.is_private"),
     }
 
 

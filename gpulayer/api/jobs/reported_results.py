@@ -18,7 +18,7 @@ from gpulayer.core.views.reported_results import ShownResult, first_result, indi
 from gpulayer.model import ranges
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.jobs.job import JobSpec, git_state_of
-from gpulayer.model.jobs.snapshot_paths import as_in_project
+from gpulayer.model.jobs.snapshot_paths import as_in_project, divided_snapshot, workdir_of_task
 from gpulayer.model.state.cluster import Job, Replica
 from gpulayer.model.state.features import level_of
 from gpulayer.wire.api.fields import Json
@@ -99,7 +99,7 @@ def _row(job: Job, task: int | None, result: ShownResult, command: str, now_utc:
         "command_line": command,
         "commit": commit,
         "changes": changes,
-        "directory": spec.workdir,
+        "directory": spec.workdir if task is None else workdir_of_task(spec.workdir, divided_snapshot(spec), task),
         "warning_codes": sorted({each.code for each in warnings if each.code != "conda_build"}),
         "gpu_hours": hours and round(hours, 6),
         "result": _values_of(result),

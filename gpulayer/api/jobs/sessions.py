@@ -6,9 +6,9 @@ The receiving node finds the replica's node, and relays the request to it with t
 import json
 import os
 import shlex
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Annotated, Literal, TypeAlias, TypeVar
+from typing import Annotated, Any, Literal, TypeAlias, TypeVar
 
 import msgspec
 import trio
@@ -37,6 +37,7 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId, program_name
 from gpulayer.model.jobs.batch import COMPLETIONS_MAX
 from gpulayer.model.jobs.limits import STRING_BYTES_MAX
 from gpulayer.model.jobs.session import MEDIA_TYPE, RESUME_HEADER
+from gpulayer.model.jobs.snapshot_paths import workdir_of_task
 from gpulayer.runtime.process.local_end import local_end
 from gpulayer.runtime.process.sandbox.sandbox_account import account_in, is_of_another
 from gpulayer.runtime.process.session_command import Surroundings
@@ -134,6 +135,8 @@ class _FoundJob(Struct, frozen=True, kw_only=True):
     """The attempt and its node, by index."""
     is_array: bool = False
     workdir: str | None = None
+    divided: str | None = None
+    """Its snapshot, if each task works in a copy of that."""
     left: dict[tuple[int, int], str | None] = {}
     """The --workdir of each earlier directory of a service, by replica and attempt."""
     waiting: dict[int, tuple[int, str]] = {}
@@ -393,7 +396,8 @@ async def _locate(
         raise Refused(f"{job.name}.{index} is not on any node of the cluster", hint=hint)
     if wanted is not None and wanted != attempt:
         return await _other_attempt(current, job, AttemptId(replica, wanted))
-    return _Place(attempt=AttemptId(replica, attempt), name=f"{job.name}.{index}", node=node, workdir=job.workdir)
+    workdir = workdir_of_task(job.workdir, job.divided, index)
+    return _Place(attempt=AttemptId(replica, attempt), name=f"{job.name}.{index}", node=node, workdir=workdir)
 
 
 async def _job_from_leader(
@@ -423,6 +427,7 @@ async def _job_from_leader(
         replicas={each["index"]: (each["attempt"], node_ids.get(each["node"] or "")) for each in status["replicas"]},
         is_array=bool(status.get("tasks")),
         workdir=workdir,
+        divided=_divided_snapshot_in(status),
         # Absent before 0.7.0.
         left={(each["replica"], each["attempt"]): each["workdir"] for each in status.get("left_files", ())},
         waiting={
@@ -459,6 +464,11 @@ def _default_replica(job: _FoundJob, source: str | None) -> int:
     return min(placed or job.replicas, default=0)
 
 
+def _divided_snapshot_in(status: Mapping[str, Any]) -> str | None:
+    code = (status.get("origin") or {}).get("code") or {}
+    return code["snapshot"] if code.get("task_directories") else None  # absent before 0.8.0
+
+
 async def _other_attempt(current: ClusterView, job: _FoundJob, attempt: AttemptId) -> _Place:
     index = attempt.replica.index
     name = f"{job.name}.{index}"
@@ -467,7 +477,7 @@ async def _other_attempt(current: ClusterView, job: _FoundJob, attempt: AttemptI
         hint = f"gpulayer job events {job.name} --json shows each attempt and its node"
         raise NotFound(f"no reachable node has a sandbox of attempt {attempt.attempt} of {name}", hint=hint)
     # An update may have changed the --workdir since.
-    workdir = job.left.get((index, attempt.attempt), job.workdir)
+    workdir = job.left.get((index, attempt.attempt), workdir_of_task(job.workdir, job.divided, index))
     return _Place(attempt=attempt, name=name, node=kept[attempt], workdir=workdir)
 
 

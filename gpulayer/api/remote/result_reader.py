@@ -32,7 +32,7 @@ def main(request: dict[str, Any]) -> None:
     for name in request["sandboxes"]:
         sandbox = Path(request["root"], name)
         job, index, _ = name.split(".")
-        workdir = request["workdirs"].get(job)
+        workdir = request["workdirs"].get(name) or request["workdirs"].get(job)
         try:
             has_account = account_in(sandbox) is not None
             os.stat(sandbox / "work")

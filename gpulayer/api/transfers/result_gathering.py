@@ -172,6 +172,12 @@ async def _read(
 ) -> None:
     """Emit one node's stream. If it breaks, report the tasks that it has not finished."""
     workdirs: dict[str, str] = {each.attempt.replica.job: each.workdir for each in sources if each.workdir}
+    # The tasks of a private sweep differ.
+    workdirs |= {
+        str(each.attempt): each.workdir
+        for each in sources
+        if each.workdir and each.workdir != workdirs[each.attempt.replica.job]
+    }
     asked = ReadRequest(path, exclude, [str(each.attempt) for each in sources], workdirs, ends=ends)
     finished = 0
     is_emitting = False

@@ -51,7 +51,7 @@ class ReadRequest(Struct, frozen=True):
     exclude: tuple[str, ...]
     sandboxes: list[str]
     workdirs: dict[str, str]
-    """By job id."""
+    """By attempt, or else by job id."""
     is_for_its_job: bool = False
     held: Mapping[str, Mapping[str, int]] = {}
     """By attempt or by JOB.INDEX, what the receiver has from an earlier try (files/transfers/held_files.py)."""

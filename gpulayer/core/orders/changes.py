@@ -15,6 +15,7 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.jobs.setup_cache import is_cached
+from gpulayer.model.jobs.snapshot_paths import of_task
 from gpulayer.model.shared_map import differences
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 
@@ -96,7 +97,7 @@ def _serves_its_head(job: Job, instance: Assignment) -> bool:
 
 def _spec_of(job: Job, instance: Assignment) -> JobSpec:
     """Return the specification of the instance's revision, with the drain timeout that applies to it."""
-    spec = job.spec_of(instance.revision)
+    spec = of_task(job.spec_of(instance.revision), instance.replica.index)
     if instance.replica.index % spec.ranks:  # only the head of a group gets requests
         return replace(spec, check=None, drain_timeout_seconds=0.0 if spec.port else None)
     if instance.may_drain and (seconds := job.drain_seconds_for(instance)) != spec.drain_seconds:

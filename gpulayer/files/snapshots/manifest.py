@@ -20,13 +20,14 @@ class Manifest(NamedTuple):
     files: dict[str, str]
     """The stamp of each copy."""
     links: dict[str, str]
-    """The target of each link."""
+    """The target of each link. A declared one may lie beside the snapshot, as ../datasets does."""
     outputs: list[str]
     """The patterns for the names of directories of outputs."""
     way_back: str | None = None
     """Why the command may use the project's own code nevertheless."""
     data: tuple[str, ...] = ()
     """The copies that are not code, such as weights. A job in the project may write newer ones."""
+    is_private: bool = False
 
 
 def stamp_of(found: os.stat_result) -> str:
@@ -46,6 +47,7 @@ def read_manifest(snapshot: str) -> Manifest:
             outputs=list(content["outputs"]),
             way_back=content.get("way_back"),
             data=tuple(content.get("data", ())),
+            is_private=bool(content.get("is_private")),
         )
     except (ValueError, LookupError, TypeError):
         raise OSError(0, "the file is damaged", path) from None

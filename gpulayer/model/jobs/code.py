@@ -16,6 +16,8 @@ RUNS_DIRECTORY = f"{OWN_DIRECTORY}/runs"
 # With 512 KiB of variables, the fingerprints still fit in the body of a request.
 FINGERPRINTS_MAX = 1000
 FINGERPRINTS_BYTES_MAX = 200 * 1024
+LEFT_OUT_NAMES_MAX = 8
+LEFT_OUT_CHARS_MAX = 200
 
 _SOURCE_SUFFIXES = (
     *(".py", ".pyx", ".sh", ".bash", ".c", ".cc", ".cpp", ".h", ".hpp", ".cu", ".cuh", ".jl", ".r", ".lua", ".rs"),
@@ -33,6 +35,13 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     """The snapshots whose outputs the job gets when it starts. Later ones take precedence."""
     project_outputs_since_utc: float | None = None
     """It runs after a job that was submitted then, and that writes its outputs to the project itself."""
+    is_private: bool = False
+    """Nothing was guessed: it shares only what its project has declared."""
+    has_task_directories: bool = False
+    """Each task works in a copy of it (snapshot_paths.py)."""
+    left_out: tuple[str, ...] = ()
+    """The first few paths of the project that it lacks. A directory ends with a slash."""
+    left_out_count: int = 0
 
 
 class Code(Struct, frozen=True, kw_only=True):

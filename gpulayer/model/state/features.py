@@ -466,6 +466,8 @@ _ROWS: tuple[Feature, ...] = (
     Feature(level=7, name="refunds for a host that was off", formats=("RefundDowntime", "Node.downtime")),
     Feature(level=7, name="trying a new directory", formats=("TryOtherDirectory", "Replica.directory_trial")),
     Feature(level=7, name="a record of who keeps results", formats=("KeepResults.agent", "Retention.kept_by_agent")),
+    Feature(level=7, name="private snapshots", formats=("Snapshot.is_private", "Snapshot.has_task_directories")),
+    Feature(level=7, name="naming what a snapshot lacks", formats=("Snapshot.left_out", "Snapshot.left_out_count")),
     # Add new features above this line.
 )
 

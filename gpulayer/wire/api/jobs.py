@@ -307,6 +307,10 @@ class JobCode(TypedDict):
     changes: Annotated[str | None, doc("A digest of the uncommitted changes, or of the command's files outside Git.")]
     program: Annotated[str | None, doc("The full path of the command's program.")]
     snapshot: Annotated[str | None, doc("The copy of the project in which the job runs.")]
+    private: Annotated[bool, doc("The snapshot shares only the links that its project has declared.")]
+    task_directories: Annotated[bool, doc("Task N works in a copy of the snapshot, beside it and named task-N.")]
+    left_out: Annotated[list[str], doc("The first paths of the project that the snapshot lacks.")]
+    left_out_count: Count
 
 
 class JobOrigin(TypedDict):
@@ -773,13 +777,18 @@ def _origin_to_json(spec: JobSpec) -> JobOrigin | None:
 
 
 def _code_to_json(code: Code) -> JobCode:
+    snapshot = code.snapshot
     return {
         "basis": code.basis,
         "project": code.project,
         "commit": code.commit,
         "changes": code.changes,
         "program": code.program,
-        "snapshot": None if code.snapshot is None else code.snapshot.directory,
+        "snapshot": None if snapshot is None else snapshot.directory,
+        "private": snapshot is not None and snapshot.is_private,
+        "task_directories": snapshot is not None and snapshot.has_task_directories,
+        "left_out": [] if snapshot is None else list(snapshot.left_out),
+        "left_out_count": 0 if snapshot is None else snapshot.left_out_count,
     }
 
 

@@ -4,7 +4,7 @@ from typing import Annotated, ClassVar, Literal, NotRequired, TypeAlias, TypedDi
 
 from msgspec import Meta, Struct, convert
 
-from gpulayer.model.jobs.code import FINGERPRINTS_BYTES_MAX, Basis, Code
+from gpulayer.model.jobs.code import FINGERPRINTS_BYTES_MAX, LEFT_OUT_CHARS_MAX, LEFT_OUT_NAMES_MAX, Basis, Code
 from gpulayer.model.jobs.limits import NODE_NAMES_MAX, PATH_BYTES_MAX
 from gpulayer.model.jobs.name_lists import NODE_NAME_PATTERN
 from gpulayer.model.jobs.origin import (
@@ -53,6 +53,7 @@ class SurveyedNode(TypedDict):
     reason: str
     cluster: NotRequired[Annotated[str, doc("The id of its cluster.")]]
     records_code: NotRequired[Annotated[bool, doc("Its cluster accepts `code` and `fingerprints`.")]]
+    has_private_snapshots: NotRequired[Annotated[bool, doc("Its cluster accepts all keys of `code.snapshot`.")]]
 
 
 class SurveyedJson(TypedDict):
@@ -96,6 +97,14 @@ class StreamsBody(Struct, frozen=True, kw_only=True):
 class SnapshotBody(Struct, frozen=True, kw_only=True):
     directory: Annotated[_Path, doc("A copy of the project. The job's `workdir` is in it.")]
     has_environment: Annotated[bool, doc("It shares the project's virtual environment.")] = False
+    is_private: Annotated[bool, doc("It shares only the links that its project has declared.")] = False
+    has_task_directories: Annotated[bool, doc("Each task works in a copy of it, which the node makes.")] = False
+    left_out: Annotated[
+        tuple[Annotated[str, Meta(max_length=LEFT_OUT_CHARS_MAX)], ...],
+        Meta(min_length=0, max_length=LEFT_OUT_NAMES_MAX),
+        doc("The first paths of the project that it lacks."),
+    ] = ()
+    left_out_count: Annotated[int, Meta(ge=0, le=2**31 - 1)] = 0
 
 
 class CodeBody(Struct, frozen=True, kw_only=True):
