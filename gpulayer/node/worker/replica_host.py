@@ -18,7 +18,7 @@ from gpulayer.core.agent.core import Agent
 from gpulayer.core.agent.gpu_health import Inventory
 from gpulayer.core.agent.gpu_mask import masks_of
 from gpulayer.core.agent.self_tests import SelfTests
-from gpulayer.core.cluster.commands import ReplicaAccepted, ReplicaEnded
+from gpulayer.core.cluster.commands import ReplicaAccepted, ReplicaEnded, ReplicaReleased
 from gpulayer.core.metrics.service_counts import ServiceCounts
 from gpulayer.core.orders.messages import FollowOrders
 from gpulayer.core.orders.reports import LogReport, merged, report_of
@@ -55,6 +55,8 @@ from gpulayer.runtime.host.detect import detect_host
 from gpulayer.runtime.host.tools import with_tools
 from gpulayer.runtime.pki.secret_keys import SecretKeys
 from gpulayer.runtime.process.account_lookup import AccountSettings
+from gpulayer.runtime.process.end.held_reports import HeldReports
+from gpulayer.runtime.process.end.steps import EndSteps
 from gpulayer.runtime.process.sandbox.result_file import read_result
 from gpulayer.runtime.process.services import ProvideInputs, ProvideRequeuedFiles, ServeJob
 from gpulayer.runtime.process.start.environment import PATH_DEFAULT
@@ -111,6 +113,7 @@ class ReplicaHost:
         self.agent_loop = AgentLoop(self.agent, perform=self._perform, on_stepped=self._publish)
         self.devices = self._make_devices(cards)
         self.supervisor = self._make_supervisor(nofile, provide_bundle)
+        self._ends = HeldReports(EndSteps(self.supervisor.sandboxes).take, self._report, lambda: context.orders)
         self.own_record = OwnRecord(
             node=data.node_id,
             epoch=data.epoch,
@@ -290,7 +293,9 @@ class ReplicaHost:
         if isinstance(report, ReplicaEnded):
             # Without a thread, which the release could overtake. The file is small, and usually cached.
             reported = read_result(self.supervisor.sandbox_path(effect.attempt))
-            self._report(replace(report, use=self.use.get(effect.attempt), reported=reported))
+            self._report_end(effect.order, replace(report, use=self.use.get(effect.attempt), reported=reported))
+        elif isinstance(report, ReplicaReleased):
+            self._report_end(effect.order, report)
         elif isinstance(report, ReplicaAccepted) and self._has_lost_gpu(effect.attempt):
             self._report(replace(report, has_no_work=True))
         elif report is not None:
@@ -306,6 +311,10 @@ class ReplicaHost:
                 self.supervisor.note_ended(effect.attempt)
         else:
             self.supervisor.perform(effect)
+
+    def _report_end(self, order: Order | None, report: ReplicaEnded | ReplicaReleased) -> None:
+        assert self._nursery is not None
+        self._ends.report(self._nursery, order, report)
 
     def _report(self, command: LogReport) -> None:
         """Queue a report, to be sent with the others of the agent's turn."""

@@ -1,0 +1,35 @@
+"""The process in which job_account.py calls a function under a job's account.
+
+Standard input has the call, and standard output gets the result or an OSError's arguments, both as JSON.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import sys
+from pathlib import Path
+from typing import Any, get_type_hints
+
+import msgspec
+
+from gpulayer.runtime.process.sandbox.sandbox_account import enter_sandbox
+
+
+def serve(call: dict[str, Any]) -> dict[str, Any]:
+    function = getattr(importlib.import_module(call["module"]), call["function"])
+    request_type = next(iter(get_type_hints(function).values()))
+    request = msgspec.convert(call["request"], request_type)
+    try:
+        enter_sandbox(Path(call["sandbox"]))
+        return {"result": msgspec.to_builtins(function(request))}
+    except OSError as error:
+        return {"error": [error.errno, error.strerror or str(error), error.filename]}
+
+
+def main() -> None:
+    print(json.dumps(serve(json.load(sys.stdin))), flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,26 @@
+"""Describe an ended attempt to the steps that follow it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+from gpulayer.core.replica.messages import Order
+from gpulayer.model.jobs.warnings import KeptCode
+
+
+class Ended(NamedTuple):
+    order: Order
+    sandbox: Path
+    has_account: bool
+    """False if it has run as the daemon."""
+    started_at_utc: float
+    ended_at_utc: float
+    has_succeeded: bool
+
+
+class Finding(NamedTuple):
+    """A warning that stays with the job."""
+
+    code: KeptCode
+    text: str

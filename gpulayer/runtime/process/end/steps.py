@@ -1,0 +1,75 @@
+"""Take the steps that follow an attempt's end, in order. Each step has a module of its own in this package.
+
+A step cannot change the outcome. It must be safe to repeat, because a daemon that restarts before the end is committed
+takes all steps again.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Sequence
+
+import structlog
+import trio
+
+from gpulayer.core.replica.messages import Order
+from gpulayer.runtime.process import adoption
+from gpulayer.runtime.process.end.ended import Ended, Finding
+from gpulayer.runtime.process.sandbox.sandbox_account import account_in
+from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes, has_exited_well
+
+log = structlog.get_logger()
+
+# A step bounds its own work. This limit is for a file system that hangs.
+STEP_SECONDS_MAX = 20.0
+
+
+def has_end_steps(order: Order) -> bool:
+    """Return whether the attempt works among its user's own files. A sweep from `submit` is spared the cost."""
+    spec = order.spec
+    is_in_users_directory = spec.kind == "batch" and spec.workdir is not None and spec.image is None
+    return is_in_users_directory and (spec.origin is not None or spec.completions is None)
+
+
+class EndSteps:
+    """One for each node."""
+
+    def __init__(self, sandboxes: Sandboxes) -> None:
+        self._sandboxes = sandboxes
+        self._steps: tuple[Callable[[Ended], Awaitable[Sequence[Finding]]], ...] = ()
+
+    async def take(self, order: Order) -> list[Finding]:
+        """Do nothing for an attempt that has never started a process."""
+        findings: list[Finding] = []
+        ended = None
+        with trio.move_on_after(STEP_SECONDS_MAX):
+            ended = await trio.to_thread.run_sync(self._read, order, abandon_on_cancel=True)
+        if ended is None:
+            return findings
+        for step in self._steps:
+            try:
+                with trio.fail_after(STEP_SECONDS_MAX):
+                    findings += await step(ended)
+            except (OSError, trio.TooSlowError) as error:
+                log.warning("end_step.failed", attempt=str(order.assignment.id), error=repr(error))
+        return findings
+
+    def _read(self, order: Order) -> Ended | None:
+        """The sandbox has all of this, also if the attempt has ended while no daemon ran."""
+        sandbox = self._sandboxes.path(order.assignment.id)
+        try:
+            account = account_in(sandbox)
+        except ValueError:
+            return None
+        runs = self._sandboxes.runs(order.assignment.id)
+        if not runs:
+            return None
+        now_utc = time.time()
+        return Ended(
+            order=order,
+            sandbox=sandbox,
+            has_account=account is not None,
+            started_at_utc=adoption.number(runs[0].marker.get("started_at_utc"), now_utc),
+            ended_at_utc=adoption.number((runs[-1].exit or {}).get("ended_at_utc"), now_utc),
+            has_succeeded=has_exited_well(runs[-1]),
+        )

@@ -1,0 +1,67 @@
+"""Call a function on a user's files, under the account of the user's job.
+
+A project's links lead anywhere, so a root daemon must not open its files. For a job with an account, the function runs
+in account_child.py. A job without one runs as the daemon, so a thread does the same for less.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar, cast, get_type_hints
+
+import msgspec
+import trio
+
+from gpulayer.runtime.process.child_env import without_users_modules
+
+_Request = TypeVar("_Request")
+_Result = TypeVar("_Result")
+_CHILD = "gpulayer.runtime.process.account_child"
+_INHERITED = ("PYTHONPATH", "PYTHONHOME", "LD_LIBRARY_PATH", "LANG", "LC_ALL", "LC_CTYPE")
+# The most threads that a dead file system may hold.
+_threads = trio.CapacityLimiter(16)
+
+
+async def call_as_job(
+    function: Callable[[_Request], _Result], request: _Request, sandbox: Path, *, has_account: bool
+) -> _Result:
+    """Return the function's result. Raises OSError. The caller sets the time limit.
+
+    The function is defined at the top of its module, with annotations that msgspec can convert. That module must import
+    all it needs at its top, because the account may be unable to read the package.
+    """
+    if not has_account:
+        return await trio.to_thread.run_sync(function, request, limiter=_threads, abandon_on_cancel=True)
+    call = {
+        "module": function.__module__,
+        "function": function.__name__,
+        "sandbox": str(sandbox),
+        "request": msgspec.to_builtins(request),
+    }
+    done = await trio.run_process(
+        [sys.executable, "-P", "-m", _CHILD],
+        stdin=json.dumps(call).encode(),  # unlike msgspec, json keeps names that are not UTF-8
+        capture_stdout=True,
+        stderr=subprocess.DEVNULL,
+        cwd="/",
+        env=without_users_modules({name: os.environ[name] for name in _INHERITED if name in os.environ}),
+        start_new_session=True,
+        check=False,
+        deliver_cancel=_kill,
+    )
+    try:
+        response = json.loads(done.stdout)
+        if "error" in response:
+            raise OSError(*response["error"])
+        return cast(_Result, msgspec.convert(response["result"], get_type_hints(function)["return"]))
+    except (ValueError, LookupError, TypeError):
+        raise OSError(0, "a helper process has failed") from None
+
+
+async def _kill(process: trio.Process) -> None:
+    process.kill()
