@@ -119,7 +119,7 @@ def test_an_ignored_package_is_copied_and_its_data_is_linked(tmp_path):
     write(tmp_path, dict.fromkeys((*code, "data/__init__.py", "data/1.bin", "data/2.bin"), ""))
     snapshot, _ = snapshot_of(tmp_path)
     links = sorted(str(path.relative_to(snapshot)) for path in snapshot.rglob("*") if path.is_symlink())
-    assert links == ["data", "local/cache", "local/table.bin"]
+    assert [path for path in links if not path.startswith(".gpulayer/")] == ["data", "local/cache", "local/table.bin"]
     assert (snapshot / "local/net.py").is_file()
 
 

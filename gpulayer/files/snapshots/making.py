@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from gpulayer.files.snapshots.git_directory import add_git_directory
 from gpulayer.files.snapshots.manifest import (
     MANIFEST_PATH,
     PYTHON_DIRECTORY,
@@ -35,7 +36,7 @@ def make_snapshot(root: str, name: str, plan: Plan, commit: str | None) -> tuple
             with suppress(FileNotFoundError):  # it has just been removed
                 manifest.files[path] = stamp_of(copy_file(f"{root}/{path}", f"{directory}/{path}"))
         if commit is not None:
-            _add_git_directory(directory, root, commit, index_of=root)
+            add_git_directory(directory, root, commit, manifest, source=root)
     return directory, manifest
 
 
@@ -54,7 +55,7 @@ def repeat_snapshot(root: str, name: str, earlier: str, commit: str | None) -> s
             with suppress(FileNotFoundError):
                 copy_file(f"{root if path in restorable else earlier}/{path}", f"{directory}/{path}")
         if commit is not None:
-            _add_git_directory(directory, root, commit, index_of=earlier)
+            add_git_directory(directory, root, commit, manifest, source=earlier)
     return directory
 
 
@@ -143,33 +144,6 @@ def _ignore_everything_in(directory: str) -> None:
     for name in (".gitignore", ".gpulayerignore"):
         if not os.path.exists(f"{directory}/{name}"):
             _write(f"{directory}/{name}", "*\n")
-
-
-def _add_git_directory(directory: str, root: str, commit: str, *, index_of: str) -> None:
-    """Make the snapshot a work tree with a detached HEAD. The repository is not told, so it has nothing to clean up."""
-    try:
-        own = _git_directory(root)
-    except FileNotFoundError:
-        return  # the repository has been removed since the first snapshot
-    common = own
-    with suppress(FileNotFoundError):  # the project may be a linked work tree itself
-        common = os.path.join(own, _read(f"{own}/commondir"))
-    os.mkdir(f"{directory}/.git")
-    _write(f"{directory}/.git/HEAD", f"{commit}\n")
-    _write(f"{directory}/.git/commondir", f"{os.path.normpath(common)}\n")
-    with suppress(FileNotFoundError):
-        copy_file(f"{_git_directory(index_of)}/index", f"{directory}/.git/index")
-
-
-def _git_directory(root: str) -> str:
-    if os.path.isdir(f"{root}/.git"):
-        return f"{root}/.git"
-    return os.path.join(root, _read(f"{root}/.git").removeprefix("gitdir: "))
-
-
-def _read(path: str) -> str:
-    with open(path, "rb") as file:
-        return os.fsdecode(file.readline()).rstrip("\r\n")
 
 
 def _write(path: str, text: str) -> None:

@@ -14,10 +14,12 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
+from gpulayer.files.snapshots.manifest import MANIFEST_PATH
 from gpulayer.files.transfers.environments import is_environment
 from gpulayer.files.transfers.held_files import STAGING_PREFIX, label_of
 from gpulayer.files.transfers.tree_reader import TreeEntry, TreeReader
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused, StorageFailed
+from gpulayer.model.jobs.code import OWN_DIRECTORY
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, Kind, malformed
 from gpulayer.model.trees.tree_rules import stays_inside
 from gpulayer.system.files import (
@@ -185,7 +187,7 @@ class _DirectorySender(NamedTuple):
                     yield _skipped(sent_as)
                 elif found.kind == "directory":
                     # The last name is pushed first, so that the names are sent in their order.
-                    names = [each for each in self.reader.names_in(path) if not each.startswith(STAGING_PREFIX)]
+                    names = self._names_in(path)
                     pending += [f"{path}/{each}" if path else each for each in reversed(names)]
                     mode = mode_on_linux(whole_path, found.status)
                     entry = CopiedEntry(sent_as, "directory", 0, mode, found.status.st_mtime_ns, "")
@@ -201,6 +203,13 @@ class _DirectorySender(NamedTuple):
                 yield _skipped(sent_as)
         # A tree is renamed before it is removed. The part that was still there must not pass for the whole.
         os.lstat(top)
+
+    def _names_in(self, directory: str) -> list[str]:
+        names = [name for name in self.reader.names_in(directory) if not name.startswith(STAGING_PREFIX)]
+        if OWN_DIRECTORY in names and os.path.lexists(f"{self.reader.whole_path(directory)}/{MANIFEST_PATH}"):
+            # Copied into the project, a snapshot's own files would replace the repository's HEAD and index.
+            return [name for name in names if name not in (".git", OWN_DIRECTORY)]
+        return names
 
     def _tree_bytes(self) -> int:
         total = 0
