@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import sys
@@ -115,6 +116,9 @@ def no_response(address: Address, *, in_time: bool) -> NoResponse:
 
 def not_connected(address: Address, error: OSError) -> GpulayerError:
     """Return the error for a failed connection, over which nothing was sent."""
+    # A socket's mode is reported as EACCES, and a filter of system calls answers with EPERM.
+    if error.errno == errno.EPERM or (isinstance(error, PermissionError) and not isinstance(address, UnixSocket)):
+        return _forbidden_connection(address)
     if isinstance(error, PermissionError):
         return PermissionDenied(
             f"the daemon's socket {address} belongs to another user",
@@ -127,6 +131,20 @@ def not_connected(address: Address, error: OSError) -> GpulayerError:
             refusal.hint += login_hint()
             return refusal
     return Unreachable(f"no daemon responds at {address} ({reason_of(error)})", hint=start_hint(address))
+
+
+def _forbidden_connection(address: Address) -> PermissionDenied:
+    if os.environ.get("CODEX_SANDBOX_NETWORK_DISABLED"):
+        rule = 'prefix_rule(pattern=["gpulayer"], decision="allow")'
+        return PermissionDenied(
+            f"Codex's sandbox forbids the connection to the daemon at {address}",
+            hint="ask the user to approve this command outside the sandbox; to allow all of gpulayer's commands, "
+            f"the user adds {rule} to ~/.codex/rules/default.rules, and restarts Codex",
+        )
+    return PermissionDenied(
+        f"a sandbox or a firewall on this machine forbids the connection to the daemon at {address}",
+        hint="if this is a coding agent's sandbox, its user must allow gpulayer to run outside it",
+    )
 
 
 def start_hint(address: Address) -> str:
