@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import math
+import sys
 import time
 from collections.abc import Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.jobs.job_warnings import warning_lines
 from gpulayer.cli.jobs.set_aside import set_aside_lines
+from gpulayer.cli.jobs.wait_cursor import record_returned, returned_jobs
 from gpulayer.cli.jobs.waiting_news import WaitingNews
 from gpulayer.cli.options import Json, whole_job
+from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, print_json, print_line
 from gpulayer.cli.transfers.transfer_news import TransferNews
 from gpulayer.client.sync import Client, Job
@@ -35,6 +38,7 @@ _NAMES_SHOWN = 5
     examples={
         "Wait for two jobs, for at most 2 hours.": "gpulayer job wait train eval --timeout 2h",
         "Wait for the next of your trials, and print its name.": "gpulayer job wait --any 'lr-*'",
+        "In a loop, get each of them once.": "gpulayer job wait --any --cursor-file seen.txt 'lr-*'",
         "Wait for all your batch jobs.": "gpulayer job wait --mine",
     },
     arguments="JOB…",
@@ -42,6 +46,7 @@ _NAMES_SHOWN = 5
 def job_wait(
     *job: str,
     any: bool = False,
+    cursor_file: Annotated[str | None, Parameter(metavar="FILE")] = None,
     mine: bool = False,
     timeout: str | None = None,
     json: Json = False,
@@ -58,6 +63,8 @@ def job_wait(
         One or more jobs. A pattern such as 'lr-*' stands for your own batch jobs that are live now.
     any
         Return when the first of the live jobs ends, and print its name. Exits with 4 if none is live.
+    cursor_file
+        With --any: also take the jobs that have ended, and record each one in this file, so that it is returned once.
     mine
         Wait for all your batch jobs that are live now.
     timeout
@@ -69,9 +76,15 @@ def job_wait(
     names = [whole_job(text, "wait") for text in job if not is_pattern(text)]
     if names and mine:
         raise InvalidRequest("--mine cannot be combined with names of jobs", hint="remove one of them")
+    if cursor_file is not None and not any:
+        raise InvalidRequest("--cursor-file requires --any", hint="add --any")
     patterns = list(filter(is_pattern, job)) if job else ["*"]
     client = connection.client()
     named = [client.job(name) for name in names]
+    if cursor_file is not None:
+        _wait_for_next(client, named, patterns, cursor_file, seconds, json=json)
+        return
+
     matching = _live_batches(client, patterns)
     news = WaitingNews()
     for each in matching:
@@ -100,7 +113,7 @@ def _check_ended_matches(
     """A trial may have crashed before the call, and a pattern may be mistyped. Neither may pass in silence."""
     earlier = client.newest_jobs(_RECENT_JOBS_MAX, "ended", names=patterns)["jobs"]
     if must_exist and not live and not earlier:
-        raise NotFound(f"no batch job of yours matches {' '.join(patterns)}", hint="see gpulayer job list --mine --all")
+        raise _no_match(patterns)
     if not live:
         note("no batch job is left to wait for")
     latest: dict[str, JobFields] = {job["name"]: job for job in reversed(earlier)}
@@ -117,16 +130,50 @@ def _wait_for_first(
     live = [job for job in jobs if job["state"] not in ENDED_STATES]
     if not live:
         raise NotFound("none of these jobs is live", hint="gpulayer job list --mine --all shows how they have ended")
-    for job in live:
+    status = _print_first_end(client, live, seconds, news, json=json)
+    if status["state"] != "succeeded":
+        raise ended(status)
+
+
+def _wait_for_next(
+    client: Client, named: Sequence[Job], patterns: Sequence[str], cursor_file: str, seconds: float, *, json: bool
+) -> None:
+    """Report the earliest end that the cursor lacks."""
+    returned = returned_jobs(cursor_file)
+    jobs: list[JobFields] = [handle.status() for handle in named]
+    if patterns:
+        jobs += [job for job in reversed(client.jobs("all", names=patterns)) if job["kind"] == "batch"]
+    if not jobs:
+        raise _no_match(patterns)
+    remaining = [job for job in jobs if job["id"] not in returned]
+    if not remaining:
+        hint = "gpulayer job list --mine --all shows how they have ended"
+        raise NotFound("each of these jobs has ended, and was returned before", hint=hint)
+
+    status = _print_first_end(client, remaining, seconds, WaitingNews(), json=json)
+    # The name goes out first. If the command is killed in between, the job is then repeated instead of missed.
+    sys.stdout.flush()
+    record_returned(cursor_file, status["id"])
+    if status["state"] != "succeeded":
+        raise ended(status)
+
+
+def _print_first_end(
+    client: Client, jobs: Sequence[JobFields], seconds: float, news: WaitingNews, *, json: bool
+) -> JobStatusJson:
+    for job in jobs:
         news.report(job)
-    status = client.wait_any([Job(client, job["id"], job["name"]) for job in live], seconds).status()
+    status = client.wait_any([Job(client, job["id"], job["name"]) for job in jobs], seconds).status()
     if json:
         print_json(status)
     else:
         print_line(status["name"])
     _note_warnings(status)
-    if status["state"] != "succeeded":
-        raise ended(status)
+    return status
+
+
+def _no_match(patterns: Sequence[str]) -> NotFound:
+    return NotFound(f"no batch job of yours matches {' '.join(patterns)}", hint="see gpulayer job list --mine --all")
 
 
 def _note_warnings(status: JobStatusJson) -> None:

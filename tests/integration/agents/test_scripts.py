@@ -124,3 +124,20 @@ def test_a_job_with_a_month_of_grace_is_stopped_in_order(daemon):
     wait_for(lambda: daemon.output(job))
     daemon.cancel(job)
     assert daemon.wait_ended(job)["replicas"][0]["last_exit"]["code"] == 7
+
+
+def test_a_loop_with_a_cursor_gets_each_job_once_also_if_it_has_ended_between_two_calls(daemon, tmp_path):
+    def wait(*options, file="seen"):
+        done = daemon.cli("job", "wait", "--any", "--cursor-file", str(tmp_path / file), "seen-*", *options)
+        return done.returncode, done.stdout
+
+    last = daemon.batch(["sleep", "600"], name="seen-last")
+    for name, command in (("seen-good", "true"), ("seen-bad", "false")):
+        daemon.wait_ended(daemon.batch([command], name=name))
+    assert [wait(), wait(), wait("--timeout", "0.1s")] == [(0, "seen-good\n"), (1, "seen-bad\n"), (124, "")]
+    daemon.cancel(last)
+    assert [wait(), wait()] == [(1, "seen-last\n"), (4, "")]
+
+    (tmp_path / "train.py").write_text("import torch\n")
+    assert wait(file="train.py") == (2, "")
+    assert (tmp_path / "train.py").read_text() == "import torch\n"
