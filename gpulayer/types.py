@@ -190,7 +190,7 @@ from gpulayer.wire.api.responses.people import (
     RemovedPersonJson,
     SignInSettingsJson,
 )
-from gpulayer.wire.api.responses.reported_results import ResultRowJson
+from gpulayer.wire.api.responses.reported_results import EarlierJobJson, ResultRowJson
 from gpulayer.wire.api.responses.specification import CheckSpecification, Specification
 from gpulayer.wire.api.responses.usage import GpuSeries, JobSeriesJson, NodeSeriesJson, UsageGap, UsageJson, UsageRow
 from gpulayer.wire.backup import BackupJson
@@ -238,6 +238,7 @@ __all__ = [
     "DiskPartJson",
     "DrainingInstance",
     "DryRunJson",
+    "EarlierJobJson",
     "EventJson",
     "ExitJson",
     "ExplainedReplica",

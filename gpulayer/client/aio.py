@@ -178,6 +178,7 @@ class Client:
     remove_weights = _method(model_calls.remove_weights)
     plan_model = _method(model_calls.plan_model)
     update_token = _method(inference_calls.update_token)
+    extend_token = _method(inference_calls.extend_token)
     allowance = _method(inference_calls.allowance)
     token_usage = _method(inference_calls.token_usage)
     recent_requests = _method(inference_calls.recent_requests)
@@ -308,13 +309,15 @@ class Client:
         owner: str | None = None,
         names: str | Iterable[str] | None = None,
         since: float | None = None,
+        directory: str | os.PathLike[str] | None = None,
     ) -> list[JobJson]:
         """Return a summary of each job, newest first. `stale` reads the node's own log, also without a leader.
 
         `mine` selects the jobs of this client, and `owner` those of somebody else. `names` are patterns such as "lr-*",
         which without `owner` match only your own jobs. `since` is the earliest time of a submit, in UTC seconds.
+        `directory` selects the jobs that were started in it or below it, with `run` or a `workdir`.
         """
-        query = cluster_calls.job_filter(state, stale, mine, owner, names, since)
+        query = cluster_calls.job_filter(state, stale, mine, owner, names, since, directory)
         found, cursor = await self._call(cluster_calls.jobs_page(query, None))
         while cursor:
             page, cursor = await self._call(cluster_calls.jobs_page(query, cursor))
@@ -332,13 +335,14 @@ class Client:
         owner: str | None = None,
         names: str | Iterable[str] | None = None,
         since: float | None = None,
+        directory: str | os.PathLike[str] | None = None,
     ) -> list[ResultRowJson]:
         """Return a row for each batch job and task: its `result`, `command_line`, `commit`, `gpu_hours` and more.
 
         The rows are ranked by the value `sort` of their results, lowest first, or else are newest first. Raises
         NotFound if no row has a number for `sort`. The other arguments select jobs as in `jobs`.
         """
-        query = cluster_calls.job_filter(state, stale, mine, owner, names, since)
+        query = cluster_calls.job_filter(state, stale, mine, owner, names, since, directory)
         rows, cursor = await self._call(ranking.results_page(query, None))
         while cursor:
             page, cursor = await self._call(ranking.results_page(query, cursor))

@@ -5,6 +5,8 @@ Pure. sync.py and aio.py turn them into blocking and async methods, so their fir
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
@@ -81,17 +83,32 @@ def newest_jobs(
     owner: str | None = None,
     names: str | Iterable[str] | None = None,
     since: float | None = None,
+    directory: str | os.PathLike[str] | None = None,
 ) -> Call[JobsJson]:
     """Return the first `limit` (at most 1,000) of what `jobs` returns, as `jobs`. `next` is None if that is all."""
-    return get(path_of("/v1/jobs", **job_filter(state, stale, mine, owner, names, since), limit=limit))
+    return get(path_of("/v1/jobs", **job_filter(state, stale, mine, owner, names, since, directory), limit=limit))
 
 
 def job_filter(
-    state: str, stale: bool, mine: bool, owner: str | None, names: str | Iterable[str] | None, since: float | None
+    state: str,
+    stale: bool,
+    mine: bool,
+    owner: str | None,
+    names: str | Iterable[str] | None,
+    since: float | None,
+    directory: str | os.PathLike[str] | None,
 ) -> dict[str, object]:
     """Return the parameters that select jobs."""
     flags = {"stale": "ok" if stale else None, "mine": 1 if mine else None}
-    return {"state": state, **flags, "owner": owner, "names": joined_patterns(names), "since_utc": since}
+    query: dict[str, object] = {"state": state, **flags, "owner": owner, "names": joined_patterns(names)}
+    return query | {"since_utc": since} | ({} if directory is None else _directory_filter(os.fspath(directory)))
+
+
+def _directory_filter(directory: str) -> dict[str, object]:
+    """`run` records a directory without its links, and a --workdir is recorded as it was typed."""
+    if sys.platform != "linux":  # no job runs on this machine, so the path is one of the nodes'
+        return {"directory": directory}
+    return {"directory": os.path.abspath(directory), "real_directory": os.path.realpath(directory)}
 
 
 def cancel_page(owner: str, force: bool, cursor: str | None) -> Call[CancelledJobsJson]:

@@ -44,6 +44,14 @@ def update_token(
     return post(f"/v1/tokens/{segment(token_id, 'token')}", body | labelled)
 
 
+def extend_token(
+    self: object, token_id: str, *, gpu_hours: float | None = None, lasts_seconds: float | None = None
+) -> Call[ListedToken]:
+    """Raise the limits of your agent's token. `gpu_hours` is the new total, and `lasts_seconds` counts from now."""
+    body = {"gpu_hours": gpu_hours, "lasts_seconds": lasts_seconds}
+    return post(f"/v1/tokens/{segment(token_id, 'token')}/extend", body)
+
+
 def allowance(self: object) -> Call[AllowanceJson]:
     """Return the `models` that the caller's keys open, the caller's `limits`, and `budget_left`."""
     return get("/v1/allowance")

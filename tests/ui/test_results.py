@@ -1,7 +1,9 @@
 """The morning's table in Chromium."""
 
+import csv
 import json
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.ui.browser import sign_in
@@ -33,3 +35,23 @@ def test_trials_are_ranked_compared_and_exported(page, make_daemon):
 
     follow(page, "better")
     expect(region(page, "Result")).to_contain_text("<img src=x>")
+
+
+@pytest.mark.full
+def test_an_evaluation_links_to_its_training_and_its_csv_follows_the_rules_of_the_command(page, make_daemon):
+    daemon = make_daemon().start()
+    result = json.dumps({"f1": 1, "a": "7b", "b": False, "c": "=1", "d": "007", "e": "mar-1", "f": "5 €"})
+    train = daemon.batch(["true"], name="train")
+    command = ["sh", "-c", "printenv R > $GPULAYER_RESULT"]
+    daemon.wait_ended(daemon.batch(command, name="eval", after=[train], env={"R": result}))
+    sign_in(page, daemon, "admin")
+    follow(page, "Jobs")
+    follow(page, "Results")
+
+    expect(region(page, "Ranking").get_by_role("link")).to_have_text(["eval", "train", "train"])
+    with page.expect_download() as download:
+        page.get_by_role("button", name="Download CSV").click()
+    of_page = next(csv.DictReader(download.value.path().read_text().splitlines()))
+    of_command = next(csv.DictReader(daemon.cli("job", "list", "--all", "--csv").stdout.splitlines()))
+    del of_page["gpu_hours"]  # JavaScript writes 0.0 as 0
+    assert of_page.items() <= of_command.items()

@@ -1,6 +1,7 @@
-"""Create an agent's token, describe it, and bound the keys and the weights that it asks for."""
+"""Create or extend an agent's token, describe it, and bound the keys and the weights that it asks for."""
 
 import math
+import time
 from collections.abc import Sequence
 
 from msgspec.structs import replace
@@ -9,15 +10,20 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.weights.weight_sets import stored_manifest
 from gpulayer.core.cluster.access.agent_rights import end_of
-from gpulayer.model.access.agents import Agent
+from gpulayer.core.cluster.commands import ExtendAgent
+from gpulayer.core.cluster.scheduling import gpu_budgets
+from gpulayer.model.access.agents import END_TEXTS, Agent
 from gpulayer.model.access.keys import KeyRules
+from gpulayer.model.access.logins import expiry_of
 from gpulayer.model.access.people import ROLES_WITH_JOBS
+from gpulayer.model.access.principal import Principal
 from gpulayer.model.access.standing import signed_in_person, standing_of
-from gpulayer.model.errors import NotFound, PermissionDenied
+from gpulayer.model.errors import NotFound, PermissionDenied, Refused
 from gpulayer.model.ids import TokenId
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.state.cluster import ClusterState, Token
 from gpulayer.model.trees.weights import TOKEN_SECRET, parse_reference
+from gpulayer.model.units import format_time
 from gpulayer.wire.api.responses.access import AgentJson
 
 
@@ -54,6 +60,65 @@ def access_ends_utc(state: ClusterState, caller: Caller) -> float:
 def _has_signed_in(state: ClusterState, caller: Caller) -> bool:
     token = None if caller.token is None else state.tokens.get(caller.token)
     return token is not None and token.is_from_sign_in
+
+
+async def extend(
+    node: NodeFacade, caller: Caller, id: TokenId, gpu_hours: float | None, lasts_seconds: float | None
+) -> list[str]:
+    """Raise the limits of an agent's token, as far as a new token could have them. Return notes for the caller."""
+    state = node.cluster.state
+    token = state.tokens.get(id)
+    if token is None or token.role != "agent":
+        hint = "gpulayer token list shows the ids; a revoked token cannot be extended"
+        raise NotFound(f"there is no agent's token {id!r:.80}", hint=hint)
+    agent = state.agents[id]
+    _check_may_extend(caller, token, agent)
+    if gpu_hours is not None:
+        _check_is_higher(agent, gpu_hours)
+
+    notes = []
+    expires_at_utc = None
+    if lasts_seconds is not None:
+        asked_utc = time.time() + lasts_seconds
+        _check_is_later(token, asked_utc)
+        # It never outlasts the login that has created it, which need not be the caller's.
+        login_ends_utc = math.inf if agent.login is None else expiry_of(state.tokens[agent.login])
+        expires_at_utc = min(asked_utc, access_ends_utc(state, caller), login_ends_utc)
+        if expires_at_utc < asked_utc:
+            notes.append("it ends early, together with your own access")
+    await node.cluster.propose(ExtendAgent(token=id, expires_at_utc=expires_at_utc, gpu_hours_max=gpu_hours))
+
+    now_utc = node.cluster.time_utc()
+    if (cause := end_of(node.cluster.state, id, now_utc)) is not None:
+        notes.append(f"it still cannot start a job, because it {END_TEXTS[cause]}")
+    if (budget := gpu_budgets.low_budget(state, caller.name, now_utc)) is not None:
+        notes.append(gpu_budgets.describe(caller.name, budget))
+    return notes
+
+
+def _check_may_extend(caller: Caller, token: Token, agent: Agent) -> None:
+    """The bounds are those of the caller's own access, so not even an admin can stand in for the person."""
+    is_its_person = Principal(owner=caller.name, agent=caller.agent).is_same(Principal(owner=token.user))
+    could_create_it = caller.role in ("admin", "submit", agent.role)
+    if not (is_its_person and could_create_it):
+        hint = "ask that person to run this command"
+        raise PermissionDenied("only the person who has created an agent's token can extend it", hint=hint)
+
+
+def _check_is_higher(agent: Agent, gpu_hours: float) -> None:
+    """Somebody who means "10 more" must not stop the jobs of a token that has used 30 of 40."""
+    if agent.gpu_hours_max is None:
+        hint = "to limit the agent, revoke this token and create another"
+        raise Refused("gpu_hours: this token has no limit to raise", hint=hint, field="gpu_hours")
+    if gpu_hours < agent.gpu_hours_max:
+        message = f"gpu_hours: this token has {agent.gpu_hours_max:.10g} already, and they can only be raised"
+        raise Refused(message, hint=f"give the new total, such as {agent.gpu_hours_max + gpu_hours:.10g}")
+
+
+def _check_is_later(token: Token, asked_utc: float) -> None:
+    if asked_utc < expiry_of(token):
+        message = f"this token lasts longer already, until {format_time(expiry_of(token), seen_from_utc=0)}"
+        raise Refused(message, hint="the time counts from now, so give a longer one")
 
 
 def agent_json(node: NodeFacade, id: TokenId | None) -> AgentJson | None:

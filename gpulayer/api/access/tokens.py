@@ -7,11 +7,11 @@ from hashlib import sha256
 from secrets import token_hex, token_urlsafe
 from typing import Annotated, ClassVar
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
-from gpulayer.api.access.agent_tokens import access_ends_utc, agent_json, key_of_agent, new_agent
+from gpulayer.api.access.agent_tokens import access_ends_utc, agent_json, extend, key_of_agent, new_agent
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.gateway.gateway_sync import wait_for_gateways
 from gpulayer.api.http.access import may_hold_keys, not_for_agents
@@ -136,6 +136,19 @@ class LimitsRequestBody(GivenLimits, frozen=True, kw_only=True):
     """What to change. 0 or an empty list removes a limit."""
 
     label: Annotated[Annotated[str, Meta(pattern=_LABEL)] | None, _LABEL_HINT] = None
+
+
+class ExtensionBody(Struct, frozen=True, kw_only=True):
+    """An omitted limit stays as it is."""
+
+    gpu_hours: Annotated[
+        Annotated[float, Meta(ge=0.0001, le=GPU_HOURS_MAX)] | None, doc("The new total, including those that are used.")
+    ] = None
+    lasts_seconds: Annotated[
+        Annotated[float, Meta(ge=1, le=agents.SECONDS_MAX)] | None,
+        doc("From now on."),
+        hint("an agent's token must end within 7 days"),
+    ] = None
 
 
 @operation("GET", "/v1/whoami", role="read", users="all", consumers=True, served_by="any_node")
@@ -487,6 +500,17 @@ async def update_token(request: Request, body: LimitsRequestBody) -> ListedToken
     )
     key = node.cluster.state.tokens.get(key.id, key)
     return {**_listed(node, key), "notes": list(reach_of(node.cluster.state, key.job, key.rules or KeyRules()).notes)}
+
+
+@operation("POST", "/v1/tokens/{token_id}/extend", role="submit", users="all", errors=(404, 409, 507))
+async def extend_token(request: Request, body: ExtensionBody) -> ListedToken:
+    """Give the token of one of the caller's agents more GPU-hours or more time. It keeps its jobs and their results."""
+    node = node_of(request)
+    id = TokenId(request.path_params["token_id"])
+    before = node.cluster.state.tokens.get(id)
+    notes = await extend(node, caller_of_request(request), id, body.gpu_hours, body.lasts_seconds)
+    assert before is not None
+    return {**_listed(node, node.cluster.state.tokens.get(id, before)), "notes": notes}
 
 
 @operation("POST", "/v1/tokens/{token_id}/suspend", role="submit", users="all", consumers=True, errors=(404, 409, 507))

@@ -211,7 +211,8 @@ def _unless_expired(caller: Caller) -> Caller:
     if caller.expires_at_utc is not None and caller.expires_at_utc <= time.time():
         when = format_time(caller.expires_at_utc, seen_from_utc=time.time())
         if caller.agent is not None:
-            hint = "its jobs are stopped; only a person can create another token"
+            extension = f"gpulayer token update {caller.agent} --for TIME"
+            hint = f"its jobs are stopped; only a person can create another token, or extend this one with {extension}"
             raise NotAuthenticated(f"this agent's token expired at {when}", hint=hint, field="token")
         is_extendable = caller.access_ends_at_utc is not None
         hint = extension_hint(caller.name) if is_extendable else "sign in again, or ask an admin for a new one"

@@ -1,15 +1,20 @@
 """The parameters with which a list selects jobs."""
 
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeAlias
 
 from msgspec import Meta, Struct
 
 from gpulayer.api.http.caller import Caller
 from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.jobs.name_patterns import PATTERN, PATTERNS_MAX, matches
+from gpulayer.model.jobs.snapshot_paths import as_in_project
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.schema import doc
+
+_Directory: TypeAlias = Annotated[
+    Annotated[str, Meta(pattern=r"^/[^\u0000]{0,4095}$")] | None, hint("use an absolute path, such as /home/alice/gpt")
+]
 
 
 class JobFilter(Struct, frozen=True):
@@ -28,6 +33,10 @@ class JobFilter(Struct, frozen=True):
     since_utc: Annotated[
         Annotated[float, Meta(ge=0, le=1e12)] | None, doc("Only the jobs that were submitted at this time or later.")
     ] = None
+    directory: Annotated[
+        _Directory, doc("Only the jobs that were started in this directory or below it, if the caller may enter them.")
+    ] = None
+    real_directory: Annotated[_Directory, doc("With `directory`: its path without symbolic links.")] = None
 
     def select(self, state: ClusterState, caller: Caller, *, before: int | None) -> list[Job]:
         """Return the jobs that were submitted before a log index, newest first."""
@@ -43,8 +52,16 @@ class JobFilter(Struct, frozen=True):
         if self.names is not None:
             patterns = self.names.split(",")
             jobs = [job for job in jobs if job.id in patterns or self._has_name(job, patterns, caller)]
+        if self.directory is not None:
+            jobs = [job for job in jobs if caller.may_enter(job) and self._is_in_directory(job)]
         jobs.sort(key=lambda job: job.submitted_at_index, reverse=True)
         return jobs
+
+    def _is_in_directory(self, job: Job) -> bool:
+        """A job in a snapshot also counts for the directory in which its command was typed."""
+        prefixes = tuple(f"{each.rstrip('/')}/" for each in (self.directory, self.real_directory) if each)
+        workdirs = (job.spec.workdir, as_in_project(job.spec).workdir)
+        return any(f"{workdir}/".startswith(prefixes) for workdir in workdirs if workdir)
 
     def _has_name(self, job: Job, patterns: list[str], caller: Caller) -> bool:
         is_meant = self.owner is not None or (caller.owns(job) and caller.may_enter(job))

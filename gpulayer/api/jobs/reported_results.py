@@ -13,6 +13,7 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ClusterView, body_of, caller_of_request, node_of, view_of
 from gpulayer.api.jobs.job_filters import JobFilter
 from gpulayer.api.jobs.unstored_results import PATH, Wanted, read_here, results_of
+from gpulayer.core.views.earlier_jobs import earlier_jobs
 from gpulayer.core.views.job_status import is_waiting
 from gpulayer.core.views.reported_results import ShownResult, first_result, indices_shown
 from gpulayer.model import ranges
@@ -58,7 +59,7 @@ async def reported_results(request: Request, query: _Query) -> ResultRowsJson:
     documents = []
     for job, task, replicas in page:
         result = first_result([results[job.id, replica.index] for replica in replicas])
-        documents.append(_row(job, task, result, commands[job.id], current.now_utc))
+        documents.append(_row(current, job, task, result, commands[job.id]))
     cursor = None if following is None else f"{following[0].submitted_at_index}.{following[1] or 0}"
     return {"rows": documents, "next": cursor}
 
@@ -79,7 +80,7 @@ def _command_of(spec: JobSpec) -> str:
     return line if len(line) <= COMMAND_CHARS_MAX else f"{line[:COMMAND_CHARS_MAX]}…"
 
 
-def _row(job: Job, task: int | None, result: ShownResult, command: str, now_utc: float) -> ResultRowJson:
+def _row(current: ClusterView, job: Job, task: int | None, result: ShownResult, command: str) -> ResultRowJson:
     spec = job.spec
     commit, is_dirty = git_state_of(spec) or (None, True)
     changed_bundle = spec.bundle if is_dirty else None
@@ -87,7 +88,8 @@ def _row(job: Job, task: int | None, result: ShownResult, command: str, now_utc:
     warnings = (
         each for each in job.warnings if task is None or not each.replicas or ranges.contains(each.replicas, task)
     )
-    hours = gpu_hours_of(job, now_utc) if task is None else result.gpu_hours
+    hours = gpu_hours_of(job, current.now_utc) if task is None else result.gpu_hours
+    earlier = earlier_jobs(current.state, job, task)
     return {
         "id": job.id,
         "name": job.name,
@@ -100,6 +102,8 @@ def _row(job: Job, task: int | None, result: ShownResult, command: str, now_utc:
         "commit": commit,
         "changes": changes,
         "directory": spec.workdir if task is None else workdir_of_task(spec.workdir, divided_snapshot(spec), task),
+        "project": None if spec.code is None else spec.code.project,
+        "after": [{"id": each.id, "name": each.name, "task": each.task} for each in earlier],
         "warning_codes": sorted({each.code for each in warnings if each.code != "conda_build"}),
         "gpu_hours": hours and round(hours, 6),
         "result": _values_of(result),

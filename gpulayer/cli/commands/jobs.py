@@ -6,7 +6,7 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from gpulayer.cli.commands.routes import print_routes
 from gpulayer.cli.commands.status import print_events
@@ -23,6 +23,7 @@ from gpulayer.cli.jobs.job_report import (
 from gpulayer.cli.jobs.job_table import print_jobs
 from gpulayer.cli.jobs.waiting_news import WaitingNews
 from gpulayer.cli.options import Follow, JobName, JobOrReplica, Json, JsonLines, job_and_replica, parse_time, whole_job
+from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import (
     note,
     pairs,
@@ -67,6 +68,7 @@ def job_list(
     mine: bool = False,
     owner: str | None = None,
     since: str | None = None,
+    directory: Annotated[str | None, Parameter(metavar="DIR")] = None,
     sort: str | None = None,
     descending: bool = False,
     csv: bool = False,
@@ -95,6 +97,8 @@ def job_list(
         Only the jobs of this owner.
     since
         Only the jobs that were submitted since this time, such as 12h or 2027-01-31T18:00:00Z.
+    directory
+        Only the jobs that were started in this directory or below it, such as . for the current project.
     sort
         Rank batch jobs and tasks by this key of their $GPULAYER_RESULT, lowest first. Exits with 4 if none has it.
     descending
@@ -119,6 +123,7 @@ def job_list(
         "owner": owner,
         "names": pattern or None,
         "since": None if since is None else max(0.0, parse_time("since", since)),
+        "directory": directory,
     }
     client = connection.client()
     if sort is not None or csv:
@@ -145,7 +150,7 @@ def job_list(
 def _list_results(
     client: Client, which: dict[str, Any], key: str | None, *, descending: bool, kept: bool, csv: bool, json: bool
 ) -> None:
-    from gpulayer.cli.jobs.ranking import print_csv, print_ranking, require_complete
+    from gpulayer.cli.jobs.ranking import note_mixed_projects, print_csv, print_ranking, require_complete
     from gpulayer.client.ranking import ranked
 
     if which["state"] == "live":
@@ -161,6 +166,8 @@ def _list_results(
         print_csv(rows, key)
     else:
         print_ranking(rows, key, rows_max=_jobs_per_screen() if sys.stdout.isatty() else None)
+    if key is not None and which["directory"] is None:
+        note_mixed_projects(rows, key)
     require_complete(rows)
 
 

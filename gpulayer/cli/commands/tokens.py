@@ -129,8 +129,7 @@ def token_create(
     lasts_seconds = None if lasts is None else parse_duration(lasts, "--for")
     if role == "agent":
         _start_daemon_if_needed(client, connection)
-        if "GPULAYER_JOB_ID" in os.environ and client.whoami()["token"] is None:
-            raise PermissionDenied("a job cannot create an agent's token", hint="create it in your own shell")
+        _reject_job(client, "create")
     made = client.create_token(
         role,
         label,
@@ -151,6 +150,19 @@ def token_create(
     else:
         models = [each for each in limits.model if each]
         _print_token(client, made, job=job, models=models, user=user, manages=manage, is_for_shared=shared)
+
+
+def _reject_job(client: Client, verb: str) -> None:
+    """At the daemon's socket, an agent's job without a token would count as the person whose account it has."""
+    if "GPULAYER_JOB_ID" in os.environ and client.whoami()["token"] is None:
+        raise PermissionDenied(f"a job cannot {verb} an agent's token", hint=f"{verb} it in your own shell")
+
+
+def _reject_secret(token_id: str, participle: str) -> None:
+    """A token must not reach a URL, which a proxy may log."""
+    if token_id.startswith(("gpl_", "gpa_")):
+        hint = "find its id by its holder, label or last use in gpulayer token list"
+        raise NotFound(f"nothing was {participle}, because this is the token itself, and not its id", hint=hint)
 
 
 def _start_daemon_if_needed(client: Client, connection: Connection) -> None:
@@ -420,7 +432,7 @@ def _saved_authority(client: Client) -> str:
     examples={
         "Limit a key's requests per minute.": "gpulayer token update t-4c1d2e3f --rpm 60",
         "Give it a budget of tokens.": "gpulayer token update t-4c1d2e3f --budget 2M/day",
-        "Rename it.": "gpulayer token update t-4c1d2e3f --label notebook",
+        "Let an agent go on.": "gpulayer token update t-7a8b9c0d --gpu-hours 60 --for 10h",
     }
 )
 def token_update(
@@ -428,11 +440,13 @@ def token_update(
     /,
     *,
     label: str | None = None,
+    gpu_hours: float | None = None,
+    lasts: Annotated[str | None, Parameter(name="--for")] = None,
     limits: LimitOptions = NO_LIMITS,
     json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
-    """Change the label or some limits of a gateway key.
+    """Change the label or some limits of a gateway key, or extend an agent's token.
 
     Parameters
     ----------
@@ -440,12 +454,37 @@ def token_update(
         The id from `gpulayer token list`.
     label
         A new description for gpulayer token list.
+    gpu_hours
+        For your agent's token: a higher budget. It is the total, including the GPU-hours that are used.
+    lasts
+        For your agent's token: how long it is valid from now on, at most 7d.
     """
-    if not (given := limits.given()) and label is None:
-        raise InvalidRequest("nothing to change", hint="add --label, or a limit such as --rpm 60")
+    given = limits.given()
+    if gpu_hours is not None or lasts is not None:
+        if given or label is not None:
+            message = "--gpu-hours and --for are for an agent's token, and the other options for a key"
+            raise InvalidRequest(message, hint="remove those that do not apply")
+        _extend_agent(connection.client(), token_id, gpu_hours, lasts, json=json)
+        return
+    if not given and label is None:
+        hint = "add --label, or a limit such as --rpm 60; for an agent's token, add --gpu-hours or --for"
+        raise InvalidRequest("nothing to change", hint=hint)
     changed = connection.client().update_token(token_id, label=label, **given)
     print_json(changed) if json else note(f"key {token_id}: {limits_text(changed) or 'no limits'}")
     for text in () if json else changed.get("notes", ()):
+        note(f"note: {text}")
+
+
+def _extend_agent(client: Client, token_id: str, gpu_hours: float | None, lasts: str | None, *, json: bool) -> None:
+    lasts_seconds = None if lasts is None else parse_duration(lasts, "--for")
+    _reject_secret(token_id, "changed")
+    _reject_job(client, "extend")
+    token = client.extend_token(token_id, gpu_hours=gpu_hours, lasts_seconds=lasts_seconds)
+    if json:
+        print_json(token)
+        return
+    note(f"the agent's token {token_id}: {_expiry(token['expires_at_utc'])}; {_purpose_of(token)}")
+    for text in token.get("notes", ()):
         note(f"note: {text}")
 
 
@@ -488,9 +527,7 @@ def token_revoke(token_id: str | None = None, /, *, user: str | None = None, con
     if token_id is None:
         _revoke_all(client, user or "")
         return
-    if token_id.startswith(("gpl_", "gpa_")):  # it must not reach a URL, which a proxy may log
-        hint = "find its id by its holder, label or last use in gpulayer token list"
-        raise NotFound("nothing was revoked, because this is the token itself, and not its id", hint=hint)
+    _reject_secret(token_id, "revoked")
     tokens = client.tokens()
     keys = [token for token in tokens if token.get("role") == "invoke"]
     is_key = any(key["id"] == token_id for key in keys)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, Any
 
 from gpulayer.cli.render import Row, note, print_table, utc
@@ -15,7 +15,7 @@ from gpulayer.model.errors import Unreachable, escaped
 from gpulayer.model.units import counted
 
 if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.reported_results import ResultRowJson
+    from gpulayer.wire.api.responses.reported_results import EarlierJobJson, ResultRowJson
 
 # Every job may report keys of its own, and each would become a column.
 _CSV_KEYS_MAX = 1000
@@ -23,6 +23,7 @@ _CSV_KEYS_MAX = 1000
 
 def print_ranking(rows: Sequence[ResultRowJson], key: str, *, rows_max: int | None) -> None:
     shown = rows[:rows_max]
+    ambiguous = _ambiguous_names(rows)
     table = [
         {
             "RANK": "-" if score_of(row, key) is None else str(place),
@@ -32,6 +33,7 @@ def print_ranking(rows: Sequence[ResultRowJson], key: str, *, rows_max: int | No
             "": _value_text(flattened(row["result"]).get(key)),
             "GPU-HOURS": "-" if row["gpu_hours"] is None else f"{row['gpu_hours']:.3f}",
             "CODE": _code(row),
+            "AFTER": _after_cell(row, ambiguous),
             "OWNER": row["owner"] or "-",
             "AGENT": row["agent"] or "-",
             "COMMAND": row["command_line"],
@@ -43,8 +45,9 @@ def print_ranking(rows: Sequence[ResultRowJson], key: str, *, rows_max: int | No
         columns.remove("OWNER")
     if not any(row["agent"] for row in shown):
         columns.remove("AGENT")
-    if all(cells["CODE"] == "-" for cells in table):
-        columns.remove("CODE")
+    for column in ("CODE", "AFTER"):
+        if all(cells[column] == "-" for cells in table):
+            columns.remove(column)
     has_namesakes = len(set(map(_name, shown))) < len(shown)
     print_table(
         [column or escaped(key) for column in columns],
@@ -57,8 +60,32 @@ def print_ranking(rows: Sequence[ResultRowJson], key: str, *, rows_max: int | No
         note(f"these are the first {len(shown)} of {len(rows):,} rows; to see all, add: | less")
 
 
-def _name(row: ResultRowJson) -> str:
+def note_mixed_projects(rows: Sequence[ResultRowJson], key: str) -> None:
+    projects = {row.get("project") for row in rows if score_of(row, key) is not None} - {None}  # absent before 0.8.0
+    if len(projects) > 1:
+        note(f"note: this ranks the jobs of {len(projects)} projects; for the current one, add: --directory .")
+
+
+def _name(row: ResultRowJson | EarlierJobJson) -> str:
     return row["name"] if row["task"] is None else f"{row['name']}.{row['task']}"
+
+
+def _id(job: EarlierJobJson) -> str:
+    return job["id"] if job["task"] is None else f"{job['id']}.{job['task']}"
+
+
+def _earlier_jobs(row: ResultRowJson) -> list[EarlierJobJson]:
+    return row.get("after", [])  # absent before 0.8.0
+
+
+def _ambiguous_names(rows: Sequence[ResultRowJson]) -> set[str]:
+    """Return the names that stand for several jobs in this table, as after a rerun."""
+    names_by_id = {job["id"]: job["name"] for row in rows for job in (row, *_earlier_jobs(row))}
+    return {name for name, count in Counter(names_by_id.values()).items() if count > 1}
+
+
+def _after_cell(row: ResultRowJson, ambiguous: Container[str]) -> str:
+    return ",".join(_id(job) if job["name"] in ambiguous else _name(job) for job in _earlier_jobs(row)) or "-"
 
 
 def _code(row: ResultRowJson) -> str:
@@ -97,9 +124,12 @@ def print_csv(rows: Sequence[ResultRowJson], key: str | None) -> None:
         "command_line",
         "directory",
     )
-    _write([*own, "submitted", "notes", *(f"result.{name}" for name in keys)])
+    _write([*own, "submitted", "notes", *(f"result.{name}" for name in keys), "after", "after_ids"])
     for row, result in zip(rows, results, strict=True):
-        _write([*map(row.get, own), utc(row["submitted_at_utc"]), "; ".join(_remarks(row)), *map(result.get, keys)])
+        described = [*map(row.get, own), utc(row["submitted_at_utc"]), "; ".join(_remarks(row))]
+        # These come last, so that the released columns keep their positions.
+        after = [" ".join(map(text_of, _earlier_jobs(row))) for text_of in (_name, _id)]
+        _write([*described, *map(result.get, keys), *after])
     if len(keys) < len(counts):
         note(f"note: only the {len(keys)} most frequent of {len(counts)} keys have a column; --json has all")
 

@@ -253,6 +253,7 @@ HANDLERS = dict(
         _handles(cmd.CreateToken, _create_token),
         _handles(cmd.CreateAgent, _create_agent),
         _handles(cmd.EndAgent, agents.end_agent),
+        _handles(cmd.ExtendAgent, agents.extend_agent),
         _handles(cmd.ForgetAgent, agents.forget_agent),
         _handles(cmd.CheckBudgets, gpu_budgets.check_budgets),
         _handles(cmd.CreateJoinToken, credentials.create_join_token),

@@ -903,6 +903,14 @@ class EndAgent(Struct, frozen=True, kw_only=True):
     cause: EndCause
 
 
+class ExtendAgent(Struct, frozen=True, kw_only=True):
+    """Give an agent's token a later end or a higher budget. If it had reached that limit, it can work again."""
+
+    token: TokenId
+    expires_at_utc: float | None = None
+    gpu_hours_max: float | None = None
+
+
 class ForgetAgent(Struct, frozen=True, kw_only=True):
     """Remove an agent's token that has ended. Its jobs keep their mark."""
 
@@ -1274,6 +1282,7 @@ Command: TypeAlias = (
     | AnnounceEnd
     | CreateAgent
     | EndAgent
+    | ExtendAgent
     | ForgetAgent
     | CheckBudgets
     | SuspendKey

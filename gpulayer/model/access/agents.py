@@ -5,7 +5,8 @@
             ── it or its creator's login is revoked >
 
 The agent acts under the person's name. `Job.agent` marks its jobs, and it can change no others. A token whose
-GPU-hours are spent can still read until its time is up, so that the agent can write its report.
+GPU-hours are spent can still read until its time is up, so that the agent can write its report. Unless the token was
+revoked, its person can raise the limit that it has reached, and it is then working again.
 """
 
 from __future__ import annotations

@@ -468,6 +468,7 @@ _ROWS: tuple[Feature, ...] = (
     Feature(level=7, name="a record of who keeps results", formats=("KeepResults.agent", "Retention.kept_by_agent")),
     Feature(level=7, name="private snapshots", formats=("Snapshot.is_private", "Snapshot.has_task_directories")),
     Feature(level=7, name="naming what a snapshot lacks", formats=("Snapshot.left_out", "Snapshot.left_out_count")),
+    Feature(level=7, name="extending an agent's token", formats=("ExtendAgent",)),
     # Add new features above this line.
 )
 

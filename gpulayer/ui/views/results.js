@@ -21,6 +21,8 @@ const entriesOf = (result, prefix = "") =>
   );
 
 const nameOf = (row) => (row.task === null ? row.name : `${row.name}.${row.task}`);
+const idOf = (job) => (job.task === null ? job.id : `${job.id}.${job.task}`);
+const earlierJobsOf = (row) => row.after ?? []; // absent before 0.8.0
 const keyOf = (row) => `${row.id}.${row.task}`;
 const remarksOf = (row) =>
   [...row.warning_codes.filter((code) => code !== "bad_result").map(codeText), row.note].filter(Boolean).join("; ");
@@ -57,14 +59,18 @@ async function allRows(signal) {
   const query = new URLSearchParams({ state: "all", ...(param("job") && { names: param("job") }) });
   const rows = [];
   const keys = new Set();
+  const projects = new Set();
   for (;;) {
     const page = await request("GET", `/v1/reported-results?${query}`, { signal });
     for (const row of page.rows) {
       const values = new Map(entriesOf(row.result));
       values.forEach((value, key) => typeof value === "number" && keys.size < KEYS_MAX && keys.add(key));
+      if (row.project) projects.add(row.project);
       rows.push({ ...row, values });
     }
-    if (!page.next || rows.length >= ROWS_MAX) return { rows, keys: [...keys], isCut: Boolean(page.next) };
+    if (!page.next || rows.length >= ROWS_MAX) {
+      return { rows, keys: [...keys], projects: [...projects].sort(), isCut: Boolean(page.next) };
+    }
     query.set("cursor", page.next);
   }
 }
@@ -82,8 +88,9 @@ function exportCsv(rows) {
     ...CSV_COLUMNS.map((column) => row[column]),
     remarksOf(row),
     ...keys.map((key) => cell(row.values.get(key))),
+    ...[nameOf, idOf].map((textOf) => earlierJobsOf(row).map(textOf).join(" ")),
   ];
-  const heading = [...CSV_COLUMNS, "notes", ...keys.map((key) => `result.${key}`)];
+  const heading = [...CSV_COLUMNS, "notes", ...keys.map((key) => `result.${key}`), "after", "after_ids"];
   downloadCsv("results.csv", [heading, ...rows.map(cells)], { isExact: true });
 }
 
@@ -99,10 +106,18 @@ function comparison(pair) {
   const lines = [
     ["Command", ...commands.map(marked)],
     ["Code", ...sides(codeOf)],
+    ["After", ...sides((row) => earlierJobsOf(row).map(nameOf).join(", ") || NONE)],
     ...[...keys].map((key) => [key, ...sides((row) => valueText(row.values.get(key)))]),
   ];
   const columns = [["Of", (line) => line[0]], ...pair.map((row, at) => [nameOf(row), (line) => line[at + 1], "wide"])];
   return card("Difference", table(columns, lines));
+}
+
+const afterLinks = (row) => earlierJobsOf(row).map((job) => h("div", jobLink(job.id, nameOf(job))));
+
+function projectChoice(projects) {
+  const options = [["", "All projects"], ...projects.map((each) => [each, each])];
+  return (projects.length > 1 || param("project")) && choice("Project", "project", param("project"), options);
 }
 
 function choice(label, name, chosen, options) {
@@ -132,7 +147,9 @@ export function resultsView(signal) {
   function rowsBy(key) {
     if (shown.data !== data || shown.search !== location.search) {
       const matches = searchMatcher();
-      const found = data.rows.filter((row) => matches(row.name, row.owner, row.agent, row.command_line, row.commit));
+      const found = data.rows
+        .filter((row) => !param("project") || row.project === param("project"))
+        .filter((row) => matches(row.name, row.owner, row.agent, row.command_line, row.commit));
       shown = { data, search: location.search, rows: ranked(found, key, param("descending") ? -1 : 1) };
     }
     return shown.rows;
@@ -158,6 +175,7 @@ export function resultsView(signal) {
       [key, (row) => valueText(row.values.get(key)), "number"],
       ["GPU-hours", (row) => number(row.gpu_hours), "number"],
       ["Code", (row) => h("code", codeOf(row)), "nowrap"],
+      ...(rows.some((row) => earlierJobsOf(row).length) ? [["After", afterLinks]] : []),
       ["Owner", ownerOf],
       ["Command", (row) => [h("code.command", row.command_line), h("div.hint", remarksOf(row))], "wide"],
     ];
@@ -180,6 +198,7 @@ export function resultsView(signal) {
               key,
               data.keys.map((each) => [each, each]),
             ),
+            projectChoice(data.projects),
             choice("Order", "descending", param("descending"), directions),
             h("button", { onclick: load }, "Refresh"),
             h("button", { onclick: () => exportCsv(rows) }, "Download CSV"),

@@ -283,3 +283,31 @@ def test_it_takes_over_neither_her_route_nor_her_later_service_nor_her_rerun(hos
     person.job(failed.id).rerun(failed=True)
     with pytest.raises(gl.Refused, match="has already run"):
         failed.rerun(failed=True)
+
+
+def test_its_person_raises_a_spent_budget_and_it_goes_on_with_its_scores(hosts, person):
+    agent = Agent(hosts[2], person, gpu_hours=0.0001)
+    id = agent.made["id"]
+    spent = shell(agent.client, """echo '{"loss": 1}' > $GPULAYER_RESULT; sleep 600""", gpus=1)
+    assert spent.wait()["state"] == "cancelled"
+    for stranger in (agent.client, Agent(hosts[2], person).client, Colleague(hosts[2], "frank", "submit").client):
+        for change in ({"gpu_hours": 1}, {"lasts_seconds": 7200}):
+            with pytest.raises(gl.PermissionDenied):
+                stranger.extend_token(id, **change)
+    in_job = hosts[2].cli("token", "update", id, "--gpu-hours", "1", env={"GPULAYER_JOB_ID": "j-a"})
+    assert "a job cannot" in in_job.stderr
+
+    done = hosts[2].cli("token", "update", id, "--gpu-hours", "2", "--for", "2h")
+    assert "of 2 GPU-hours left" in done.stderr
+    assert shell(agent.client, "true", gpus=1).wait()["state"] == "succeeded"
+    assert spent.id in [row["id"] for row in agent.client.results()]
+    wait_for(lambda: agent.client.whoami()["expires_at_utc"] > agent.made["expires_at_utc"] + 3000)
+    with pytest.raises(gl.InvalidRequest, match="7 days"):
+        person.extend_token(id, lasts_seconds=8 * 86400)
+
+
+def test_an_extension_ends_with_the_persons_access(hosts, person):
+    login = person.create_token("user", user="gina", lasts_seconds=600)
+    gina = gl.connect(hosts[2].url, token=login["token"])
+    agent = Agent(hosts[2], gina, lasts_seconds=60)
+    assert gina.extend_token(agent.made["id"], lasts_seconds=3600)["expires_at_utc"] == login["expires_at_utc"]

@@ -80,3 +80,26 @@ def test_a_sweep_with_more_results_than_the_state_keeps_is_ranked_whole_or_says_
     listed = daemon.cli("job", "list", "--all", "--sort", "n", "wide")
     assert listed.returncode == 3
     assert "lacks the results of 3 tasks" in listed.stderr
+
+
+def test_a_ranking_takes_one_directory_and_names_the_training_that_was_scored(daemon, tmp_path):
+    for name in ("gpt", "gpt-2"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "link").symlink_to("gpt")
+    train = daemon.batch(["true"], name="d-train", workdir=str(tmp_path / "gpt"))
+    result = '{"f1": 1, "size": "7b", "tied": false}'
+    reports(daemon, "d-eval", result, workdir=str(tmp_path / "gpt"), after=train).wait()
+    reports(daemon, "d-other", '{"f1": 0}', workdir=str(tmp_path / "gpt-2")).wait()
+
+    ranking = ("job", "list", "--all", "--sort", "f1", "--directory", str(tmp_path / "link"))
+    heading, first, second = (line.split() for line in daemon.cli(*ranking).stdout.splitlines())
+    assert (first[1], first[heading.index("AFTER")], second[1]) == ("d-eval", "d-train", "d-train")
+    row = next(csv.DictReader(io.StringIO(daemon.cli(*ranking, "--csv").stdout)))
+    assert [row[key] for key in ("after", "after_ids", "result.size", "result.tied")] == [
+        "d-train",
+        train,
+        "7b",
+        "false",
+    ]
+    # Whether a job works in a directory is as private as its command.
+    assert Colleague(daemon, "carol", "user").client.jobs("all", directory=tmp_path) == []

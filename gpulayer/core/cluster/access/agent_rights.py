@@ -36,7 +36,12 @@ def refusal_of_work(state: ClusterState, id: TokenId | None) -> Rejected | None:
     if id is None or (cause := end_of(state, id, state.time_utc)) is None:
         return None
     message = f"the agent's token {id} {END_TEXTS[cause]}, so it can start nothing more"
-    hint = "report what gpulayer job list --all --sort KEY shows; only a person can create another token"
+    remedies = {
+        "budget": f"raise its budget, with gpulayer token update {id} --gpu-hours N",
+        "time": f"extend it, with gpulayer token update {id} --for TIME",
+        "revoked": "create another token",
+    }
+    hint = f"report what gpulayer job list --all --sort KEY shows; only a person can {remedies[cause]}"
     return Rejected(code="refused", message=message, hint=hint)
 
 

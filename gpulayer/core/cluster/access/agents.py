@@ -1,14 +1,18 @@
-"""Apply the beginning and the end of an agent's token. model/access/agents.py has its states."""
+"""Apply the beginning, the extension and the end of an agent's token. model/access/agents.py has its states."""
 
 from __future__ import annotations
+
+import math
 
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
+from gpulayer.core.cluster.access.agent_rights import end_of
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.instances import with_grace_limit
 from gpulayer.core.cluster.jobs.job_control import stop_jobs
 from gpulayer.model.access.agents import AGENTS_MAX, END_TEXTS, PER_OWNER_MAX, Agent
+from gpulayer.model.access.logins import expiry_of
 from gpulayer.model.ids import TokenId
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.save_time import SAVE_SECONDS_MAX
@@ -17,6 +21,7 @@ from gpulayer.model.state.cluster import ClusterState, Job, Replica, Token
 # A cancellation has up to three events, and an entry keeps 1,000.
 JOBS_PER_ENTRY = 250
 _STOP_LIMIT_LEVEL = 7
+_EXTENSION_LEVEL = 7
 
 
 def create_agent(state: ClusterState, command: cmd.CreateAgent) -> Applied:
@@ -61,6 +66,40 @@ def _with_room_for(state: ClusterState, owner: str) -> ClusterState:
     return _without(state, min(ended, key=lambda token: (token.created_at_utc, token.id)).id)
 
 
+def extend_agent(state: ClusterState, command: cmd.ExtendAgent) -> Applied:
+    """Neither limit ever gets lower, so this stops no job."""
+    id = command.token
+    token = state.tokens.get(id)
+    agent = state.agents.get(id)
+    if token is None or agent is None:
+        return rejected(state, "not_found", f"there is no agent's token {id}", "see gpulayer token list")
+    if command.gpu_hours_max is not None and agent.gpu_hours_max is not None:
+        agent = replace(agent, gpu_hours_max=max(agent.gpu_hours_max, command.gpu_hours_max))
+    if command.expires_at_utc is not None and command.expires_at_utc > expiry_of(token):
+        state = _with_later_expiry(state, id, command.expires_at_utc)
+
+    extended = _with_agent(state, id, replace(agent, end=None, has_ended=False))
+    remaining_cause = end_of(extended, id, state.time_utc)
+    if agent.end is not None and remaining_cause is not None:
+        extended = _with_agent(state, id, replace(agent, end=remaining_cause))
+    event = event_of(state, "agent.extended", f"the agent's token {id} was extended", data=(("token", id),))
+    return Applied(state=extended, result=Accepted(), events=(event,))
+
+
+def _with_agent(state: ClusterState, id: TokenId, agent: Agent) -> ClusterState:
+    return replace(state, agents={**state.agents, id: agent})
+
+
+def _with_later_expiry(state: ClusterState, id: TokenId, expires_at_utc: float) -> ClusterState:
+    """The agent's keys follow, if they were to expire only because the token does."""
+    token = state.tokens[id]
+    later = {id: replace(token, expires_at_utc=expires_at_utc)}
+    for key in state.tokens.values():
+        if key.agent == id and key.expires_at_utc == token.expires_at_utc:
+            later[key.id] = replace(key, expires_at_utc=min(expires_at_utc, key.asked_until_utc or math.inf))
+    return replace(state, tokens={**state.tokens, **later})
+
+
 def jobs_to_cancel(state: ClusterState, id: TokenId) -> list[Job]:
     """Newest first, so that no job fails because one that it waits for was cancelled."""
     jobs = [job for job in state.live_jobs() if job.agent == id and job.stopping is None]
@@ -72,6 +111,9 @@ def end_agent(state: ClusterState, command: cmd.EndAgent) -> Applied:
     agent = state.agents.get(id)
     if agent is None or agent.has_ended:
         return rejected(state, "refused", f"token {id} has ended already")
+    # An extension may have been committed after the leader had proposed this end.
+    if state.feature_level >= _EXTENSION_LEVEL and end_of(state, id, state.time_utc) is None:
+        return rejected(state, "refused", f"token {id} is within its limits")
     cause = agent.end or command.cause
     text = f"the agent's token {id} {END_TEXTS[cause]}"
     events = () if agent.end else (event_of(state, "agent.ended", text, data=(("token", id), ("cause", cause))),)

@@ -7,6 +7,10 @@ from gpulayer.wire.api.jobs import Named, ReportedValues
 from gpulayer.wire.api.schema import Count, Utc, doc
 
 
+class EarlierJobJson(Named):
+    task: Annotated[Count | None, doc("Null for the whole job.")]
+
+
 class ResultRowJson(Named):
     task: Annotated[Count | None, doc("The task or replica; null if the row stands for the whole job.")]
     owner: str | None
@@ -17,6 +21,10 @@ class ResultRowJson(Named):
     commit: str | None
     changes: Annotated[str | None, doc("A digest of the code that is in no commit. Equal for equal code.")]
     directory: Annotated[str | None, doc("Its snapshot or its --workdir, where its outputs are.")]
+    project: Annotated[str | None, doc("The root of its project, for a job from `run`.")]
+    after: Annotated[
+        list[EarlierJobJson], doc("The jobs that it has run after, or whose weights it or its models have had.")
+    ]
     warning_codes: Annotated[list[WarningCode], doc("With code_changed, other code has run than the row names.")]
     gpu_hours: Annotated[float | None, doc("Null if they were not recorded.")]
     result: ReportedValues
