@@ -273,7 +273,14 @@ class Client:
             await anyio.sleep(pause_seconds)
 
     async def run(
-        self, request: JobRequest, *, begin: datetime | str | None = None, snapshot: bool | None = None
+        self,
+        request: JobRequest,
+        *,
+        begin: datetime | str | None = None,
+        snapshot: bool | None = None,
+        private_copy: bool = False,
+        links: str | Sequence[str] = (),
+        outputs: str | Sequence[str] = (),
     ) -> Job:
         """Queue a batch job with this process's directory, variables and account, as `gpulayer run --detach` does.
 
@@ -281,11 +288,12 @@ class Client:
         the directory, or if the job would run under another account.
 
         With `snapshot`, it runs in a copy of the project. By default, the project's pyproject.toml decides that.
+        `private_copy`, `links` and `outputs` add to what that file declares, and each of them asks for a snapshot.
         """
         from gpulayer.client.origin import run_here
 
         response = await anyio.to_thread.run_sync(
-            run_here, self._transport.blocking(), request, begin, self.on_upload, snapshot
+            run_here, self._transport.blocking(), request, begin, self.on_upload, snapshot, private_copy, links, outputs
         )
         calls.warn_if_blocked(response)
         return Job(self, response["id"], response["name"])

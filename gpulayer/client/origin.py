@@ -23,11 +23,13 @@ from gpulayer.client import calls, cluster_calls
 from gpulayer.client.programs import files_to_execute
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.transport import Transport
+from gpulayer.files.jobs.project import NO_OPTIONS, Sharing, sharing_of
 from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused, Unreachable
 from gpulayer.model.jobs.code import Code
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.origin import MARKER_PREFIX, VARIABLES_BYTES_MAX
 from gpulayer.model.jobs.shell_variables import passed_on
+from gpulayer.model.jobs.snapshot_paths import run_directory
 from gpulayer.system.host import NAME
 
 if TYPE_CHECKING:
@@ -58,6 +60,7 @@ class Run(NamedTuple):
     """Passed on even if they describe this host."""
     snapshot: bool | None = None
     """None leaves the choice to the project, and to the jobs that this one runs after."""
+    sharing: Sharing = NO_OPTIONS
 
 
 def run_of(request: JobRequest) -> Run:
@@ -71,6 +74,19 @@ def run_of(request: JobRequest) -> Run:
     require_linux()
     in_place = replace(spec, workdir=spec.workdir or os.getcwd(), checkpoint=None)
     return Run(replace(request, spec=in_place, bundle=None), spec.checkpoint)
+
+
+def with_snapshot_options(
+    run: Run, snapshot: bool | None, private: bool, links: Sequence[str], outputs: Sequence[str]
+) -> Run:
+    """Each of the last three asks for a snapshot. Raises InvalidRequest."""
+    sharing = sharing_of(os.path.realpath(run.request.spec.workdir or ""), private, links, outputs)
+    if sharing == NO_OPTIONS:
+        return run._replace(snapshot=snapshot)
+    if snapshot is False:
+        message = "a private copy, links and outputs describe a snapshot, and the job is to have none"
+        raise InvalidRequest(message, hint="remove them, or --no-snapshot")
+    return run._replace(snapshot=True, sharing=sharing)
 
 
 def require_linux() -> None:
@@ -153,6 +169,10 @@ def records_code(nodes: Iterable[SurveyedNode]) -> bool:
     return all(node.get("records_code") for node in nodes if node["lacks"] is None)  # absent before 0.7.0
 
 
+def _has_private_snapshots(nodes: Iterable[SurveyedNode]) -> bool:
+    return all(node.get("has_private_snapshots") for node in nodes if node["lacks"] is None)  # absent before 0.8.0
+
+
 def shell_variables(forced: Iterable[str]) -> dict[str, str]:
     """Return the variables of this process that a job gets."""
     if sys.platform != "linux":
@@ -233,6 +253,8 @@ def submit(
     spec = cast(dict[str, Any], call.body)
     if prepared.spec is not run.request.spec:
         spec = {**spec, "command": list(prepared.spec.argv), "workdir": prepared.spec.workdir}
+    if prepared.spec.env != run.request.spec.env:
+        spec = {**spec, "env": dict(prepared.spec.env)}
 
     def send(origin: dict[str, Any]) -> SubmittedJson:
         retries = calls.SubmitRetries()
@@ -260,7 +282,9 @@ def _prepared(
     if not records_code(nodes):
         message = "a snapshot needs release 0.7.0 on every node"
         raise Refused(message, hint="upgrade and restart the daemons, or add --no-snapshot", field="snapshot")
-    prepared = run_code.in_snapshot(spec, variables, run.checkpoint, is_for_agent=is_for_agent)
+    is_following = run.sharing == NO_OPTIONS and bool(spec.dependencies)
+    options = run_code.awaited_options(transport, spec) if is_following else run.sharing
+    prepared = run_code.in_snapshot(spec, variables, run.checkpoint, options, is_for_agent=is_for_agent)
     if cause is not None and spec.dependencies:
         return prepared._replace(notes=[f"the job gets a snapshot, because {cause}", *prepared.notes])
     return prepared
@@ -283,9 +307,10 @@ def send_job(
     if code is not None and prepared.spec.completions:
         code = replace(code, variables=recorded_variables.keyed_digest(variables))
     try:
+        document = None if code is None else _code_to_json(code, is_for_release_7=not _has_private_snapshots(nodes))
         stored = store_shell(transport, prepared, nodes)
         origin = {"id": stored["id"], "nodes": stored["nodes"], "streams": run.streams}
-        response = send(origin if code is None else {**origin, "code": _code_to_json(code)})
+        response = send(origin if document is None else {**origin, "code": document})
     except (InvalidRequest, NotFound, PermissionDenied, Refused):  # after any other error, the job may exist
         if is_new_snapshot and code is not None and code.snapshot is not None:
             from gpulayer.files.snapshots.making import remove_snapshot
@@ -319,12 +344,19 @@ def _listed_jobs(transport: Transport) -> set[str]:
             return listed
 
 
-def _code_to_json(code: Code) -> dict[str, Any]:
+def _code_to_json(code: Code, *, is_for_release_7: bool) -> dict[str, Any]:
+    """Raises Refused."""
     document: dict[str, Any] = to_builtins(code)
-    if code.snapshot is not None:
-        # The cluster adds the jobs that this one runs after.
-        document["snapshot"] = {"directory": code.snapshot.directory, "has_environment": code.snapshot.has_environment}
-    return document
+    if (snapshot := code.snapshot) is None:
+        return document
+    # The cluster adds the jobs that this one runs after.
+    keys = ["directory", "has_environment"]
+    if not is_for_release_7:
+        keys += ["is_private", "has_task_directories", "left_out", "left_out_count"]
+    elif snapshot.is_private or snapshot.directory != run_directory(snapshot.directory):
+        message = "a private snapshot, or a link outside the project, needs release 0.8.0 on every node"
+        raise Refused(message, hint="upgrade and restart the daemons, or add --no-snapshot", field="snapshot")
+    return {**document, "snapshot": {key: document["snapshot"][key] for key in keys}}
 
 
 def dry_run(transport: Transport, run: Run, nodes: Iterable[SurveyedNode]) -> DryRunJson:
@@ -339,9 +371,14 @@ def run_here(
     begin: datetime | str | None,
     on_upload: Callable[[UploadProgress], None] | None,
     snapshot: bool | None,
+    private_copy: bool = False,
+    links: str | Sequence[str] = (),
+    outputs: str | Sequence[str] = (),
 ) -> SubmittedJson:
     """Take all steps."""
-    run = run_of(request)._replace(snapshot=snapshot)
+    links = [links] if isinstance(links, str) else links
+    outputs = [outputs] if isinstance(outputs, str) else outputs
+    run = with_snapshot_options(run_of(request), snapshot, private_copy, links, outputs)
     return submit(transport, run, find_nodes(transport, run.request.spec), begin, on_upload)
 
 

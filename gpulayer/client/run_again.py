@@ -15,6 +15,7 @@ from gpulayer.client.calls import Call
 from gpulayer.client.recorded_variables import Recorded
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.run_code import Prepared
+from gpulayer.client.run_sharing import options_of
 from gpulayer.client.transport import Transport
 from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused
 from gpulayer.model.jobs.code import Code, changed_text
@@ -41,6 +42,7 @@ class Earlier(NamedTuple):
     """As recorded, without its snapshot."""
     snapshot: str | None
     checkpoint: str | None
+    is_private: bool = False
 
 
 def earlier_run(transport: Transport, job: str) -> Earlier:
@@ -57,7 +59,8 @@ def earlier_run(transport: Transport, job: str) -> Earlier:
         changes=found["changes"],
         program=found["program"],
     )
-    return Earlier(status["id"], spec, code, found["snapshot"], checkpoint)
+    is_private = found.get("private", False)  # absent before 0.8.0
+    return Earlier(status["id"], spec, code, found["snapshot"], checkpoint, is_private)
 
 
 def _spec_of(transport: Transport, job_id: str) -> JobSpec:
@@ -98,7 +101,8 @@ def rerun(
     elif earlier.snapshot is None or earlier.code is None:
         prepared = run_code.in_place(spec, variables)
     elif choices.current_code:
-        prepared = run_code.in_snapshot(spec, variables, earlier.checkpoint, is_for_agent=bool(of_agent))
+        options = options_of(earlier.snapshot, is_private=earlier.is_private)
+        prepared = run_code.in_snapshot(spec, variables, earlier.checkpoint, options, is_for_agent=bool(of_agent))
     else:
         continues = bool(body["failed"] or body.get("resume"))
         prepared = run_code.in_same_code(spec, variables, earlier.code, earlier.snapshot, continues=continues)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -13,14 +13,15 @@ from gpulayer.client import calls
 from gpulayer.client.programs import which
 from gpulayer.client.transport import Transport
 from gpulayer.files.jobs.code_record import Examiner, Record, Unknown, is_input, named_files, record
-from gpulayer.files.jobs.project import Project, project_of, settings_of
+from gpulayer.files.jobs.project import NO_OPTIONS, Project, Sharing, project_of, settings_of
 from gpulayer.model.errors import InvalidRequest, NotFound, StorageFailed, escaped
-from gpulayer.model.jobs.code import Code, Snapshot, changed_text
+from gpulayer.model.jobs.code import LEFT_OUT_CHARS_MAX, LEFT_OUT_NAMES_MAX, Code, Snapshot, changed_text
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.snapshot_paths import has_independent_tasks, moved, task_directory
 
 if TYPE_CHECKING:
     from gpulayer.files.snapshots.manifest import Manifest
-    from gpulayer.files.snapshots.plan import Plan
+    from gpulayer.wire.api.jobs import JobCode
 
 
 class Prepared(NamedTuple):
@@ -60,13 +61,26 @@ def missed_outputs_notes(transport: Transport, prepared: Prepared) -> list[str]:
 
 def awaited_snapshot(transport: Transport, spec: JobSpec, root: str) -> str | None:
     """Return a job that this one runs after, and that has a snapshot of the same project."""
+    return next((name for name, _ in _awaited_snapshots(transport, spec, root)), None)
+
+
+def awaited_options(transport: Transport, spec: JobSpec) -> Sharing:
+    """Return what was declared by options for the job that this one runs after, so that both see the same files."""
+    from gpulayer.client.run_sharing import options_of
+
+    root = project_of(os.path.realpath(spec.workdir or "")).root
+    for _, code in _awaited_snapshots(transport, spec, root):
+        return options_of(code["snapshot"], is_private=code.get("private", False))  # absent before 0.8.0
+    return NO_OPTIONS
+
+
+def _awaited_snapshots(transport: Transport, spec: JobSpec, root: str) -> Iterator[tuple[str, JobCode]]:
     for name in spec.dependencies:
         with suppress(NotFound, InvalidRequest):  # the submit reports that
             origin = transport.call(calls.find_job(name.partition(":")[0], None)).get("origin")
             code = origin.get("code") if origin else None
             if code and code["snapshot"] and code["project"] == root:
-                return name
-    return None
+                yield name, code
 
 
 def in_place(spec: JobSpec, variables: Mapping[str, str]) -> Prepared:
@@ -75,33 +89,42 @@ def in_place(spec: JobSpec, variables: Mapping[str, str]) -> Prepared:
 
 
 def in_snapshot(
-    spec: JobSpec, variables: Mapping[str, str], checkpoint: str | None, *, is_for_agent: bool = False
+    spec: JobSpec,
+    variables: Mapping[str, str],
+    checkpoint: str | None,
+    options: Sharing = NO_OPTIONS,
+    *,
+    is_for_agent: bool = False,
 ) -> Prepared:
     """Make a snapshot of the project around the job's directory. Raises GpulayerError."""
+    from gpulayer.client.run_sharing import planned
+    from gpulayer.client.snapshot_notes import plan_notes
     from gpulayer.files.snapshots.making import make_snapshot
-    from gpulayer.files.snapshots.plan import copy_likely_outputs
 
     directory = os.path.realpath(spec.workdir or "")
     try:
-        project, plan = _planned(spec, directory, checkpoint)
-        copy_likely_outputs(project.root, plan, is_for_agent=is_for_agent)
+        project, plan = planned(spec, variables, checkpoint, options, is_for_agent=is_for_agent)
         original = _recorded(spec, variables, project, directory)
         assert original.record is not None
         code = original.record.code
         if code.basis == "unknown" and project.is_git:  # otherwise Git would answer with the project's later commits
             with suppress(Unknown):
                 code = replace(code, commit=Examiner(project.root, variables).commit())
-        snapshot, manifest = make_snapshot(project.root, spec.name, plan, code.commit)
+        is_divided = plan.is_private and has_independent_tasks(spec)
+        snapshot, manifest = make_snapshot(project.root, spec.name, plan, code.commit, options, is_divided=is_divided)
         cause = _record_way_back(spec, variables, project.root, snapshot, manifest)
     except OSError as error:
         raise _failure(error) from None
     argv = _moved(spec.argv, directory, code, snapshot, manifest)
-    notes = [*original.notes, *_snapshot_notes(snapshot, plan)]
+    notes = [*original.notes, _place_note(snapshot, manifest), *plan_notes(plan)]
     if cause is not None:
         notes.append(escaped(f"warning: {cause}, so later edits may reach the job; its status will then say so"))
     if redirected := [typed for typed, word in zip(spec.argv, argv, strict=True) if snapshot in word]:
         notes.append(f"  these now lead into the snapshot: {changed_text(redirected)}")
-    spec = replace(spec, argv=argv, workdir=snapshot + directory.removeprefix(project.root))
+    env = spec.env
+    if plan.is_private:
+        env = tuple(_moved_variables(dict(env), code, snapshot, manifest).items())
+    spec = replace(spec, argv=argv, env=env, workdir=snapshot + directory.removeprefix(project.root))
     return _frozen(spec, variables, code, snapshot, manifest)._replace(notes=notes)
 
 
@@ -122,7 +145,6 @@ def in_same_code(spec: JobSpec, variables: Mapping[str, str], code: Code, earlie
     """Prepare the rerun of a snapshot. Unless it `continues` the earlier job's work, it gets a new directory."""
     from gpulayer.files.snapshots.making import repeat_snapshot
     from gpulayer.files.snapshots.manifest import edited_files, read_manifest
-    from gpulayer.model.jobs.snapshot_paths import moved
 
     try:
         snapshot = earlier if continues else repeat_snapshot(code.project, spec.name, earlier, code.commit)
@@ -131,7 +153,7 @@ def in_same_code(spec: JobSpec, variables: Mapping[str, str], code: Code, earlie
     except OSError as error:
         raise _failure(error) from None
     prepared = _frozen(moved(spec, earlier, snapshot), variables, code, snapshot, manifest)
-    notes = [f"it runs in {_shown(snapshot)}"]
+    notes = [_place_note(snapshot, manifest)]
     if edited:
         notes.append(f"warning: these files have changed in the earlier snapshot: {changed_text(edited)}")
     return prepared._replace(notes=notes)
@@ -155,29 +177,9 @@ def _program_of(spec: JobSpec, variables: Mapping[str, str]) -> str | None:
     return which(name, dict(spec.env).get("PATH", variables.get("PATH", os.defpath)), directory)
 
 
-def _planned(spec: JobSpec, directory: str, checkpoint: str | None) -> tuple[Project, Plan]:
-    from gpulayer.files.snapshots.plan import plan_of
-
-    project = project_of(directory)
-    outputs = settings_of(project, directory).outputs
-
-    def plan_in(root: str) -> Plan:
-        saves = None if checkpoint is None else os.path.relpath(os.path.join(directory, checkpoint), root)
-        return plan_of(root, outputs, named_files(spec.argv, directory, root), saves)
-
-    plan = plan_in(project.root)
-    inside = os.path.relpath(directory, project.root)
-    if directory == project.root or inside in set(plan.directories) - {each.rstrip("/") for each in plan.left_out}:
-        return project, plan
-    # The repository ignores this directory, as a home directory in Git ignores most. A link to it would freeze nothing.
-    return Project(directory, is_git=False), plan_in(directory)
-
-
 def _frozen(spec: JobSpec, variables: Mapping[str, str], code: Code, snapshot: str, manifest: Manifest) -> Prepared:
     """`spec` is in the snapshot already. Its manifest covers the copies, and the record covers any other script."""
-    of_project = {name: value for name, value in variables.items() if code.project in value and name != "HOME"}
-    values = _moved(list(of_project.values()), code.project, code, snapshot, manifest)
-    variables = {**variables, **dict(zip(of_project, values, strict=True))}
+    variables = _moved_variables(variables, code, snapshot, manifest)
     named = named_files(spec.argv, spec.workdir or "", snapshot)
     scripts = [path for path in named if os.path.isabs(path) and is_input(path.removeprefix(f"{code.project}/"))]
     try:
@@ -186,8 +188,23 @@ def _frozen(spec: JobSpec, variables: Mapping[str, str], code: Code, snapshot: s
         fingerprints = {}
     has_environment = os.path.exists(f"{snapshot}/.venv") or "UV_PROJECT_ENVIRONMENT" in variables
     code = replace(code, program=_program_of(spec, variables))
-    code = replace(code, snapshot=Snapshot(directory=snapshot, has_environment=has_environment))
+    left_out = [escaped(path)[:LEFT_OUT_CHARS_MAX] for path in manifest.left_out[:LEFT_OUT_NAMES_MAX]]
+    described = Snapshot(
+        directory=snapshot,
+        has_environment=has_environment,
+        is_private=manifest.is_private,
+        has_task_directories=manifest.role == "sweep",
+        left_out=tuple(left_out),
+        left_out_count=len(manifest.left_out),
+    )
+    code = replace(code, snapshot=described)
     return Prepared(spec, variables, Record(code, fingerprints))
+
+
+def _moved_variables(variables: Mapping[str, str], code: Code, snapshot: str, manifest: Manifest) -> dict[str, str]:
+    of_project = {name: value for name, value in variables.items() if code.project in value and name != "HOME"}
+    values = _moved(list(of_project.values()), code.project, code, snapshot, manifest)
+    return {**variables, **dict(zip(of_project, values, strict=True))}
 
 
 def _moved(words: Sequence[str], directory: str, code: Code, snapshot: str, manifest: Manifest) -> tuple[str, ...]:
@@ -196,22 +213,10 @@ def _moved(words: Sequence[str], directory: str, code: Code, snapshot: str, mani
     return moved_command(words, directory, code.project, snapshot, manifest)
 
 
-def _snapshot_notes(snapshot: str, plan: Plan) -> list[str]:
-    from gpulayer.files.snapshots.plan import shared_weights
-
-    notes = [f"it runs in {_shown(snapshot)}"]
-    if plan.shared:
-        notes.append(f"  shared with the project, also for writing: {changed_text(sorted(plan.shared))}")
-    if plan.data:
-        notes.append(f"  copied as they are now: {changed_text(sorted(plan.data))}")
-    if plan.left_out:
-        notes.append(f"  left out as earlier outputs: {changed_text(sorted(plan.left_out))}")
-    if weights := shared_weights(plan):
-        notes.append(
-            f"warning: a job that saves to {changed_text(weights)} overwrites the project's and other jobs' files"
-        )
-        notes.append("  save below out/, or list your directory under `outputs` in [tool.gpulayer] of pyproject.toml")
-    return notes
+def _place_note(snapshot: str, manifest: Manifest) -> str:
+    if manifest.role == "sweep":
+        return f"each task runs in its own copy, such as {_shown(task_directory(snapshot, 0))}"
+    return f"it runs in {_shown(snapshot)}"
 
 
 def _shown(path: str) -> str:

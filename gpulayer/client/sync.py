@@ -259,17 +259,27 @@ class Client:
                 pause_seconds = retries.pause_after(error)
             time.sleep(pause_seconds)
 
-    def run(self, request: JobRequest, *, begin: datetime | str | None = None, snapshot: bool | None = None) -> Job:
+    def run(
+        self,
+        request: JobRequest,
+        *,
+        begin: datetime | str | None = None,
+        snapshot: bool | None = None,
+        private_copy: bool = False,
+        links: str | Sequence[str] = (),
+        outputs: str | Sequence[str] = (),
+    ) -> Job:
         """Queue a batch job with this process's directory, variables and account, as `gpulayer run --detach` does.
 
         It gets the `gpus` that the request names, and its `checkpoint` stays in place. Raises Refused if no node sees
         the directory, or if the job would run under another account.
 
         With `snapshot`, it runs in a copy of the project. By default, the project's pyproject.toml decides that.
+        `private_copy`, `links` and `outputs` add to what that file declares, and each of them asks for a snapshot.
         """
         from gpulayer.client.origin import run_here
 
-        response = run_here(self._transport, request, begin, self.on_upload, snapshot)
+        response = run_here(self._transport, request, begin, self.on_upload, snapshot, private_copy, links, outputs)
         calls.warn_if_blocked(response)
         return Job(self, response["id"], response["name"])
 

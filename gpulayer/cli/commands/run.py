@@ -20,7 +20,8 @@ from gpulayer.model.jobs.options import GROUP_TITLES
     common_options="--gpus --detach --snapshot --name --completions --after --timeout --checkpoint",
     sections={
         "Follow the job": "--detach --wait --dry-run --json",
-        GROUP_TITLES["job"]: "--file --snapshot --no-snapshot",
+        GROUP_TITLES["job"]: "--file",
+        "Freeze the code": "--snapshot --no-snapshot --private-copy --link --outputs",
         GROUP_TITLES["queue"]: "--begin --timezone",
     },
 )

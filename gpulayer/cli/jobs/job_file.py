@@ -20,7 +20,10 @@ from gpulayer.wire.api.fields import nearest
 from gpulayer.wire.options.lists import REPEATED
 from gpulayer.wire.options.table import kind_of
 
-_NOT_OF_THE_JOB = ("target", "wait", "detach", "snapshot", "dry_run", "json", "file", "url", "token", "data_dir")
+_NOT_OF_THE_JOB = (
+    *("target", "wait", "detach", "dry_run", "json", "file", "url", "token", "data_dir"),
+    *("snapshot", "private_copy", "link", "outputs"),
+)
 _TIMES = ("begin", "cron", "timezone")
 _TEXT = ((str,), "a string")
 _WHOLE = ((int,), "a whole number")

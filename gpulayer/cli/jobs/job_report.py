@@ -17,6 +17,7 @@ from gpulayer.cli.render import ago, exit_text, job_state, pairs, print_line, re
 from gpulayer.cli.scheduling.outlook import job_names, outlook_lines, start_by_text
 from gpulayer.cli.weights.weight_sources import source_lines, used_model_lines
 from gpulayer.client.waits import ENDED_STATES
+from gpulayer.model.jobs.snapshot_paths import workdir_of_task
 from gpulayer.model.units import counted, format_bytes, format_duration
 
 if TYPE_CHECKING:
@@ -85,7 +86,9 @@ def _print_submission(found: JobStatusJson) -> None:
         dirty = " (dirty)" if git["dirty"] else ""
         print_line(f"git: {git['commit'][:12]}{dirty}")
     if workdir := found.get("workdir"):
-        print_line(f"directory: {workdir}")
+        print_line(f"directory: {_directory_text(workdir, code)}")
+    if code and code.get("left_out"):  # absent before 0.8.0
+        print_line(f"left out of its snapshot: {_left_out_text(code)}")
     if found["command"]:
         print_line(f"command: {shlex.join(found['command'])}")
     if code and code["program"]:
@@ -106,7 +109,19 @@ def _code_text(code: JobCode) -> str:
     else:
         text = f"commit {code['commit'][:12]}" if code["commit"] else "no commit yet"
         text += f", with uncommitted changes {digest}" if digest else ""
-    return f"a snapshot; {text}" if code["snapshot"] else text
+    kind = "a private snapshot" if code.get("private") else "a snapshot"  # absent before 0.8.0
+    return f"{kind}; {text}" if code["snapshot"] else text
+
+
+def _directory_text(workdir: str, code: JobCode | None) -> str:
+    if code is None or not code.get("task_directories"):  # absent before 0.8.0
+        return workdir
+    return f"{workdir_of_task(workdir, code['snapshot'], 0)} for task 0, and so on"
+
+
+def _left_out_text(code: JobCode) -> str:
+    more = code["left_out_count"] - len(code["left_out"])
+    return ", ".join(code["left_out"]) + (f" and {more} more" if more > 0 else "")
 
 
 def _print_reported(found: JobStatusJson) -> None:

@@ -2,7 +2,8 @@
 
 # No `from __future__ import annotations`: both parsers would evaluate each annotation as text, which is slow.
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
@@ -40,6 +41,9 @@ def run(
     file: str | None = None,
     snapshot: bool = False,
     no_snapshot: bool = False,
+    private_copy: bool = False,
+    link: tuple[str, ...] = (),
+    outputs: tuple[str, ...] = (),
     wait: str | None = None,
     detach: bool = False,
     dry_run: bool = False,
@@ -67,6 +71,12 @@ def run(
         Run it in its own copy of the project, which later edits do not affect. Its outputs appear there.
     no_snapshot
         Run it in this directory, although pyproject.toml or --after asks for a snapshot.
+    private_copy
+        Run it in a snapshot that guesses nothing: it changes no file of the project, apart from those of --link.
+    link
+        Share this file or directory with the snapshot, for reading and writing, as in --link data. Repeatable.
+    outputs
+        Start with this directory empty in the snapshot, as in --outputs 'out*'. Repeatable.
     wait
         Wait up to this long, such as 5m, for the job to end. On a timeout, exit with 124 and leave it running.
     detach
@@ -89,11 +99,12 @@ def run(
         raise InvalidRequest("--json cannot be used with the command's own output", hint="add --detach")
     if snapshot and no_snapshot:
         raise InvalidRequest("--snapshot and --no-snapshot contradict each other", hint="remove one of them")
-    chosen_snapshot = snapshot if snapshot or no_snapshot else None
+    chosen = snapshot if snapshot or no_snapshot else None
+    with_snapshot = partial(
+        origin.with_snapshot_options, snapshot=chosen, private=private_copy, links=link, outputs=outputs
+    )
     try:
-        return _run(
-            keys, connection, wait_seconds, chosen_snapshot, is_attached=is_attached, dry_run=dry_run, json=json
-        )
+        return _run(keys, connection, wait_seconds, with_snapshot, is_attached=is_attached, dry_run=dry_run, json=json)
     except GpulayerError as error:
         if error.code in _EXIT_CODES:
             note(f"gpulayer: {error.message}")
@@ -126,7 +137,7 @@ def _run(
     keys: Mapping[str, Any],
     connection: Connection,
     wait_seconds: float | None,
-    snapshot: bool | None,
+    with_snapshot: Callable[[Run], Run],
     *,
     is_attached: bool,
     dry_run: bool,
@@ -141,6 +152,7 @@ def _run(
     begin = _begin_of(keys)
     wants_any_gpu = "gpus" not in keys and keys.get("accelerator") != "cpu"
     wanted = _run_from({**keys, "gpus": "1"} if wants_any_gpu else keys)
+    snapshot = with_snapshot(wanted).snapshot
 
     # 2. Find the nodes, which decide whether there is a GPU.
     client = connection.client()
@@ -178,9 +190,7 @@ def _run(
     others = OtherNodes(client, wanted.request, nodes)
     others.report_free_gpus()
     try:
-        response = origin.submit(
-            transport_of(client), wanted._replace(snapshot=snapshot), nodes, begin, UploadPrinter(), note
-        )
+        response = origin.submit(transport_of(client), with_snapshot(wanted), nodes, begin, UploadPrinter(), note)
     except KeyboardInterrupt:
         message = f"interrupted before the daemon confirmed the job {spec.name}"
         raise Interrupted(message, hint="it may have been submitted; see gpulayer job list") from None

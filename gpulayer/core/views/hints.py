@@ -11,6 +11,7 @@ import re
 
 from msgspec.structs import replace
 
+from gpulayer.model.jobs.code import Snapshot
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.state.cluster import Job
@@ -176,8 +177,20 @@ def with_job_hint(reason: Reason, job: Job, index: int | None = None) -> Reason:
         resume = "`gpulayer job rerun JOB --resume` continues from its checkpoint"
         hint = resume if reason.code == "cancelled" else f"{reason.hint or hint_for(reason.code)}; {resume}"
         reason = replace(reason, hint=hint)
+    if reason.code == "exit_nonzero" and job.spec.snapshot is not None:
+        hint = f"{reason.hint or hint_for(reason.code)}; {_missing_file_hint(job.spec.snapshot)}"
+        reason = replace(reason, hint=hint)
     is_array = job.tasks is not None
     return with_hint(reason, job.name, task=index if is_array else None, is_array=is_array)
+
+
+def _missing_file_hint(snapshot: Snapshot) -> str:
+    """The names of the paths are the user's text, so they stand in the status and not in a hint."""
+    lacks = "earlier outputs and " if snapshot.left_out else ""
+    return (
+        f"if a file was missing: its snapshot lacks {lacks}whatever lies beside the project, "
+        "unless it is given to --link, or listed under `links` in [tool.gpulayer]"
+    )
 
 
 def _may_have_no_port(spec: JobSpec) -> bool:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import glob
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
@@ -14,6 +15,8 @@ OUTPUTS = ("out*", "runs", "logs", "checkpoints", "multirun", "wandb", "results"
 DATABASE_SUFFIXES = (".db", ".sqlite", ".sqlite3")
 _SETTINGS_FILE = "pyproject.toml"
 _SETTINGS_BYTES_MAX = 2**20
+_SWITCHES = ("snapshot", "private")
+_LISTS = ("links", "outputs")
 
 
 class Project(NamedTuple):
@@ -21,12 +24,33 @@ class Project(NamedTuple):
     is_git: bool
 
 
+class Sharing(NamedTuple):
+    """What a project or the options of `run` declare about a snapshot."""
+
+    is_private: bool = False
+    links: tuple[str, ...] = ()
+    """Absolute paths or patterns. One that ends with a slash is a directory, which may not exist yet."""
+    outputs: tuple[str, ...] = ()
+    """Patterns for names, or for absolute paths."""
+
+
+NO_OPTIONS = Sharing()
+
+
 class Settings(NamedTuple):
     """The table [tool.gpulayer]."""
 
     snapshot: bool = False
-    outputs: tuple[str, ...] = OUTPUTS
-    """Patterns for the names of directories."""
+    sharing: Sharing = NO_OPTIONS
+    has_outputs: bool = False
+    """It has the key `outputs`, which replaces the usual names even if it is empty."""
+
+    def with_options(self, given: Sharing) -> Sharing:
+        """Return what applies to a job. Options add to the project's lists."""
+        own = self.sharing
+        is_private = own.is_private or given.is_private
+        guessed = () if is_private or self.has_outputs else OUTPUTS
+        return Sharing(is_private, (*own.links, *given.links), (*guessed, *own.outputs, *given.outputs))
 
 
 def project_of(directory: str) -> Project:
@@ -48,12 +72,58 @@ def settings_of(project: Project, directory: str) -> Settings:
     return Settings()
 
 
+def sharing_of(directory: str, is_private: bool, links: Iterable[str], outputs: Iterable[str]) -> Sharing:
+    """Take paths as they were written in `directory`. Raises InvalidRequest."""
+    return Sharing(
+        is_private,
+        tuple(_link_of(directory, _checked("link", each)) for each in links),
+        tuple(_output_of(directory, _checked("output", each)) for each in outputs),
+    )
+
+
+def _checked(kind: str, text: str) -> str:
+    if not text.strip("/") or "\0" in text:
+        raise InvalidRequest(f"the {kind} {text!r:.80} is not a path", hint="name a file or a directory")
+    return text
+
+
+def _link_of(directory: str, text: str) -> str:
+    path = os.path.normpath(os.path.join(directory, os.path.expanduser(text)))
+    return f"{path}/" if text.endswith("/") else path
+
+
+def _output_of(directory: str, text: str) -> str:
+    """As in .gitignore, a pattern with a slash before its end is a path, and any other matches a name at any depth."""
+    pattern = text.rstrip("/")
+    if "/" not in pattern:
+        return pattern
+    inside = pattern.removeprefix(f"{directory}/").lstrip("/")
+    return os.path.normpath(os.path.join(glob.escape(directory), inside))
+
+
+def is_output(path: str, patterns: Iterable[str]) -> bool:
+    """`path` is relative to the project. A pattern that begins with a slash is too."""
+    names = path.split("/")
+    for pattern in patterns:
+        parts = pattern.removeprefix("/").split("/")
+        compared = names if pattern.startswith("/") else names[-1:]
+        if len(parts) == len(compared) and all(map(fnmatchcase, compared, parts)):
+            return True
+    return False
+
+
 def has_output_name(name: str, patterns: tuple[str, ...]) -> bool:
     return any(fnmatchcase(name, pattern) for pattern in patterns)
 
 
 def is_among_outputs(path: str, patterns: tuple[str, ...]) -> bool:
-    return any(has_output_name(name, patterns) for name in path.split("/")[:-1])
+    return any(is_output(parent, patterns) for parent in parents_of(path))
+
+
+def parents_of(path: str) -> list[str]:
+    """Return the directories above a relative path, outermost first."""
+    names = path.split("/")
+    return ["/".join(names[:count]) for count in range(1, len(names))]
 
 
 def _upwards(directory: str) -> Iterator[str]:
@@ -80,13 +150,27 @@ def _read_settings(path: str) -> Settings | None:
     table = tools.get("gpulayer") if isinstance(tools, dict) else None
     if table is None:
         return None
-    hint = 'write snapshot = true, or outputs = ["out*", "results"]'
-    if not isinstance(table, dict) or table.keys() - Settings._fields:
-        raise InvalidRequest(f"{path}: [tool.gpulayer] takes only the keys snapshot and outputs", hint=hint)
-    snapshot = table.get("snapshot", False)
-    outputs = table.get("outputs", list(OUTPUTS))
-    if not isinstance(snapshot, bool):
-        raise InvalidRequest(f"{path}: tool.gpulayer.snapshot must be true or false", hint=hint)
-    if not isinstance(outputs, list) or not all(isinstance(each, str) and "/" not in each for each in outputs):
-        raise InvalidRequest(f"{path}: tool.gpulayer.outputs must be a list of names, without slashes", hint=hint)
-    return Settings(snapshot, tuple(outputs))
+    return _settings_in(path, table)
+
+
+def _settings_in(path: str, table: object) -> Settings:
+    hint = 'write, for example, private = true, links = ["data"] and outputs = ["out*"]'
+    if not isinstance(table, dict) or table.keys() - {*_SWITCHES, *_LISTS}:
+        message = f"{path}: [tool.gpulayer] takes only the keys snapshot, private, links and outputs"
+        raise InvalidRequest(message, hint=hint)
+    for key in _SWITCHES:
+        if not isinstance(table.get(key, False), bool):
+            raise InvalidRequest(f"{path}: tool.gpulayer.{key} must be true or false", hint=hint)
+    for key in _LISTS:
+        texts = table.get(key, [])
+        if not isinstance(texts, list) or not all(isinstance(each, str) for each in texts):
+            raise InvalidRequest(f"{path}: tool.gpulayer.{key} must be a list of strings", hint=hint)
+    is_private = table.get("private", False)
+    # Release 0.7.0 accepts an empty pattern, which matches nothing.
+    outputs = filter(None, table.get("outputs", ()))
+    try:
+        sharing = sharing_of(os.path.dirname(path), is_private, table.get("links", ()), outputs)
+    except InvalidRequest as error:
+        raise InvalidRequest(f"{path}: {error.message}", hint=error.hint) from None
+    # Only a snapshot can keep the promise of `private`.
+    return Settings(bool(table.get("snapshot", is_private)), sharing, has_outputs="outputs" in table)

@@ -6,9 +6,9 @@ import os
 import re
 from collections.abc import Sequence
 
-from gpulayer.files.jobs.project import is_among_outputs
+from gpulayer.files.jobs.project import is_among_outputs, parents_of
 from gpulayer.files.snapshots.manifest import Manifest
-from gpulayer.model.jobs.code import is_source
+from gpulayer.model.jobs.code import OWN_DIRECTORY, is_source
 
 _PATH_END = r"""[^\s'":;,&|<>()]*"""
 _PATH_START = r"""(?<![^\s'"=:,(])"""
@@ -17,9 +17,13 @@ _PATH_START = r"""(?<![^\s'"=:,(])"""
 def moved_command(argv: Sequence[str], directory: str, root: str, snapshot: str, manifest: Manifest) -> tuple[str, ...]:
     """An absolute path to the project's code leads to the copy. A relative path out of the project becomes absolute.
 
-    Any other absolute path stays, so `--out /home/me/project/results` still writes there.
+    Any other absolute path stays, so `--out /home/me/project/results` still writes there. Only a private snapshot
+    takes every path into the project that does not lead to a link.
     """
-    code = _code_paths(root, manifest)
+    code = set() if manifest.is_private else _code_paths(root, manifest)
+
+    def is_moved(path: str) -> bool:
+        return _is_private_path(path, root, manifest) if manifest.is_private else path in code
 
     def moved(path: str) -> str:
         whole_path = os.path.normpath(os.path.join(directory, path))
@@ -33,17 +37,30 @@ def moved_command(argv: Sequence[str], directory: str, root: str, snapshot: str,
             path = whole_path + ("/" if path.endswith("/") else "")
         # The user's $PWD may lead through a link. The last name is kept, because a script may itself be one.
         parent, name = os.path.split(whole_path)
-        for real in (os.path.join(os.path.realpath(parent), name), os.path.realpath(whole_path)):
-            if real in code:
-                return snapshot + real.removeprefix(root)
+        spellings = [os.path.join(os.path.realpath(parent), name), os.path.realpath(whole_path)]
+        if manifest.is_private:
+            spellings.append(whole_path)  # an output may be a link to another disk
+        for real in filter(is_moved, spellings):
+            # A program may append a name to the slash.
+            slash = "/" if manifest.is_private and path.endswith("/") else ""
+            return snapshot + real.removeprefix(root) + slash
         return path
 
     def moved_word(word: str) -> str:
         if word.startswith(("/", "../")) and os.path.exists(os.path.join(directory, word)):
             return moved(word)  # it may contain spaces
-        return re.sub(rf"{_PATH_START}(?:/|\.\./){_PATH_END}", lambda found: moved(found[0]), word)
+        return re.sub(rf"{_PATH_START}(?:{re.escape(root)}|/|\.\./){_PATH_END}", lambda found: moved(found[0]), word)
 
     return tuple(map(moved_word, argv))
+
+
+def _is_private_path(path: str, root: str, manifest: Manifest) -> bool:
+    if not f"{path}/".startswith(f"{root}/"):
+        return False
+    inside = path.removeprefix(root).removeprefix("/")
+    is_shared = any(os.path.isabs(manifest.links.get(each, "")) for each in (*parents_of(inside), inside))
+    # A path into an earlier snapshot means that one.
+    return not is_shared and inside.partition("/")[0] not in (OWN_DIRECTORY, ".git")
 
 
 def _is_saved_setting(path: str, manifest: Manifest) -> bool:

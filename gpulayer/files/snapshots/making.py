@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from gpulayer.files.jobs.project import NO_OPTIONS, Sharing, parents_of
 from gpulayer.files.snapshots.git_directory import add_git_directory
 from gpulayer.files.snapshots.manifest import (
     MANIFEST_PATH,
@@ -22,15 +23,29 @@ from gpulayer.files.snapshots.manifest import (
 from gpulayer.files.snapshots.plan import Plan
 from gpulayer.files.snapshots.python_hook import hook_source
 from gpulayer.model.jobs.code import OWN_DIRECTORY, RUNS_DIRECTORY
+from gpulayer.model.jobs.snapshot_paths import FROZEN_NAME, run_directory
 from gpulayer.system.files import O_NONBLOCK
 
 _PIECE_BYTES = 2**30
 _JOBS_PATH = f"{OWN_DIRECTORY}/jobs"
 
 
-def make_snapshot(root: str, name: str, plan: Plan, commit: str | None) -> tuple[str, Manifest]:
-    """Return the new directory, and what it has."""
-    manifest = Manifest(plan.directories, {}, plan.links, list(plan.outputs), data=tuple(plan.data))
+def make_snapshot(
+    root: str, name: str, plan: Plan, commit: str | None, options: Sharing = NO_OPTIONS, *, is_divided: bool = False
+) -> tuple[str, Manifest]:
+    """Return the new directory, and what it has. If it `is_divided`, each task of its job will work in a copy."""
+    manifest = Manifest(
+        directories=plan.directories,
+        files={},
+        links=plan.links,
+        outputs=list(plan.outputs),
+        data=tuple(plan.data),
+        # Directories come first, because a status names only a few.
+        left_out=tuple(sorted(plan.left_out, key=lambda path: (not path.endswith("/"), path))),
+        is_private=plan.is_private,
+        role="sweep" if is_divided else "job",
+        options=options,
+    )
     with _new_snapshot(root, name, manifest) as directory:
         for path in plan.copies:
             with suppress(FileNotFoundError):  # it has just been removed
@@ -60,8 +75,16 @@ def repeat_snapshot(root: str, name: str, earlier: str, commit: str | None) -> s
 
 
 def is_snapshot(directory: str) -> bool:
-    is_in_place = os.path.dirname(directory).endswith(f"/{RUNS_DIRECTORY}") and not os.path.islink(directory)
+    run = run_directory(directory)
+    inside = os.path.relpath(directory, run)
+    steps = [run, *(f"{run}/{each}" for each in (*parents_of(inside), inside))]
+    is_in_place = os.path.dirname(run).endswith(f"/{RUNS_DIRECTORY}") and not any(map(os.path.islink, steps))
     return is_in_place and os.path.isfile(f"{directory}/{MANIFEST_PATH}")
+
+
+def job_name_of(directory: str) -> str:
+    """Return the name of the job that a snapshot was made for. The date, the time and a random part follow it."""
+    return os.path.basename(run_directory(directory)).rsplit("-", 3)[0]
 
 
 def record_job(directory: str, job_id: str) -> None:
@@ -77,9 +100,9 @@ def recorded_jobs(directory: str) -> list[str]:
 
 
 def remove_snapshot(directory: str) -> None:
-    """Remove a snapshot with its outputs. Links are removed, and never followed."""
+    """Remove a snapshot with its outputs and its tasks' directories. Links are removed, and never followed."""
     assert shutil.rmtree.avoids_symlink_attacks
-    shutil.rmtree(directory)
+    shutil.rmtree(run_directory(directory))
 
 
 def copy_file(source: str, target: str) -> os.stat_result:
@@ -115,22 +138,38 @@ def _new_snapshot(root: str, name: str, manifest: Manifest) -> Iterator[str]:
     os.makedirs(runs, exist_ok=True)
     _ignore_everything_in(runs)
     # A job's name is taken again once the job has ended, so it alone would not say whose directory this is.
-    directory = f"{runs}/{name}-{time.strftime('%Y%m%d-%H%M%S')}-{os.urandom(2).hex()}"
-    os.mkdir(directory)
+    run = f"{runs}/{name}-{time.strftime('%Y%m%d-%H%M%S')}-{os.urandom(2).hex()}"
+    directory = "/".join([run, *_place_in_run(root, manifest)])
+    os.mkdir(run)
     try:
-        for path in manifest.directories:
-            # A private directory stays private.
-            os.mkdir(f"{directory}/{path}", _mode_of(f"{root}/{path}") | stat.S_IRWXU)
-        for path, target in manifest.links.items():
-            os.symlink(target, f"{directory}/{path}")
-        os.makedirs(f"{directory}/{PYTHON_DIRECTORY}")
-        _ignore_everything_in(os.path.dirname(f"{directory}/{PYTHON_DIRECTORY}"))
-        _write(f"{directory}/{PYTHON_DIRECTORY}/sitecustomize.py", hook_source(root, directory))
+        os.makedirs(directory, exist_ok=True)
+        add_structure(root, directory, manifest)
         yield directory
         write_manifest(directory, manifest)
     except BaseException:
-        shutil.rmtree(directory, ignore_errors=True)
+        shutil.rmtree(run, ignore_errors=True)
         raise
+
+
+def _place_in_run(root: str, manifest: Manifest) -> list[str]:
+    """Return the directories that lead from the run directory to the snapshot. A link such as ../data needs one."""
+    depth = max((path.split("/").count("..") for path in manifest.links), default=0)
+    names = root.split("/")[-depth:] if depth else []
+    return [*names[:-1], FROZEN_NAME] if manifest.role == "sweep" else names
+
+
+def add_structure(root: str, directory: str, manifest: Manifest) -> None:
+    """Make the directories, the links and gpulayer's own files."""
+    for path in manifest.directories:
+        # A private directory stays private.
+        os.mkdir(f"{directory}/{path}", _mode_of(f"{root}/{path}") | stat.S_IRWXU)
+    for path, target in manifest.links.items():
+        if path.startswith("../"):
+            os.makedirs(os.path.dirname(os.path.normpath(f"{directory}/{path}")), exist_ok=True)
+        os.symlink(target, f"{directory}/{path}")
+    os.makedirs(f"{directory}/{PYTHON_DIRECTORY}")
+    _ignore_everything_in(os.path.dirname(f"{directory}/{PYTHON_DIRECTORY}"))
+    _write(f"{directory}/{PYTHON_DIRECTORY}/sitecustomize.py", hook_source(root, directory))
 
 
 def _mode_of(directory: str) -> int:

@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import json
 import os
-from typing import NamedTuple
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Literal, NamedTuple
 
+from msgspec import ValidationError, convert
+
+from gpulayer.files.jobs.project import NO_OPTIONS, Sharing
 from gpulayer.model.jobs.code import OWN_DIRECTORY
 
 PYTHON_DIRECTORY = f"{OWN_DIRECTORY}/python"
 MANIFEST_PATH = f"{OWN_DIRECTORY}/snapshot.json"
+# Nothing runs in the snapshot of a private sweep. Each task has a copy of it (task_directories.py).
+Role = Literal["job", "sweep", "task"]
 
 
 class Manifest(NamedTuple):
@@ -27,7 +34,14 @@ class Manifest(NamedTuple):
     """Why the command may use the project's own code nevertheless."""
     data: tuple[str, ...] = ()
     """The copies that are not code, such as weights. A job in the project may write newer ones."""
+    left_out: tuple[str, ...] = ()
+    """What the project had, and the snapshot lacks. A directory ends with a slash."""
     is_private: bool = False
+    role: Role = "job"
+    inherited: Mapping[str, str] = MappingProxyType({})
+    """In a task's directory: the stamp of each output that it has received from earlier jobs."""
+    options: Sharing = NO_OPTIONS
+    """What the options of `run` have declared. A job that repeats or follows this one gets them too."""
 
 
 def stamp_of(found: os.stat_result) -> str:
@@ -47,16 +61,20 @@ def read_manifest(snapshot: str) -> Manifest:
             outputs=list(content["outputs"]),
             way_back=content.get("way_back"),
             data=tuple(content.get("data", ())),
+            left_out=tuple(content.get("left_out", ())),
             is_private=bool(content.get("is_private")),
+            role=content.get("role", "job"),
+            inherited=dict(content.get("inherited", {})),
+            options=convert(content.get("options", ()), Sharing),
         )
-    except (ValueError, LookupError, TypeError):
+    except (ValueError, LookupError, TypeError, ValidationError):
         raise OSError(0, "the file is damaged", path) from None
 
 
 def write_manifest(snapshot: str, manifest: Manifest) -> None:
     path = f"{snapshot}/{MANIFEST_PATH}"
     with open(f"{path}.new", "w") as file:
-        file.write(json.dumps(manifest._asdict()))
+        file.write(json.dumps({**manifest._asdict(), "inherited": dict(manifest.inherited)}))
     os.replace(f"{path}.new", path)
 
 

@@ -2,33 +2,46 @@
 
 They are copied, because a job may overwrite what it reads: three fine-tunings that resume from out/ckpt.pt all save to
 that name. Only what exceeds COPIED_BYTES_MAX is linked.
+
+The tasks of a private sweep have written to separate directories. A path that has different contents in two of them is
+left out, because any choice would pass off one task's file as the sweep's.
 """
 
 from __future__ import annotations
 
+import filecmp
 import os
 import stat
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
-from gpulayer.files.jobs.project import has_output_name
-from gpulayer.files.snapshots.making import copy_file
-from gpulayer.files.snapshots.manifest import Manifest, outdated_data, read_manifest, stamp_of, write_manifest
-from gpulayer.files.snapshots.plan import WEIGHTS_SUFFIXES
+from gpulayer.files.jobs.project import is_output, parents_of
+from gpulayer.files.snapshots.making import copy_file, job_name_of
+from gpulayer.files.snapshots.manifest import (
+    MANIFEST_PATH,
+    Manifest,
+    outdated_data,
+    read_manifest,
+    stamp_of,
+    write_manifest,
+)
+from gpulayer.files.snapshots.plan import LARGE_BYTES, WEIGHTS_SUFFIXES
 from gpulayer.model.jobs.code import OWN_DIRECTORY, Snapshot, is_source
+from gpulayer.model.jobs.snapshot_paths import TASK_PREFIX, frozen_directory
 
 if sys.platform != "win32":
     import fcntl
 
 COPIED_BYTES_MAX = 16 * 2**30
+OUTPUTS_DONE_PATH = f"{OWN_DIRECTORY}/outputs.done"
 # A file server has a clock of its own.
 _CLOCK_SLACK_SECONDS = 300.0
 _NO_OUTPUTS = (".git", OWN_DIRECTORY, "__pycache__")
 
 
-class _Output(NamedTuple):
+class Output(NamedTuple):
     size: int
     path: str
     source: str
@@ -45,6 +58,10 @@ class Taken(NamedTuple):
     """The job's own version of these sources is not the one that the earlier job has overwritten."""
     late: list[str]
     """Something else has written these to the project, after the earlier jobs had ended."""
+    collided: list[str]
+    """Several tasks of an earlier sweep have written these, so the job gets none of them."""
+    sweep: str
+    """The name of that sweep."""
 
 
 def take_outputs(project: str, wanted: Snapshot, awaited_end_utc: float | None = None) -> Taken:
@@ -52,32 +69,81 @@ def take_outputs(project: str, wanted: Snapshot, awaited_end_utc: float | None =
 
     The first task of a sweep does the work, and a retry keeps what its earlier attempt has written.
     """
-    snapshot = wanted.directory
-    own = f"{snapshot}/{OWN_DIRECTORY}"
-    with open(f"{own}/outputs.lock", "wb") as lock:
-        _wait_for_lock(lock.fileno())
-        if os.path.exists(f"{own}/outputs.done"):
-            return Taken([], [], [])
+    snapshot = frozen_directory(wanted.directory) if wanted.has_task_directories else wanted.directory
+    with locked(f"{snapshot}/{OWN_DIRECTORY}/outputs.lock"):
+        if os.path.exists(f"{snapshot}/{OUTPUTS_DONE_PATH}"):
+            return Taken([], [], [], [], "")
         manifest = read_manifest(snapshot)
         latest = {}
         if (since_utc := wanted.project_outputs_since_utc) is not None:
             latest = {output.path: output for output in _outputs_in_project(project, manifest, since_utc)}
-        latest |= {output.path: output for directory in wanted.after for output in _outputs_of(directory)}
+        collided: set[str] = set()
+        sweep = ""
+        for directory in wanted.after:
+            outputs, ambiguous = _outputs_of(directory)
+            latest = {path: output for path, output in (latest | outputs).items() if path not in ambiguous}
+            collided |= ambiguous
+            sweep = job_name_of(directory) if ambiguous else sweep
         own_sources = filter(is_source, latest.keys() & manifest.files.keys())
         own_code = {path for path in own_sources if manifest.files[path] != latest[path].replaced_stamp}
         linked = _place(snapshot, manifest, sorted(latest[path] for path in latest.keys() - own_code))
+        # The project's older weights must not pass for those of the sweep.
+        for path in collided.intersection(manifest.data, manifest.files):
+            del manifest.files[path]
+            with suppress(FileNotFoundError):
+                os.unlink(f"{snapshot}/{path}")
         write_manifest(snapshot, manifest)
-        open(f"{own}/outputs.done", "wb").close()
+        open(f"{snapshot}/{OUTPUTS_DONE_PATH}", "wb").close()
     late = [path for path, output in latest.items() if awaited_end_utc and output.written_at_utc > awaited_end_utc]
-    return Taken(linked, sorted(own_code), sorted(late))
+    return Taken(linked, sorted(own_code), sorted(late), sorted(collided - latest.keys()), sweep)
 
 
-def _wait_for_lock(fd: int) -> None:
-    if sys.platform != "win32":
-        fcntl.flock(fd, fcntl.LOCK_EX)
+@contextmanager
+def locked(path: str) -> Iterator[None]:
+    with open(path, "wb") as lock:
+        if sys.platform != "win32":
+            fcntl.flock(lock.fileno(), fcntl.LOCK_EX)
+        yield
 
 
-def _outputs_of(snapshot: str) -> Iterator[_Output]:
+def _outputs_of(snapshot: str) -> tuple[dict[str, Output], set[str]]:
+    """Return the outputs by their paths, and the paths in which the tasks of a private sweep disagree."""
+    role = read_manifest(snapshot).role
+    if role == "job":
+        return {output.path: output for output in written_in(snapshot)}, set()
+    of_tasks: dict[str, Output] = {}
+    collided = set()
+    for directory in [snapshot] if role == "task" else _task_directories(snapshot):
+        for output in written_in(directory):
+            first = of_tasks.setdefault(output.path, output)
+            if output.path not in collided and not _has_same_content(first, output):
+                collided.add(output.path)
+    # The frozen snapshot has what the sweep itself has received.
+    inherited = {output.path: output for output in written_in(frozen_directory(snapshot))}
+    return inherited | of_tasks, collided
+
+
+def _task_directories(frozen: str) -> list[str]:
+    with os.scandir(os.path.dirname(frozen)) as listing:
+        directories = sorted(each.path for each in listing if each.name.startswith(TASK_PREFIX))
+    return [each for each in directories if os.path.exists(f"{each}/{MANIFEST_PATH}")]
+
+
+def _has_same_content(first: Output, second: Output) -> bool:
+    """Every task may save the same tokenizer, for example. Large files are not read, because they are weights."""
+    if first is second:
+        return True
+    if os.path.islink(first.source) or os.path.islink(second.source):
+        return _target_if_link(first) == _target_if_link(second)
+    return first.size < LARGE_BYTES and filecmp.cmp(first.source, second.source, shallow=False)
+
+
+def _target_if_link(output: Output) -> str | None:
+    return _link_target(output.source, output.path) if os.path.islink(output.source) else None
+
+
+def written_in(snapshot: str) -> Iterator[Output]:
+    """Yield the files and links that are not as they were when the directory was made."""
     manifest = read_manifest(snapshot)
     unvisited = [""]
     while unvisited:
@@ -91,16 +157,16 @@ def _outputs_of(snapshot: str) -> Iterator[_Output]:
             is_new_link = stat.S_ISLNK(found.st_mode) and os.readlink(entry.path) != manifest.links.get(path)
             if stat.S_ISDIR(found.st_mode):
                 unvisited.append(f"{path}/")
-            elif is_new_file or is_new_link:
-                yield _Output(found.st_size, path, entry.path, manifest.files.get(path, ""))
+            elif (is_new_file or is_new_link) and stamp_of(found) != manifest.inherited.get(path):
+                yield Output(found.st_size, path, entry.path, manifest.files.get(path, ""))
 
 
-def _outputs_in_project(project: str, manifest: Manifest, since_utc: float) -> Iterator[_Output]:
+def _outputs_in_project(project: str, manifest: Manifest, since_utc: float) -> Iterator[Output]:
     """Yield newer weights, and the recent files in directories of outputs. Any other change may be the user's edit."""
     for path in outdated_data(manifest, project):
         with suppress(FileNotFoundError):  # the check of the code names a removed one
             found = os.lstat(f"{project}/{path}")
-            yield _Output(found.st_size, path, f"{project}/{path}", written_at_utc=found.st_mtime)
+            yield Output(found.st_size, path, f"{project}/{path}", written_at_utc=found.st_mtime)
     directories = set(manifest.directories)
     unvisited = [("", False)]
     while unvisited:
@@ -110,21 +176,23 @@ def _outputs_in_project(project: str, manifest: Manifest, since_utc: float) -> I
         for entry in entries:
             path = prefix + entry.name
             is_new_weights = path.endswith(WEIGHTS_SUFFIXES) and not (path in manifest.files or path in manifest.links)
+            if manifest.links.get(path) == entry.path:
+                continue  # the job sees the project's own
             if entry.is_dir(follow_symlinks=False):
-                is_output = is_below_output or has_output_name(entry.name, tuple(manifest.outputs))
-                if is_output or path in directories:
-                    unvisited.append((f"{path}/", is_output))
+                is_in_output = is_below_output or is_output(path, manifest.outputs)
+                if is_in_output or path in directories:
+                    unvisited.append((f"{path}/", is_in_output))
             elif (is_below_output or is_new_weights) and (entry.is_file() or entry.is_symlink()):
                 found = entry.stat(follow_symlinks=False)
                 if found.st_mtime > since_utc - _CLOCK_SLACK_SECONDS:
-                    yield _Output(found.st_size, path, entry.path, written_at_utc=found.st_mtime)
+                    yield Output(found.st_size, path, entry.path, written_at_utc=found.st_mtime)
 
 
-def _place(snapshot: str, manifest: Manifest, outputs: Sequence[_Output]) -> list[str]:
+def _place(snapshot: str, manifest: Manifest, outputs: Sequence[Output]) -> list[str]:
     """Place them, smallest first. What they replace leaves the manifest, because it is an output from now on."""
     linked = []
     copied_bytes = 0
-    for size, path, source, *_ in outputs:
+    for size, path, source, _, written_at_utc in outputs:
         _make_parents(snapshot, manifest, path)
         target = f"{snapshot}/{path}"
         if _is_real_directory(target):
@@ -133,9 +201,11 @@ def _place(snapshot: str, manifest: Manifest, outputs: Sequence[_Output]) -> lis
             os.unlink(target)
         manifest.files.pop(path, None)
         copied_bytes += size
+        # Through a link, the job could change the project's file.
+        must_be_copied = manifest.is_private and written_at_utc != 0.0
         if os.path.islink(source):
             os.symlink(_link_target(source, path), target)
-        elif copied_bytes <= COPIED_BYTES_MAX:
+        elif copied_bytes <= COPIED_BYTES_MAX or must_be_copied:
             copy_file(source, target)
         else:
             os.symlink(source, target)
@@ -152,9 +222,7 @@ def _link_target(source: str, path: str) -> str:
 
 def _make_parents(snapshot: str, manifest: Manifest, path: str) -> None:
     """Replace a link among the parents by a directory, so that nothing is written to the project."""
-    parts = path.split("/")
-    for count in range(1, len(parts)):
-        parent = "/".join(parts[:count])
+    for parent in parents_of(path):
         if _is_real_directory(f"{snapshot}/{parent}"):
             continue
         with suppress(FileNotFoundError):

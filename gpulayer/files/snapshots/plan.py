@@ -1,6 +1,7 @@
-"""Decide what a snapshot of a project copies, links and leaves out.
+"""Guess what a snapshot of a project copies, links and leaves out. private_plan.py does it without guesses.
 
 | in the project                                       | in the snapshot    |
+| a declared link                                      | a link             |
 | a file that a bundle would take, and any source file | a copy             |
 | what is ignored, an environment, a very large file   | a link             |
 | an ignored directory with the name of an output      | an empty directory |
@@ -13,14 +14,12 @@ names it.
 from __future__ import annotations
 
 import os
-import re
 import stat
 from collections.abc import Collection
-from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 
-from gpulayer.files.jobs.project import DATABASE_SUFFIXES, has_output_name
+from gpulayer.files.jobs.project import DATABASE_SUFFIXES, is_output, parents_of
 from gpulayer.files.transfers.environments import is_environment
 from gpulayer.files.transfers.git_tree import tracked_paths
 from gpulayer.files.transfers.held_files import STAGING_PREFIX
@@ -35,7 +34,6 @@ COPIED_BYTES_MAX = 2**30
 ENTRIES_MAX = 100_000
 _PACKAGE_ENTRIES_MAX = 1000
 WEIGHTS_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".h5", ".keras")
-_WEIGHTS_DIRECTORY = re.compile(r"(.*/)?([^/]*[-_])?(models?|weights|ckpts?|checkpoints?|saves?|lightning_logs)/")
 # Python would take the bytecode of another version of a file with the same size and second.
 _NEVER_TAKEN = frozenset(
     (
@@ -65,48 +63,65 @@ class Plan:
     left_out: list[str] = field(default_factory=list)
     data: list[str] = field(default_factory=list)
     """The copies that are not code."""
+    is_private: bool = False
+    copied_whole: list[str] = field(default_factory=list)
+    """The outermost paths of the copies that a user may not expect, such as an ignored directory."""
+    too_large: list[str] = field(default_factory=list)
+    """The outputs that the command names, and that are left out nevertheless."""
+    declared_links: list[str] = field(default_factory=list)
+    guessed_links: list[str] = field(default_factory=list)
+    """The part of `shared` that is neither declared nor an environment."""
+
+    def share(self, root: str, path: str, is_directory: bool) -> None:
+        self.links[path] = os.path.normpath(f"{root}/{path}")
+        self.shared.append(marked(path, is_directory))
+
+    def take_link(self, root: str, path: str, target: str) -> None:
+        """A link within the project leads to the snapshot's own copy. Any other keeps its destination."""
+        if target == root or target.startswith(f"{root}/"):
+            self.links[path] = os.path.relpath(target, os.path.dirname(f"{root}/{path}"))
+        else:
+            self.share(root, path, os.path.isdir(target))
+
+    def add_parents(self, path: str) -> None:
+        self.directories += [parent for parent in parents_of(path) if parent not in self.directories]
+
+    def add_declared(self, root: str, links: Collection[str]) -> None:
+        """Add the declared links, after the walk. One may lie in an output, or outside the project."""
+        self.declared_links = [marked(path, os.path.isdir(f"{root}/{path}")) for path in links]
+        for path in links:
+            if not self.links.keys().isdisjoint(parents_of(path)):
+                continue
+            if not path.startswith("../"):
+                self.add_parents(path)
+            self.share(root, path, os.path.isdir(f"{root}/{path}"))
 
 
-def plan_of(root: str, outputs: tuple[str, ...], named: Collection[str], checkpoint: str | None) -> Plan:
-    """`named` are the files of the command line. Raises InvalidRequest and OSError."""
-    planner = _Planner(root, outputs, checkpoint)
+def marked(path: str, is_directory: bool) -> str:
+    return f"{path}/" if is_directory else path
+
+
+def is_never_taken(name: str) -> bool:
+    return name in _NEVER_TAKEN or name.startswith((STAGING_PREFIX, MARKER_PREFIX))
+
+
+def plan_of(
+    root: str, outputs: tuple[str, ...], named: Collection[str], checkpoint: str | None, links: Collection[str] = ()
+) -> Plan:
+    """`named` are the files of the command line, and `links` are declared. Raises InvalidRequest and OSError."""
+    planner = _Planner(root, outputs, checkpoint, links)
     planner.walk()
+    plan = planner.plan
+    plan.add_declared(root, links)
     for path in named:
-        planner.take_named(path)
-    return planner.plan
+        if {path, *parents_of(path)}.isdisjoint(links):
+            planner.take_named(path)
+    undeclared = (path for path in plan.shared if path.removesuffix("/") not in links)
+    plan.guessed_links = [path for path in undeclared if not is_environment(f"{root}/{path}")]
+    return plan
 
 
-def copy_likely_outputs(root: str, plan: Plan, *, is_for_agent: bool) -> None:
-    """Copy the linked weights that a trial may overwrite, such as an ignored best.pt, smallest first.
-
-    An agent gets copies of all small files too, because it does not know which of the person's files matter.
-    """
-    sizes = {}
-    for path in plan.shared:
-        with suppress(OSError):
-            found = os.lstat(f"{root}/{path}")
-            is_likely = path.endswith(WEIGHTS_SUFFIXES) or (is_for_agent and found.st_size < LARGE_BYTES)
-            # A database is shared together with its journal.
-            is_database = path.endswith((*DATABASE_SUFFIXES, "-wal", "-shm", "-journal"))
-            if stat.S_ISREG(found.st_mode) and is_likely and not is_database and os.access(f"{root}/{path}", os.R_OK):
-                sizes[path] = found.st_size
-    left_bytes = COPIED_BYTES_MAX
-    for path in sorted(sizes, key=lambda path: sizes[path]):
-        left_bytes -= sizes[path]
-        if left_bytes >= 0:
-            del plan.links[path]
-            plan.copies.append(path)
-            if not _is_setting(path):
-                plan.data.append(path)
-    plan.shared = [path for path in plan.shared if path.removesuffix("/") in plan.links]
-
-
-def shared_weights(plan: Plan) -> list[str]:
-    """Return the links through which a training might save. Only the user knows whether they are inputs instead."""
-    return sorted(path for path in plan.shared if path.endswith(WEIGHTS_SUFFIXES) or _WEIGHTS_DIRECTORY.fullmatch(path))
-
-
-def _is_setting(path: str) -> bool:
+def is_setting(path: str) -> bool:
     """A person edits these between two submits, so they stay frozen like code."""
     return is_source(path) or path.endswith((".json", ".env")) or os.path.basename(path).startswith(".")
 
@@ -122,11 +137,12 @@ def _is_package_of_code(directory: str) -> bool:
 
 
 class _Planner:
-    def __init__(self, root: str, outputs: tuple[str, ...], checkpoint: str | None) -> None:
+    def __init__(self, root: str, outputs: tuple[str, ...], checkpoint: str | None, links: Collection[str]) -> None:
         self.plan = Plan(outputs)
         self._root = root
         self._outputs = outputs
         self._checkpoint = checkpoint
+        self._links = links
         self._tracked = tracked_paths(root)
         self._copied_bytes = 0
 
@@ -138,16 +154,16 @@ class _Planner:
             with os.scandir(f"{self._root}/{prefix}") as listing:
                 entries = sorted(listing, key=lambda entry: entry.name)
             for entry in entries:
-                if entry.name in _NEVER_TAKEN or entry.name.startswith((STAGING_PREFIX, MARKER_PREFIX)):
-                    continue
                 path = prefix + entry.name
+                if path in self._links or is_never_taken(entry.name):
+                    continue
                 is_directory = entry.is_dir(follow_symlinks=False)
-                marked = f"{entry.path}/" if is_directory else entry.path
-                is_matched = is_below_ignored or is_ignored(marked, rules)
-                is_excluded = is_matched and not is_spared(marked, path in self._tracked, rules)
-                is_output = is_below_output or self._is_output(path, entry, is_excluded)
+                whole_path = marked(entry.path, is_directory)
+                is_matched = is_below_ignored or is_ignored(whole_path, rules)
+                is_excluded = is_matched and not is_spared(whole_path, path in self._tracked, rules)
+                is_in_output = is_below_output or self._is_output(path, entry, is_excluded)
                 is_log = not is_directory and entry.name.endswith(".log")
-                if path == self._checkpoint or (is_excluded and (is_output or is_log)):
+                if path == self._checkpoint or (is_excluded and (is_in_output or is_log)):
                     self._leave_out(path, entry.is_dir())
                     if entry.is_dir() and not is_below_output:
                         self.plan.directories.append(path)  # a program may expect it to exist
@@ -157,9 +173,9 @@ class _Planner:
                     self._share(path, entry.is_dir())
                 elif is_directory:
                     self.plan.directories.append(path)
-                    unvisited.append((f"{path}/", rules, is_matched, is_output))
+                    unvisited.append((f"{path}/", rules, is_matched, is_in_output))
                 else:
-                    self._take_file(path, is_output=is_below_output and path not in self._tracked)
+                    self._take_file(path, is_in_output=is_below_output and path not in self._tracked)
             self._check_size(prefix)
 
     def take_named(self, path: str) -> None:
@@ -167,21 +183,19 @@ class _Planner:
         if path in self.plan.shared and not path.endswith(DATABASE_SUFFIXES):
             self.plan.shared.remove(path)
             del self.plan.links[path]
-            self._take_file(path, is_output=False, is_data=not _is_setting(path))
+            self._take_file(path, is_in_output=False, is_data=not is_setting(path))
             return
         is_left_out = any(path == each or (each.endswith("/") and path.startswith(each)) for each in self.plan.left_out)
         if not is_left_out:
             return
-        parts = path.split("/")
-        parents = ["/".join(parts[:count]) for count in range(1, len(parts))]
-        self.plan.directories += [parent for parent in parents if parent not in self.plan.directories]
+        self.plan.add_parents(path)
         if path in self.plan.left_out:
             self.plan.left_out.remove(path)
         # A small one is copied, because the command may name it in order to overwrite it.
-        self._take_file(path, is_output=False, is_data=not _is_setting(path))
+        self._take_file(path, is_in_output=False, is_data=not is_setting(path))
 
     def _is_output(self, path: str, entry: os.DirEntry[str], is_excluded: bool) -> bool:
-        if not entry.is_dir() or not has_output_name(entry.name, self._outputs):
+        if not entry.is_dir() or not is_output(path, self._outputs):
             return False
         return is_excluded or not os.path.exists(f"{self._root}/{path}/__init__.py")
 
@@ -190,39 +204,30 @@ class _Planner:
             return True
         return is_excluded and not _is_package_of_code(directory)
 
-    def _take_file(self, path: str, *, is_output: bool, is_data: bool = False) -> None:
+    def _take_file(self, path: str, *, is_in_output: bool, is_data: bool = False) -> None:
         whole_path = f"{self._root}/{path}"
         try:
             found = os.lstat(whole_path)
         except FileNotFoundError:
             return  # an editor's temporary file, for example, has just been removed
         if stat.S_ISLNK(found.st_mode):
-            self._take_link(path)
+            target = os.path.join(os.path.dirname(whole_path), os.readlink(whole_path))
+            self.plan.take_link(self._root, path, os.path.normpath(target))
         elif stat.S_ISREG(found.st_mode) and found.st_size < LARGE_BYTES:
             self.plan.copies.append(path)
             self._copied_bytes += found.st_size
             if is_data or path.endswith(WEIGHTS_SUFFIXES):
                 self.plan.data.append(path)
-        elif is_output:
+        elif is_in_output:
             self._leave_out(path, is_directory=False)
         else:
             self._share(path, is_directory=False)
 
-    def _take_link(self, path: str) -> None:
-        """A link within the project leads to the snapshot's own copy. Any other keeps its destination."""
-        directory = os.path.dirname(f"{self._root}/{path}")
-        target = os.path.normpath(os.path.join(directory, os.readlink(f"{self._root}/{path}")))
-        if target == self._root or target.startswith(f"{self._root}/"):
-            self.plan.links[path] = os.path.relpath(target, directory)
-        else:
-            self._share(path, os.path.isdir(target))
-
     def _share(self, path: str, is_directory: bool) -> None:
-        self.plan.links[path] = f"{self._root}/{path}"
-        self.plan.shared.append(f"{path}/" if is_directory else path)
+        self.plan.share(self._root, path, is_directory)
 
     def _leave_out(self, path: str, is_directory: bool) -> None:
-        self.plan.left_out.append(f"{path}/" if is_directory else path)
+        self.plan.left_out.append(marked(path, is_directory))
 
     def _check_size(self, prefix: str) -> None:
         plan = self.plan
@@ -230,5 +235,5 @@ class _Planner:
         if has_too_many or self._copied_bytes > COPIED_BYTES_MAX:
             limit = f"{ENTRIES_MAX} files" if has_too_many else format_bytes(COPIED_BYTES_MAX)
             message = f"a snapshot of {self._root} would copy over {limit}; the limit was reached in {prefix or './'}"
-            hint = "list the directories of your data in .gitignore or .gpulayerignore, so that they are linked"
+            hint = "list the directories of your data under `links` in [tool.gpulayer] of pyproject.toml, or use --link"
             raise InvalidRequest(escaped(message), hint=hint, field="snapshot")

@@ -23,6 +23,11 @@ def tracked_paths(directory: str) -> set[str]:
     return found
 
 
+def is_ignored_by_git(directory: str) -> bool:
+    """A directory that has a tracked file is not."""
+    return _git(directory, "check-ignore", "--quiet", ".") is not None and not tracked_paths(directory)
+
+
 class Indexed(NamedTuple):
     kind: Literal["file", "executable", "link"]
     has_added_returns: bool

@@ -114,7 +114,14 @@ function summary(job, address) {
       "Agent's token": job.agent && h("code", job.agent),
       "GPU-hours": job.ended_at_utc && job.gpu_hours > 0 && number(job.gpu_hours),
       Commit: code?.commit && [h("code", code.commit.slice(0, 12)), code.changes && " with uncommitted changes"],
-      Snapshot: code?.snapshot && h("code", code.snapshot),
+      Snapshot: code?.snapshot && [
+        h("code", code.snapshot),
+        code.task_directories && "; each task works in a copy beside it",
+      ],
+      "Left out": code?.left_out?.length > 0 && [
+        code.left_out.join(", "),
+        code.left_out_count > code.left_out.length && ` and ${code.left_out_count - code.left_out.length} more`,
+      ],
       "Started with": job.engine_builds?.length > 0 && job.engine_builds.map((each) => h("div", each)),
       Submitted: ago(job.submitted_at_utc),
       Ended: job.ended_at_utc && ago(job.ended_at_utc),

@@ -25,6 +25,7 @@ from gpulayer.model.jobs.replica import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.child_env import without_users_modules
 from gpulayer.runtime.process.start.job_warnings import record_warning
+from gpulayer.runtime.process.task_directory import fill_task_directory, in_task_directory
 from gpulayer.runtime.storage.origin_store import ShellState
 
 # The examination has a limit of its own. This one is for a file system that hangs.
@@ -51,6 +52,7 @@ async def prepare_code(
 def with_snapshot_variables(code: Code | None, env: dict[str, str]) -> dict[str, str]:
     if code is None or code.snapshot is None:
         return env
+    env = in_task_directory(code, env)
     hook = f"{code.snapshot.directory}/{PYTHON_DIRECTORY}"
     python_path = os.pathsep.join(filter(None, (hook, env.get("PYTHONPATH"))))
     of_uv = {"UV_NO_SYNC": "1"} if code.snapshot.has_environment else {}
@@ -68,7 +70,9 @@ async def _prepare(
         if problem := result.get("problem"):
             text = escaped(f"cannot copy the outputs of an earlier job: {problem}")
             return Reason(code="inputs_unavailable", text=text, hint="correct that, and run `RERUN`")
-        await _report_outputs(context, Taken(**result), notes)
+        await _report_outputs(context, order, Taken(**result), notes)
+    if failure := await fill_task_directory(context, order, run):
+        return failure
 
     # Without a record, there is nothing to compare with. A snapshot has its manifest in any case.
     if code.basis == "unknown" and code.snapshot is None:
@@ -85,7 +89,7 @@ async def _prepare(
     return None
 
 
-async def _report_outputs(context: AttemptContext, taken: Taken, notes: list[str]) -> None:
+async def _report_outputs(context: AttemptContext, order: Order, taken: Taken, notes: list[str]) -> None:
     if taken.linked:
         notes.append(f"shared with the earlier job, and not copied: {changed_text(taken.linked)}")
     if taken.late:
@@ -94,6 +98,19 @@ async def _report_outputs(context: AttemptContext, taken: Taken, notes: list[str
     if taken.skipped:
         text = f"it keeps its own version of files that an earlier job has written: {changed_text(taken.skipped)}"
         await record_warning(context, "input_changed", text, notes)
+    # A job that names inputs has followed this advice.
+    if taken.collided and not order.spec.inputs:
+        await record_warning(context, "input_changed", _collision_text(order, taken), notes)
+
+
+def _collision_text(order: Order, taken: Taken) -> str:
+    assert order.spec.snapshot is not None
+    first = os.path.relpath(f"{order.spec.snapshot.directory}/{taken.collided[0]}", order.spec.workdir)
+    remedy = escaped(f"--after {taken.sweep}:{first.partition('/')[0]}")
+    return (
+        f"several tasks of {taken.sweep} have written these files, so it gets none of their versions: "
+        f"{changed_text(taken.collided, 4)}; with {remedy}, it gets each task's below $GPULAYER_INPUTS"
+    )
 
 
 async def _check(context: AttemptContext, order: Order, code: Code, shell: ShellState) -> Verdict:

@@ -1,0 +1,57 @@
+"""Plan the snapshot of a job, from its project's settings and the options of `run`. Blocks."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+
+from gpulayer.files.jobs.code_record import named_files
+from gpulayer.files.jobs.project import Project, Sharing, project_of, settings_of
+from gpulayer.files.snapshots.declaration import declared_links, declared_outputs, named_paths
+from gpulayer.files.snapshots.manifest import read_manifest
+from gpulayer.files.snapshots.plan import Plan, plan_of
+from gpulayer.files.snapshots.private_plan import private_plan_of
+from gpulayer.files.snapshots.protection import copy_likely_outputs
+from gpulayer.files.transfers.git_tree import is_ignored_by_git
+from gpulayer.model.jobs.job import JobSpec
+
+# They say where the user is or has been, and not what the command reads.
+_PLACES = ("PWD", "OLDPWD")
+
+
+def planned(
+    spec: JobSpec, variables: Mapping[str, str], checkpoint: str | None, options: Sharing, *, is_for_agent: bool
+) -> tuple[Project, Plan]:
+    """Raises InvalidRequest and OSError."""
+    directory = os.path.realpath(spec.workdir or "")
+    project = project_of(directory)
+    sharing = settings_of(project, directory).with_options(options)
+
+    def plan_in(root: str) -> Plan:
+        saves = None if checkpoint is None else os.path.relpath(os.path.join(directory, checkpoint), root)
+        outputs = declared_outputs(root, sharing.outputs)
+        links = declared_links(root, sharing.links)
+        if sharing.is_private:
+            values = [value for name, value in (*variables.items(), *spec.env) if name not in _PLACES]
+            words = [*spec.argv, *(value for value in values if value.startswith(f"{root}/"))]
+            return private_plan_of(root, outputs, named_paths(words, directory, root), saves, links)
+        plan = plan_of(root, outputs, named_files(spec.argv, directory, root), saves, links)
+        copy_likely_outputs(root, plan, is_for_agent=is_for_agent)
+        return plan
+
+    if not (sharing.is_private and directory != project.root and is_ignored_by_git(directory)):
+        plan = plan_in(project.root)
+        copied_directories = set(plan.directories) - {each.rstrip("/") for each in plan.left_out}
+        if directory == project.root or os.path.relpath(directory, project.root) in copied_directories:
+            return project, plan
+    # The repository ignores this directory, as a home directory in Git ignores most. A link to it would freeze nothing.
+    return Project(directory, is_git=False), plan_in(directory)
+
+
+def options_of(snapshot: str | None, *, is_private: bool) -> Sharing:
+    """Return the options that an earlier job's snapshot was made with. It stays private even if it is gone."""
+    if snapshot is not None:
+        with suppress(OSError):
+            return read_manifest(snapshot).options
+    return Sharing(is_private)

@@ -1,0 +1,217 @@
+"""Decide what a private snapshot has. The project's declaration decides that, and no name or size does.
+
+| in the project                                          | in the snapshot    |
+| a declared link, also inside an output; an environment  | a link             |
+| a file that Git tracks                                  | a copy             |
+| a part of an output that the command names              | a copy, if it fits |
+| the rest of an output                                   | nothing            |
+| a cache, such as __pycache__                            | nothing            |
+| anything else                                           | a copy             |
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Collection, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+from gpulayer.files.jobs.project import is_output, parents_of
+from gpulayer.files.snapshots.plan import (
+    COPIED_BYTES_MAX,
+    ENTRIES_MAX,
+    WEIGHTS_SUFFIXES,
+    Plan,
+    is_never_taken,
+    is_setting,
+    marked,
+)
+from gpulayer.files.snapshots.whole_copy import whole_copy
+from gpulayer.files.transfers.environments import is_environment
+from gpulayer.files.transfers.git_tree import tracked_paths
+from gpulayer.files.transfers.ignore_rules import Rules, is_ignored, is_spared, rules_in
+from gpulayer.model.errors import InvalidRequest, escaped
+from gpulayer.model.units import format_bytes
+
+NAMED_BYTES_MAX = 16 * 2**30
+_LARGEST_SHOWN_MAX = 5
+
+
+def private_plan_of(
+    root: str, outputs: tuple[str, ...], named: Sequence[str], checkpoint: str | None, links: Collection[str]
+) -> Plan:
+    """`named` are the files and directories of the command line. Raises InvalidRequest and OSError."""
+    planner = _Planner(root, outputs, checkpoint, links)
+    planner.walk()
+    planner.plan.add_declared(root, links)
+    planner.take_named(named)
+    return planner.plan
+
+
+class _Directory(NamedTuple):
+    """What a directory hands down to its entries."""
+
+    prefix: str
+    rules: list[Rules]
+    is_ignored: bool = False
+    is_in_output: bool = False
+    untracked_top: str | None = None
+    """The outermost directory above the entries that has no tracked file."""
+    is_announced: bool = False
+    """It lies in a directory of `Plan.copied_whole`."""
+
+
+class _Planner:
+    def __init__(self, root: str, outputs: tuple[str, ...], checkpoint: str | None, links: Collection[str]) -> None:
+        self.plan = Plan(outputs, is_private=True)
+        self._root = root
+        self._checkpoint = checkpoint
+        self._links = links
+        self._tracked = tracked_paths(root)
+        # Only a pattern such as *.pth matches files, so that out* leaves outline.md alone.
+        self._file_patterns = [each for each in outputs if "." in os.path.basename(each)]
+        self._sizes = Counter[str]()
+        self._counts = Counter[str]()
+        self._entry_count = 0
+
+    def walk(self) -> None:
+        unvisited = [_Directory("", [])]
+        while unvisited:
+            directory = unvisited.pop()
+            whole_path = f"{self._root}/{directory.prefix}"
+            directory = directory._replace(rules=directory.rules + rules_in(whole_path))
+            with os.scandir(whole_path) as listing:
+                entries = sorted(islice(listing, ENTRIES_MAX + 1), key=lambda entry: entry.name)
+            for entry in entries:
+                if (below := self._take(directory, entry)) is not None:
+                    unvisited.append(below)
+            if self._entry_count > ENTRIES_MAX or len(entries) > ENTRIES_MAX:
+                raise self._too_many()
+        if self._sizes.total() > COPIED_BYTES_MAX:
+            raise self._too_large()
+
+    def take_named(self, named: Sequence[str]) -> None:
+        """Copy what the command names of an output, outermost first. A part of it would be of no use to a resume."""
+        plan = self.plan
+        left_bytes = NAMED_BYTES_MAX
+        left_entries = ENTRIES_MAX
+        for path in sorted(named, key=lambda path: path.count("/")):
+            if not self._lacks_part_of(path):
+                continue
+            skipped = {*plan.copies, *plan.links, *filter(None, [self._checkpoint])}
+            copy = whole_copy(self._root, path, left_bytes, left_entries, skipped)
+            if copy is None:
+                plan.too_large.append(marked(path, os.path.isdir(f"{self._root}/{path}")))
+                continue
+            left_bytes -= copy.size_bytes
+            left_entries -= copy.entry_count
+            copy.add_to(plan, self._root)
+            plan.left_out = [each for each in plan.left_out if not f"{each}/".startswith(f"{path}/")]
+
+    def _lacks_part_of(self, path: str) -> bool:
+        plan = self.plan
+        lineage = [*parents_of(path), path]
+        # The job's own saves begin anew, although the command has to name their directory.
+        if path == self._checkpoint or any(each in plan.links for each in lineage):
+            return False
+        if any(each.removesuffix("/") in lineage for each in plan.copied_whole):
+            return False
+        left_out = [each.removesuffix("/") for each in plan.left_out]
+        is_in_output = any(is_output(each, plan.outputs) for each in lineage)
+        has_left_out_part = is_in_output and any(each.startswith(f"{path}/") for each in left_out)
+        return has_left_out_part or any(each in lineage for each in left_out)
+
+    def _take(self, directory: _Directory, entry: os.DirEntry[str]) -> _Directory | None:
+        """Return the entry if it is a directory that has to be visited."""
+        path = directory.prefix + entry.name
+        if path in self._links or is_never_taken(entry.name):
+            return None
+        is_directory = entry.is_dir(follow_symlinks=False)
+        is_tracked = path in self._tracked
+        is_in_output = directory.is_in_output or self._is_output(path, entry)
+        if is_directory and is_environment(entry.path):
+            self.plan.share(self._root, path, is_directory=True)
+        elif is_in_output and not is_tracked:
+            self._empty(path, entry, is_top=not directory.is_in_output)
+        elif entry.is_symlink():
+            self._entry_count += 1
+            self.plan.take_link(self._root, path, _destination_of(entry.path, self._root))
+        elif not _can_be_copied(entry):
+            self.plan.left_out.append(marked(path, is_directory))
+        else:
+            return self._copy(directory._replace(is_in_output=is_in_output), path, entry)
+        return None
+
+    def _is_output(self, path: str, entry: os.DirEntry[str]) -> bool:
+        return path == self._checkpoint or is_output(path, self.plan.outputs if entry.is_dir() else self._file_patterns)
+
+    def _empty(self, path: str, entry: os.DirEntry[str], *, is_top: bool) -> None:
+        if entry.is_dir() and is_top:
+            self.plan.directories.append(path)  # a program may expect it to exist
+        if not _is_empty_directory(entry):
+            self.plan.left_out.append(marked(path, entry.is_dir()))
+
+    def _copy(self, directory: _Directory, path: str, entry: os.DirEntry[str]) -> _Directory | None:
+        is_directory = entry.is_dir()
+        is_tracked = path in self._tracked
+        whole_path = marked(entry.path, is_directory)
+        is_matched = directory.is_ignored or is_ignored(whole_path, directory.rules)
+        is_excluded = is_matched and not is_spared(whole_path, is_tracked, directory.rules)
+        if is_excluded and not directory.is_announced:
+            self.plan.copied_whole.append(marked(path, is_directory))
+        untracked_top = directory.untracked_top or (None if is_tracked else marked(path, is_directory))
+        # An error names this, as the path that the user would put into a list.
+        group = untracked_top or marked(path.partition("/")[0], is_directory or "/" in path)
+        self._entry_count += 1
+        self._counts[group] += 1
+        if is_directory:
+            self.plan.directories.append(path)
+            is_announced = directory.is_announced or is_excluded
+            return _Directory(
+                f"{path}/", directory.rules, is_matched, directory.is_in_output, untracked_top, is_announced
+            )
+        try:
+            self._sizes[group] += entry.stat().st_size
+        except FileNotFoundError:
+            return None  # an editor's temporary file, for example, has just been removed
+        self.plan.copies.append(path)
+        if path.endswith(WEIGHTS_SUFFIXES) or (is_excluded and not is_setting(path)):
+            self.plan.data.append(path)
+        return None
+
+    def _too_many(self) -> InvalidRequest:
+        largest = [f"{path} ({count} or more)" for path, count in self._counts.most_common(_LARGEST_SHOWN_MAX)]
+        return self._refusal(f"{ENTRIES_MAX} files", largest)
+
+    def _too_large(self) -> InvalidRequest:
+        largest = [f"{path} ({format_bytes(size)})" for path, size in self._sizes.most_common(_LARGEST_SHOWN_MAX)]
+        return self._refusal(format_bytes(COPIED_BYTES_MAX), largest)
+
+    def _refusal(self, limit: str, largest: Sequence[str]) -> InvalidRequest:
+        message = f"a private snapshot of {self._root} would copy over {limit}; the largest are {', '.join(largest)}"
+        hint = (
+            "in [tool.gpulayer] of pyproject.toml, list inputs under `links` and earlier results under `outputs`; "
+            "or use --link and --outputs"
+        )
+        return InvalidRequest(escaped(message), hint=hint, field="private")
+
+
+def _destination_of(link: str, root: str) -> str:
+    """A link that reaches the project by another path must lead to the copy too."""
+    target = os.path.normpath(os.path.join(os.path.dirname(link), os.readlink(link)))
+    return target if f"{target}/".startswith(f"{root}/") else os.path.realpath(link)
+
+
+def _can_be_copied(entry: os.DirEntry[str]) -> bool:
+    if entry.is_dir():
+        return os.access(entry.path, os.R_OK | os.X_OK)
+    return entry.is_file() and os.access(entry.path, os.R_OK)
+
+
+def _is_empty_directory(entry: os.DirEntry[str]) -> bool:
+    try:
+        with os.scandir(entry.path) as listing:
+            return next(listing, None) is None
+    except OSError:
+        return False

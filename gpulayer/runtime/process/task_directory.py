@@ -1,0 +1,51 @@
+"""Fill the directory of a private sweep's task before it starts, and thin it out when it has ended."""
+
+from __future__ import annotations
+
+from gpulayer.core.replica.messages import Order, StartDelayed
+from gpulayer.files.snapshots.task_directories import TaskDirectory, fill, remove_unchanged
+from gpulayer.model.errors import escaped
+from gpulayer.model.jobs.code import Code
+from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.jobs.snapshot_paths import frozen_directory
+from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.end.ended import Ended, Finding
+from gpulayer.runtime.process.job_account import call_as_job
+
+
+async def fill_task_directory(context: AttemptContext, order: Order, run: int) -> Reason | None:
+    """Return why the run cannot start, or None."""
+    if (task := _directory_of(order)) is None:
+        return None
+    context.emit(StartDelayed(run=run, reason=Reason(code="fetching", text="copying the snapshot for this task")))
+    try:
+        await call_as_job(fill, task, context.directory, has_account=context.runs_as.account is not None)
+    except OSError as error:
+        where = f" ({error.filename})" if error.filename else ""
+        text = escaped(f"cannot copy the snapshot for this task: {error.strerror}{where}")
+        return Reason(code="inputs_unavailable", text=text, hint="correct that, and run `RERUN`")
+    finally:
+        context.emit(StartDelayed(run=run, reason=None))
+    return None
+
+
+async def thin_task_directory(ended: Ended) -> list[Finding]:
+    if (task := _directory_of(ended.order)) is not None:
+        await call_as_job(remove_unchanged, task, ended.sandbox, has_account=ended.has_account)
+    return []
+
+
+def in_task_directory(code: Code, variables: dict[str, str]) -> dict[str, str]:
+    """All tasks have the same stored variables, which lead into the frozen snapshot."""
+    if code.snapshot is None or not code.snapshot.has_task_directories:
+        return variables
+    directory = code.snapshot.directory
+    return {name: value.replace(frozen_directory(directory), directory) for name, value in variables.items()}
+
+
+def _directory_of(order: Order) -> TaskDirectory | None:
+    code = order.spec.code
+    if code is None or code.snapshot is None or not code.snapshot.has_task_directories:
+        return None
+    attempt = str(order.assignment.id)
+    return TaskDirectory(directory=code.snapshot.directory, project=code.project, commit=code.commit, attempt=attempt)

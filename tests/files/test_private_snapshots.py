@@ -1,0 +1,160 @@
+"""What a snapshot has if its project declares it."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+import gpulayer as gl
+from gpulayer.client.run_code import in_snapshot
+from gpulayer.files.snapshots import private_plan
+from gpulayer.files.snapshots.outputs import take_outputs
+from gpulayer.files.snapshots.task_directories import TaskDirectory, fill, remove_unchanged
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.jobs.code import Snapshot
+from gpulayer.model.jobs.snapshot_paths import task_directory
+from tests.integration.run.repository import commit, write
+
+
+def snapshot_of(root, settings, *argv, checkpoint=None, is_for_agent=False, **options):
+    write(root, {"pyproject.toml": f"[tool.gpulayer]\n{settings}\n"})
+    spec = gl.batch(argv or ["true"], name="train", workdir=str(root), **options).spec
+    prepared = in_snapshot(spec, os.environ, checkpoint, is_for_agent=is_for_agent)
+    return Path(prepared.record.code.snapshot.directory), prepared
+
+
+def content_of(snapshot):
+    """Return the copies, and the links with an arrow."""
+    found = []
+    for parent, directories, files in os.walk(snapshot):
+        directories[:] = [name for name in directories if not name.startswith(".g")]
+        for path in (Path(parent, name) for name in (*directories, *files)):
+            name = str(path.relative_to(snapshot))
+            if path.is_symlink():
+                found.append(f"{name} ->")
+            elif path.is_file() and not name.startswith((".g", "pyproject")):
+                found.append(name)
+    return sorted(found)
+
+
+def test_a_link_wins_over_an_output_and_a_tracked_file_is_never_emptied(tmp_path):
+    commit(tmp_path, {"checkpoints/README": "", "data/prepare.py": "", ".gitignore": "*.db\n*.log\nwandb\n"})
+    others = ("checkpoints/base/w", "checkpoints/mine/w", "env/pyvenv.cfg", "__pycache__/a.pyc", "a.log", "study.db")
+    write(tmp_path, dict.fromkeys((*others, "wandb/x", "outline.md", "a/out1/x", "a/runs/x", "runs/x", "b.pth"), ""))
+    os.mkfifo(tmp_path / "pipe")
+    settings = 'private = true\nlinks = ["data", "checkpoints/base", "cache/"]\n'
+    snapshot, prepared = snapshot_of(tmp_path, settings + 'outputs = ["checkpoints", "out*", "/runs", "*.pth"]')
+    copies = ["a.log", "a/runs/x", "checkpoints/README", "outline.md", "study.db", "wandb/x"]
+    assert content_of(snapshot) == sorted([*copies, "cache ->", "checkpoints/base ->", "data ->", "env ->"])
+    assert prepared.notes[2] == "  copied as they are now: a.log, study.db, wandb/"
+    assert (tmp_path / "cache").is_dir()
+
+
+def test_links_alone_only_add_to_the_guesses(tmp_path):
+    commit(tmp_path, {".gitignore": "checkpoints\ndata\n*.pt\n"})
+    write(tmp_path, dict.fromkeys(("checkpoints/base/w", "checkpoints/mine/w", "data/x", "a.pt", "b.pt"), ""))
+    snapshot, _ = snapshot_of(tmp_path, 'links = ["checkpoints/base", "data/x", "a.*"]', "cat", "a.pt")
+    assert content_of(snapshot) == ["a.pt ->", "b.pt", "checkpoints/base ->", "data ->"]
+
+
+def test_a_named_output_is_copied_whole_or_not_at_all(tmp_path, monkeypatch):
+    monkeypatch.setattr(private_plan, "NAMED_BYTES_MAX", 10)
+    write(tmp_path, {"out/a/1.pt": "123", "out/a/base/w": "", "out/b/2.pt": "123", "out/b/3.pt": "", "saves/1": ""})
+    write(tmp_path, {"out/c/small": "1", "out/c/large": "x" * 10})
+    (tmp_path / "out/b/last.pt").symlink_to(tmp_path / "out/b/2.pt")
+    settings = 'private = true\noutputs = ["out"]\nlinks = ["out/a/base"]'
+    words = ("--from=out/a/", f"{tmp_path}/out/b/last.pt", "out/c", "saves")
+    snapshot, prepared = snapshot_of(tmp_path, settings, "true", *words, checkpoint="saves")
+    assert content_of(snapshot) == ["out/a/1.pt", "out/a/base ->", "out/b/2.pt", "out/b/last.pt"]
+    assert any(note.startswith("warning: the job lacks out/c/") for note in prepared.notes)
+
+
+def test_no_path_of_the_command_leads_to_a_private_file(tmp_path):
+    root = tmp_path / "my project"
+    write(root, {"data/x": "", "a": ""})
+    (tmp_path / "alias").symlink_to(root)
+    (root / "through").symlink_to(tmp_path / "alias/a")
+    kept = (f"{root}/data/new", f"{root}/.gpulayer/runs/x/out", f"{root}-2/x")
+    words = (f"--out={root}/new/", f"{tmp_path}/alias/a")
+    snapshot, prepared = snapshot_of(root, 'private = true\nlinks = ["data"]', *kept, *words, env={"OUT": f"{root}/o"})
+    assert prepared.spec.argv == (*kept, f"--out={snapshot}/new/", f"{snapshot}/a")
+    assert (prepared.spec.env, (snapshot / "through").resolve()) == ((("OUT", f"{snapshot}/o"),), snapshot / "a")
+
+
+@pytest.mark.parametrize(
+    ("settings", "said"),
+    [
+        ("", "would copy over 10 B; the largest are data/train/ (20 B), "),
+        ('links = ["dat"]', "the link dat does not exist"),
+        ('links = [".."]', "would share the whole project"),
+        ('links = [".git"]', "cannot be a link"),
+        ('links = [""]', "is not a path"),
+        ('links = "data"', "must be a list of strings"),
+    ],
+)
+def test_a_declaration_that_cannot_work_is_refused_with_its_cause(tmp_path, monkeypatch, settings, said):
+    monkeypatch.setattr(private_plan, "COPIED_BYTES_MAX", 10)
+    commit(tmp_path, {"data/README": ""})
+    write(tmp_path, {"data/train/1": "x" * 20})
+    with pytest.raises(InvalidRequest) as refused:
+        snapshot_of(tmp_path, f"private = true\n{settings}")
+    assert said in refused.value.message.replace("pyproject.toml (32 B), ", "") + ", "
+    assert not (tmp_path / ".gpulayer").exists()
+
+
+def test_an_agent_gets_a_copy_of_a_directory_of_weights(tmp_path):
+    commit(tmp_path, {".gitignore": "models\nsaves\nweights\ndata\n"})
+    write(tmp_path, dict.fromkeys(("models/a/w", "saves/w", "data/x", "weights/w"), ""))
+    os.truncate(tmp_path / "saves/w", 2**30 + 1)
+    snapshot, _ = snapshot_of(tmp_path, 'links = ["weights"]', is_for_agent=True)
+    assert content_of(snapshot) == ["data ->", "models/a/w", "saves ->", "weights ->"]
+
+
+def task_of(root, frozen, index, attempt="1"):
+    directory = task_directory(str(frozen), index)
+    return TaskDirectory(directory=directory, project=str(root), commit=None, attempt=attempt)
+
+
+def test_only_unchanged_copies_are_removed_and_only_by_the_latest_attempt(tmp_path):
+    write(tmp_path, dict.fromkeys(("a/same", "edited", "needed", "swapped/x", "deleted"), "old"))
+    frozen, _ = snapshot_of(tmp_path, "private = true", completions=2)
+    first = task_of(tmp_path, frozen, 0)
+    fill(first)
+    directory = Path(first.directory)
+    write(directory, {"edited": "new"})
+    (directory / "best").symlink_to("needed")
+    (directory / "deleted").unlink()
+    (directory / "swapped").rename(directory / "aside")
+    (directory / "swapped").symlink_to(tmp_path / "swapped")
+    everything = content_of(directory)
+
+    second = task_of(tmp_path, frozen, 0, attempt="2")
+    fill(second)
+    remove_unchanged(first)
+    assert content_of(directory) == everything
+    remove_unchanged(second)
+    assert content_of(directory) == ["aside/x", "best ->", "edited", "needed", "swapped ->"]
+    assert (tmp_path / "swapped/x").read_text() == "old"
+    fill(task_of(tmp_path, frozen, 0, attempt="3"))
+    assert content_of(directory) == everything
+
+
+def test_outputs_pass_through_a_sweep_and_only_different_files_collide(tmp_path):
+    first, _ = snapshot_of(tmp_path, "private = true")
+    write(first, {"out/base": "base"})
+    frozen, _ = snapshot_of(tmp_path, "private = true", completions=2)
+    for index in range(2):
+        task = task_of(tmp_path, frozen, index)
+        take_outputs(str(tmp_path), Snapshot(directory=task.directory, after=(str(first),), has_task_directories=True))
+        fill(task)
+        assert Path(task.directory, "out/base").read_text() == "base"
+        write(Path(task.directory), {"out/vocabulary": "same", "out/model": str(index), f"out/{index}": ""})
+        remove_unchanged(task)
+        assert "out/base" not in content_of(task.directory)
+
+    last, _ = snapshot_of(tmp_path, "private = true")
+    taken = take_outputs(str(tmp_path), Snapshot(directory=str(last), after=(str(frozen),)))
+    assert (taken.collided, content_of(last)) == (["out/model"], ["out/0", "out/1", "out/base", "out/vocabulary"])
+    last, _ = snapshot_of(tmp_path, "private = true")
+    take_outputs(str(tmp_path), Snapshot(directory=str(last), after=(task.directory,)))
+    assert content_of(last) == ["out/1", "out/base", "out/model", "out/vocabulary"]

@@ -1,0 +1,116 @@
+"""A project declares what its jobs share, and each task of its sweeps works in a directory of its own."""
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from tests.integration.run.repository import PYTHON, commit, ended, write
+
+pytestmark = pytest.mark.shared_daemon
+
+SETTINGS = '[tool.gpulayer]\nprivate = true\nlinks = ["data"]\noutputs = ["out*"]\n'
+TRAIN = """\
+import os, sys
+task = os.environ["GPULAYER_INDEX"]
+earlier = open("best.bin").read()
+for path in ("best.bin", "out/model.pt", f"out/{task}.json", sys.argv[1], os.environ["LOG"]):
+    with open(path, "w") as file:
+        file.write(f"{earlier} {open('data/rows').read()} {task}")
+"""
+
+
+def files_in(directory):
+    found = (path for path in Path(directory).rglob("*") if path.is_file() and not path.is_symlink())
+    return sorted(name for path in found if not (name := str(path.relative_to(directory))).startswith(".g"))
+
+
+def test_each_task_of_a_private_sweep_has_its_own_files(project):
+    root = project.directory
+    commit(root, {"pyproject.toml": SETTINGS, "train.py": TRAIN, ".gitignore": "*.bin\ndata/\nout/\n"})
+    write(root, {"data/rows": "rows", "best.bin": "old", "out/model.pt": "old"})
+    before = files_in(root)
+    command = ("--name", "grid", "--completions", "3", PYTHON, "train.py", f"{root}/scores")
+    code, output, errors = project.run("--detach", *command, env={"LOG": f"{root}/log"})
+    assert code == 0, errors
+    assert (
+        "also for writing: data/\n  copied as they are now: best.bin\n  left out as earlier outputs: out/\n" in errors
+    )
+    grid = output.decode().strip()
+    status, said = ended(project, grid)
+    assert (status["warnings"], said) == ([], "")
+    assert (files_in(root), (root / "best.bin").read_text()) == (before, "old")
+
+    assert project.cli("job", "cp", "grid.1:out/model.pt", "-")[1] == b"old rows 1"
+    collected = root.parent / "collected"
+    assert project.cli("job", "cp", "grid.*:best.bin", str(collected))[0] == 0
+    assert [(collected / f"{task}/best.bin").read_text()[-1] for task in range(3)] == ["0", "1", "2"]
+    task = Path(status["workdir"]).with_name("task-2")
+    assert files_in(task) == ["best.bin", "log", "out/2.json", "out/model.pt", "scores"]
+    assert (
+        "task-0 for task 0, and so on\nleft out of its snapshot: out/\n"
+        in project.cli("job", "status", grid)[1].decode()
+    )
+
+    code, output, errors = project.run("--after", "grid", "ls", "out")
+    assert (code, output.split()) == (0, [b"0.json", b"1.json", b"2.json"])
+    assert "several tasks of grid have written these files" in errors
+    assert "with --after grid:" in errors
+    code, output, errors = project.run("--after", "grid:out", "sh", "-c", "cat $GPULAYER_INPUTS/grid/1/out/model.pt")
+    assert (code, output, "warning" in errors) == (0, b"old rows 1", False)
+
+
+def test_options_declare_the_same_and_hold_for_followers_and_reruns(project):
+    root = project.directory / "repository"
+    commit(root, {".gitignore": "saves/\n"})
+    write(root, {"saves/adapter": "old", "../sets/a": "A"})
+    script = "cat ../sets/a saves/adapter; echo -n new > saves/adapter"
+    options = ("--workdir", str(root), "--private-copy", "--link", "../sets", "--outputs", "logs")
+    first = project.queue(*options, "sh", "-c", script)
+    snapshot = ended(project, first)[0]["workdir"]
+    assert project.run("--workdir", str(root), "--after", first, "sh", "-c", script)[:2] == (0, b"Anew")
+    assert project.cli("job", "rerun", first)[:2] == (0, b"Aold")
+    assert project.cli("job", "rerun", "--current-code", first)[:2] == (0, b"Aold")
+    assert (root / "saves/adapter").read_text() == "old"
+
+    listed = json.loads(project.cli("job", "list", "--all", "--json")[1])
+    assert len(os.listdir(root / ".gpulayer/runs")) == 6
+    own = [job["id"] for job in listed if str(root) in project.cli("job", "status", job["id"])[1].decode()]
+    assert project.cli("job", "prune", "--free", *own)[0] == 0
+    assert sorted(os.listdir(root / ".gpulayer/runs")) == [".gitignore", ".gpulayerignore"]
+    assert (os.path.exists(snapshot), (root / "../sets/a").read_text()) == (False, "A")
+
+
+def test_a_guessed_snapshot_prints_a_declaration_that_works(project):
+    root = project.directory
+    commit(root, {".gitignore": "checkpoints/\nmodels/\n"})
+    write(root, {"checkpoints/base/w": "base", "models/m": "old"})
+    script = "echo new > models/m; cat checkpoints/*/w"
+    code, _, errors = project.run("--snapshot", "--name", "cat", "sh", "-c", "cat checkpoints/*/w")
+    assert code == 1
+    printed = [line.strip() for line in errors.splitlines() if line.startswith("    ")]
+    assert printed == [
+        "[tool.gpulayer]",
+        "private = true",
+        '# links = ["models/"]  # shared, also for writing',
+        '# outputs = ["checkpoints/", "models/"]  # empty in each job',
+    ]
+    failed = json.loads(project.cli("job", "status", "--json", "cat")[1])
+    assert "`links` in [tool.gpulayer]" in failed["reason"]["hint"]
+
+    write(root, {"pyproject.toml": "\n".join(printed)})
+    assert project.run("sh", "-c", script)[:2] == (0, b"base")
+    assert (root / "models/m").read_text() == "old"
+    code, _, errors = project.run("--no-snapshot", "--link", "models", "true")
+    assert (code, "the job is to have none" in errors) == (125, True)
+
+
+def test_a_retry_of_a_task_finds_its_code_and_what_it_has_written(project):
+    commit(project.directory, {"pyproject.toml": "[tool.gpulayer]\nprivate = true\n", "src/code": "frozen "})
+    script = "echo -n x >> tries; cat src/code tries; git status --short src; [ $(cat tries) = xx ]"
+    job = project.queue("--completions", "1", "sh", "-c", script)
+    assert project.cli("job", "wait", job)[0] == 1
+    again = project.cli("job", "rerun", "--failed", "--detach", job)[1].decode().strip()
+    assert ended(project, again)[0]["warnings"] == []
+    assert project.cli("job", "logs", f"{again}.0")[1].splitlines()[1:-1] == [b"frozen xx"]
