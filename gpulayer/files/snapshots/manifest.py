@@ -15,6 +15,7 @@ from gpulayer.model.jobs.code import OWN_DIRECTORY
 
 PYTHON_DIRECTORY = f"{OWN_DIRECTORY}/python"
 MANIFEST_PATH = f"{OWN_DIRECTORY}/snapshot.json"
+REMOVED_PATH = f"{OWN_DIRECTORY}/removed.json"
 # Nothing runs in the snapshot of a private sweep. Each task has a copy of it (task_directories.py).
 Role = Literal["job", "sweep", "task"]
 
@@ -82,6 +83,18 @@ def edited_files(snapshot: str, within: str | None = None) -> list[str]:
     """Return the files that have been changed or removed, in the snapshot or `within` its project. Raises OSError."""
     files = read_manifest(snapshot).files
     return [path for path, stamp in files.items() if _stamp_at(f"{within or snapshot}/{path}") != stamp]
+
+
+def removed_files(directory: str) -> list[str]:
+    """Return the files that a task's directory has had, and that only the frozen snapshot still has. Raises OSError."""
+    try:
+        with open(f"{directory}/{REMOVED_PATH}", "rb") as file:
+            listed = [str(path) for path in json.load(file)]
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    except (ValueError, TypeError):
+        raise OSError(0, "the file is damaged", f"{directory}/{REMOVED_PATH}") from None
+    return [path for path in listed if not os.path.lexists(f"{directory}/{path}")]
 
 
 def outdated_data(manifest: Manifest, project: str) -> list[str]:

@@ -1,7 +1,9 @@
 """Give each task of a private sweep its own copy of the frozen snapshot, while the task needs one.
 
 A sweep of 1,000 tasks must not leave 1,000 copies of its project. So when a task has ended, the copies that it has not
-changed are removed, and listed. A retry gets them back. Each function raises OSError.
+changed are removed, and listed. A retry gets them back, and so does a reader (task_frames.py).
+
+Each function raises OSError.
 """
 
 from __future__ import annotations
@@ -17,12 +19,19 @@ from msgspec import Struct
 from gpulayer.files.jobs.project import parents_of
 from gpulayer.files.snapshots.git_directory import add_git_directory
 from gpulayer.files.snapshots.making import add_structure, copy_file
-from gpulayer.files.snapshots.manifest import MANIFEST_PATH, Manifest, read_manifest, stamp_of, write_manifest
+from gpulayer.files.snapshots.manifest import (
+    MANIFEST_PATH,
+    REMOVED_PATH,
+    Manifest,
+    read_manifest,
+    removed_files,
+    stamp_of,
+    write_manifest,
+)
 from gpulayer.files.snapshots.outputs import OUTPUTS_DONE_PATH, locked, written_in
 from gpulayer.model.jobs.code import OWN_DIRECTORY
 from gpulayer.model.jobs.snapshot_paths import frozen_directory
 
-_REMOVED_PATH = f"{OWN_DIRECTORY}/removed.json"
 _USER_PATH = f"{OWN_DIRECTORY}/attempt"
 
 
@@ -65,18 +74,6 @@ def remove_unchanged(task: TaskDirectory) -> None:
         for path in sorted({parent for each in unchanged for parent in parents_of(each)}, reverse=True):
             with suppress(OSError):  # it has something else too
                 os.rmdir(f"{directory}/{path}")
-
-
-def removed_files(directory: str) -> list[str]:
-    """Return the files that the directory has had, and that are now only in the frozen snapshot."""
-    try:
-        with open(f"{directory}/{_REMOVED_PATH}", "rb") as file:
-            listed = [str(path) for path in json.load(file)]
-    except (FileNotFoundError, NotADirectoryError):
-        return []
-    except (ValueError, TypeError):
-        raise OSError(0, "the file is damaged", f"{directory}/{_REMOVED_PATH}") from None
-    return [path for path in listed if not os.path.lexists(f"{directory}/{path}")]
 
 
 @contextmanager
@@ -140,7 +137,7 @@ def _restore(task: TaskDirectory) -> None:
         shutil.rmtree(f"{directory}/{OWN_DIRECTORY}/git", ignore_errors=True)
         add_git_directory(directory, task.project, task.commit, read_manifest(directory), source=frozen)
     with suppress(FileNotFoundError):
-        os.unlink(f"{directory}/{_REMOVED_PATH}")
+        os.unlink(f"{directory}/{REMOVED_PATH}")
 
 
 def _unchanged(directory: str, manifest: Manifest, filled_at_ns: int) -> Iterator[str]:
@@ -164,8 +161,8 @@ def _unchanged(directory: str, manifest: Manifest, filled_at_ns: int) -> Iterato
 
 
 def _list_as_removed(directory: str, paths: list[str]) -> None:
-    with open(f"{directory}/{_REMOVED_PATH}.new", "w") as file:
+    with open(f"{directory}/{REMOVED_PATH}.new", "w") as file:
         json.dump(paths, file)
         file.flush()
         os.fsync(file.fileno())
-    os.replace(f"{directory}/{_REMOVED_PATH}.new", f"{directory}/{_REMOVED_PATH}")
+    os.replace(f"{directory}/{REMOVED_PATH}.new", f"{directory}/{REMOVED_PATH}")

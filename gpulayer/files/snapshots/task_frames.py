@@ -1,0 +1,68 @@
+"""Send a path of an ended task as the task has left it, with the unchanged copies that have been removed since.
+
+For example, task 2 has saved model/weights beside the tracked model/config.json. Whoever serves `grid.2:model` needs
+both, and the second is now only in the frozen snapshot (task_directories.py).
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Callable, Generator, Iterator, Sequence
+
+from gpulayer.files.jobs.project import parents_of
+from gpulayer.files.snapshots.manifest import REMOVED_PATH, removed_files
+from gpulayer.files.transfers.tree_copy import CopiedEntry, explained, is_excluded
+from gpulayer.model.jobs.code import RUNS_DIRECTORY
+from gpulayer.model.jobs.session import Frame, Kind
+from gpulayer.model.jobs.snapshot_paths import frozen_directory
+
+_FramesOf = Callable[[str, str], Iterator[Frame]]
+
+
+def whole_frames(frames_of: _FramesOf, source: str, name: str, exclude: Sequence[str]) -> Generator[Frame, None, None]:
+    """`frames_of` takes a real path, and the name under which it arrives. Any other source is sent as it is."""
+    if (directory := _thinned_directory_of(source)) is None:
+        yield from frames_of(source, name)
+        return
+    with explained("read", source):
+        removed = [f"{directory}/{path}" for path in removed_files(directory)]
+    original = frozen_directory(directory) + source.removeprefix(directory)
+    below = [path.removeprefix(f"{source}/") for path in removed if path.startswith(f"{source}/")]
+    if not below or os.path.isfile(source):
+        yield from frames_of(original if source in removed else source, name)
+        return
+
+    if os.path.exists(source):
+        yield from _without_end(frames_of(source, name))
+    else:
+        yield _directory_frame(original, name)
+    sent: set[str] = set()
+    for path in sorted(below):
+        parents = parents_of(path)
+        if any(is_excluded(each, exclude) for each in (*parents, path)):
+            continue
+        for parent in parents:
+            if parent not in sent and not os.path.exists(f"{source}/{parent}"):
+                yield _directory_frame(f"{original}/{parent}", f"{name}/{parent}")
+        sent.update(parents)
+        yield from _without_end(frames_of(f"{original}/{path}", f"{name}/{path}"))
+    yield Frame(Kind.EOF)
+
+
+def _thinned_directory_of(path: str) -> str | None:
+    while f"/{RUNS_DIRECTORY}/" in path:
+        if os.path.isfile(f"{path}/{REMOVED_PATH}"):
+            return path
+        path = os.path.dirname(path)
+    return None
+
+
+def _without_end(frames: Iterator[Frame]) -> Iterator[Frame]:
+    return (frame for frame in frames if frame.kind != Kind.EOF)
+
+
+def _directory_frame(original: str, sent_as: str) -> Frame:
+    with explained("read", original):
+        found = os.stat(original)
+    return CopiedEntry(sent_as, "directory", 0, stat.S_IMODE(found.st_mode), found.st_mtime_ns, "").frame()
