@@ -119,6 +119,7 @@ from gpulayer.wire.api.responses.cluster import (
     RemovedJson,
     StatusJson,
 )
+from gpulayer.wire.api.responses.code_diff import CodeDiffJson
 from gpulayer.wire.api.responses.diagnosis import (
     AuditDifference,
     AuditedNode,
@@ -223,6 +224,7 @@ __all__ = [
     "CheckStatusJson",
     "CheckpointJson",
     "ClusterJson",
+    "CodeDiffJson",
     "Collected",
     "ConnectivityJson",
     "ContainersJson",

@@ -44,7 +44,7 @@ SUBMIT_FLAGS = frozenset(
         "--version",
     )
 )
-_RUN_FLAGS = ("--snapshot", "--no-snapshot", "--private-copy")
+_RUN_FLAGS = ("--snapshot", "--no-snapshot", "--private-copy", "--same-code")
 # Docker's spellings of --interactive.
 _TERMINAL_FLAGS = ("-it", "-ti", "-i", "-t")
 # With one of these, the user has decided about the job's GPUs, or a job file may have.
@@ -73,6 +73,10 @@ def with_command_marked(arguments: Sequence[str]) -> list[str]:
     """Insert `--` before the job's command in a submit or a run, if it is missing, and spell out -it."""
     if list(arguments[:1]) == ["sbatch"] and list(arguments[1:2]) not in (["--help"], ["-h"]):
         return ["sbatch", "--", *arguments[1:]]  # it parses all of its arguments
+    if list(arguments[:2]) == ["job", "rerun"] and "--" in arguments:
+        # The parser drops the first one. With the second, rerun can tell a command from the name of a further job.
+        place = arguments.index("--")
+        return [*arguments[:place], "--", *arguments[place:]]
     if not arguments or arguments[0] not in TAKE_A_COMMAND:
         return list(arguments)
     place = command_place(arguments)

@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from gpulayer.client.bundle_source import UploadProgress
     from gpulayer.client.requests import JobRequest
     from gpulayer.wire.api.jobs import JobJson, JobStatusJson
+    from gpulayer.wire.api.responses.code_diff import CodeDiffJson
     from gpulayer.wire.api.responses.job_actions import CancelledJson, RerunJobJson, SubmittedJson
     from gpulayer.wire.api.responses.reported_results import ResultRowJson
     from gpulayer.wire.api.responses.specification import Specification
@@ -281,6 +282,7 @@ class Client:
         private_copy: bool = False,
         links: str | Sequence[str] = (),
         outputs: str | Sequence[str] = (),
+        same_code: bool = False,
     ) -> Job:
         """Queue a batch job with this process's directory, variables and account, as `gpulayer run --detach` does.
 
@@ -289,11 +291,21 @@ class Client:
 
         With `snapshot`, it runs in a copy of the project. By default, the project's pyproject.toml decides that.
         `private_copy`, `links` and `outputs` add to what that file declares, and each of them asks for a snapshot.
+        With `same_code`, it has the frozen code of the job in its `after`. Otherwise, other code raises a UserWarning.
         """
         from gpulayer.client.origin import run_here
 
         response = await anyio.to_thread.run_sync(
-            run_here, self._transport.blocking(), request, begin, self.on_upload, snapshot, private_copy, links, outputs
+            run_here,
+            self._transport.blocking(),
+            request,
+            begin,
+            self.on_upload,
+            snapshot,
+            private_copy,
+            links,
+            outputs,
+            same_code,
         )
         calls.warn_if_blocked(response)
         return Job(self, response["id"], response["name"])
@@ -516,6 +528,8 @@ class Job:
         resume: bool = False,
         recorded_variables: bool = False,
         current_code: bool = False,
+        command: Sequence[str | os.PathLike[str]] | None = None,
+        task: int | None = None,
         **resources: Any,
     ) -> Job:
         """Submit this ended job again, and return the new job. Raises Refused if it has not ended.
@@ -526,6 +540,9 @@ class Job:
 
         A job from `run` gets this process's variables, or with `recorded_variables` those of this job. A snapshot has
         both its variables and its code again, unless you give `current_code`. A difference raises a UserWarning.
+
+        `command` replaces the command, and `task` repeats only that task of an array. The new job then has a name and
+        a directory of its own.
         """
         response = await self.rerun_document(
             failed,
@@ -533,6 +550,8 @@ class Job:
             resume=resume,
             recorded_variables=recorded_variables,
             current_code=current_code,
+            command=command,
+            task=task,
             **resources,
         )
         calls.warn_if_blocked(response)
@@ -547,10 +566,14 @@ class Job:
         resume: bool = False,
         recorded_variables: bool = False,
         current_code: bool = False,
+        command: Sequence[str | os.PathLike[str]] | None = None,
+        task: int | None = None,
         **resources: Any,
     ) -> RerunJobJson:
         """Rerun as `rerun` does, and return the API's response: `id`, `name`, `rerun_of`, `tasks`, `warning`."""
-        call = job_calls.rerun_document(self, failed, bundle=bundle, resume=resume, **resources)
+        call = job_calls.rerun_document(
+            self, failed, bundle=bundle, resume=resume, command=command, task=task, **resources
+        )
         if recorded_variables or current_code:
             from gpulayer.client.origin import require_run
 
@@ -565,6 +588,16 @@ class Job:
         choices = Choices(recorded_variables, current_code)
         transport = self._client._transport.blocking()
         return await anyio.to_thread.run_sync(rerun_with_warnings, transport, call, self.id, choices)
+
+    async def diff(self, other: Job | str | None = None) -> CodeDiffJson:
+        """Return the frozen code of this job from `run`, as a `patch` against its commit or the `other` job's code.
+
+        Raises Refused if the job has no snapshot on this machine. `not_included` and `lost` name what the patch lacks.
+        """
+        from gpulayer.client.code_diff import code_diff
+
+        name = other.id if isinstance(other, Job) else other
+        return await anyio.to_thread.run_sync(code_diff, self._client._transport.blocking(), self.id, name)
 
     async def exec(
         self,

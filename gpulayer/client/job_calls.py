@@ -226,11 +226,13 @@ def rerun_document(
     *,
     bundle: str | os.PathLike[str] | None = None,
     resume: bool = False,
+    command: Sequence[str | os.PathLike[str]] | None = None,
+    task: int | None = None,
     **resources: Any,
 ) -> Call[RerunJobJson]:
     """Rerun as `rerun` does, and return the API's response: `id`, `name`, `rerun_of`, `tasks`, `warning`."""
     from gpulayer.client.requests import changes_of
-    from gpulayer.client.validation import bundle_source
+    from gpulayer.client.validation import arguments_of, bundle_source
 
     source = None if bundle is None else bundle_source(bundle)
     body: dict[str, Any] = {"failed": failed}
@@ -239,6 +241,10 @@ def rerun_document(
         body["resume"] = True
     if resources:
         body["resources"] = changes_of(resources)
+    if command is not None:
+        body["command"] = list(arguments_of(command))
+    if task is not None:
+        body["task"] = task
     return Call(method="POST", path=f"{job_path(self.id)}/rerun", body=body, read=document, bundle=source)
 
 

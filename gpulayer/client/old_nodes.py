@@ -20,6 +20,8 @@ SPECIFICATION = "JOB *"
 SUBMIT = "POST /v1/jobs"
 _KEYS_WITH_SPECIFICATION = ("spec", "changes")
 _DEPTH_MAX = 8
+# The history has keys and choices, but not the new forms of a text.
+_SINGLE_TASK = re.compile(r"after=[a-z0-9-]+\.[0-9]+")
 
 
 class Need(NamedTuple):
@@ -70,6 +72,8 @@ def need_of(error: GpulayerError, method: str, target: str, body: object) -> Nee
             is_meant = error.field is None or error.field.rpartition(".")[2] == key.rpartition(".")[2]
             if is_meant and word in history[place]:
                 needs.append(Need(history[place][word], f"the option {shown}"))
+            elif is_meant and place == SPECIFICATION and _SINGLE_TASK.fullmatch(word):
+                needs.append(Need("0.8.0", "waiting for a single task"))
     newest = max(needs, key=lambda each: _numbers(each.release), default=None)
     return None if newest is None or newest.release == FIRST_RELEASE else newest
 

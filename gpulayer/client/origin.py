@@ -61,6 +61,8 @@ class Run(NamedTuple):
     snapshot: bool | None = None
     """None leaves the choice to the project, and to the jobs that this one runs after."""
     sharing: Sharing = NO_OPTIONS
+    same_code: bool = False
+    """Its snapshot has the code of the job that it runs after."""
 
 
 def run_of(request: JobRequest) -> Run:
@@ -77,10 +79,17 @@ def run_of(request: JobRequest) -> Run:
 
 
 def with_snapshot_options(
-    run: Run, snapshot: bool | None, private: bool, links: Sequence[str], outputs: Sequence[str]
+    run: Run, snapshot: bool | None, private: bool, links: Sequence[str], outputs: Sequence[str], same_code: bool
 ) -> Run:
-    """Each of the last three asks for a snapshot. Raises InvalidRequest."""
+    """Each of the last four asks for a snapshot. Raises InvalidRequest."""
     sharing = sharing_of(os.path.realpath(run.request.spec.workdir or ""), private, links, outputs)
+    if same_code and not run.request.spec.dependencies:
+        raise InvalidRequest("--same-code takes the code of an earlier job", hint="name that job with --after")
+    if same_code and (snapshot is False or sharing != NO_OPTIONS):
+        message = "--same-code repeats the earlier job's snapshot, with its links and outputs"
+        raise InvalidRequest(message, hint="remove --no-snapshot, --private-copy, --link and --outputs")
+    if same_code:
+        return run._replace(snapshot=True, same_code=True)
     if sharing == NO_OPTIONS:
         return run._replace(snapshot=snapshot)
     if snapshot is False:
@@ -239,6 +248,7 @@ def submit(
     on_upload: Callable[[UploadProgress], None] | None,
     on_note: Callable[[str], None] = lambda _: None,
 ) -> SubmittedJson:
+    from gpulayer.client.earlier_code import awaited_code_notes
     from gpulayer.client.run_code import missed_outputs_notes
 
     call = calls.submit(run.request, None, begin, path="/v1/runs")
@@ -249,7 +259,10 @@ def submit(
     of_agent = variables_of_agent(transport)
     variables = shell_variables(run.forced_variables) | of_agent
     prepared = _prepared(transport, run, nodes, variables, is_for_agent=bool(of_agent))
-    prepared = prepared._replace(notes=[*prepared.notes, *missed_outputs_notes(transport, prepared)])
+    notes = [*prepared.notes, *missed_outputs_notes(transport, prepared)]
+    if prepared.record is not None and prepared.spec.dependencies:
+        notes += awaited_code_notes(transport, prepared.spec, prepared.record.code.project, has_same_code=run.same_code)
+    prepared = prepared._replace(notes=notes)
     spec = cast(dict[str, Any], call.body)
     if prepared.spec is not run.request.spec:
         spec = {**spec, "command": list(prepared.spec.argv), "workdir": prepared.spec.workdir}
@@ -282,6 +295,12 @@ def _prepared(
     if not records_code(nodes):
         message = "a snapshot needs release 0.7.0 on every node"
         raise Refused(message, hint="upgrade and restart the daemons, or add --no-snapshot", field="snapshot")
+    if run.same_code:
+        from gpulayer.client.earlier_code import awaited_code
+
+        name, code, earlier = awaited_code(transport, spec)
+        prepared = run_code.in_earlier_code(spec, variables, code, earlier, gets_its_outputs=True)
+        return prepared._replace(notes=[f"it has the code of {name}", *prepared.notes])
     is_following = run.sharing == NO_OPTIONS and bool(spec.dependencies)
     options = run_code.awaited_options(transport, spec) if is_following else run.sharing
     prepared = run_code.in_snapshot(spec, variables, run.checkpoint, options, is_for_agent=is_for_agent)
@@ -374,12 +393,18 @@ def run_here(
     private_copy: bool = False,
     links: str | Sequence[str] = (),
     outputs: str | Sequence[str] = (),
+    same_code: bool = False,
 ) -> SubmittedJson:
     """Take all steps."""
+    from gpulayer.client.earlier_code import warn_of_other_code
+
     links = [links] if isinstance(links, str) else links
     outputs = [outputs] if isinstance(outputs, str) else outputs
-    run = with_snapshot_options(run_of(request), snapshot, private_copy, links, outputs)
-    return submit(transport, run, find_nodes(transport, run.request.spec), begin, on_upload)
+    run = with_snapshot_options(run_of(request), snapshot, private_copy, links, outputs, same_code)
+    notes: list[str] = []
+    response = submit(transport, run, find_nodes(transport, run.request.spec), begin, on_upload, notes.append)
+    warn_of_other_code(response["name"], notes)
+    return response
 
 
 def require_run(status: JobStatusJson) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -12,6 +13,7 @@ from msgspec.structs import replace
 
 from gpulayer.client import calls, origin, recorded_variables, run_code
 from gpulayer.client.calls import Call
+from gpulayer.client.earlier_code import code_in
 from gpulayer.client.recorded_variables import Recorded
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.run_code import Prepared
@@ -22,6 +24,7 @@ from gpulayer.model.jobs.code import Code, changed_text
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.repeated_variables import differences, repeated
 from gpulayer.model.jobs.snapshot_paths import moved
+from gpulayer.model.jobs.variant_names import variant_name
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.responses.job_actions import RerunJobJson
@@ -52,15 +55,8 @@ def earlier_run(transport: Transport, job: str) -> Earlier:
     checkpoint = status["origin"]["checkpoint"]
     if not (found := status["origin"].get("code")):  # absent before 0.7.0
         return Earlier(status["id"], spec, None, None, checkpoint)
-    code = Code(
-        basis=found["basis"],
-        project=found["project"],
-        commit=found["commit"],
-        changes=found["changes"],
-        program=found["program"],
-    )
     is_private = found.get("private", False)  # absent before 0.8.0
-    return Earlier(status["id"], spec, code, found["snapshot"], checkpoint, is_private)
+    return Earlier(status["id"], spec, code_in(status), found["snapshot"], checkpoint, is_private)
 
 
 def _spec_of(transport: Transport, job_id: str) -> JobSpec:
@@ -90,25 +86,21 @@ def rerun(
     variables = repeated(recorded.variables, callers) if takes_recorded and recorded else callers
 
     spec = _spec_to_run(earlier, choices)
+    if _is_variant(body):
+        spec = replace(spec, name=variant_name(spec.name, body.get("task")), argv=tuple(body.get("command", spec.argv)))
     try:
-        nodes = origin.find_nodes(transport, spec, variables)
+        nodes = origin.find_nodes(transport, _with_its_program(earlier, spec), variables)
     except InvalidRequest as error:
         if recorded is not None and variables.get("PATH") != recorded.variables.get("PATH"):
             error.hint = f"it ran with another PATH; to repeat it: {_command(earlier, body, '--recorded-variables')}"
         raise
-    if not origin.records_code(nodes):
-        prepared = Prepared(spec, variables)
-    elif earlier.snapshot is None or earlier.code is None:
-        prepared = run_code.in_place(spec, variables)
-    elif choices.current_code:
-        options = options_of(earlier.snapshot, is_private=earlier.is_private)
-        prepared = run_code.in_snapshot(spec, variables, earlier.checkpoint, options, is_for_agent=bool(of_agent))
-    else:
-        continues = bool(body["failed"] or body.get("resume"))
-        prepared = run_code.in_same_code(spec, variables, earlier.code, earlier.snapshot, continues=continues)
+    prepared = Prepared(spec, variables)
+    if origin.records_code(nodes):
+        prepared = _prepared(earlier, spec, variables, choices, body, is_for_agent=bool(of_agent))
+    changes = {"command": list(prepared.spec.argv), "workdir": prepared.spec.workdir} if _is_variant(body) else {}
 
     def send(given: dict[str, Any]) -> RerunJobJson:
-        return transport.call(replace(call, body={**body, "origin": given}))
+        return transport.call(replace(call, body={**body, **changes, "origin": given}))
 
     run = origin.Run(JobRequest(spec=prepared.spec, is_named=True), None, streams)
     is_new_snapshot = prepared.spec.workdir != earlier.spec.workdir
@@ -132,6 +124,46 @@ def rerun_with_warnings(transport: Transport, call: Call[RerunJobJson], job: str
     return response
 
 
+def _is_variant(body: Mapping[str, Any]) -> bool:
+    """Return whether the new job gets a name and a directory of its own (core/views/variants.py)."""
+    return "command" in body or "task" in body
+
+
+def _prepared(
+    earlier: Earlier,
+    spec: JobSpec,
+    variables: Mapping[str, str],
+    choices: Choices,
+    body: Mapping[str, Any],
+    *,
+    is_for_agent: bool,
+) -> Prepared:
+    if earlier.snapshot is None or earlier.code is None:
+        if not _is_variant(body):
+            return run_code.in_place(spec, variables)
+        prepared = run_code.in_snapshot(spec, variables, earlier.checkpoint, is_for_agent=is_for_agent)
+        cause = f"the job gets a snapshot, so that it does not overwrite the results of {earlier.spec.name}"
+        return prepared._replace(notes=[cause, *prepared.notes])
+    if choices.current_code:
+        options = options_of(earlier.snapshot, is_private=earlier.is_private)
+        return run_code.in_snapshot(spec, variables, earlier.checkpoint, options, is_for_agent=is_for_agent)
+    if "command" in body:
+        # The new command stays as it was typed, since it may name an output in the earlier snapshot.
+        in_project = replace(moved(spec, earlier.snapshot, earlier.code.project), argv=spec.argv)
+        return run_code.in_earlier_code(in_project, variables, earlier.code, earlier.snapshot, gets_its_outputs=False)
+    continues = bool(body["failed"] or body.get("resume")) and not _is_variant(body)
+    return run_code.in_same_code(spec, variables, earlier.code, earlier.snapshot, continues=continues)
+
+
+def _with_its_program(earlier: Earlier, spec: JobSpec) -> JobSpec:
+    """A new command may begin with a script that only the project has so far, such as ./evaluate.sh."""
+    is_new = spec.argv[0] != earlier.spec.argv[0] and "/" in spec.argv[0]
+    if not is_new or earlier.snapshot is None or earlier.code is None:
+        return spec
+    is_frozen = os.path.exists(os.path.join(spec.workdir or "", spec.argv[0]))
+    return spec if is_frozen else moved(spec, earlier.snapshot, earlier.code.project)
+
+
 def _spec_to_run(earlier: Earlier, choices: Choices) -> JobSpec:
     if earlier.snapshot is None or earlier.code is None:
         return earlier.spec
@@ -151,6 +183,10 @@ def _code_notes(earlier: Earlier, prepared: Prepared, choices: Choices, body: Ma
         return
     before = earlier.code
     now = prepared.record.code
+    if earlier.snapshot is None and now.snapshot is not None:
+        # The record of a snapshot covers more files, so it would always differ.
+        in_project = run_code.in_place(earlier.spec, prepared.variables).record
+        now = now if in_project is None else in_project.code
     if "unknown" in (before.basis, now.basis):
         yield "warning: whether its code is that of the earlier job is unknown"
     elif before.commit != now.commit:
@@ -195,5 +231,7 @@ def _variable_notes(
 
 
 def _command(earlier: Earlier, body: Mapping[str, Any], option: str) -> str:
+    job = f"{earlier.id}.{body['task']}" if "task" in body else earlier.id
     repeated_options = [f"--{key}" for key in ("failed", "resume") if body.get(key)]
-    return " ".join(["gpulayer job rerun", earlier.id, *repeated_options, option])
+    command = ["--", *body["command"]] if "command" in body else []
+    return shlex.join(["gpulayer", "job", "rerun", job, *repeated_options, option, *command])

@@ -13,9 +13,10 @@ from gpulayer.client import calls
 from gpulayer.client.programs import which
 from gpulayer.client.transport import Transport
 from gpulayer.files.jobs.code_record import Examiner, Record, Unknown, is_input, named_files, record
-from gpulayer.files.jobs.project import NO_OPTIONS, Project, Sharing, project_of, settings_of
+from gpulayer.files.jobs.project import NO_OPTIONS, Project, Sharing, is_among_outputs, project_of, settings_of
 from gpulayer.model.errors import InvalidRequest, NotFound, StorageFailed, escaped
 from gpulayer.model.jobs.code import LEFT_OUT_CHARS_MAX, LEFT_OUT_NAMES_MAX, Code, Snapshot, changed_text
+from gpulayer.model.jobs.inputs import job_and_task
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.snapshot_paths import has_independent_tasks, moved, task_directory
 
@@ -77,7 +78,7 @@ def awaited_options(transport: Transport, spec: JobSpec) -> Sharing:
 def _awaited_snapshots(transport: Transport, spec: JobSpec, root: str) -> Iterator[tuple[str, JobCode]]:
     for name in spec.dependencies:
         with suppress(NotFound, InvalidRequest):  # the submit reports that
-            origin = transport.call(calls.find_job(name.partition(":")[0], None)).get("origin")
+            origin = transport.call(calls.find_job(job_and_task(name.partition(":")[0])[0])).get("origin")
             code = origin.get("code") if origin else None
             if code and code["snapshot"] and code["project"] == root:
                 yield name, code
@@ -99,6 +100,7 @@ def in_snapshot(
     """Make a snapshot of the project around the job's directory. Raises GpulayerError."""
     from gpulayer.client.run_sharing import planned
     from gpulayer.client.snapshot_notes import plan_notes
+    from gpulayer.files.snapshots.frozen_code import with_untracked_copies
     from gpulayer.files.snapshots.making import make_snapshot
 
     directory = os.path.realpath(spec.workdir or "")
@@ -115,16 +117,62 @@ def in_snapshot(
         cause = _record_way_back(spec, variables, project.root, snapshot, manifest)
     except OSError as error:
         raise _failure(error) from None
-    argv = _moved(spec.argv, directory, code, snapshot, manifest)
+    code = with_untracked_copies(code, original.record.fingerprints, snapshot, manifest)
     notes = [*original.notes, _place_note(snapshot, manifest), *plan_notes(plan)]
     if cause is not None:
         notes.append(escaped(f"warning: {cause}, so later edits may reach the job; its status will then say so"))
+    return _moved_into(snapshot, manifest, spec, variables, code, notes)
+
+
+def in_earlier_code(
+    spec: JobSpec, variables: Mapping[str, str], code: Code, earlier: str, *, gets_its_outputs: bool
+) -> Prepared:
+    """Prepare a new command in a copy of the `earlier` snapshot. `spec` is in the project. Raises GpulayerError."""
+    from gpulayer.files.snapshots.frozen_code import differing_code, with_further_files
+    from gpulayer.files.snapshots.making import repeat_snapshot
+    from gpulayer.files.snapshots.manifest import edited_files, read_manifest
+    from gpulayer.files.snapshots.named_files import add_named_files
+
+    root = code.project
+    directory = os.path.realpath(spec.workdir or "")
+    inside = os.path.relpath(directory, root)
+    named = named_files(spec.argv, directory, root)
+    try:
+        manifest = read_manifest(earlier)
+        if directory != root and inside not in manifest.directories:
+            message = escaped(f"the earlier job's snapshot has no copy of the directory {inside}")
+            raise InvalidRequest(message, hint=escaped(f"run the command in {root}"))
+        if gets_its_outputs:  # the project's own out/ckpt.pt must not stand in for one that the job has failed to write
+            named = [path for path in named if not is_among_outputs(path, tuple(manifest.outputs))]
+        outdated = sorted(set(named).intersection(differing_code(earlier, manifest, root)))
+        snapshot = repeat_snapshot(root, spec.name, earlier, code.commit, is_divided=has_independent_tasks(spec))
+        manifest, added = add_named_files(root, snapshot, read_manifest(snapshot), named)
+        edited = edited_files(snapshot)
+    except OSError as error:
+        raise _failure(error) from None
+    notes = [_place_note(snapshot, manifest)]
+    if added:
+        notes.append(f"  added from the project, because the earlier job lacked them: {changed_text(added)}")
+    if outdated:
+        notes.append(f"warning: it has the earlier job's version of {changed_text(outdated)}, and not the project's")
+    if edited:
+        notes.append(f"warning: these files have changed in the earlier snapshot: {changed_text(edited)}")
+    code = with_further_files(code, [path for path in added if path not in manifest.data], snapshot, manifest)
+    return _moved_into(snapshot, manifest, spec, variables, code, notes)
+
+
+def _moved_into(
+    snapshot: str, manifest: Manifest, spec: JobSpec, variables: Mapping[str, str], code: Code, notes: Sequence[str]
+) -> Prepared:
+    """Move a job from the project to its new snapshot."""
+    directory = os.path.realpath(spec.workdir or "")
+    argv = _moved(spec.argv, directory, code, snapshot, manifest)
     if redirected := [typed for typed, word in zip(spec.argv, argv, strict=True) if snapshot in word]:
-        notes.append(f"  these now lead into the snapshot: {changed_text(redirected)}")
+        notes = [*notes, f"  these now lead into the snapshot: {changed_text(redirected)}"]
     env = spec.env
-    if plan.is_private:
+    if manifest.is_private:
         env = tuple(_moved_variables(dict(env), code, snapshot, manifest).items())
-    spec = replace(spec, argv=argv, env=env, workdir=snapshot + directory.removeprefix(project.root))
+    spec = replace(spec, argv=argv, env=env, workdir=snapshot + directory.removeprefix(code.project))
     return _frozen(spec, variables, code, snapshot, manifest)._replace(notes=notes)
 
 
@@ -147,7 +195,10 @@ def in_same_code(spec: JobSpec, variables: Mapping[str, str], code: Code, earlie
     from gpulayer.files.snapshots.manifest import edited_files, read_manifest
 
     try:
-        snapshot = earlier if continues else repeat_snapshot(code.project, spec.name, earlier, code.commit)
+        snapshot = earlier
+        if not continues:
+            is_divided = has_independent_tasks(spec)
+            snapshot = repeat_snapshot(code.project, spec.name, earlier, code.commit, is_divided=is_divided)
         manifest = read_manifest(snapshot)
         edited = edited_files(snapshot)
     except OSError as error:

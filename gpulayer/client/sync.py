@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from gpulayer.client.session import Session
     from gpulayer.model.jobs.session import Collected, Copied, CopyProgress
     from gpulayer.wire.api.jobs import JobJson, JobStatusJson
+    from gpulayer.wire.api.responses.code_diff import CodeDiffJson
     from gpulayer.wire.api.responses.job_actions import CancelledJson, RerunJobJson, SubmittedJson
     from gpulayer.wire.api.responses.reported_results import ResultRowJson
     from gpulayer.wire.api.responses.specification import Specification
@@ -268,6 +269,7 @@ class Client:
         private_copy: bool = False,
         links: str | Sequence[str] = (),
         outputs: str | Sequence[str] = (),
+        same_code: bool = False,
     ) -> Job:
         """Queue a batch job with this process's directory, variables and account, as `gpulayer run --detach` does.
 
@@ -276,10 +278,13 @@ class Client:
 
         With `snapshot`, it runs in a copy of the project. By default, the project's pyproject.toml decides that.
         `private_copy`, `links` and `outputs` add to what that file declares, and each of them asks for a snapshot.
+        With `same_code`, it has the frozen code of the job in its `after`. Otherwise, other code raises a UserWarning.
         """
         from gpulayer.client.origin import run_here
 
-        response = run_here(self._transport, request, begin, self.on_upload, snapshot, private_copy, links, outputs)
+        response = run_here(
+            self._transport, request, begin, self.on_upload, snapshot, private_copy, links, outputs, same_code
+        )
         calls.warn_if_blocked(response)
         return Job(self, response["id"], response["name"])
 
@@ -491,6 +496,8 @@ class Job:
         resume: bool = False,
         recorded_variables: bool = False,
         current_code: bool = False,
+        command: Sequence[str | os.PathLike[str]] | None = None,
+        task: int | None = None,
         **resources: Any,
     ) -> Job:
         """Submit this ended job again, and return the new job. Raises Refused if it has not ended.
@@ -501,6 +508,9 @@ class Job:
 
         A job from `run` gets this process's variables, or with `recorded_variables` those of this job. A snapshot has
         both its variables and its code again, unless you give `current_code`. A difference raises a UserWarning.
+
+        `command` replaces the command, and `task` repeats only that task of an array. The new job then has a name and
+        a directory of its own.
         """
         response = self.rerun_document(
             failed,
@@ -508,6 +518,8 @@ class Job:
             resume=resume,
             recorded_variables=recorded_variables,
             current_code=current_code,
+            command=command,
+            task=task,
             **resources,
         )
         calls.warn_if_blocked(response)
@@ -522,10 +534,14 @@ class Job:
         resume: bool = False,
         recorded_variables: bool = False,
         current_code: bool = False,
+        command: Sequence[str | os.PathLike[str]] | None = None,
+        task: int | None = None,
         **resources: Any,
     ) -> RerunJobJson:
         """Rerun as `rerun` does, and return the API's response: `id`, `name`, `rerun_of`, `tasks`, `warning`."""
-        call = job_calls.rerun_document(self, failed, bundle=bundle, resume=resume, **resources)
+        call = job_calls.rerun_document(
+            self, failed, bundle=bundle, resume=resume, command=command, task=task, **resources
+        )
         if recorded_variables or current_code:
             from gpulayer.client.origin import require_run
 
@@ -539,6 +555,16 @@ class Job:
 
         choices = Choices(recorded_variables, current_code)
         return rerun_with_warnings(self._client._transport, call, self.id, choices)
+
+    def diff(self, other: Job | str | None = None) -> CodeDiffJson:
+        """Return the frozen code of this job from `run`, as a `patch` against its commit or the `other` job's code.
+
+        Raises Refused if the job has no snapshot on this machine. `not_included` and `lost` name what the patch lacks.
+        """
+        from gpulayer.client.code_diff import code_diff
+
+        name = other.id if isinstance(other, Job) else other
+        return code_diff(self._client._transport, self.id, name)
 
     def exec(
         self,

@@ -16,6 +16,7 @@ TokenId = NewType("TokenId", str)
 NODE_ID_PATTERN = re.compile(r"n-[0-9a-f]{16}")
 # Begins an idempotency key that a client makes only for its own retries, and that is soon forgotten.
 RETRY_KEY_PREFIX = "~retry~"
+NAME_LENGTH_MAX = 63
 NAME_PATTERN = re.compile(r"[a-z0-9-]{1,63}")
 _BASE32 = "abcdefghijklmnopqrstuvwxyz234567"
 

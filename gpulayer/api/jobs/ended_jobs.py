@@ -26,18 +26,21 @@ from gpulayer.core.cluster.weights.renewed_updates import left_behind, placehold
 from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job, may_have_run_on
 from gpulayer.core.leader.jobs.forgetting import FORGET_BATCH
 from gpulayer.core.placement.gpu_models import with_gpu_models
-from gpulayer.core.views.dependencies import spec_of_rerun
+from gpulayer.core.views.dependencies import run_with_task, spec_of_rerun
 from gpulayer.core.views.needed_files import needed_files
 from gpulayer.core.views.resolve import dependencies_of_rerun, resolve_job
 from gpulayer.core.views.shared_files import shared_files
 from gpulayer.core.views.snapshots import snapshots_in_use, with_earlier_snapshots
+from gpulayer.core.views.variants import as_variant, check_variant, shared_directory_notes
 from gpulayer.model import ranges
 from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.access.principal import Precedence
-from gpulayer.model.errors import GpulayerError, Refused
+from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused
 from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId
+from gpulayer.model.jobs.batch import COMPLETIONS_MAX
 from gpulayer.model.jobs.declarations import RERUN_OPTIONS
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.limits import COMMAND_BYTES_MAX, PATH_BYTES_MAX
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
 from gpulayer.model.trees.bundle import Digest
@@ -65,6 +68,22 @@ class RerunBody(Struct, frozen=True):
     resume: Annotated[bool, doc("Start with the ended job's checkpoints. Implies `failed`.")] = False
     resources: Annotated[dict[str, Any] | None, doc(f"New values for any of {', '.join(_RESOURCE_KEYS)}.")] = None
     origin: Annotated[OriginBody | None, doc("Required for a job from `gpulayer run`: see POST /v1/origins.")] = None
+    command: Annotated[
+        Annotated[tuple[str, ...], Meta(min_length=1, max_length=COMMAND_BYTES_MAX)] | None,
+        doc("Replaces the command of a batch job. The new job gets another name."),
+    ] = None
+    task: Annotated[
+        Annotated[int, Meta(ge=0, le=COMPLETIONS_MAX - 1)] | None,
+        doc("For an array: run only this task, which must have ended. The new job gets another name."),
+    ] = None
+    workdir: Annotated[
+        Annotated[str, Meta(max_length=PATH_BYTES_MAX, pattern="^/[^\\x00]*$")] | None,
+        doc("With `command` and `origin`: the new job's directory, in its snapshot."),
+    ] = None
+
+    @property
+    def is_variant(self) -> bool:
+        return self.command is not None or self.task is not None
 
 
 class PruneBody(Struct, frozen=True):
@@ -102,27 +121,26 @@ class PruneBody(Struct, frozen=True):
     "POST", "/v1/jobs/{job}/rerun", role="submit", users="own", headers=GIT_HEADERS, status=201, errors=(404, 409, 507)
 )
 async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
-    """Submit an ended job again, as a new job with the same name, owner and specification."""
+    """Submit an ended job again, as a new job with the same name, owner and specification.
+
+    With `command` or `task`, the new job has a name of its own, so that the earlier job keeps its name.
+    """
     node = node_of(request)
     state = node.cluster.state
     job = resolve_job(state, request.path_params["job"])
-    if job.outcome is None:
-        hint = f"wait for it with gpulayer job wait {job.name}, or cancel it first"
-        raise Refused(f"job {job.name} has not ended", hint=hint)
+    job = state.jobs[run_with_task(state, job, body.task)]
     # A job from `run` finds its saves in its own directory.
     copies_checkpoint = body.resume and job.spec.origin is None
-    if copies_checkpoint and (obstacle := resumption.obstacle(job)) is not None:
-        raise Refused(obstacle.message, hint=obstacle.hint)
+    _check_rerun(job, body, copies_checkpoint=copies_checkpoint)
     only_failed = body.failed or body.resume
-    if body.failed and job.outcome.result == "succeeded":
-        raise Refused(f"job {job.name} succeeded, so nothing is left to run", hint="omit --failed to run it all again")
     tasks = job.tasks
     indices = ranges.joined((tasks.failed, tasks.cancelled, tasks.pending)) if tasks and only_failed else ()
     if tasks and only_failed and not indices:
         raise Refused(f"every task of {job.name} succeeded", hint="omit --failed to run them all again")
+    continues = only_failed and not body.is_variant
     owner = job.owner or caller_of_request(request).name
     agent = caller_of_request(request).agent
-    spec = as_rerun_by(state, agent, job, spec_of_rerun(state, job, owner), continues=only_failed)
+    spec = as_rerun_by(state, agent, job, spec_of_rerun(state, job, owner), continues=continues)
     spec = resolved(state, spec, owner, agent)
     if body.resources:
         spec = with_gpu_models(state, _with_resources(spec, body.resources))
@@ -131,12 +149,16 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
             raise Refused(f"job {job.name} runs in a --workdir, so it cannot have a bundle", hint="omit --bundle")
         spec = with_git(request, replace(spec, bundle=body.bundle))
         await check_bundle(request, spec)
-    spec = with_callers_origin(spec, body.origin, caller_of_request(request), continues=only_failed)
+    spec = with_callers_origin(spec, body.origin, caller_of_request(request), continues=continues)
+    if body.is_variant:
+        spec = as_variant(state, replace(spec, workdir=body.workdir or spec.workdir), body.command, body.task)
     spec = with_earlier_snapshots(state, spec)
     spec = with_model_rights(spec, caller_of_request(request), owner, job.spec)
     spec = with_checked_models(state, spec, owner, agent)
     command = SubmitJob(job=new_job_id(), spec=spec, name_is_derived=True, indices=indices, owner=owner, agent=agent)
-    if state.feature_level >= level_of("SubmitJob.rerun_of"):
+    if body.is_variant and state.feature_level >= level_of("SubmitJob.variant_of"):
+        command = replace(command, variant_of=job.id)
+    elif not body.is_variant and state.feature_level >= level_of("SubmitJob.rerun_of"):
         command = replace(command, rerun_of=job.id)
     if body.resume:
         # The name stays, so that one job at a time resumes a checkpoint, and finds it at the same path.
@@ -147,6 +169,8 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
         if state.feature_level >= level_of("SubmitJob.resumes"):
             command = replace(command, without_copies=await retain_checkpoints(node, job))
     document = await commit_job(node, command)
+    if body.is_variant:
+        document["notes"] += shared_directory_notes(job, spec)
     if copies_checkpoint:
         # A node that has asked the leader just before the commit has released its checkpoint again.
         with suppress(Refused):  # the new job reports that itself
@@ -161,6 +185,23 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
         "awaited_by": [] if again is None else await _renewed(node, again),
         "not_updated": [] if again is None else [model.name for model in left_behind(node.cluster.state, again)],
     }
+
+
+def _check_rerun(job: Job, body: RerunBody, *, copies_checkpoint: bool) -> None:
+    if body.is_variant:
+        check_variant(job, body.task, failed=body.failed, resume=body.resume)
+    if body.workdir is not None and None in (body.command, body.origin, job.spec.origin):
+        message = "workdir is only for a job from gpulayer run, together with command and origin"
+        raise InvalidRequest(message, hint="omit it", field="workdir")
+    if body.task is not None:
+        return  # the other tasks may still be running
+    if job.outcome is None:
+        hint = f"wait for it with gpulayer job wait {job.name}, or cancel it first"
+        raise Refused(f"job {job.name} has not ended", hint=hint)
+    if copies_checkpoint and (obstacle := resumption.obstacle(job)) is not None:
+        raise Refused(obstacle.message, hint=obstacle.hint)
+    if body.failed and job.outcome.result == "succeeded":
+        raise Refused(f"job {job.name} succeeded, so nothing is left to run", hint="omit --failed to run it all again")
 
 
 async def _renewed(node: NodeFacade, job: Job) -> list[str]:

@@ -118,7 +118,7 @@ async def resources_fits(request: Request) -> FitsJson:
     spec = parse_submit(body_of(request)).spec
     require_pinned_node(node.cluster.state, spec)
     caller = caller_of_request(request)
-    spec = replace(spec, after=(), after_any=(), after_each=(), singleton=None)
+    spec = replace(spec, after=(), after_tasks=(), after_any=(), after_each=(), singleton=None)
     spec = with_gpu_models(node.cluster.state, spec)
     spec = sized_for_limit(node.cluster.state, for_user(spec, caller.user), caller.name)
     job = _as_submitted(node.cluster.state, spec, caller.name)

@@ -12,7 +12,8 @@ from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.jobs.handles import job_handle
 from gpulayer.cli.jobs.job_options import add_job_options, given_keys, python_arguments
-from gpulayer.cli.options import JobName, Json, whole_job
+from gpulayer.cli.jobs.submission import print_notes
+from gpulayer.cli.options import JobOrReplica, Json, job_and_replica, whole_job
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, note_hint, print_json, print_line, reason_sentence
 from gpulayer.cli.run.rerun import rerun_from_here
@@ -36,13 +37,15 @@ STAYING_SHOWN_MAX = 10
         "Run the failed tasks again.": "gpulayer job rerun sweep --failed",
         "Do so with corrected code.": "gpulayer job rerun sweep --failed --bundle .",
         "Continue from the checkpoint.": "gpulayer job rerun train --resume",
+        "Repeat one task with another command.": "gpulayer job rerun sweep.2 -- python train.py --seed 7",
     },
+    arguments="[-- CMD ARG…]",
     common_options="--failed --resume --bundle --gpus --gpu-memory --memory --timeout --detach",
 )
 def job_rerun(
-    job: JobName,
+    job: JobOrReplica,
     /,
-    *,
+    *command: str,
     failed: bool = False,
     resume: bool = False,
     bundle: Annotated[str | None, Parameter(metavar="DIR")] = None,
@@ -59,8 +62,12 @@ def job_rerun(
     A job from gpulayer run stays in its directory, gets the variables of this shell, and says how they differ. One
     from run --snapshot has its recorded code and variables again.
 
+    With JOB.N or a command, the new job has a name and a directory of its own, and the earlier job keeps its name.
+
     Parameters
     ----------
+    command
+        Run this command instead, with the same code and variables.
     failed
         Run only the tasks of an array that did not succeed. They keep their indices.
     resume
@@ -78,13 +85,16 @@ def job_rerun(
     json
         Print JSON. Implies --detach.
     """
-    whole_job(job, "rerun")
+    job, new_command = _job_and_command([job, *command])
+    job, task = job_and_replica(job, connection)
     wait_seconds = wait_limit(wait, detach or json)
     client = connection.client()
     client.on_upload = UploadPrinter()
     resources = python_arguments(given_keys(options))
     earlier = job_handle(client, job)
-    call = job_calls.rerun_document(earlier, failed, bundle=bundle, resume=resume, **resources)
+    call = job_calls.rerun_document(
+        earlier, failed, bundle=bundle, resume=resume, command=new_command, task=task, **resources
+    )
     response, run = rerun_from_here(
         client,
         earlier,
@@ -93,11 +103,13 @@ def job_rerun(
         recorded_variables=recorded_variables,
         current_code=current_code,
     )
-    what = (
-        response["name"] if response["tasks"] is None else f"{counted(response['tasks'], 'task')} of {response['name']}"
-    )
-    verb = "resuming" if resume else "rerunning"
-    note(f"{verb} {what}; the earlier job remains available as {response['rerun_of']}")
+    if task is not None or new_command is not None:
+        note(f"rerunning {job if task is None else f'{job}.{task}'} as {response['name']}")
+        print_notes(response)
+    else:
+        tasks = "" if response["tasks"] is None else f"{counted(response['tasks'], 'task')} of "
+        verb = "resuming" if resume else "rerunning"
+        note(f"{verb} {tasks}{response['name']}; the earlier job remains available as {response['rerun_of']}")
     for model in response.get("awaited_by", ()):  # absent before 0.7.0
         note(f"{model} gets the weights of this run")
     for model in response.get("not_updated", ()):
@@ -116,7 +128,7 @@ def job_rerun(
 
         return follow(client, again, run, wait_seconds, tasks=response["tasks"])
     spec = again.spec()
-    if spec.get("checkpoint") and not resume:
+    if spec.get("checkpoint") and not resume and task is None and new_command is None:
         note("note: it starts without a checkpoint; --resume continues from that of the earlier job")
     if spec.get("interactive"):
         from gpulayer.cli.jobs.terminal_job import TerminalJob
@@ -126,6 +138,17 @@ def job_rerun(
         return until_ended(again, wait_seconds, replicas=spec["replicas"], tasks=response["tasks"])
     until_ready(again, wait_seconds, restarts_forever=False, json=False)
     return 0
+
+
+def _job_and_command(words: list[str]) -> tuple[str, list[str] | None]:
+    """The words still have their `--` (cli/argv.py). Without it, `job rerun a b` would run b as the command of a."""
+    if words[0] == "--" and len(words) > 1:
+        words = words[1:]
+    job, *rest = words
+    if rest and rest[0] != "--":
+        message = f"rerun takes one job, but {rest[0]!r:.80} follows {job}"
+        raise InvalidRequest(message, hint=f"put a new command after --, as in: gpulayer job rerun {job} -- CMD")
+    return job, rest[1:] or None
 
 
 add_job_options(job_rerun, is_update=True, only={each.cli.replace("-", "_") for each in RERUN_OPTIONS})

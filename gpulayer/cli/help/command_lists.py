@@ -28,7 +28,7 @@ VERB_SECTIONS = {
         "Inspect": ("list", "status", "logs", "explain", "events", "url", "endpoints", "wait"),
         "Change": ("cancel", "update", "scale", "restart", "move", "stop", "rollback", "history", "give"),
         "Enter a replica": ("exec", "shell", "attach", "cp", "files", "port-forward", "ssh-config", "hold", "release"),
-        "After the end": ("rerun", "keep", "prune"),
+        "After the end": ("rerun", "diff", "keep", "prune"),
         "Work with a coding agent": ("skill",),
     },
     "cluster": {

@@ -44,6 +44,7 @@ def run(
     private_copy: bool = False,
     link: tuple[str, ...] = (),
     outputs: tuple[str, ...] = (),
+    same_code: bool = False,
     wait: str | None = None,
     detach: bool = False,
     dry_run: bool = False,
@@ -77,6 +78,8 @@ def run(
         Share this file or directory with the snapshot, for reading and writing, as in --link data. Repeatable.
     outputs
         Start with this directory empty in the snapshot, as in --outputs 'out*'. Repeatable.
+    same_code
+        Run it in the frozen code of the job that --after names, so that an evaluation fits that job's weights.
     wait
         Wait up to this long, such as 5m, for the job to end. On a timeout, exit with 124 and leave it running.
     detach
@@ -101,7 +104,12 @@ def run(
         raise InvalidRequest("--snapshot and --no-snapshot contradict each other", hint="remove one of them")
     chosen = snapshot if snapshot or no_snapshot else None
     with_snapshot = partial(
-        origin.with_snapshot_options, snapshot=chosen, private=private_copy, links=link, outputs=outputs
+        origin.with_snapshot_options,
+        snapshot=chosen,
+        private=private_copy,
+        links=link,
+        outputs=outputs,
+        same_code=same_code,
     )
     try:
         return _run(keys, connection, wait_seconds, with_snapshot, is_attached=is_attached, dry_run=dry_run, json=json)

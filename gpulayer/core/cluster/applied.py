@@ -11,12 +11,10 @@ from gpulayer.core.cluster.commands import Placement
 from gpulayer.model.access.owners import share_names
 from gpulayer.model.access.principal import submitter_of
 from gpulayer.model.errors import BY_CODE, GpulayerError, InvalidRequest, NotFound, Refused
-from gpulayer.model.ids import JobId, TokenId
+from gpulayer.model.ids import NAME_LENGTH_MAX, JobId, TokenId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
-
-NAME_LENGTH_MAX = 63
 
 _OWN_NAMES_LEVEL = 2
 

@@ -146,6 +146,8 @@ class SubmitJob(Struct, frozen=True, kw_only=True):
     """The replicas of that job whose checkpoint no longer has a copy."""
     rerun_of: JobId | None = None
     agent: TokenId | None = None
+    variant_of: JobId | None = None
+    """A job that it repeats with a change. It has that job's weights, but is not a further run of it."""
 
 
 class UpdateBatch(Struct, frozen=True, kw_only=True):

@@ -118,7 +118,7 @@ def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
     if job.pending is not None and job.is_placeholder:
         return job.pending.reason
     if job.awaited:
-        names = ", ".join(name for _, name in job.awaited[:_NAMED_MAX])
+        names = ", ".join(_awaited_name(job, id, name) for id, name in job.awaited[:_NAMED_MAX])
         more = f" and {len(job.awaited) - _NAMED_MAX} more" if len(job.awaited) > _NAMED_MAX else ""
         hint = f"see `gpulayer job status {job.awaited[0][1]}`"
         verb = "succeed" if all(id in job.spec.after for id, _ in job.awaited) else "end"
@@ -182,3 +182,7 @@ def history_of(job: Job, replica: Replica) -> Iterable[str]:
         yield f"it uses room that is reserved for job {replica.assignment.borrowed_from}, which may preempt it"
     if job.autoscaling is not None and (last := job.autoscaling.decision) is not None and last.cause == "yielded":
         yield f"a replica {last.detail}"
+
+
+def _awaited_name(job: Job, id: str, name: str) -> str:
+    return ", ".join(f"{name}.{task}" for task in job.spec.awaited_tasks_of(id)) or name

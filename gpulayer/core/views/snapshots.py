@@ -11,8 +11,8 @@ from gpulayer.model.errors import Refused
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.code import RUNS_DIRECTORY, Snapshot
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.snapshot_paths import moved
-from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.jobs.snapshot_paths import moved, task_directory
+from gpulayer.model.state.cluster import ClusterState, Job
 
 
 def with_earlier_snapshots(state: ClusterState, spec: JobSpec) -> JobSpec:
@@ -21,10 +21,19 @@ def with_earlier_snapshots(state: ClusterState, spec: JobSpec) -> JobSpec:
         return spec
     awaited = [state.jobs[JobId(id)] for id in spec.dependencies if id in state.jobs]
     alike = [job for job in sorted(awaited, key=lambda job: job.submitted_at_index) if _is_alike(job.spec, spec)]
-    directories = [job.spec.snapshot.directory for job in alike if job.spec.snapshot is not None]
+    directories = [directory for job in alike for directory in _directories_of(job, spec)]
     since_utc = min((job.submitted_at_utc for job in alike if job.spec.snapshot is None), default=None)
     after = tuple(dict.fromkeys((*directories, *spec.snapshot.after)))
     return _with_snapshot(spec, replace(spec.snapshot, after=after, project_outputs_since_utc=since_utc))
+
+
+def _directories_of(earlier: Job, spec: JobSpec) -> list[str]:
+    """Return where the job, or those of its tasks that `spec` runs after, have written their outputs."""
+    snapshot = earlier.spec.snapshot
+    if snapshot is None:
+        return []
+    tasks = spec.awaited_tasks_of(earlier.id) if snapshot.has_task_directories else []
+    return [task_directory(snapshot.directory, task) for task in tasks] or [snapshot.directory]
 
 
 def _is_alike(other: JobSpec, spec: JobSpec) -> bool:

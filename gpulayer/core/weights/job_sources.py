@@ -11,12 +11,11 @@ from gpulayer.core.cluster.jobs.dependencies import earlier_users
 from gpulayer.core.cluster.serving.model_access import may_delay_update
 from gpulayer.core.cluster.weights import missing_updates
 from gpulayer.core.cluster.weights.source_jobs import outcome_for
-from gpulayer.core.results import plan_of
+from gpulayer.core.views.dependencies import run_with_task
 from gpulayer.core.views.resolve import check_is_no_guess, newest_named, own_named, resolve_job, resolve_number
 from gpulayer.model import ranges
 from gpulayer.model.access.principal import Principal, submitter_of
 from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused
-from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec, git_state_of
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.weight_sources import NOTE_LENGTH_MAX, NOTES_MAX, WeightSource
@@ -54,15 +53,7 @@ def resolve_source(state: ClusterState, reference: str, asker: Principal) -> str
         raise Refused(f"{shown}: {job.name} is an array", hint=f"name one task, as in {example}")
     if not ranges.contains(indices, path.replica or 0):
         raise NotFound(f"{shown}: {job.name} has no replica or task {path.replica}", hint=f"use {example}")
-    return path._replace(job=_run_with_task(state, job, path.replica)).reference
-
-
-def _run_with_task(state: ClusterState, job: Job, task: int | None) -> JobId:
-    """After `job rerun --failed`, a task that had succeeded belongs to an earlier run of the sweep."""
-    if task is None or job.find_replica(task) is not None:
-        return job.id
-    runs = plan_of(state, job).runs
-    return next((run.job for run in runs if ranges.contains(run.succeeded, task)), job.id)
+    return path._replace(job=run_with_task(state, job, path.replica)).reference
 
 
 def require_no_failed_source(state: ClusterState, references: Iterable[str]) -> None:

@@ -55,14 +55,15 @@ def make_snapshot(
     return directory, manifest
 
 
-def repeat_snapshot(root: str, name: str, earlier: str, commit: str | None) -> str:
+def repeat_snapshot(root: str, name: str, earlier: str, commit: str | None, *, is_divided: bool = False) -> str:
     """Return a new directory with the code of an earlier snapshot, and without its outputs.
 
     A file that has been changed there is taken from the project, if that still has the original. Changed data is an
     output of the earlier job, so it comes from the project in any case. Each file keeps its first stamp, so that the
-    new job reports a difference.
+    new job reports a difference. If it `is_divided` and private, each task of the new job will work in a copy.
     """
     manifest = read_manifest(earlier)
+    manifest = manifest._replace(role="sweep" if is_divided and manifest.is_private else "job")
     edited_code_of_project = set(edited_files(earlier, within=root)) - set(manifest.data)
     restorable = set(edited_files(earlier)) - edited_code_of_project
     with _new_snapshot(root, name, manifest) as directory:

@@ -18,6 +18,7 @@ from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from gpulayer.files.jobs.project import is_output, parents_of
+from gpulayer.files.snapshots.git_directory import hide_links
 from gpulayer.files.snapshots.making import copy_file, job_name_of
 from gpulayer.files.snapshots.manifest import (
     MANIFEST_PATH,
@@ -210,6 +211,7 @@ def _place(snapshot: str, manifest: Manifest, outputs: Sequence[Output]) -> list
         else:
             os.symlink(source, target)
             linked.append(path)
+    hide_links(snapshot, linked)
     return linked
 
 

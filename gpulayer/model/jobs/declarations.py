@@ -654,8 +654,8 @@ class JobFields(Struct, frozen=True, kw_only=True):
         tuple[str, ...],
         option(
             "names",
-            "Start when this batch job has succeeded, and fail if it does not. NAME:PATH also copies that path of "
-            "it to $GPULAYER_INPUTS.",
+            "Start when this batch job has succeeded, and fail if it does not. NAME.N waits for only one task. "
+            "NAME:PATH also copies that path of it to $GPULAYER_INPUTS.",
             group="queue",
             updatable=False,
             in_place=True,
@@ -923,6 +923,8 @@ class JobFields(Struct, frozen=True, kw_only=True):
             since=Since(5, "jobs that use models"),
         ),
     ] = ()
+    after_tasks: tuple[tuple[str, int], ...] = ()
+    """Not an option: the id and the index of each task that a request gave in `after`, in place of its whole array."""
     may_use_unshared: bool = False
     """Not an option: an admin has submitted it, so `uses` may name every model that is not private."""
     stateful: Annotated[

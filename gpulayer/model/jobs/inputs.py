@@ -17,6 +17,7 @@ DEPENDENCIES_MAX = 32
 INPUTS_DIRECTORY = ".gpulayer-inputs"
 _PART = r"(?:\.?[^./\x00-\x1f]|\.\.[^/\x00-\x1f])[^/\x00-\x1f]{0,127}"
 PATH_PATTERN = rf"(?:\.|(?:\./)?{_PART}(?:/{_PART}){{0,15}})/?"
+TASK_PATTERN = r"\.[0-9]{1,6}"
 
 
 class Input(Struct, frozen=True, kw_only=True, order=True):
@@ -51,11 +52,15 @@ class InputNotes(NamedTuple):
 
 
 def checked_dependencies(key: str, given: Iterable[str]) -> tuple[str, ...]:
-    """Validate a request's JOB and JOB:PATH, and return them sorted and without duplicates."""
+    """Validate a request's JOB, JOB.N and JOB:PATH, and return them sorted and without duplicates."""
     found = tuple(sorted(set(given)))
     for each in found:
         name, colon, path = each.partition(":")
-        checked_name(name, key)
+        job, task = job_and_task(name)
+        checked_name(job, key)
+        if task is not None and (colon or key != "after"):
+            hint = f"name the whole job, {job}; for one task's files, use --weights {name}:PATH"
+            raise InvalidRequest(f"{key}: only `after` takes a single task, and only without a path", hint=hint)
         if colon and (not re.fullmatch(PATH_PATTERN, path) or re.search("[\ud800-\udfff]", path)):
             hint = "use a path inside that job's working directory, such as train:out"
             raise InvalidRequest(f"{key}: the path {path!r:.80} is malformed", hint=hint)
@@ -64,6 +69,17 @@ def checked_dependencies(key: str, given: Iterable[str]) -> tuple[str, ...]:
     return found
 
 
-def with_paths(ids: Iterable[str], inputs: tuple[Input, ...]) -> list[str]:
+def job_and_task(name: str) -> tuple[str, int | None]:
+    """Split `grid.2`. The task is None for any other form."""
+    found = re.fullmatch(rf"(.+?)({TASK_PATTERN})", name)
+    return (name, None) if found is None else (found[1], int(found[2][1:]))
+
+
+def with_paths(ids: Iterable[str], inputs: tuple[Input, ...], tasks: tuple[tuple[str, int], ...] = ()) -> list[str]:
     """Return resolved dependencies as a request gives them."""
-    return [text for id in ids for text in [f"{id}:{each.path}" for each in inputs if each.job == id] or [id]]
+    texts = []
+    for id in ids:
+        with_path = [f"{id}:{each.path}" for each in inputs if each.job == id]
+        with_task = [f"{id}.{task}" for job, task in tasks if job == id]
+        texts += with_path or with_task or [id]
+    return texts

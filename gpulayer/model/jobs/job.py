@@ -72,6 +72,10 @@ class JobSpec(JobFields, frozen=True, kw_only=True):
     def dependencies(self) -> tuple[str, ...]:
         return tuple(dict.fromkeys((*self.after, *self.after_any, *self.after_each)))
 
+    def awaited_tasks_of(self, job: str) -> list[int]:
+        """Return the tasks that it runs after. The list is empty if it runs after the whole job."""
+        return [task for id, task in self.after_tasks if id == job]
+
     def may_run_on(self, name: str) -> bool:
         """Return whether its lists of names allow a node."""
         return self.is_chosen(name) and (self.origin is None or _is_among(name, self.origin.nodes))

@@ -469,6 +469,8 @@ _ROWS: tuple[Feature, ...] = (
     Feature(level=7, name="private snapshots", formats=("Snapshot.is_private", "Snapshot.has_task_directories")),
     Feature(level=7, name="naming what a snapshot lacks", formats=("Snapshot.left_out", "Snapshot.left_out_count")),
     Feature(level=7, name="extending an agent's token", formats=("ExtendAgent",)),
+    Feature(level=7, name="waiting for a single task", formats=("JobSpec.after_tasks",)),
+    Feature(level=7, name="reruns with a change", formats=("SubmitJob.variant_of",)),
     # Add new features above this line.
 )
 

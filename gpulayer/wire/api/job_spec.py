@@ -74,7 +74,8 @@ def read_submit(document: object) -> SubmitRequest:
 def spec_to_json(spec: JobSpec, options: Iterable[Option] = _EVERY_OPTION) -> Json:
     """Return every key of a specification, as POST /v1/jobs takes it, or only `kind` and these options."""
     written = {each.json: _written(each, each.value_in(spec)) for each in options}
-    paths = {key: with_paths(written[key], spec.inputs) for key in ("after", "after_any") if key in written}
+    tasks = {"after": spec.after_tasks, "after_any": ()}
+    paths = {key: with_paths(written[key], spec.inputs, tasks[key]) for key in tasks if key in written}
     return {"kind": spec.kind} | written | paths
 
 

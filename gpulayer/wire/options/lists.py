@@ -8,7 +8,7 @@ from typing import Any
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.jobs import secret
-from gpulayer.model.jobs.inputs import DEPENDENCIES_MAX, PATH_PATTERN, checked_dependencies
+from gpulayer.model.jobs.inputs import DEPENDENCIES_MAX, PATH_PATTERN, TASK_PATTERN, checked_dependencies
 from gpulayer.model.jobs.limits import (
     GPU_MODEL_CHARS_MAX,
     GPU_MODELS_MAX,
@@ -120,8 +120,9 @@ class Jobs(_Strings):
         return self.checked(key, arguments.job_names(key, value))
 
     def request_schema(self) -> Json:
-        path = "" if self.option.attribute == "after_each" else f"(?::{PATH_PATTERN})?"
-        return schema.array(schema.text(pattern=f"^{NAME_PATTERN.pattern}{path}$"), maxItems=DEPENDENCIES_MAX)
+        endings = {"after": f"(?:{TASK_PATTERN}|:{PATH_PATTERN})?", "after_any": f"(?::{PATH_PATTERN})?"}
+        ending = endings.get(self.option.attribute, "")
+        return schema.array(schema.text(pattern=f"^{NAME_PATTERN.pattern}{ending}$"), maxItems=DEPENDENCIES_MAX)
 
 
 class Nodes(_Strings):

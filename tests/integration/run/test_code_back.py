@@ -1,7 +1,11 @@
 """The code of a snapshot comes back to the project, and nothing else of the project changes."""
 
+import json
+import subprocess
+
 import pytest
 
+import gpulayer as gl
 from tests.integration.run.repository import commit, ended, git, write
 
 pytestmark = pytest.mark.shared_daemon
@@ -30,3 +34,87 @@ def test_a_copy_of_a_whole_snapshot_leaves_the_repository_and_the_data(project, 
     assert git(project.directory, "status", "--short", "--branch") == "## main\n M model.py"
     assert not (project.directory / ".gpulayer/snapshot.json").exists()
     assert (project.directory / "data/train.bin").read_text() == "tokens"
+
+
+def test_the_patch_of_a_trial_is_applied_and_warns_where_git_would_skip_it(project, trial):
+    code, patch, errors = project.cli("job", "diff", trial["name"])
+    assert (code, errors) == (0, "")
+    subprocess.run(["git", "apply"], input=patch, cwd=project.directory, check=True)
+    assert (project.directory / "model.py").read_text() == "WIDTH = 2\n"
+    with project.daemon.client() as client:
+        assert client.job(trial["id"]).diff()["patch"] == patch.decode()
+
+    write(project.directory, {"tools/new.py": ""})
+    later = project.queue("--snapshot", "true")
+    project.directory /= "tools"
+    assert "warning: git apply skips the files outside this directory" in project.cli("job", "diff", later)[2]
+    assert json.loads(project.cli("job", "diff", "--json", trial["id"], later)[1])["deleted"] == ["tools/new.py"]
+    assert "has no snapshot" in project.cli("job", "diff", project.queue("true"))[2]
+
+
+def test_an_evaluation_is_warned_of_other_code_and_can_ask_for_the_trials(project, trial):
+    write(project.directory, {"evaluate.sh": "cat model.py out/weights"})
+    code, output, errors = project.run("--after", trial["name"], "sh", "evaluate.sh")
+    assert (code, output) == (0, b"WIDTH = 1\nWIDTH = 2\n")
+    assert f"warning: its code differs from that of {trial['name']}: model.py\n  add --same-code" in errors
+
+    code, output, errors = project.run("--after", trial["name"], "--same-code", "sh", "evaluate.sh")
+    assert (code, output) == (0, b"WIDTH = 2\nWIDTH = 2\n")
+    assert "warning" not in errors
+    write(project.directory, {"model.py": "WIDTH = 2\n"})
+    assert "warning" not in project.run("--after", trial["name"], "true")[2]
+
+
+def test_one_task_of_a_sweep_is_evaluated_and_repeated_with_another_seed(project):
+    train = "test $GPULAYER_INDEX = 1 || exit 1; mkdir -p out; echo $(cat width) $GPULAYER_INDEX $LR $1 > out/w"
+    commit(project.directory, {"train.sh": train, "width": "2", ".gitignore": "out/\n"})
+    sweep = ("--name", "grid", "--private-copy", "--completions", "2")
+    project.queue(*sweep, "sh", "train.sh", "seed0", env={"LR": "0.1"})
+    write(project.directory, {"width": "3"})
+
+    assert project.run("--after", "grid.1", "--same-code", "cat", "width", "out/w")[:2] == (0, b"22 1 0.1 seed0\n")
+    assert "task 0 did not succeed" in project.run("--after", "grid.0", "true")[2]
+    code, _, errors = project.cli("job", "rerun", "grid.1", "--", "sh", "train.sh", "seed1")
+    assert code == 0, errors
+    assert "rerunning grid.1 as grid-task1\n" in errors
+    assert project.cli("job", "rerun", "grid.1")[0] == 0
+    weights = [project.cli("job", "cp", f"{job}.1:out/w", "-")[1] for job in ("grid", "grid-task1", "grid-task1-2")]
+    assert weights == [b"2 1 0.1 seed0\n", b"2 1 0.1 seed1\n", b"2 1 0.1 seed0\n"]
+
+
+@pytest.mark.full
+def test_a_job_in_the_project_is_repeated_with_another_command_in_a_snapshot(project):
+    commit(project.directory, {"train.sh": "mkdir -p out; echo $1 > out/w", ".gitignore": "out/\n"})
+    write(project.directory, {"notes.txt": ""})
+    assert project.run("--name", "plain", "sh", "train.sh", "first")[0] == 0
+    code, _, errors = project.cli("job", "rerun", "plain", "--", "sh", f"{project.directory}/train.sh", "second")
+    assert (code, "warning" in errors) == (0, False), errors
+    assert [project.cli("job", "cp", f"{job}:out/w", "-")[1] for job in ("plain", "plain-rerun")] == [
+        b"first\n",
+        b"second\n",
+    ]
+
+
+@pytest.mark.full
+def test_a_new_command_gets_the_files_that_it_names_and_the_frozen_code_lacks(project, trial):
+    write(project.directory, {"tools/show": '#!/bin/sh\ncat "$@"'})
+    (project.directory / "tools/show").chmod(0o755)
+    earlier_weights = f"{trial['workdir']}/out/weights"
+    code, output, errors = project.cli("job", "rerun", trial["id"], "--", "tools/show", "model.py", earlier_weights)
+    assert (code, output) == (0, b"WIDTH = 2\nWIDTH = 2\n"), errors
+    assert "warning: it has the earlier job's version of model.py" in errors
+    current = project.cli("job", "rerun", trial["id"], "--current-code", "--", "cat", "model.py")
+    assert current[:2] == (0, b"WIDTH = 1\n")
+
+
+@pytest.mark.full
+def test_python_is_warned_of_other_code_and_can_ask_for_the_trials(project, trial, monkeypatch):
+    monkeypatch.chdir(project.directory)
+    monkeypatch.setenv("XDG_CONFIG_HOME", project.env["XDG_CONFIG_HOME"])
+    request = gl.batch(["cmp", "model.py", "out/weights"], after=trial["id"])
+    with project.daemon.client() as client:
+        with pytest.warns(UserWarning, match="model.py .same_code=True"):
+            assert client.run(request).wait()["state"] == "failed"
+        assert client.run(request, same_code=True).wait()["state"] == "succeeded"
+        with pytest.raises(gl.InvalidRequest, match="takes the code of an earlier job"):
+            client.run(gl.batch(["true"]), same_code=True)

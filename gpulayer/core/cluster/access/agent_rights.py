@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.applied import NAME_LENGTH_MAX, Rejected, error_of
+from gpulayer.core.cluster.applied import Rejected, error_of
 from gpulayer.model.access.agents import END_TEXTS, EndCause
 from gpulayer.model.access.logins import expiry_of
 from gpulayer.model.access.standing import record_of
 from gpulayer.model.errors import PermissionDenied, Refused
-from gpulayer.model.ids import TokenId
+from gpulayer.model.ids import NAME_LENGTH_MAX, TokenId
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.save_time import SAVE_SECONDS_MAX

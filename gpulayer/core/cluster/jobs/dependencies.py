@@ -23,6 +23,21 @@ def with_dependent(state: ClusterState, id: JobId, dependent: JobId) -> ClusterS
     )
 
 
+def outcome_for(spec: JobSpec, other: Job) -> Outcome | None:
+    """Return the outcome of what `spec` waits for in `other`: some tasks, or the whole job. None if it is open."""
+    awaited = spec.awaited_tasks_of(other.id)
+    if not awaited or other.tasks is None:
+        return other.outcome
+    missing = [task for task in awaited if not ranges.contains(other.tasks.succeeded, task)]
+    if not missing:
+        return Outcome(result="succeeded", reason=Reason(code="exit_zero", text="the awaited tasks succeeded"))
+    unsuccessful = ranges.joined((other.tasks.failed, other.tasks.cancelled))
+    for task in missing:
+        if ranges.contains(unsuccessful, task):
+            return Outcome(result="failed", reason=Reason(code="tasks_failed", text=f"task {task} did not succeed"))
+    return other.outcome
+
+
 def predecessor_of(state: ClusterState, job: Job) -> Job | None:
     """Return the latest of the jobs that a singleton waits for. It looks again when that one ends."""
     if (text := job.spec.singleton) is None:
@@ -44,7 +59,7 @@ def awaiting(job: Job, other: Job | None) -> Job:
 
 def behind_next_predecessor(state: ClusterState, ended: Job, job: Job) -> tuple[ClusterState, Job]:
     """Let a singleton wait for its next predecessor, in case the job that has ended was not the last."""
-    had_its_turn = ended.spec.singleton == job.spec.singleton and not ended.awaited
+    had_its_turn = ended.spec.singleton == job.spec.singleton and not ended.awaited and not ended.is_live
     other = None if had_its_turn or job.attempts else predecessor_of(state, job)
     return (state, job) if other is None else (with_dependent(state, other.id, job.id), awaiting(job, other))
 

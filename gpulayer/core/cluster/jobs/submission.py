@@ -16,6 +16,7 @@ from gpulayer.core.cluster.gateway.keys import with_keys_bound
 from gpulayer.core.cluster.jobs.dependencies import (
     awaiting,
     following,
+    outcome_for,
     pending_for,
     predecessor_of,
     with_dependent,
@@ -121,6 +122,8 @@ def _job_of(state: ClusterState, command: cmd.SubmitJob) -> Job | Rejected:
         job = replace(job, models_wait=NOT_LOADED, warnings=warnings_of_use(state, spec))
     if command.rerun_of is not None:
         job = as_rerun(state, job, command.rerun_of)
+    if command.variant_of is not None:
+        job = replace(as_rerun(state, job, command.variant_of), first_run=None)
     if command.begin_utc > 0:
         job = replace(job, begin_utc=command.begin_utc)
     return job if command.resumes is None else resumed(state, command, job)
@@ -142,7 +145,9 @@ def _with_dependencies(state: ClusterState, job: Job) -> tuple[ClusterState, Job
     events: tuple[Event, ...] = ()
     for id, _ in job.awaited:
         other = state.jobs[id]
-        if other.is_live:
+        outcome = outcome_for(job.spec, other)
+        # A singleton waits for the end of its predecessor, also if the task that it runs after has succeeded.
+        if other.is_live and (outcome is None or outcome.result == "succeeded"):
             state = with_dependent(state, id, job.id)
         elif job.stopping is None:
             job, more = after_end_of(state, other, job)
@@ -191,11 +196,7 @@ def new_job(
         submitted_at_index=state.index,
         replicas=() if spec.completions else tuple(Replica(index=index) for index in range(spec.replicas * spec.ranks)),
         tasks=Tasks(pending=indices or spec.task_indices) if spec.completions else None,
-        awaited=tuple(
-            (each.id, each.name)
-            for each in others
-            if not each.outcome or (each.outcome.result != "succeeded" and each.id in spec.after)
-        ),
+        awaited=tuple((each.id, each.name) for each in others if _holds_back(each, spec)),
     )
     for other in (state.jobs[JobId(each)] for each in spec.after_each):
         awaited = AwaitedTasks(job=other.id, name=other.name, indices=indices or spec.task_indices)
@@ -203,6 +204,11 @@ def new_job(
     if job.is_placeholder:
         job = with_pending(state, job, pending_for(state, spec, job.revision))
     return awaiting(job, predecessor_of(state, job))
+
+
+def _holds_back(other: Job, spec: JobSpec) -> bool:
+    outcome = outcome_for(spec, other)
+    return outcome is None or (outcome.result != "succeeded" and other.id in spec.after)
 
 
 def obstacle_to_wait(state: ClusterState, spec: JobSpec) -> Rejected | None:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of
 from gpulayer.core.cluster.instances import describe_outcome, with_job, withdraw_all
 from gpulayer.core.cluster.jobs import arrays
-from gpulayer.core.cluster.jobs.dependencies import behind_next_predecessor, following, keep_pending_ahead
+from gpulayer.core.cluster.jobs.dependencies import behind_next_predecessor, following, keep_pending_ahead, outcome_for
 from gpulayer.core.cluster.jobs.gangs import regrouped
 from gpulayer.core.cluster.jobs.retries import retried
 from gpulayer.core.cluster.scheduling.claims import inheriting, trimmed
@@ -121,7 +121,7 @@ def _told(state: ClusterState, job: Job, dependent: Job) -> tuple[ClusterState, 
     """Apply the progress or the end of a job to one that waits for it."""
     told = following(job, dependent)
     events = tuple[Event, ...]()
-    if not job.is_live and job.id in dict(told.awaited):
+    if job.id in dict(told.awaited) and outcome_for(told.spec, job) is not None:
         told, events = after_end_of(state, job, told)
         if told.stopping is None:
             state, told = behind_next_predecessor(state, job, told)
@@ -129,16 +129,17 @@ def _told(state: ClusterState, job: Job, dependent: Job) -> tuple[ClusterState, 
 
 
 def after_end_of(state: ClusterState, ended: Job, dependent: Job) -> tuple[Job, tuple[Event, ...]]:
-    """Stop waiting for a job that has ended, or fail the job that needed it to succeed."""
-    assert ended.outcome is not None
+    """Stop waiting for a job whose awaited part has ended, or fail the job that needed it to succeed."""
+    outcome = outcome_for(dependent.spec, ended)
+    assert outcome is not None
     if dependent.pending is not None and dependent.is_placeholder and ended.id in dependent.pending.sources:
         return dependent, ()  # SettleWeights ends this wait
-    if ended.outcome.result == "succeeded" or ended.id not in dependent.spec.after:
+    if outcome.result == "succeeded" or ended.id not in dependent.spec.after:
         return replace(dependent, awaited=tuple(each for each in dependent.awaited if each[0] != ended.id)), ()
-    how = "failed" if ended.outcome.result == "failed" else f"was {ended.outcome.result}"
+    how = "failed" if outcome.result == "failed" else f"was {outcome.result}"
     # Quoting each link of a chain would make the text grow with it.
-    is_chain = ended.outcome.reason.code == "dependency_failed"
-    cause = "a job that it waited for did not succeed" if is_chain else describe_outcome(ended.outcome)
+    is_chain = outcome.reason.code == "dependency_failed"
+    cause = "a job that it waited for did not succeed" if is_chain else describe_outcome(outcome)
     why = Reason(code="dependency_failed", text=f"never started, because {ended.name} {how}: {cause}")
     return withdraw_all(state, dependent, Outcome(result="failed", reason=why), why)
 

@@ -1,0 +1,58 @@
+"""Compare the code of a job's snapshot with its commit, or with that of another job. Blocks.
+
+The files are read on this machine. The daemon only says where they are.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING
+
+from gpulayer.client import calls
+from gpulayer.client.earlier_code import code_in, require_snapshot_here
+from gpulayer.client.transport import Transport
+from gpulayer.files.snapshots.code_version import Frozen
+from gpulayer.files.snapshots.patch import patch_of
+from gpulayer.model.errors import Refused, escaped
+from gpulayer.model.jobs.inputs import job_and_task
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.code_diff import CodeDiffJson
+
+
+def code_diff(transport: Transport, job: str, other: str | None) -> CodeDiffJson:
+    """Each name may be that of a task, such as grid.2. Raises GpulayerError."""
+    name, frozen = _frozen_code(transport, job)
+    base = None if other is None else _frozen_code(transport, other)[1]
+    if base is None and frozen.code.commit is None:
+        message = f"the project of {name} had no Git commit to compare with"
+        raise Refused(message, hint=f"compare it with another job: gpulayer job diff {job} OTHER")
+    try:
+        patch = patch_of(frozen, base)
+    except OSError as error:
+        where = f": {error.filename}" if error.filename else ""
+        message = escaped(f"cannot compare the code of {name}: {error.strerror}{where}")
+        raise Refused(message, hint=escaped(f"its files are in {frozen.snapshot}")) from None
+    return {
+        "project": frozen.code.project,
+        "commit": frozen.code.commit,
+        "patch": patch.text.decode("utf-8", "surrogateescape"),
+        "added": patch.added,
+        "modified": patch.modified,
+        "deleted": patch.deleted,
+        "not_included": patch.not_included,
+        "lost": patch.lost,
+    }
+
+
+def _frozen_code(transport: Transport, text: str) -> tuple[str, Frozen]:
+    # All tasks of a sweep have the same code.
+    status = transport.call(calls.find_job(job_and_task(text)[0]))
+    code = code_in(status)
+    snapshot = require_snapshot_here(status)
+    assert code is not None
+    assert status["origin"] is not None
+    checkpoint = status["origin"]["checkpoint"]
+    if checkpoint is not None:
+        checkpoint = os.path.relpath(os.path.join(status["workdir"] or "", checkpoint), snapshot)
+    return status["name"], Frozen(code, snapshot, checkpoint)

@@ -1,0 +1,104 @@
+"""Find the frozen code of the jobs that a new job runs after, and compare it with the project. Blocks."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from gpulayer.client import calls
+from gpulayer.client.transport import Transport
+from gpulayer.model.errors import InvalidRequest, NotFound, Refused, escaped
+from gpulayer.model.jobs.code import Code, changed_text
+from gpulayer.model.jobs.inputs import job_and_task
+from gpulayer.model.jobs.job import JobSpec
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import JobStatusJson
+
+OTHER_CODE_WARNING = "warning: its code differs from that of"
+
+
+def code_in(status: JobStatusJson) -> Code | None:
+    """Return a job's recorded code, without its snapshot."""
+    origin = status.get("origin")
+    if not origin or not (found := origin.get("code")):  # absent before 0.7.0
+        return None
+    return Code(
+        basis=found["basis"],
+        project=found["project"],
+        commit=found["commit"],
+        changes=found["changes"],
+        program=found["program"],
+    )
+
+
+def snapshot_in(status: JobStatusJson) -> str | None:
+    origin = status.get("origin")
+    code = origin.get("code") if origin else None
+    return code["snapshot"] if code else None
+
+
+def require_snapshot_here(status: JobStatusJson) -> str:
+    """Return a job's snapshot. Raises Refused."""
+    if (snapshot := snapshot_in(status)) is None:
+        message = f"job {status['name']} has no snapshot that you can see, so its code is not available"
+        raise Refused(message, hint="only gpulayer run --snapshot keeps a job's code")
+    if not os.path.isdir(snapshot):
+        message = escaped(f"the snapshot of {status['name']} is gone, or on another machine: {snapshot}")
+        raise Refused(message, hint="use a machine that sees the job's project")
+    return snapshot
+
+
+def awaited_code(transport: Transport, spec: JobSpec) -> tuple[str, Code, str]:
+    """Return the name, the code and the snapshot of the job whose code --same-code means. Raises GpulayerError."""
+    statuses = [_status_of(transport, text) for text in spec.dependencies]
+    frozen = [status for status in statuses if snapshot_in(status)] or statuses
+    snapshot = require_snapshot_here(frozen[0])
+    codes = [code for code in map(code_in, frozen) if code is not None]
+    if len({code.identity for code in codes}) > 1:
+        names = changed_text(sorted(status["name"] for status in frozen))
+        raise InvalidRequest(
+            f"--same-code: these jobs differ in their code: {names}", hint="run after only one of them"
+        )
+    if not f"{os.path.realpath(spec.workdir or '')}/".startswith(f"{codes[0].project}/"):
+        message = escaped(f"--same-code: {frozen[0]['name']} belongs to the project {codes[0].project}")
+        raise InvalidRequest(message, hint="run the command in that directory")
+    return frozen[0]["name"], codes[0], snapshot
+
+
+def awaited_code_notes(transport: Transport, spec: JobSpec, project: str, *, has_same_code: bool) -> Iterator[str]:
+    """Warn if the outputs that a job waits for may not fit its code, or may not be those of the task that it names."""
+    from gpulayer.files.snapshots.frozen_code import differing_code
+    from gpulayer.files.snapshots.manifest import read_manifest
+
+    for text in spec.dependencies:
+        with suppress(NotFound, InvalidRequest, OSError):  # the submit, or the job's start, reports these
+            status = _status_of(transport, text)
+            code = code_in(status)
+            snapshot = snapshot_in(status)
+            if code is None or snapshot is None or code.project != project:
+                continue
+            manifest = read_manifest(snapshot)
+            name = status["name"]
+            if not has_same_code and (differing := differing_code(snapshot, manifest, project)):
+                yield f"{OTHER_CODE_WARNING} {name}: {changed_text(differing)}"
+                yield f"  add --same-code to run it in the code of {name}"
+            if job_and_task(text)[1] is not None and manifest.role != "sweep":
+                yield f"note: the tasks of {name} share one directory, so this job gets what any of them has written"
+
+
+def warn_of_other_code(job: str, notes: Iterable[str]) -> None:
+    """Warn a program, which has no terminal for the notes."""
+    for text in notes:
+        if text.startswith(OTHER_CODE_WARNING):
+            message = f"job {job}: {text.removeprefix('warning: ')} (same_code=True runs it in that code)"
+            # If warnings are errors, the caller must still get the handle of the job that now exists.
+            with suppress(UserWarning):
+                warnings.warn(message, stacklevel=4)
+
+
+def _status_of(transport: Transport, dependency: str) -> JobStatusJson:
+    return transport.call(calls.find_job(job_and_task(dependency.partition(":")[0])[0]))

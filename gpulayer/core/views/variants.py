@@ -1,0 +1,65 @@
+"""Repeat a job with one change: another command, or only one of its tasks. Pure.
+
+Such a *variant* is another experiment, and not a further run of the same one. It gets a name and a directory of its
+own, so that `grid.2` still means the original, and no model or later job takes its results for the original's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import free_name
+from gpulayer.core.views.resolve import check_replica
+from gpulayer.model import ranges
+from gpulayer.model.errors import InvalidRequest, Refused
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.spec_rules import validate_spec
+from gpulayer.model.jobs.variant_names import variant_name
+from gpulayer.model.state.cluster import ClusterState, Job
+
+
+def check_variant(job: Job, task: int | None, *, failed: bool, resume: bool) -> None:
+    """Raise GpulayerError unless the job, or this task of it, can be repeated as a variant."""
+    if job.spec.kind != "batch":
+        message = f"{job.name} is a service, which a rerun can only repeat as it was"
+        raise Refused(message, hint="use gpulayer submit --service for another command")
+    if resume:
+        message = "--resume continues the same job, so it takes neither a task nor a command"
+        hint = "omit --resume, or submit a new job"
+        if job.spec.snapshot is not None:
+            hint = f"to start from its outputs: gpulayer run --after-any {job.name} --same-code COMMAND"
+        raise InvalidRequest(message, hint=hint)
+    if task is None:
+        return
+    if job.tasks is None:
+        raise InvalidRequest(f"{job.name} is not an array, so it has no tasks", hint=f"rerun the whole job, {job.name}")
+    if failed:
+        raise InvalidRequest("--failed selects the tasks itself", hint=f"omit either --failed or the .{task}")
+    check_replica(job, task)
+    ended = ranges.joined((job.tasks.succeeded, job.tasks.failed, job.tasks.cancelled))
+    if job.is_live and not ranges.contains(ended, task):
+        hint = f"wait for it, or cancel it first with gpulayer job stop {job.name}.{task}"
+        raise Refused(f"task {job.name}.{task} has not ended", hint=hint)
+
+
+def as_variant(state: ClusterState, spec: JobSpec, command: Sequence[str] | None, task: int | None) -> JobSpec:
+    """Raises InvalidRequest. A single task stays in an array of the same size, so that its variables are the same."""
+    taken = {job.name for job in state.jobs.values()}
+    spec = replace(
+        spec,
+        name=free_name(taken, variant_name(spec.name, task)),
+        argv=spec.argv if command is None else tuple(command),
+        indices=spec.indices if task is None else str(task),
+        reuse=None,  # it would take over the original's directory, with its results
+    )
+    validate_spec(spec)  # older versions of msgspec skip it in `replace`
+    return spec
+
+
+def shared_directory_notes(earlier: Job, spec: JobSpec) -> list[str]:
+    """Only a sandbox or a snapshot can be made again. A --workdir is the user's own."""
+    if spec.workdir is None or spec.image is not None or spec.snapshot is not None:
+        return []
+    return [f"it works in the same directory as {earlier.name}, and may overwrite its results"]

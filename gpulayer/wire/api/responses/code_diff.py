@@ -1,0 +1,16 @@
+"""The result of `job diff`. The client computes it, from the files of a snapshot."""
+
+from typing import Annotated, TypedDict
+
+from gpulayer.wire.api.schema import doc
+
+
+class CodeDiffJson(TypedDict):
+    project: Annotated[str, doc("The directory to which all paths are relative.")]
+    commit: Annotated[str | None, doc("The job's commit.")]
+    patch: Annotated[str, doc("For `git apply`. Bytes that are not UTF-8 appear as with `surrogateescape`.")]
+    added: list[str]
+    modified: list[str]
+    deleted: list[str]
+    not_included: Annotated[list[str], doc("Links, submodules, ignored files and outputs that differ, or may differ.")]
+    lost: Annotated[list[str], doc("The files whose frozen content no longer exists. The patch lacks them.")]
