@@ -8,8 +8,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
-from gpulayer.client import calls
-from gpulayer.client.earlier_code import code_in, require_snapshot_here
+from gpulayer.client.earlier_code import code_in, require_snapshot_here, status_of_run
 from gpulayer.client.transport import Transport
 from gpulayer.files.snapshots.code_version import Frozen
 from gpulayer.files.snapshots.patch import patch_of
@@ -46,8 +45,7 @@ def code_diff(transport: Transport, job: str, other: str | None) -> CodeDiffJson
 
 
 def _frozen_code(transport: Transport, text: str) -> tuple[str, Frozen]:
-    # All tasks of a sweep have the same code.
-    status = transport.call(calls.find_job(job_and_task(text)[0]))
+    status = status_of_run(transport, *job_and_task(text))
     code = code_in(status)
     snapshot = require_snapshot_here(status)
     assert code is not None

@@ -8,6 +8,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from gpulayer.client import calls
 from gpulayer.client.transport import Transport
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused, escaped
@@ -19,6 +21,18 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson
 
 OTHER_CODE_WARNING = "warning: its code differs from that of"
+
+
+def status_of_run(transport: Transport, job: str, task: int | None) -> JobStatusJson:
+    """Return the status of the job, or of the run that has this task. After `rerun --failed`, their code may differ."""
+    call = calls.find_job(job, task)
+    try:
+        return transport.call(call)
+    except NotFound:
+        if task is not None:
+            with suppress(InvalidRequest):  # before 0.8.0
+                return transport.call(replace(call, path=f"{call.path}&earlier_runs=true"))
+        raise
 
 
 def code_in(status: JobStatusJson) -> Code | None:
@@ -101,4 +115,4 @@ def warn_of_other_code(job: str, notes: Iterable[str]) -> None:
 
 
 def _status_of(transport: Transport, dependency: str) -> JobStatusJson:
-    return transport.call(calls.find_job(job_and_task(dependency.partition(":")[0])[0]))
+    return status_of_run(transport, *job_and_task(dependency.partition(":")[0]))

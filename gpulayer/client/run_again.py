@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from gpulayer.client import calls, origin, recorded_variables, run_code
 from gpulayer.client.calls import Call
-from gpulayer.client.earlier_code import code_in
+from gpulayer.client.earlier_code import code_in, status_of_run
 from gpulayer.client.recorded_variables import Recorded
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.run_code import Prepared
@@ -48,8 +48,9 @@ class Earlier(NamedTuple):
     is_private: bool = False
 
 
-def earlier_run(transport: Transport, job: str) -> Earlier:
-    status = transport.call(calls.find_job(job, None))
+def earlier_run(transport: Transport, job: str, call: Call[RerunJobJson]) -> Earlier:
+    """Return the run that `call` repeats."""
+    status = status_of_run(transport, job, cast(dict[str, Any], call.body).get("task"))
     spec = _spec_of(transport, status["id"])
     assert status["origin"] is not None
     checkpoint = status["origin"]["checkpoint"]
@@ -117,7 +118,7 @@ def rerun(
 def rerun_with_warnings(transport: Transport, call: Call[RerunJobJson], job: str, choices: Choices) -> RerunJobJson:
     """Rerun a job for a program, which has no terminal for the notes."""
     notes: list[str] = []
-    response = rerun(transport, call, earlier_run(transport, job), choices, None, notes.append)
+    response = rerun(transport, call, earlier_run(transport, job, call), choices, None, notes.append)
     for text in notes:
         if text.startswith(_WARNING):
             warnings.warn(f"job {response['name']}: {text.removeprefix(_WARNING)}", stacklevel=4)

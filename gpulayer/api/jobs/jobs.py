@@ -55,6 +55,7 @@ from gpulayer.core.placement.explainer import Explainer
 from gpulayer.core.replica.start_errors import start_error
 from gpulayer.core.views import idle_reservations
 from gpulayer.core.views.batches import reason_of_budget
+from gpulayer.core.views.dependencies import run_with_task
 from gpulayer.core.views.hints import with_hint
 from gpulayer.core.views.open_replicas import is_port_known, port_warning
 from gpulayer.core.views.outlook import with_outlook
@@ -159,6 +160,7 @@ class _ListQuery(JobFilter, frozen=True):
 
 class _StatusQuery(Struct, frozen=True):
     task: Annotated[_Index | None, doc("For an array: include this task in `replicas`, whatever its state.")] = None
+    earlier_runs: Annotated[bool, doc("If a rerun has skipped that task, show the run in which it succeeded.")] = False
 
 
 class RestartBody(Struct, frozen=True):
@@ -342,6 +344,8 @@ async def job_status(request: Request, query: _StatusQuery) -> JobStatusJson:
     """Show the status of a job and its replicas."""
     current = view_of(request)
     job = resolve_job(current.state, request.path_params["job"])
+    if query.earlier_runs:
+        job = current.state.jobs[run_with_task(current.state, job, query.task)]
     also = () if query.task is None or job.tasks is None else (query.task,)
     for index in also:
         check_replica(job, index)

@@ -42,9 +42,8 @@ def job_diff(
     """
     from gpulayer.client.code_diff import code_diff
 
-    name = job_and_replica(job, connection)[0]
-    other_name = None if other is None else job_and_replica(other, connection)[0]
-    diff = code_diff(transport_of(connection.client()), name, other_name)
+    other_name = None if other is None else _with_dot(other, connection)
+    diff = code_diff(transport_of(connection.client()), _with_dot(job, connection), other_name)
     if json:
         print_json(diff)
     else:
@@ -53,6 +52,12 @@ def job_diff(
         for text in _notes(diff, other or f"the commit {diff['commit']:.12}"):
             note(text)
     return 1 if diff["lost"] else 0
+
+
+def _with_dot(text: str, connection: Connection) -> str:
+    """Spell a task as JOB.N, also if it was given by its number."""
+    job, task = job_and_replica(text, connection)
+    return job if task is None else f"{job}.{task}"
 
 
 def _notes(diff: CodeDiffJson, base: str) -> Iterator[str]:

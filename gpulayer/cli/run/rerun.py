@@ -38,7 +38,7 @@ def rerun_from_here(
     from gpulayer.cli.run.streams import own_streams
     from gpulayer.client.run_again import Choices, earlier_run, rerun
 
-    earlier = earlier_run(transport_of(client), job.id)
+    earlier = earlier_run(transport_of(client), job.id, call)
     streams = own_streams() if is_attached and has_one_command(earlier.spec) else None
     response = rerun(transport_of(client), call, earlier, Choices(recorded_variables, current_code), streams, note)
     return response, origin.Run(JobRequest(spec=earlier.spec, is_named=True), None, streams)

@@ -120,6 +120,11 @@ def name_of(path: str) -> str:
     return "." if name in ("", "..") else name
 
 
+def own_names_in(top: str) -> tuple[str, ...]:
+    """Return what a copy of a whole snapshot omits. In the project, it would replace the repository's HEAD and index."""
+    return (".git", OWN_DIRECTORY) if os.path.lexists(f"{top}/{MANIFEST_PATH}") else ()
+
+
 def is_excluded(path: str, patterns: Sequence[str]) -> bool:
     """Return whether a pattern matches a path below the top of a tree, or its last name."""
     name = path.rpartition("/")[2]
@@ -205,11 +210,10 @@ class _DirectorySender(NamedTuple):
         os.lstat(top)
 
     def _names_in(self, directory: str) -> list[str]:
-        names = [name for name in self.reader.names_in(directory) if not name.startswith(STAGING_PREFIX)]
-        if OWN_DIRECTORY in names and os.path.lexists(f"{self.reader.whole_path(directory)}/{MANIFEST_PATH}"):
-            # Copied into the project, a snapshot's own files would replace the repository's HEAD and index.
-            return [name for name in names if name not in (".git", OWN_DIRECTORY)]
-        return names
+        is_taken_out = not directory and not self.is_for_its_job
+        omitted = own_names_in(self.reader.whole_path("")) if is_taken_out else ()
+        names = self.reader.names_in(directory)
+        return [name for name in names if name not in omitted and not name.startswith(STAGING_PREFIX)]
 
     def _tree_bytes(self) -> int:
         total = 0

@@ -27,6 +27,7 @@ from gpulayer.files.transfers.tree_copy import (
     dangling_link,
     explained,
     is_as_sent,
+    own_names_in,
     same_as_source,
 )
 from gpulayer.files.transfers.tree_stream import is_stream, names_descriptor
@@ -321,7 +322,17 @@ class TreeReceiver:
         top = os.path.normpath(f"{self._destination}/{name}") if self._is_into else self._destination
         return os.path.realpath(top) if name == "." else top
 
+    def _drop_files_of_snapshot(self) -> None:
+        """A sender before 0.8.0 includes them."""
+        for name in own_names_in(self._tree):
+            with suppress(FileNotFoundError):
+                path = f"{self._tree}/{name}"
+                remove = shutil.rmtree if _is_real_directory(path) else os.unlink
+                remove(path)
+
     def _commit(self, name: str) -> None:
+        if not self._keeps_any_link:  # otherwise the tree goes back to its job, as it was
+            self._drop_files_of_snapshot()
         moves = list(_moves(self._tree, self._top_for(name)))
         if edited := [target for source, target in moves if self._is_protected(source, target)]:
             more = f" and {len(edited) - 3} more" if len(edited) > 3 else ""

@@ -118,3 +118,17 @@ def test_python_is_warned_of_other_code_and_can_ask_for_the_trials(project, tria
         assert client.run(request, same_code=True).wait()["state"] == "succeeded"
         with pytest.raises(gl.InvalidRequest, match="takes the code of an earlier job"):
             client.run(gl.batch(["true"]), same_code=True)
+
+
+@pytest.mark.full
+def test_a_task_keeps_its_code_when_the_failed_tasks_are_rerun_with_other_code(project):
+    commit(project.directory, {"train.sh": ""})
+    write(project.directory, {"train.sh": "exit $GPULAYER_INDEX\n"})
+    assert project.run("--name", "mixed", "--private-copy", "--completions", "2", "sh", "train.sh")[0] == 1
+    write(project.directory, {"train.sh": "echo fixed\n"})
+    assert project.cli("job", "rerun", "mixed", "--failed", "--current-code")[0] == 0
+
+    assert [b"fixed" in project.cli("job", "diff", f"mixed.{task}")[1] for task in (0, 1)] == [False, True]
+    assert "no task 2" in project.cli("job", "diff", "mixed.2")[2]
+    assert project.run("--after", "mixed.0", "--same-code", "cat", "train.sh")[1] == b"exit $GPULAYER_INDEX\n"
+    assert project.cli("job", "rerun", "mixed.0", "--", "grep", "-q", "exit", "train.sh")[0] == 0
