@@ -267,6 +267,7 @@ HISTORY = """
 0.7.0 POST /v1/tokens/*/restore
 0.7.0 POST /v1/tokens/*/suspend
 0.8.0 GET /v1/jobs ?directory ?real_directory
+0.8.0 GET /v1/jobs/* ?earlier_runs
 0.8.0 GET /v1/reported-results ?directory ?real_directory
 0.8.0 POST /v1/jobs/*/rerun command origin.code.snapshot.has_task_directories origin.code.snapshot.is_private
 0.8.0 POST /v1/jobs/*/rerun origin.code.snapshot.left_out origin.code.snapshot.left_out_count task workdir

@@ -311,6 +311,7 @@ def batch(
     - `exclusive` keeps all other work off its nodes. It gets all their GPUs, so `gpus` is only the least number.
     - `uses` names served models. They stay loaded for the job, in which `openai.OpenAI()` needs no arguments.
     - `singleton` is a text. The job waits for your earlier batch jobs with that text as their name or `singleton`.
+    - In `after`, "NAME.2" waits for only that task of an array.
     - `after_each` takes one or several arrays. Each task starts when their tasks with its index have succeeded.
     - `interactive` runs the command in a terminal, for `gpulayer job attach`.
     """

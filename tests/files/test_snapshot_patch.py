@@ -159,6 +159,22 @@ def test_files_are_converted_as_git_add_would_convert_them(tmp_path):
     assert (tmp_path / "edited.bat").read_bytes() == b"a\r\nc\r\n"
 
 
+def test_a_patch_is_merged_into_later_commits(tmp_path):
+    commit(tmp_path, {"a.py": "1\n2\n3\n"})
+    write(tmp_path, {"a.py": "trial\n2\n3\n"})
+    frozen = frozen_of(tmp_path)
+    commit(tmp_path, {"a.py": "1\n2\nlater\n"})
+    subprocess.run(["git", "apply", "--3way"], input=patch_of(frozen, None).text, cwd=tmp_path, check=True)
+    assert (tmp_path / "a.py").read_text() == "trial\n2\nlater\n"
+
+
+def test_a_file_of_git_lfs_is_only_named(tmp_path):
+    commit(tmp_path, {".gitattributes": "*.npy filter=lfs\n", "same.npy": "", "edited.npy": ""})
+    write(tmp_path, {"edited.npy": "new"})
+    patch = patch_of(frozen_of(tmp_path), None)
+    assert (patch.text, patch.not_included) == (b"", ["edited.npy"])
+
+
 @pytest.mark.parametrize("save", [commit, write])
 def test_the_code_covers_untracked_settings_and_no_outputs_or_weights(tmp_path, save):
     def changes_after(files):

@@ -5,5 +5,7 @@ out/. `private_plan` decides from a project's declaration what is copied, linked
 `plan` guesses it. `making` carries that out. The `manifest` lists the result, so whatever else the directory has later
 is an output of the job. Read `private_plan` first.
 
+`git_directory` makes a snapshot a work tree of the project's repository, and `patch` brings its frozen code back.
+
 All of this runs under the account of the project's user, and blocks.
 """

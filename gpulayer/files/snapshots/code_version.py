@@ -127,8 +127,10 @@ class FrozenVersion:
     def _take_copies(self, copies: dict[str, str | None]) -> None:
         untracked = {path for path in copies if not self._is_tracked(path)}
         ignored = self._scratch.ignored(self.version.work_tree, untracked)
+        # A patch would have only their pointers. `git apply` then fails after it has removed the files to be patched.
+        in_lfs = self._scratch.in_lfs(self.version.work_tree, copies)
         for path, source in copies.items():
-            is_large = size_of(path, self._manifest) >= LARGE_BYTES
+            is_large = path in in_lfs or size_of(path, self._manifest) >= LARGE_BYTES
             is_no_code = path in untracked and (path in ignored or is_result(path, self._manifest))
             if (is_large or source is None) and self._is_as_committed(path):
                 continue

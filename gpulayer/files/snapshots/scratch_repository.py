@@ -67,6 +67,11 @@ class ScratchRepository:
     def ignored(self, work_tree: str, paths: Iterable[str]) -> set[str]:
         return ignored_among(work_tree, paths, self._variables(work_tree))
 
+    def in_lfs(self, work_tree: str, paths: Iterable[str]) -> set[str]:
+        """Return the files that Git LFS would store."""
+        fields = split(self._git(work_tree, "check-attr", "-z", "--stdin", "filter", stdin=joined(paths)))
+        return {path for path, value in zip(fields[::3], fields[2::3], strict=True) if value == "lfs"}
+
     def tree_of(self, project: str, work_tree: str, entries: Mapping[str, Entry], before: Mapping[str, Entry]) -> str:
         """Store a tree of `entries`, and return its id. `before` has the entries of their commit in `project`."""
         work_tree = work_tree or self.new_work_tree()
@@ -92,12 +97,8 @@ class ScratchRepository:
         # Git refuses another account's repository here, whose settings could name any program as a filter.
         run_git(project, "rev-parse", "--git-dir")
         repository = common_directory(project)
-        settings = {
-            "include.path": f"{repository}/config",
-            "lfs.storage": f"{self._directory}/lfs",
-        }
-        for key, value in settings.items():
-            run_git(self._directory, "config", "--file", f"{self._git_directory}/config", key, value)
+        config = f"{self._git_directory}/config"
+        run_git(self._directory, "config", "--file", config, "include.path", f"{repository}/config")
         os.makedirs(f"{self._git_directory}/info", exist_ok=True)
         for name in ("exclude", "attributes"):
             with suppress(FileNotFoundError):

@@ -121,7 +121,7 @@ def name_of(path: str) -> str:
 
 
 def own_names_in(top: str) -> tuple[str, ...]:
-    """Return what a copy of a whole snapshot omits. In the project, it would replace the repository's HEAD and index."""
+    """Return what a copy of a whole snapshot omits. In the project, it would replace Git's HEAD and index."""
     return (".git", OWN_DIRECTORY) if os.path.lexists(f"{top}/{MANIFEST_PATH}") else ()
 
 

@@ -179,6 +179,8 @@ function summary(job, address) {
         Image: job.image && h("code", job.image.reference),
         Command: job.command.length > 0 && h("code.command", commandLine(job.command)),
         Directory: job.workdir && directory(job),
+        "Its code as a patch":
+          job.origin?.code?.snapshot && job.origin.code.commit && h("code", `gpulayer job diff ${job.id}`),
         "Rerun from your shell": job.origin && job.ended_at_utc && h("code", `gpulayer job rerun ${job.id}`),
       }),
     ),

@@ -12,5 +12,5 @@ class CodeDiffJson(TypedDict):
     added: list[str]
     modified: list[str]
     deleted: list[str]
-    not_included: Annotated[list[str], doc("Links, submodules, ignored files and outputs that differ, or may differ.")]
+    not_included: Annotated[list[str], doc("What may differ too, such as a submodule, an ignored file or a link.")]
     lost: Annotated[list[str], doc("The files whose frozen content no longer exists. The patch lacks them.")]
