@@ -28,6 +28,12 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.responses.access import ListedToken, NewJoinTokenJson, NewTokenJson
 
 _NAMES_SHOWN_MAX = 8
+_DECLARATION = (
+    "[tool.gpulayer]",
+    "private = true",
+    'links = ["data"]    # shared with the project',
+    'outputs = ["out*"]  # start empty in each job',
+)
 _KeyId: TypeAlias = Annotated[str, Parameter(help="The id from gpulayer token list.")]
 
 
@@ -184,6 +190,21 @@ def _print_agent_token(made: NewTokenJson, gpu_hours: float | None) -> None:
     note(f"to stop it and its jobs earlier: gpulayer token revoke {made['id']}")
     for text in made["notes"]:
         note(f"note: {text}")
+    if not _is_in_private_project():
+        note(
+            "note: an agent's jobs can overwrite a project's files, unless its pyproject.toml declares what they share:"
+        )
+        for line in _DECLARATION:
+            note(f"  {line}")
+
+
+def _is_in_private_project() -> bool:
+    from gpulayer.files.jobs.project import project_of, settings_of
+
+    with suppress(GpulayerError, OSError):  # the token exists, so the command has succeeded
+        directory = os.getcwd()
+        return settings_of(project_of(directory), directory).sharing.is_private
+    return False
 
 
 def _create_join_token(

@@ -38,15 +38,17 @@ def test_every_command_of_the_skill_works_with_an_agents_token(tmp_path):
 
 def follow_skill(project, go):
     skill = project.cli("job", "skill")[1].decode()
-    write(project.directory, {".gitignore": "*.pt", "best.pt": "hers"})
+    write(project.directory, {".gitignore": "*.pt", "best.pt": "hers", "data/train.txt": ""})
     head = commit(project.directory, {"train.py": re.search(r"```python\n(.*?)```", skill, re.S)[1] + TRAIN})
     code, token, errors = project.cli("token", "create", "--role", "agent", "--gpu-hours", "40", "--for", "10h")
-    assert code == 0, errors
+    assert (code, "private = true" in errors) == (0, True), errors
+    write(project.directory, {"pyproject.toml": re.search(r"```toml\n(.*?)```", skill, re.S)[1]})
+    assert "private = true" not in project.cli("token", "create", "--role", "agent", "--for", "1h")[2]
     project.env["GPULAYER_TOKEN"] = token.decode().strip()
 
     outputs = []
     for line in "".join(re.findall(r"```sh\n(.*?)```", skill, re.S)).splitlines():
-        command = project.start(*shlex.split(line)[1:], text=True)
+        command = project.start(*shlex.split(line.replace("/tmp/", f"{go.parent}/"))[1:], text=True)
         if "--any" in line:
             assert "is waiting" in command.stderr.readline()
             go.touch()
