@@ -60,9 +60,9 @@ provide_old_llama() {
 # Put the web applications of docs/reference/recipes.md on PATH. Their own environment keeps their pins away from gpulayer's.
 provide_web_apps() {
   local prefix=$CACHE/web-apps
-  [ -x "$prefix/bin/jupyter-lab" ] ||
-    pip_install "$prefix" gradio jupyterlab streamlit tensorboard ||
-    warn "cannot install gradio, jupyterlab, streamlit and tensorboard; tests that need them are skipped"
+  [ -x "$prefix/bin/wandb" ] ||
+    pip_install "$prefix" gradio jupyterlab streamlit tensorboard wandb ||
+    warn "cannot install gradio, jupyterlab, streamlit, tensorboard and wandb; tests that need them are skipped"
   PATH=$PATH:$prefix/bin
 }
 
@@ -73,6 +73,24 @@ provide_snakemake() {
     pip_install "$prefix" snakemake==9.27.2 snakemake-executor-plugin-slurm==2.8.0 ||
     warn "cannot install Snakemake; tests that need it are skipped"
   export GPULAYER_TEST_SNAKEMAKE=$prefix/bin/snakemake
+}
+
+# Set GPULAYER_TEST_PYTHON_TOOLS to a PATH with the tools that manage a Python project's environment.
+provide_python_tools() {
+  local tool links=$CACHE/python-tools
+  mkdir -p "$links"
+  for tool in uv poetry pdm hatch pixi; do
+    # Their pins conflict, so each has an environment of its own.
+    if [ -x "$CACHE/$tool/bin/$tool" ]; then
+      true
+    elif [ $tool = pixi ]; then
+      conda_install "$CACHE/$tool" $tool
+    else
+      pip_install "$CACHE/$tool" $tool "hishel<2" # PDM 2.29 fails with hishel 2
+    fi || warn "cannot install $tool; tests that need it are skipped"
+    ln -sf "$CACHE/$tool/bin/$tool" "$links/$tool"
+  done
+  export GPULAYER_TEST_PYTHON_TOOLS=$links
 }
 
 # Install the libraries of docs/guides/fine-tune.md and the pinned engine, for tests/journeys/test_fine_tune.py.
@@ -238,6 +256,7 @@ provide_for_part() {
       install_programs slurmctld:slurm-wlm munged:munge
       provide_web_apps
       provide_snakemake
+      provide_python_tools
       provide_fine_tuning
       provide_from_conda ollama ollama
       provide_newer caddy caddy 2.11

@@ -20,6 +20,7 @@ PARTS = {
         "integration/jobs/test_real_servers.py",
         "integration/placement/test_groups.py",
         "integration/placement/test_pool.py",
+        "integration/run/test_real_environments.py",
         "journeys/",
         "monitoring/",
         "probes/",

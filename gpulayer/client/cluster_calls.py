@@ -145,8 +145,7 @@ def prune(
         from gpulayer.client.pruned_runs import clean_up
 
         pruned = pruned_jobs(response)
-        if not dry_run:
-            clean_up(pruned, free=free)
+        clean_up(pruned, free=free, dry_run=dry_run)
         return pruned
 
     return Call(method="POST", path="/v1/prune", body=body, read=read)

@@ -20,6 +20,7 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from gpulayer.client import calls, cluster_calls
+from gpulayer.client.named_snapshots import named_snapshots
 from gpulayer.client.programs import files_to_execute
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.transport import Transport
@@ -329,6 +330,9 @@ def send_job(
         document = None if code is None else _code_to_json(code, is_for_release_7=not _has_private_snapshots(nodes))
         stored = store_shell(transport, prepared, nodes)
         origin = {"id": stored["id"], "nodes": stored["nodes"], "streams": run.streams}
+        # Before every node has 0.8.0, the cluster cannot store these.
+        if _has_private_snapshots(nodes) and (named := named_snapshots(prepared.spec, prepared.variables)):
+            origin["named_snapshots"] = named
         response = send(origin if document is None else {**origin, "code": document})
     except (InvalidRequest, NotFound, PermissionDenied, Refused):  # after any other error, the job may exist
         if is_new_snapshot and code is not None and code.snapshot is not None:

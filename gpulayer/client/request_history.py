@@ -270,8 +270,9 @@ HISTORY = """
 0.8.0 GET /v1/jobs/* ?earlier_runs
 0.8.0 GET /v1/reported-results ?directory ?real_directory
 0.8.0 POST /v1/jobs/*/rerun command origin.code.snapshot.has_task_directories origin.code.snapshot.is_private
-0.8.0 POST /v1/jobs/*/rerun origin.code.snapshot.left_out origin.code.snapshot.left_out_count task workdir
+0.8.0 POST /v1/jobs/*/rerun origin.code.snapshot.left_out origin.code.snapshot.left_out_count origin.named_snapshots
+0.8.0 POST /v1/jobs/*/rerun task workdir
 0.8.0 POST /v1/runs origin.code.snapshot.has_task_directories origin.code.snapshot.is_private
-0.8.0 POST /v1/runs origin.code.snapshot.left_out origin.code.snapshot.left_out_count
+0.8.0 POST /v1/runs origin.code.snapshot.left_out origin.code.snapshot.left_out_count origin.named_snapshots
 0.8.0 POST /v1/tokens/*/extend gpu_hours lasts_seconds
 """

@@ -230,6 +230,7 @@ def _program_of(spec: JobSpec, variables: Mapping[str, str]) -> str | None:
 
 def _frozen(spec: JobSpec, variables: Mapping[str, str], code: Code, snapshot: str, manifest: Manifest) -> Prepared:
     """`spec` is in the snapshot already. Its manifest covers the copies, and the record covers any other script."""
+    variables = _with_environments(spec, variables, code, snapshot, manifest)
     variables = _moved_variables(variables, code, snapshot, manifest)
     named = named_files(spec.argv, spec.workdir or "", snapshot)
     scripts = [path for path in named if os.path.isabs(path) and is_input(path.removeprefix(f"{code.project}/"))]
@@ -250,6 +251,19 @@ def _frozen(spec: JobSpec, variables: Mapping[str, str], code: Code, snapshot: s
     )
     code = replace(code, snapshot=described)
     return Prepared(spec, variables, Record(code, fingerprints))
+
+
+def _with_environments(
+    spec: JobSpec, variables: Mapping[str, str], code: Code, snapshot: str, manifest: Manifest
+) -> dict[str, str]:
+    from gpulayer.client.environment_tools import with_tool_variables
+    from gpulayer.files.snapshots.environments import record_environments
+
+    inside = os.path.relpath(spec.workdir or snapshot, snapshot)
+    variables = with_tool_variables(variables, spec.argv, code.project, snapshot, inside, manifest)
+    with suppress(OSError):  # the job can run without it, and its linked environments are still checked
+        record_environments(snapshot, variables | dict(spec.env), _program_of(spec, variables))
+    return variables
 
 
 def _moved_variables(variables: Mapping[str, str], code: Code, snapshot: str, manifest: Manifest) -> dict[str, str]:

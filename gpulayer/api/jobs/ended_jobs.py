@@ -41,6 +41,7 @@ from gpulayer.model.jobs.batch import COMPLETIONS_MAX
 from gpulayer.model.jobs.declarations import RERUN_OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.limits import COMMAND_BYTES_MAX, PATH_BYTES_MAX
+from gpulayer.model.jobs.snapshot_paths import run_directory
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
 from gpulayer.model.trees.bundle import Digest
@@ -348,7 +349,7 @@ def _details(
                 "owner": job.owner or None,
                 "files": files[job.id],
                 "unanswered": unanswered[:UNANSWERED_MAX],
-                "snapshot": None if job.snapshot in in_use else job.snapshot,
+                "snapshot": None if run_directory(job.snapshot or "") in in_use else job.snapshot,
             }
         )
     return details

@@ -2,7 +2,7 @@
 
 # No `from __future__ import annotations`: add_job_options needs the evaluated signature.
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec.structs import replace
@@ -19,11 +19,12 @@ from gpulayer.cli.render import note, note_hint, print_json, print_line, reason_
 from gpulayer.cli.run.rerun import rerun_from_here
 from gpulayer.cli.transfers.upload_progress import UploadPrinter
 from gpulayer.client import cluster_calls, job_calls
-from gpulayer.client.pruned_runs import clean_up, snapshots_of
+from gpulayer.client.pruned_runs import Removal, clean_up, snapshots_of
 from gpulayer.client.sync import Job, send
 from gpulayer.model.errors import InvalidRequest, escaped
 from gpulayer.model.jobs.declarations import RERUN_OPTIONS
 from gpulayer.model.jobs.name_patterns import is_pattern
+from gpulayer.model.jobs.snapshot_paths import run_directory
 from gpulayer.model.units import counted, format_bytes, parse_duration
 
 if TYPE_CHECKING:
@@ -192,7 +193,7 @@ def job_prune(
         ids or --owner. That includes their snapshots, with the outputs in them. A --workdir and files that a live job
         needs stay.
     dry_run
-        List the jobs without removing them.
+        List the jobs without removing them. With --free, also list each snapshot with its size.
     """
     for name in job:
         if is_pattern(name):
@@ -207,7 +208,7 @@ def job_prune(
     )
     response: Any = send(client, replace(call, read=lambda whole: whole))
     removed = cluster_calls.pruned_jobs(response)
-    problems = {} if dry_run else clean_up(removed, free=free)
+    removals = clean_up(removed, free=free, dry_run=dry_run)
     if "staying" in response:  # absent before 0.7.0
         _note_staying(response["staying"])
     if json:
@@ -217,10 +218,12 @@ def job_prune(
             print_line(f"{each['id']} {each['name']}")
         note(f"{'would remove' if dry_run else 'removed'} {counted(len(removed), 'ended job')}{_owners_of(removed)}")
         _note_files(removed, free=free, dry_run=dry_run)
-    _note_snapshots(snapshots_of(removed), problems, free=free)
-    if any(problems.values()) or (free and not dry_run and any(map(_may_have_files, removed))):
-        return 1
-    return 0
+    if free:
+        _note_removals(removals, dry_run=dry_run)
+    elif snapshots := snapshots_of(removed):
+        note(f"without --free, this keeps {_counted_snapshots(snapshots)}")
+    has_left_files = any(each.obstacle for each in removals.values()) or any(map(_may_have_files, removed))
+    return 1 if free and not dry_run and has_left_files else 0
 
 
 def _note_staying(jobs: "list[StayingJobJson]") -> None:
@@ -230,18 +233,26 @@ def _note_staying(jobs: "list[StayingJobJson]") -> None:
         note(f"{counted(len(jobs) - STAYING_SHOWN_MAX, 'more job')} stay for the same reason")
 
 
-def _note_snapshots(snapshots: list[str], problems: Mapping[str, str | None], *, free: bool) -> None:
-    if not snapshots:
-        return
-    places = ", ".join(sorted({escaped(snapshot.rpartition("/")[0]) for snapshot in snapshots}))
-    if not problems:
-        verb = "would delete" if free else "without --free, this keeps"
-        note(f"{verb} {counted(len(snapshots), 'snapshot')} in {places}")
-    if deleted := sum(problem is None for problem in problems.values()):
-        note(f"deleted {counted(deleted, 'snapshot')} in {places}")
-    for snapshot, problem in problems.items():
-        if problem is not None:
-            note(f"the snapshot {escaped(snapshot)} stays: {problem}")
+def _note_removals(removals: Mapping[str, Removal], *, dry_run: bool) -> None:
+    deleted = {snapshot: each for snapshot, each in sorted(removals.items()) if each.obstacle is None}
+    if deleted:
+        verb = "would delete" if dry_run else "deleted"
+        note(f"{verb} {_counted_snapshots(deleted)}, with {_size_of(deleted.values())}")
+    for snapshot, removal in deleted.items() if dry_run else ():
+        note(f"  {_size_of([removal]):>10}  {escaped(run_directory(snapshot))}")
+    for snapshot, removal in removals.items():
+        if removal.obstacle is not None:
+            note(f"the snapshot {escaped(run_directory(snapshot))} stays: {removal.obstacle}")
+
+
+def _counted_snapshots(snapshots: Collection[str]) -> str:
+    places = sorted({escaped(run_directory(snapshot).rpartition("/")[0]) for snapshot in snapshots})
+    return f"{counted(len(snapshots), 'snapshot')} in {', '.join(places)}"
+
+
+def _size_of(removals: Collection[Removal]) -> str:
+    size = format_bytes(sum(each.bytes for each in removals))
+    return size if all(each.is_fully_measured for each in removals) else f"over {size}"
 
 
 def _may_have_files(job: "PrunedJobJson") -> bool:

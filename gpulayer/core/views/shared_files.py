@@ -7,7 +7,9 @@ from collections.abc import Collection
 
 from gpulayer.core.disk.pruning import EndedJob
 from gpulayer.core.views.needed_files import SANDBOX_PATH, earlier_runs, paths_of
+from gpulayer.core.views.snapshot_readers import snapshot_readers
 from gpulayer.model.ids import JobId
+from gpulayer.model.jobs.snapshot_names import tags_in
 from gpulayer.model.state.cluster import ClusterState
 
 _REUSED_PATH = re.compile(r"/sandboxes/reused/([a-z0-9-]+)")
@@ -39,6 +41,12 @@ def shared_files(state: ClusterState, candidates: Collection[EndedJob]) -> dict[
     for id, runs in earlier_runs(state, namesakes).items():
         for run in runs:
             by_id.setdefault(run, state.jobs[id].name)
+
+    readers = snapshot_readers(state) if any(candidate.snapshot for candidate in candidates) else {}
+    for candidate in candidates:
+        tags = tags_in(candidate.snapshot or "")
+        if tags and tags[-1] in readers:
+            by_id.setdefault(candidate.id, readers[tags[-1]])
 
     found = {}
     for candidate in candidates:

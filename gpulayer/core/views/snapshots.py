@@ -11,7 +11,7 @@ from gpulayer.model.errors import Refused
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.code import RUNS_DIRECTORY, Snapshot
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.snapshot_paths import moved, task_directory
+from gpulayer.model.jobs.snapshot_paths import moved, run_directory, task_directory
 from gpulayer.model.state.cluster import ClusterState, Job
 
 
@@ -57,7 +57,7 @@ def with_snapshot_of_rerun(earlier: JobSpec, spec: JobSpec, *, continues: bool) 
 
 
 def snapshots_in_use(state: ClusterState, without: Container[JobId]) -> set[str]:
-    """Return the snapshots in which listed jobs work, and those whose outputs they may have links to.
+    """Return the run directories in which listed jobs work, and those whose outputs they may have links to.
 
     A script in a snapshot may have started further jobs, whose directories then lie within it.
     """
@@ -67,7 +67,7 @@ def snapshots_in_use(state: ClusterState, without: Container[JobId]) -> set[str]
             continue
         found.update(workdir[: each.end()] for each in re.finditer(f"/{re.escape(RUNS_DIRECTORY)}/[^/]+", workdir))
         if job.spec.snapshot is not None:
-            found.update(job.spec.snapshot.after)
+            found.update(map(run_directory, job.spec.snapshot.after))
     return found
 
 

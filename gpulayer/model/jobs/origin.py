@@ -43,3 +43,5 @@ class Origin(Struct, frozen=True, kw_only=True):
     streams: StandardStreams | None = None
     """None if the output goes only to the log."""
     code: Code | None = None
+    named_snapshots: tuple[str, ...] = ()
+    """The tags of the other snapshots that its variables or its command lead to (snapshot_names.py)."""

@@ -471,6 +471,7 @@ _ROWS: tuple[Feature, ...] = (
     Feature(level=7, name="extending an agent's token", formats=("ExtendAgent",)),
     Feature(level=7, name="waiting for a single task", formats=("JobSpec.after_tasks",)),
     Feature(level=7, name="reruns with a change", formats=("SubmitJob.variant_of",)),
+    Feature(level=7, name="keeping the snapshots that a job names", formats=("Origin.named_snapshots",)),
     # Add new features above this line.
 )
 

@@ -16,6 +16,7 @@ from gpulayer.model.jobs.origin import (
     OutputKind,
     StandardStreams,
 )
+from gpulayer.model.jobs.snapshot_names import TAG_PATTERN, TAGS_MAX
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.wire.api.schema import doc
 
@@ -128,9 +129,21 @@ class OriginBody(Struct, frozen=True, kw_only=True):
     nodes: _Nodes
     streams: Annotated[StreamsBody | None, doc("The standard streams of the client that will attach.")] = None
     code: Annotated[CodeBody | None, doc("The code that the job should run.")] = None
+    named_snapshots: Annotated[
+        tuple[Annotated[str, Meta(pattern=f"^{TAG_PATTERN}$")], ...],
+        Meta(min_length=0, max_length=TAGS_MAX),
+        doc("The ends of the names of other snapshots that the job reads. A prune leaves them while the job is live."),
+    ] = ()
 
     def origin(self, checkpoint: str | None) -> Origin:
         streams = None if self.streams is None else convert(self.streams, StandardStreams, from_attributes=True)
         code = None if self.code is None else self.code.code()
         nodes = tuple(sorted(set(self.nodes)))
-        return Origin(id=self.id, nodes=nodes, checkpoint=checkpoint, streams=streams, code=code)
+        return Origin(
+            id=self.id,
+            nodes=nodes,
+            checkpoint=checkpoint,
+            streams=streams,
+            code=code,
+            named_snapshots=self.named_snapshots,
+        )

@@ -82,6 +82,9 @@ class PrunedJobJson(Named):
     snapshot: Annotated[
         str | None, doc("Its copy of a project, unless another job uses that. The client deletes it, not the cluster.")
     ]
+    snapshot_bytes: NotRequired[
+        Annotated[Count, doc("Added by the client, with `free`: the size of a snapshot that it deletes, or would.")]
+    ]
 
 
 class StayingJobJson(Named):
