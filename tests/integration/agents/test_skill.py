@@ -38,7 +38,7 @@ def test_every_command_of_the_skill_works_with_an_agents_token(tmp_path):
 
 def follow_skill(project, go):
     skill = project.cli("job", "skill")[1].decode()
-    write(project.directory, {".gitignore": "*.pt", "best.pt": "hers", "data/train.txt": ""})
+    write(project.directory, {".gitignore": "*.pt", "best.pt": "hers", "data/train.txt": "", "evaluate.py": ""})
     head = commit(project.directory, {"train.py": re.search(r"```python\n(.*?)```", skill, re.S)[1] + TRAIN})
     code, token, errors = project.cli("token", "create", "--role", "agent", "--gpu-hours", "40", "--for", "10h")
     assert (code, "private = true" in errors) == (0, True), errors
@@ -59,7 +59,9 @@ def follow_skill(project, go):
     assert "40 of 40 GPU-hours left" in outputs[0]
     assert "lr-1e-3\n" in outputs
     rows = list(csv.DictReader(io.StringIO(outputs[-1])))
-    assert [row["name"] for row in rows] == ["seeds", "lr-3e-4", "lr-1e-3", "seeds", "seeds"]
+    assert [row["after"] for row in rows if row["name"] == "eval"] == ["lr-3e-4"]
+    trials = [row["name"] for row in rows if row["name"] not in ("eval", "lr-3e-4-rerun")]
+    assert trials == ["seeds", "lr-3e-4", "lr-1e-3", "seeds", "seeds"]
     assert {row["commit"] for row in rows} == {head}
     assert [Path(each, "best.pt").read_text() for each in (project.directory, rows[0]["directory"])] == [
         "hers",
