@@ -149,9 +149,10 @@ def test_a_pruned_job_cannot_name_the_snapshot_of_another(tmp_path, monkeypatch)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     snapshot = str(snapshot_of(tmp_path)[0])
     record_job(snapshot, "j-mine")
-    assert clean_up([{"id": "j-other", "snapshot": snapshot}], free=True) == {snapshot: "it was made for another job"}
+    removals = clean_up([{"id": "j-other", "snapshot": snapshot}], free=True, dry_run=False)
+    assert removals[snapshot].obstacle == "it was made for another job"
     assert os.path.isdir(snapshot)
-    assert clean_up([{"id": "j-mine", "snapshot": snapshot}], free=True) == {snapshot: None}
+    assert clean_up([{"id": "j-mine", "snapshot": snapshot}], free=True, dry_run=False)[snapshot].obstacle is None
     assert not os.path.exists(snapshot)
 
 
