@@ -154,7 +154,7 @@ def in_earlier_code(
     if added:
         notes.append(f"  added from the project, because the earlier job lacked them: {changed_text(added)}")
     if outdated:
-        notes.append(f"warning: it has the earlier job's version of {changed_text(outdated)}, and not the project's")
+        notes.append(f"note: it has the earlier job's version of {changed_text(outdated)}, and not the project's")
     if edited:
         notes.append(f"warning: these files have changed in the earlier snapshot: {changed_text(edited)}")
     code = with_further_files(code, [path for path in added if path not in manifest.data], snapshot, manifest)

@@ -90,7 +90,8 @@ def test_every_example_is_a_valid_use_of_its_command():
         examples = help_of(command).examples
         for line in examples.values():
             assert f"{line} ".startswith(f"gpulayer {command} ")
-            tokens = with_wait_limit(with_command_marked(shlex.split(line.partition(" > ")[0])[1:]))
+            own_part = line.partition(" > ")[0].partition(" | ")[0]
+            tokens = with_wait_limit(with_command_marked(shlex.split(own_part)[1:]))
             app().parse_args(tokens, exit_on_error=False, print_error=False)
 
 

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
         "Take those changes into the project.": "gpulayer job diff best | git apply",
         "Compare it with another trial.": "gpulayer job diff best baseline",
     },
+    arguments="[OTHER]",
 )
 def job_diff(
     job: JobOrReplica, other: str | None = None, /, *, json: Json = False, connection: Connection = LOCAL

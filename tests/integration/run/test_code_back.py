@@ -102,7 +102,7 @@ def test_a_new_command_gets_the_files_that_it_names_and_the_frozen_code_lacks(pr
     earlier_weights = f"{trial['workdir']}/out/weights"
     code, output, errors = project.cli("job", "rerun", trial["id"], "--", "tools/show", "model.py", earlier_weights)
     assert (code, output) == (0, b"WIDTH = 2\nWIDTH = 2\n"), errors
-    assert "warning: it has the earlier job's version of model.py" in errors
+    assert "note: it has the earlier job's version of model.py" in errors
     current = project.cli("job", "rerun", trial["id"], "--current-code", "--", "cat", "model.py")
     assert current[:2] == (0, b"WIDTH = 1\n")
 
