@@ -35,8 +35,7 @@ STAYING_SHOWN_MAX = 10
 
 @Help(
     examples={
-        "Run the failed tasks again.": "gpulayer job rerun sweep --failed",
-        "Do so with corrected code.": "gpulayer job rerun sweep --failed --bundle .",
+        "Run the failed tasks again, with corrected code.": "gpulayer job rerun sweep --failed --bundle .",
         "Continue from the checkpoint.": "gpulayer job rerun train --resume",
         "Repeat one task with another command.": "gpulayer job rerun sweep.2 -- python train.py --seed 7",
     },
