@@ -250,6 +250,7 @@ def submit(
     on_note: Callable[[str], None] = lambda _: None,
 ) -> SubmittedJson:
     from gpulayer.client.earlier_code import awaited_code_notes
+    from gpulayer.client.linked_record import with_linked_record
     from gpulayer.client.run_code import missed_outputs_notes
 
     call = calls.submit(run.request, None, begin, path="/v1/runs")
@@ -260,6 +261,7 @@ def submit(
     of_agent = variables_of_agent(transport)
     variables = shell_variables(run.forced_variables) | of_agent
     prepared = _prepared(transport, run, nodes, variables, is_for_agent=bool(of_agent))
+    prepared = with_linked_record(prepared)
     notes = [*prepared.notes, *missed_outputs_notes(transport, prepared)]
     if prepared.record is not None and prepared.spec.dependencies:
         notes += awaited_code_notes(transport, prepared.spec, prepared.record.code.project, has_same_code=run.same_code)

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from gpulayer.client import calls, origin, recorded_variables, run_code
 from gpulayer.client.calls import Call
 from gpulayer.client.earlier_code import code_in, status_of_run
+from gpulayer.client.linked_record import with_linked_record
 from gpulayer.client.recorded_variables import Recorded
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.run_code import Prepared
@@ -105,6 +106,8 @@ def rerun(
 
     run = origin.Run(JobRequest(spec=prepared.spec, is_named=True), None, streams)
     is_new_snapshot = prepared.spec.workdir != earlier.spec.workdir
+    if is_new_snapshot:
+        prepared = with_linked_record(prepared, earlier.snapshot)
     response = origin.send_job(transport, run, prepared, variables, nodes, send, on_note, is_new_snapshot)
     for text in _code_notes(earlier, prepared, choices, body):
         on_note(text)

@@ -1,4 +1,4 @@
-"""Find the jobs that may have overwritten the results of an ended job in its working directory. Pure.
+"""Find the jobs that may have overwritten the results of a job in its working directory. Pure.
 
 files/jobs/changed_results.py compares their times with those of the files. An unrelated job leads to a refusal, so it
 counts only for the time in which it is known to have run.
@@ -8,37 +8,64 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from gpulayer.model.jobs.job_end import JobEnd, Visit
+from gpulayer.model.jobs.job_end import NOT_YET_UTC, JobEnd, Visit
+from gpulayer.model.jobs.snapshot_paths import has_independent_tasks
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 
 # The latest ones are kept. A file from before them gets only a warning.
 VISITS_MAX = 200
 
 
-def end_of(state: ClusterState, job: Job, runs: Collection[str]) -> JobEnd | None:
-    """Return None for a live job. `runs` are the ids of the jobs that provide its results, including its own."""
-    if job.ended_at_utc is None:
-        return None
+def end_of(state: ClusterState, job: Job, runs: Collection[str]) -> JobEnd:
+    """`runs` are the ids of the jobs that provide its results, including its own."""
+    at_utc = NOT_YET_UTC if job.ended_at_utc is None else job.ended_at_utc
+    snapshot = job.spec.snapshot
     followers = _followers(state, runs)
     reruns = []
     unrelated = []
+    beside = []
+    in_project = []
     for other in state.jobs.values():
-        has_ended_before = other.ended_at_utc is not None and other.ended_at_utc <= job.ended_at_utc
-        if has_ended_before or other.spec.workdir != job.spec.workdir or (visit := _visit_of(other)) is None:
+        is_in_directory = other.spec.workdir == job.spec.workdir
+        shares_links = snapshot is not None and _project_of(other) == _project_of(job)
+        is_earlier = other.ended_at_utc is not None and other.ended_at_utc <= job.submitted_at_utc
+        if is_earlier or not (is_in_directory or shares_links) or (visit := _visit_of(other)) is None:
+            continue
+        is_later = other.ended_at_utc is None or other.ended_at_utc > at_utc
+        if other.id in runs:
+            if is_in_directory and is_later and other is not job:
+                reruns.append(visit)
             continue
         # A notebook or a shell is open for days, and says nothing about who has written a file.
         is_work = other.spec.kind == "batch" and not other.spec.interactive and other.spec.image is None
-        if other.id in runs:
-            reruns.append(visit)
-        elif is_work and other.id not in followers and _see_same_directory(job, other):
+        if not is_work or not _see_same_directory(job, other):
+            continue
+        if is_in_directory and visit.from_utc <= at_utc:
+            beside.append(visit)
+        if other.id not in followers and is_in_directory and is_later:
             unrelated.append(visit)
-    unrelated.sort(key=lambda visit: -visit.from_utc)
+        if other.id not in followers and shares_links:
+            in_project.append(visit)
     return JobEnd(
         name=job.name,
-        at_utc=job.ended_at_utc,
+        at_utc=at_utc,
         reruns=tuple(reruns[-VISITS_MAX:]),
-        unrelated=tuple(unrelated[:VISITS_MAX]),
+        unrelated=_latest(unrelated),
+        beside=_latest(beside),
+        snapshot=None if snapshot is None else snapshot.directory,
+        has_task_directories=snapshot is not None and snapshot.has_task_directories,
+        in_project=_latest(in_project),
+        has_several_tasks=job.spec.completions is not None or job.spec.replicas > 1,
+        has_independent_tasks=has_independent_tasks(job.spec),
     )
+
+
+def _latest(visits: list[Visit]) -> tuple[Visit, ...]:
+    return tuple(sorted(visits, key=lambda visit: -visit.from_utc)[:VISITS_MAX])
+
+
+def _project_of(job: Job) -> str | None:
+    return None if job.spec.code is None else job.spec.code.project
 
 
 def _followers(state: ClusterState, runs: Collection[str]) -> set[str]:

@@ -6,7 +6,7 @@ list their sandboxes, and `choose` matches the two.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from gpulayer.model import ranges
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
-from gpulayer.model.jobs.job_end import JobEnd
+from gpulayer.model.jobs.job_end import JobEnd, Span, Sweep
 from gpulayer.model.jobs.snapshot_paths import as_in_project, divided_snapshot, workdir_of_task
 from gpulayer.model.state.cluster import ClusterState, Job
 
@@ -30,7 +30,7 @@ class Run(Struct, frozen=True, kw_only=True):
     placed: dict[int, tuple[int, NodeId]]
     """The last attempt and its node, where the state has them."""
     end: JobEnd | None = None
-    """Set by core/job_ends.py, for an ended job with a workdir."""
+    """Set by core/job_ends.py, for a job with a workdir."""
     divided: str | None = None
     """Its snapshot, if each task has worked in a copy of that."""
 
@@ -58,6 +58,14 @@ class Source(Struct, frozen=True):
     attempt: AttemptId
     node: NodeId
     workdir: str | None
+
+
+class Times(Struct, frozen=True):
+    """What one node knows about the tasks of one job."""
+
+    spans: tuple[Span, ...]
+    last_files: bytes
+    """The record of the task that has ended last there."""
 
 
 def plan_of(state: ClusterState, job: Job) -> CollectionPlan:
@@ -165,3 +173,30 @@ def choose(plan: CollectionPlan, kept: Mapping[NodeId, Iterable[Kept]], *, any_o
                 workdir = workdir_of_task(run.workdir, run.divided, each.index)
                 chosen[each.index] = Source(AttemptId(ReplicaId(each.job, each.index), each.attempt), node, workdir)
     return chosen
+
+
+def with_tasks(runs: Sequence[Run], times: Mapping[NodeId, Mapping[JobId, Times]]) -> tuple[Run, ...]:
+    """Add to each run's end when the tasks in its directory have run. `times` has the nodes that have responded."""
+    ends = {}
+    for workdir in {run.workdir for run in runs}:
+        together = [run for run in runs if run.workdir == workdir]
+        reports = [of_node[run.job] for run in together for of_node in times.values() if run.job in of_node]
+        spans = sorted((span for each in reports for span in each.spans), key=lambda span: span.from_utc)
+        sweep = Sweep(
+            spans=tuple(spans),
+            longest_seconds=max((span.until_utc - span.from_utc for span in spans), default=0.0),
+            is_complete=all(_is_reported(run, spans, times) for run in together),
+        )
+        last = max(reports, key=lambda each: max((span.until_utc for span in each.spans), default=0.0), default=None)
+        last_files = last.last_files if last is not None and sweep.is_complete else b""
+        for run in together:
+            if run.end is not None:
+                of_tasks = sweep if run.end.has_independent_tasks else None
+                ends[run.job] = replace(run.end, sweep=of_tasks, last_files=last_files)
+    return tuple(replace(run, end=ends.get(run.job)) for run in runs)
+
+
+def _is_reported(run: Run, spans: Sequence[Span], responded: Container[NodeId]) -> bool:
+    """The state has every task that has succeeded, and the nodes of those that run or have ended lately."""
+    has_succeeded_tasks = {span.task for span in spans}.issuperset(ranges.members(run.succeeded))
+    return has_succeeded_tasks and all(node in responded for _, node in run.placed.values())

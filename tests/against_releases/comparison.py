@@ -37,13 +37,7 @@ class Change:
     """Words from the entry of CHANGELOG.md that announces it."""
 
 
-CHANGES = (
-    # A file that another job has only added should get a warning. That needs a record of the job's own files.
-    Change(
-        error=r"out/score-\d+\.json was written after the job \w+ had ended",
-        release_note="refuse the file if an unrelated job has run in that directory at that time",
-    ),
-)
+CHANGES: tuple[Change, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -10,6 +10,8 @@ from tests.integration.terminals import Screen
 PYTHON = (sys.executable, "-S", "-c")
 # Runs until the test creates the file `go`.
 UNTIL_GO = "until test -e go; do sleep 0.05; done"
+# The checkout and the interpreter may be closed to other accounts, so the account keeps the right to read them.
+AS_ACCOUNT = ("setpriv", "--clear-groups", "--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search")
 
 
 class Project:

@@ -16,8 +16,9 @@ from typing import Any
 import msgspec
 
 from gpulayer.files.jobs.changed_results import checked
+from gpulayer.files.jobs.result_paths import find_result
 from gpulayer.files.transfers.resume_frames import packed
-from gpulayer.files.transfers.tree_copy import Alias, frames_of, inside, name_of
+from gpulayer.files.transfers.tree_copy import Alias, frames_of, name_of
 from gpulayer.model.errors import GpulayerError, NotFound
 from gpulayer.model.jobs.job_end import JobEnd
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, Kind, task_frame
@@ -29,6 +30,7 @@ _output = open(1, "wb", buffering=PAYLOAD_BYTES_MAX, closefd=False)  # noqa: SIM
 
 
 def main(request: dict[str, Any]) -> None:
+    ends = msgspec.convert(request["ends"], dict[str, JobEnd])
     for name in request["sandboxes"]:
         sandbox = Path(request["root"], name)
         job, index, _ = name.split(".")
@@ -40,8 +42,7 @@ def main(request: dict[str, Any]) -> None:
             problem = "the directory has expired, was removed for lack of room, or --reuse has passed it on"
             _write(task_frame(index, problem=problem, code="expired"))
             continue
-        given_end = request["ends"].get(job)
-        end = None if given_end is None else local_end(msgspec.convert(given_end, JobEnd), sandbox)
+        end = local_end(ends[job], sandbox) if job in ends else None
         arguments = index, name, workdir or str(sandbox / "work"), alias_of(sandbox), end, request
         if not has_account:
             _send(*arguments)
@@ -79,9 +80,9 @@ def _send(
     held = request["held"].get(attempt) or request["held"].get(f"{job}.{index}")
     _write(task_frame(index, job=job, attempt=attempt))
     try:
-        source = inside(root, path, alias)
+        source = find_result(root, path, alias, None if end is None else end.snapshot)
         tree = frames_of(
-            source,
+            source.real_path,
             name_of(path),
             may_grow=True,
             exclude=request["exclude"],
@@ -90,7 +91,7 @@ def _send(
             held=held,
             pass_file=_pass_file if request["passes_files"] else None,
         )
-        frames = checked(tree, end, root, path)
+        frames = checked(tree, end, source)
         for frame in packed(frames) if held and not request["passes_files"] else frames:
             _write(frame)
     except NotFound:

@@ -20,6 +20,7 @@ import msgspec
 
 from gpulayer.api.sessions.listing import list_directory
 from gpulayer.files.jobs.changed_results import checked
+from gpulayer.files.jobs.result_paths import find_result
 from gpulayer.files.transfers.resume_frames import batched, held_frames, packed, read_held
 from gpulayer.files.transfers.staging import Staging
 from gpulayer.files.transfers.tree_copy import Alias, frames_of, inside, name_of
@@ -45,7 +46,7 @@ class CopyRequest(NamedTuple):
     device: int
     """The file system of the sandboxes. Removing files there makes no room for a --workdir on another."""
     end: dict[str, Any] | None = None
-    """A JobEnd in JSON, for a download from the workdir of an ended job."""
+    """A JobEnd in JSON, for a download from the workdir of a batch job."""
 
 
 class CopyIo(NamedTuple):
@@ -59,13 +60,16 @@ def serve_copy(request: CopyRequest, alias: Alias | None, io: CopyIo) -> dict[st
         listing = list_directory(request.root, request.path, alias)
         io.send(listing.frames)
         return {"complete": listing.is_complete}
-    path = inside(request.root, request.path, alias)
     if request.action == "upload":
+        path = inside(request.root, request.path, alias)
         return _receive(request, _upload_destination(request, path, alias), io)
+    end = msgspec.convert(request.end, JobEnd | None)
+    source = find_result(request.root, request.path, alias, None if end is None else end.snapshot)
     held = read_held(io.frames).trees.get(Path(request.sandbox).name) if request.resume_key else None
     name = name_of(request.path)
-    with closing(frames_of(path, name, may_grow=True, exclude=request.exclude, alias=alias, held=held)) as tree:
-        frames = checked(tree, msgspec.convert(request.end, JobEnd | None), request.root, request.path)
+    tree = frames_of(source.real_path, name, may_grow=True, exclude=request.exclude, alias=alias, held=held)
+    with closing(tree):
+        frames = checked(tree, end, source)
         for batch in batched(packed(frames) if held else frames):
             io.send(batch)
     return {}

@@ -19,6 +19,7 @@ from gpulayer.api.http.access import not_own
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.to_leader import ask_leader, ask_node
 from gpulayer.api.transfers.result_streams import ReadRequest, Sink, peer_head, read_from
+from gpulayer.api.transfers.task_spans import with_spans
 from gpulayer.core.job_ends import end_of
 from gpulayer.core.results import CollectionPlan, Kept, Source, choose, plan_of
 from gpulayer.core.views.resolve import resolve_job
@@ -62,16 +63,19 @@ def plan_here(node: NodeFacade, asked: PlanRequest) -> CollectionPlan:
 
 async def find_plan(node: NodeFacade, asked: PlanRequest) -> CollectionPlan:
     if node.cluster.leads:
-        return plan_here(node, asked)
-    return msgspec.json.decode(await ask_leader(node, peer_head(PLAN_PATH, asked)), type=CollectionPlan)
+        plan = plan_here(node, asked)
+    else:
+        plan = msgspec.json.decode(await ask_leader(node, peer_head(PLAN_PATH, asked)), type=CollectionPlan)
+    return await with_spans(node, plan)
 
 
 async def find_end(node: NodeFacade, job: JobId) -> JobEnd | None:
-    """Return None for a job that is live, and for a service."""
+    """Return None for a service."""
     try:
-        return (await find_plan(node, PlanRequest(job))).runs[0].end
+        plan = await find_plan(node, PlanRequest(job))
     except Refused:
         return None
+    return plan.runs[0].end
 
 
 async def list_here(node: NodeFacade, jobs: frozenset[JobId]) -> list[Kept]:

@@ -13,6 +13,7 @@ from gpulayer.api.http.request_context import body_of, caller_of_request, node_o
 from gpulayer.api.sessions.copy_stream import CopyResponse, CopyStream, in_thread
 from gpulayer.api.transfers import result_gathering as results
 from gpulayer.api.transfers.result_streams import READ_PATH, ReadRequest, Sink, read_from
+from gpulayer.api.transfers.task_spans import SPANS_PATH, SpansRequest, times_here
 from gpulayer.core.results import RUNS_MAX
 from gpulayer.files.transfers.resume_frames import read_held
 from gpulayer.model import ranges
@@ -89,6 +90,12 @@ async def peer_result_plan(request: Request) -> Response:
 async def peer_result_list(request: Request) -> Response:
     """List this node's sandboxes of some jobs."""
     return _encoded(await results.list_here(node_of(request), _decoded(request, frozenset[JobId])))
+
+
+@operation("POST", SPANS_PATH, role="peer", served_by="any_node", raw_body="internal")
+async def peer_result_spans(request: Request) -> Response:
+    """Report when the tasks of some jobs have run on this node."""
+    return _encoded(await times_here(node_of(request), _decoded(request, SpansRequest)))
 
 
 @operation("POST", READ_PATH, role="peer", served_by="any_node", raw_body="internal", is_duplex=True)

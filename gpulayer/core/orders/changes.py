@@ -72,7 +72,7 @@ def _orders(state: ClusterState, job: Job, replica: Replica) -> list[Order]:
 
 def _awaited_end_utc(state: ClusterState, spec: JobSpec) -> float | None:
     """A node reads it only at the first start, so it is not sent again when one of those jobs is pruned."""
-    if spec.snapshot is None or spec.snapshot.project_outputs_since_utc is None:
+    if spec.code is None:
         return None
     awaited = (state.jobs[JobId(id)] for id in spec.dependencies if id in state.jobs)
     return max((job.ended_at_utc for job in awaited if job.ended_at_utc is not None), default=None)

@@ -472,6 +472,16 @@ _ROWS: tuple[Feature, ...] = (
     Feature(level=7, name="waiting for a single task", formats=("JobSpec.after_tasks",)),
     Feature(level=7, name="reruns with a change", formats=("SubmitJob.variant_of",)),
     Feature(level=7, name="keeping the snapshots that a job names", formats=("Origin.named_snapshots",)),
+    Feature(
+        level=7,
+        name="warnings about overwritten files",
+        formats=(
+            "WarnJob.code=project_changed",
+            "WarnJob.code=tasks_overwrite",
+            "JobWarning.code=project_changed",
+            "JobWarning.code=tasks_overwrite",
+        ),
+    ),
     # Add new features above this line.
 )
 

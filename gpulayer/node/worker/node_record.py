@@ -135,6 +135,11 @@ class OwnRecord:
         self._published: Watch[int] = Watch(0)
         self._pinned_level = pinned_level(data_dir)
 
+    @property
+    def pinned_level(self) -> int:
+        """The feature level that every member supports."""
+        return self._pinned_level
+
     async def pin(self, level: int) -> None:
         """Pin a feature level in the data directory, then publish it. Raises StorageFailed."""
         if level > self._pinned_level:

@@ -113,7 +113,12 @@ class ReplicaHost:
         self.agent_loop = AgentLoop(self.agent, perform=self._perform, on_stepped=self._publish)
         self.devices = self._make_devices(cards)
         self.supervisor = self._make_supervisor(nofile, provide_bundle)
-        self._ends = HeldReports(EndSteps(self.supervisor.sandboxes).take, self._report, lambda: context.orders)
+        self._ends = HeldReports(
+            EndSteps(self.supervisor.sandboxes).take,
+            self._report,
+            lambda: context.orders,
+            lambda: self.own_record.pinned_level,
+        )
         self.own_record = OwnRecord(
             node=data.node_id,
             epoch=data.epoch,

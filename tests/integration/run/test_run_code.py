@@ -214,7 +214,8 @@ def test_a_snapshot_gets_the_weights_of_a_training_that_it_follows_and_is_warned
 def test_weights_that_a_job_has_saved_are_neither_changed_code_nor_the_start_of_its_rerun(project):
     write(project.directory, {"model.pt": "base", "train.sh": "cat model.pt; echo; printf +step >> model.pt"})
     sweep = project.queue("--snapshot", "--completions", "2", "--parallelism", "1", "sh", "train.sh")
-    assert [warning["code"] for warning in project.daemon.wait_ended(sweep)["warnings"]] == ["input_changed"]
+    codes = [warning["code"] for warning in project.daemon.wait_ended(sweep)["warnings"]]
+    assert codes == ["input_changed", "tasks_overwrite"]
 
     assert project.run("--snapshot", "--name", "once", "sh", "train.sh")[:2] == (0, b"base\n")
     (project.directory / "model.pt").write_text("newer")

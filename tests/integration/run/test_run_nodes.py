@@ -13,11 +13,9 @@ from tests.forking.process import in_namespaces
 from tests.integration.conftest import ONE_GPU
 from tests.integration.daemon import GPULAYER, SECONDS_MAX, Daemon, wait_for
 from tests.integration.local_cluster import Hosts
-from tests.integration.running import UNTIL_GO, Project, stored_origins
+from tests.integration.running import AS_ACCOUNT, UNTIL_GO, Project, stored_origins
 
 GPU = ONE_GPU.replace('uuid = "GPU-a"\n', "")
-# The checkout and the interpreter may be closed to other accounts, so the account keeps the right to read them.
-AS_ACCOUNT = ("setpriv", "--clear-groups", "--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search")
 
 
 @pytest.mark.shared_daemon

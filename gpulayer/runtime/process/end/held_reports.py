@@ -10,12 +10,14 @@ from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import dataclass, field
 
 import trio
+from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import ReplicaEnded, ReplicaReleased, WarnJob
 from gpulayer.core.orders.reports import LogReport
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.warnings import TEXT_LENGTH_MAX
+from gpulayer.model.state.features import features_needed
 from gpulayer.runtime.process.end.ended import Finding
 from gpulayer.runtime.process.end.steps import has_end_steps
 
@@ -34,7 +36,9 @@ class HeldReports:
         take_steps: Callable[[Order], Awaitable[Sequence[Finding]]],
         send: Callable[[LogReport], None],
         assigned: Callable[[], Container[AttemptId]],
+        feature_level: Callable[[], int],
     ) -> None:
+        self._feature_level = feature_level
         self._take_steps = take_steps
         self._send = send
         self._assigned = assigned
@@ -55,14 +59,14 @@ class HeldReports:
         self._pass_on(ending)
 
     async def _finish(self, order: Order, ending: _Ending) -> None:
-        id = order.assignment.id
-        ending.warnings = [
-            WarnJob(
-                job=id.replica.job, replica=id.replica.index, attempt=id.attempt, code=code, text=text[:TEXT_LENGTH_MAX]
-            )
-            for code, text in await self._take_steps(order)
-        ]
+        ending.warnings = [self._warning(order.assignment.id, each) for each in await self._take_steps(order)]
         self._pass_on(ending)
+
+    def _warning(self, id: AttemptId, finding: Finding) -> WarnJob:
+        text = finding.text[:TEXT_LENGTH_MAX]
+        report = WarnJob(job=id.replica.job, replica=id.replica.index, attempt=id.attempt, code=finding.code, text=text)
+        # During an upgrade, the leader may be unable to read a newer code. The text matters more.
+        return replace(report, code="input_changed") if features_needed(report, above=self._feature_level()) else report
 
     def _pass_on(self, ending: _Ending) -> None:
         if ending.warnings is None:

@@ -15,6 +15,7 @@ import trio
 from gpulayer.core.replica.messages import Order
 from gpulayer.runtime.process import adoption
 from gpulayer.runtime.process.end.ended import Ended, Finding
+from gpulayer.runtime.process.end.file_records import FileRecords
 from gpulayer.runtime.process.sandbox.sandbox_account import account_in
 from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes, has_exited_well
 from gpulayer.runtime.process.task_directory import thin_task_directory
@@ -37,7 +38,10 @@ class EndSteps:
 
     def __init__(self, sandboxes: Sandboxes) -> None:
         self._sandboxes = sandboxes
-        self._steps: tuple[Callable[[Ended], Awaitable[Sequence[Finding]]], ...] = (thin_task_directory,)
+        self._steps: tuple[Callable[[Ended], Awaitable[Sequence[Finding]]], ...] = (
+            thin_task_directory,
+            FileRecords().take,
+        )
 
     async def take(self, order: Order) -> list[Finding]:
         """Do nothing for an attempt that has never started a process."""

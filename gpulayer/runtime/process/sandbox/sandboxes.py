@@ -4,6 +4,8 @@
     bundle.done    the bundle that has been unpacked into work/; written by the daemon
     ready.done     its time is when a service was first ready; written by the daemon
     check.json     the stage of the newest run's health check; written by the daemon
+    linked.json    the linked files of its snapshot at its start, until it has ended; written by the daemon
+    files.z        the files in its --workdir at its end (files/records/); written by the daemon
     usage.json     the size of the job's files; written by the daemon after the attempt's end
     shim.json, shim.sock, runs/, logs/   written by the shim
     result/        the result that a batch job reports (result_file.py)

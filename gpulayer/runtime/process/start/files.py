@@ -22,6 +22,7 @@ from gpulayer.runtime.process.start.bundle import RunBundle
 from gpulayer.runtime.process.start.cache import claim_cache
 from gpulayer.runtime.process.start.code import prepare_code
 from gpulayer.runtime.process.start.container import open_to_any_user
+from gpulayer.runtime.process.start.data import check_job_data
 from gpulayer.runtime.process.start.devices import gpu_readings
 from gpulayer.runtime.process.start.directory import holder_for, place_copied_directory
 from gpulayer.runtime.process.start.gate import pass_gate
@@ -63,6 +64,8 @@ class RunFiles:
         if failure := await self._bundle.unpack(order.spec.bundle, effect.run):
             return failure
         if failure := await prepare_code(context, effect, order, self._origin.shell(order), lines):
+            return failure
+        if failure := await check_job_data(context, effect, order, lines):
             return failure
         lines += sharing_notes(gpu_readings(context))
         if failure := await place_requeued_files(context, order.assignment, effect.run, lines):
