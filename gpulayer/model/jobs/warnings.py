@@ -17,6 +17,7 @@ WarningCode = Literal[
     "weights_changed",
     "doubtful_weights",
     "bad_result",
+    "environment_changed",
     "project_changed",
     "tasks_overwrite",
 ]

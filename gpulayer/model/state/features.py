@@ -482,6 +482,11 @@ _ROWS: tuple[Feature, ...] = (
             "JobWarning.code=tasks_overwrite",
         ),
     ),
+    Feature(
+        level=7,
+        name="the warning about a changed environment",
+        formats=("WarnJob.code=environment_changed", "JobWarning.code=environment_changed"),
+    ),
     # Add new features above this line.
 )
 

@@ -63,7 +63,7 @@ class Installed:
         project.env = {name: value for name, value in project.env.items() if name != "VIRTUAL_ENV"} | inherited
         project.env |= {"PATH": path, "XDG_CACHE_HOME": str(cache), "XDG_DATA_HOME": str(cache / "data")}
         project.env |= {"UV_PYTHON": os.path.realpath(sys.executable), "UV_SYSTEM_CERTS": "1"}
-        project.env |= {"PIXI_TLS_ROOT_CERTS": "native", "PDM_CHECK_UPDATE": "0", "PYTHONDONTWRITEBYTECODE": "1"}
+        project.env |= {"PIXI_TLS_ROOT_CERTS": "system", "PDM_CHECK_UPDATE": "0", "PYTHONDONTWRITEBYTECODE": "1"}
 
         self.root = project.directory
         project.directory = self.root / place
@@ -118,3 +118,20 @@ def test_run_imports_the_snapshot_and_leaves_the_environment_unchanged(project, 
     after = installed.files()
     assert [path for path in before | after if before.get(path) != after.get(path)] == []
     assert installed.shown()[0] == "edited"
+
+
+@pytest.mark.parametrize("tool", ["uv", "pixi", "poetry", "pdm"])
+def test_after_an_explicit_install_the_printed_command_repairs_the_environment(project, cache, tool):
+    installed = Installed(project, tool, "sub", cache)
+    install = {"pixi": "pixi reinstall gpt"}.get(tool, INSTALL[tool])
+    job = project.queue("--snapshot", "sh", "-c", install)
+    [warning] = [each for each in ended(project, job)[0]["warnings"] if each["code"] == "environment_changed"]
+    installed.edit()
+    python = f"{installed.environment}/bin/python show.py"
+    assert installed.shell(python).split()[0] == "frozen"
+    assert "stays" in project.cli("job", "prune", "--free", "--dry-run", job)[2]
+
+    installed.shell(warning["text"].partition("repair it with: ")[2])
+    code, _, errors = project.cli("job", "prune", "--free", job)
+    assert code == 0, errors
+    assert installed.shell(python).split()[0] == "edited"

@@ -2,6 +2,8 @@
 
 import json
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -85,3 +87,14 @@ def test_a_private_sweep_is_measured_and_removed_with_all_its_tasks(project, tra
     assert listed["snapshot_bytes"] // 2**20 == 6
     assert project.cli("job", "prune", "--free", sweep)[0] == 0
     assert run.exists()  # the follower may have links to its outputs
+
+
+def test_after_an_install_the_job_has_a_warning_and_its_snapshot_stays(project, train):
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", project.directory / ".venv"], check=True)
+    install = 'for site in .venv/lib/*/site-packages; do pwd -P > "$site/gpt.pth"; done; mkdir -p out; : > out/ckpt.pt'
+    job = project.queue("--snapshot", "sh", "-c", install)
+    status, said = ended(project, job)
+    assert status["warning_codes"].count("environment_changed") == 1
+    assert f"-m pip install --no-deps -e {project.directory}" in said
+    assert "stays: the environment" in project.cli("job", "prune", "--free", "--dry-run", job)[2]
+    assert "pip install" in stays_for(project, (job, status["workdir"]))

@@ -15,6 +15,7 @@ import trio
 from gpulayer.core.replica.messages import Order
 from gpulayer.runtime.process import adoption
 from gpulayer.runtime.process.end.ended import Ended, Finding
+from gpulayer.runtime.process.end.environments import check_environments
 from gpulayer.runtime.process.end.file_records import FileRecords
 from gpulayer.runtime.process.sandbox.sandbox_account import account_in
 from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes, has_exited_well
@@ -39,6 +40,7 @@ class EndSteps:
     def __init__(self, sandboxes: Sandboxes) -> None:
         self._sandboxes = sandboxes
         self._steps: tuple[Callable[[Ended], Awaitable[Sequence[Finding]]], ...] = (
+            check_environments,
             thin_task_directory,
             FileRecords().take,
         )
