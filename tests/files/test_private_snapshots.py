@@ -40,11 +40,11 @@ def content_of(snapshot):
 def test_a_link_wins_over_an_output_and_a_tracked_file_is_never_emptied(tmp_path):
     commit(tmp_path, {"checkpoints/README": "", "data/prepare.py": "", ".gitignore": "*.db\n*.log\nwandb\n"})
     others = ("checkpoints/base/w", "checkpoints/mine/w", "env/pyvenv.cfg", "__pycache__/a.pyc", "a.log", "study.db")
-    write(tmp_path, dict.fromkeys((*others, "wandb/x", "outline.md", "a/out1/x", "a/runs/x", "runs/x", "b.pth"), ""))
+    write(tmp_path, dict.fromkeys((*others, "wandb/x", "outline.txt", "a/out1/x", "a/runs/x", "runs/x", "b.pth"), ""))
     os.mkfifo(tmp_path / "pipe")
     settings = 'private = true\nlinks = ["data", "checkpoints/base", "cache/"]\n'
     snapshot, prepared = snapshot_of(tmp_path, settings + 'outputs = ["checkpoints", "out*", "/runs", "*.pth"]')
-    copies = ["a.log", "a/runs/x", "checkpoints/README", "outline.md", "study.db", "wandb/x"]
+    copies = ["a.log", "a/runs/x", "checkpoints/README", "outline.txt", "study.db", "wandb/x"]
     assert content_of(snapshot) == sorted([*copies, "cache ->", "checkpoints/base ->", "data ->", "env ->"])
     assert prepared.notes[2] == "  copied as they are now: a.log, study.db, wandb/"
     assert (tmp_path / "cache").is_dir()

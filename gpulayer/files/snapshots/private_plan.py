@@ -69,7 +69,7 @@ class _Planner:
         self._checkpoint = checkpoint
         self._links = links
         self._tracked = tracked_paths(root)
-        # Only a pattern such as *.pth matches files, so that out* leaves outline.md alone.
+        # Only a pattern such as *.pth matches files, so that out* leaves outline.txt alone.
         self._file_patterns = [each for each in outputs if "." in os.path.basename(each)]
         self._sizes = Counter[str]()
         self._counts = Counter[str]()

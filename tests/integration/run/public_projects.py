@@ -84,7 +84,7 @@ PROJECTS = {
     ),
     "BasicSR": PublicProject(
         ignored="datasets/*\nexperiments/*\n",
-        tracked=("datasets/README.md", "experiments/pretrained_models/README.md"),
+        tracked=("datasets/README", "experiments/pretrained_models/README"),
         inputs={"datasets/DIV2K/0001.png": SMALL},
         earlier_outputs={BASICSR: SMALL},
         declaration='links = ["datasets"]',
