@@ -55,7 +55,7 @@ def end_of(state: ClusterState, job: Job, runs: Collection[str]) -> JobEnd:
         snapshot=None if snapshot is None else snapshot.directory,
         has_task_directories=snapshot is not None and snapshot.has_task_directories,
         in_project=_latest(in_project),
-        has_several_tasks=job.spec.completions is not None or job.spec.replicas > 1,
+        has_one_task=job.spec.completions is None and job.spec.replicas == 1,
         has_independent_tasks=has_independent_tasks(job.spec),
     )
 

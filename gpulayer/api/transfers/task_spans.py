@@ -51,7 +51,7 @@ def _read(sandboxes: Sandboxes, asked: SpansRequest) -> dict[JobId, Times]:
 
 async def with_spans(node: NodeFacade, plan: CollectionPlan) -> CollectionPlan:
     """Complete the ends of a plan's runs. A job with one task, or with a sandbox for each, costs nothing."""
-    ends = [run.end for run in plan.runs if run.end is not None and run.end.has_several_tasks]
+    ends = [run.end for run in plan.runs if run.end is not None and not run.end.has_one_task]
     if not ends:
         return plan
     asked = SpansRequest(frozenset(run.job for run in plan.runs), any(end.unrelated for end in ends))

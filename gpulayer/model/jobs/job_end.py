@@ -63,7 +63,8 @@ class JobEnd(Struct, frozen=True, kw_only=True):
     has_task_directories: bool = False
     in_project: tuple[Visit, ...] = ()
     """The unrelated jobs of its project, which reach the same files as the links of its snapshot."""
-    has_several_tasks: bool = False
+    has_one_task: bool = False
+    """Its own record is then the last. A leader of release 0.7.0 does not say."""
     has_independent_tasks: bool = False
     sweep: Sweep | None = None
     """Set for a job with independent tasks, once the nodes have been asked."""

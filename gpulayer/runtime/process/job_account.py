@@ -36,7 +36,11 @@ async def call_as_job(
     all it needs at its top, because the account may be unable to read the package.
     """
     if not has_account:
-        return await trio.to_thread.run_sync(function, request, limiter=_threads, abandon_on_cancel=True)
+        try:
+            return await trio.to_thread.run_sync(function, request, limiter=_threads, abandon_on_cancel=True)
+        except (ValueError, TypeError, AttributeError, RecursionError) as error:
+            # A job can write anything into its snapshot's manifest. That ends a child, and must not end the daemon.
+            raise OSError(0, "one of gpulayer's files is damaged") from error
     call = {
         "module": function.__module__,
         "function": function.__name__,

@@ -29,7 +29,7 @@ def local_end(end: JobEnd, sandbox: Path) -> JobEnd:
         at_utc=max([end.at_utc, *exits]),
         task=span_of(sandboxes, attempt),
         task_files=record,
-        last_files=end.last_files if end.has_several_tasks else record,
+        last_files=record if end.has_one_task else end.last_files,
     )
 
 

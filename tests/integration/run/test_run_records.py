@@ -171,3 +171,12 @@ def test_a_private_sweep_keeps_its_outputs_apart_but_not_its_links(project):
     assert project.cli("job", "cp", f"{status['id']}.1:out/model.pt", "-") == (0, b"task 1\n", "")
     assert "has replaced it" in project.cli("job", "cp", f"{status['id']}.1:saves/last.pt", "-")[2]
     assert project.cli("job", "cp", f"{status['id']}.2:saves/last.pt", "-") == (0, b"2\n", "")
+
+
+@pytest.mark.full
+def test_a_job_that_damages_its_records_still_ends(project):
+    with_data(project)
+    damaged = json.dumps({"directories": [], "files": {}, "links": {"data": 1}, "outputs": []})
+    script = 'for name in snapshot linked-start; do echo "$0" > .gpulayer/$name.json; done'
+    job = finished(project, "--snapshot", "sh", "-c", script, damaged)["id"]
+    assert "leads through a link" in project.cli("job", "cp", f"{job}:data/train.txt", "-")[2]
