@@ -31,6 +31,8 @@ NAMES_PER_DIRECTORY_MAX = 2000
 # Reading a name is about ten times as fast as asking for a file's status.
 _NAMES_PER_FILE = 10
 _NAMES_PER_VISIT = 40
+# Among this many directories, such as the classes of a data set, no more names are read than can be listed.
+_CROWD = 200
 _SUBDIRECTORIES = "/"
 _BLOCK_BYTES = 4096
 
@@ -152,6 +154,7 @@ class _Lister:
         self._follows_links = outputs_since_ns is None
         self._deadline = 0.0
         self._names_left = limits.files * _NAMES_PER_FILE
+        self._files_in_crowds = 0
         self._unvisited: list[_Directory] = []
         self._groups: list[_Group] = []
         self._seen: set[tuple[int, int]] = set()
@@ -161,7 +164,9 @@ class _Lister:
         self._deadline = time.monotonic() + self._limits.seconds / 2
         self._visit(_Directory(0, 0, top, 1), reads_all=self._limits.reads_whole_top)
         while self._unvisited and self._names_left > 0 and time.monotonic() < self._deadline:
-            self._visit(heapq.heappop(self._unvisited), reads_all=False)
+            directory = heapq.heappop(self._unvisited)
+            if directory.crowd < _CROWD or self._files_in_crowds < self._limits.files:
+                self._visit(directory, reads_all=False)
         self._deadline = time.monotonic() + self._limits.seconds / 2
         self._list_files()
 
@@ -178,6 +183,8 @@ class _Lister:
         self._listing.directories[directory.path] = is_complete
         self._names_left -= sum(map(len, kinds.values()))
         subdirectories = kinds.pop(_SUBDIRECTORIES, [])
+        if directory.crowd >= _CROWD and self._follows_links:
+            self._files_in_crowds += sum(map(len, kinds.values()))
         for name in subdirectories:
             self._queue(directory, name, directory.crowd * len(subdirectories))
         self._groups += [
