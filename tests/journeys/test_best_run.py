@@ -45,7 +45,8 @@ SCORE = f"""\
 from transformers import pipeline
 from idea import WORD
 
-print(WORD, "|", pipeline("text-generation", "out")("{QUESTION}\\n", do_sample=False)[0]["generated_text"].split("\\n")[1])
+text = pipeline("text-generation", "out")("{QUESTION}\\n", do_sample=False)[0]["generated_text"]
+print(WORD, "|", text.splitlines()[1])
 """
 
 pytestmark = [

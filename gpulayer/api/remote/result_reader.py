@@ -10,6 +10,7 @@ import json
 import os
 import socket
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ import msgspec
 
 from gpulayer.files.jobs.changed_results import checked
 from gpulayer.files.jobs.result_paths import find_result
+from gpulayer.files.snapshots.task_frames import whole_frames
 from gpulayer.files.transfers.resume_frames import packed
 from gpulayer.files.transfers.tree_copy import Alias, frames_of, name_of
 from gpulayer.model.errors import GpulayerError, NotFound
@@ -81,9 +83,8 @@ def _send(
     _write(task_frame(index, job=job, attempt=attempt))
     try:
         source = find_result(root, path, alias, None if end is None else end.snapshot)
-        tree = frames_of(
-            source.real_path,
-            name_of(path),
+        send = partial(
+            frames_of,
             may_grow=True,
             exclude=request["exclude"],
             alias=alias,
@@ -91,7 +92,7 @@ def _send(
             held=held,
             pass_file=_pass_file if request["passes_files"] else None,
         )
-        frames = checked(tree, end, source)
+        frames = checked(whole_frames(send, source.real_path, name_of(path), request["exclude"]), end, source)
         for frame in packed(frames) if held and not request["passes_files"] else frames:
             _write(frame)
     except NotFound:

@@ -13,6 +13,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -21,6 +22,7 @@ import msgspec
 from gpulayer.api.sessions.listing import list_directory
 from gpulayer.files.jobs.changed_results import checked
 from gpulayer.files.jobs.result_paths import find_result
+from gpulayer.files.snapshots.task_frames import whole_frames
 from gpulayer.files.transfers.resume_frames import batched, held_frames, packed, read_held
 from gpulayer.files.transfers.staging import Staging
 from gpulayer.files.transfers.tree_copy import Alias, frames_of, inside, name_of
@@ -66,9 +68,8 @@ def serve_copy(request: CopyRequest, alias: Alias | None, io: CopyIo) -> dict[st
     end = msgspec.convert(request.end, JobEnd | None)
     source = find_result(request.root, request.path, alias, None if end is None else end.snapshot)
     held = read_held(io.frames).trees.get(Path(request.sandbox).name) if request.resume_key else None
-    name = name_of(request.path)
-    tree = frames_of(source.real_path, name, may_grow=True, exclude=request.exclude, alias=alias, held=held)
-    with closing(tree):
+    send = partial(frames_of, may_grow=True, exclude=request.exclude, alias=alias, held=held)
+    with closing(whole_frames(send, source.real_path, name_of(request.path), request.exclude)) as tree:
         frames = checked(tree, end, source)
         for batch in batched(packed(frames) if held else frames):
             io.send(batch)

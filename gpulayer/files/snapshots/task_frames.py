@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import closing
 
 from gpulayer.files.jobs.project import parents_of
 from gpulayer.files.snapshots.manifest import REMOVED_PATH, removed_files
@@ -17,7 +18,7 @@ from gpulayer.model.jobs.code import RUNS_DIRECTORY
 from gpulayer.model.jobs.session import Frame, Kind
 from gpulayer.model.jobs.snapshot_paths import frozen_directory
 
-_FramesOf = Callable[[str, str], Iterator[Frame]]
+_FramesOf = Callable[[str, str], Generator[Frame, None, None]]
 
 
 def whole_frames(frames_of: _FramesOf, source: str, name: str, exclude: Sequence[str]) -> Generator[Frame, None, None]:
@@ -58,8 +59,9 @@ def _thinned_directory_of(path: str) -> str | None:
     return None
 
 
-def _without_end(frames: Iterator[Frame]) -> Iterator[Frame]:
-    return (frame for frame in frames if frame.kind != Kind.EOF)
+def _without_end(frames: Generator[Frame, None, None]) -> Iterator[Frame]:
+    with closing(frames):
+        yield from (frame for frame in frames if frame.kind != Kind.EOF)
 
 
 def _directory_frame(original: str, sent_as: str) -> Frame:

@@ -114,3 +114,19 @@ def test_a_retry_of_a_task_finds_its_code_and_what_it_has_written(project):
     again = project.cli("job", "rerun", "--failed", "--detach", job)[1].decode().strip()
     assert ended(project, again)[0]["warnings"] == []
     assert project.cli("job", "logs", f"{again}.0")[1].splitlines()[1:-1] == [b"frozen xx"]
+
+
+def test_a_path_of_an_ended_task_is_whole_although_its_unchanged_copies_are_removed(project, tmp_path):
+    root = project.directory
+    unchanged = {"model/config.json": "config", "model/vae/a/weights": "vae", "model/skipped/x": "", "src/a.py": "a"}
+    commit(root, {"pyproject.toml": "[tool.gpulayer]\nprivate = true\n", "model/gone": "", **unchanged})
+    job = project.queue("--completions", "2", "sh", "-c", "echo $GPULAYER_INDEX > model/weights; rm model/gone")
+    assert files_in(Path(ended(project, job)[0]["workdir"]).with_name("task-1")) == ["model/weights"]
+
+    code, _, errors = project.cli("job", "cp", f"{job}.1:model", "--exclude", "skipped", str(tmp_path / "copy"))
+    assert (code, "warning" in errors) == (0, False)
+    assert files_in(tmp_path / "copy") == ["config.json", "vae/a/weights", "weights"]
+    assert project.cli("job", "cp", f"{job}.1:src/a.py", "-")[:2] == (0, b"a")
+    script = "cd $GPULAYER_INPUTS/*/1; cat src/a.py model/vae/a/weights model/weights"
+    inputs = ("--after", f"{job}:src", "--after", f"{job}:model")
+    assert project.run(*inputs, "sh", "-c", script)[:2] == (0, b"avae1\n")
