@@ -2,10 +2,12 @@
 
 import csv
 import json
+from contextlib import closing
 
 import pytest
 from playwright.sync_api import expect
 
+from tests.integration.running import Project
 from tests.ui.browser import sign_in
 from tests.ui.steps import follow, region
 
@@ -55,3 +57,21 @@ def test_an_evaluation_links_to_its_training_and_its_csv_follows_the_rules_of_th
     of_command = next(csv.DictReader(daemon.cli("job", "list", "--all", "--csv").stdout.splitlines()))
     del of_page["gpu_hours"]  # JavaScript writes 0.0 as 0
     assert of_page.items() <= of_command.items()
+
+
+@pytest.mark.full
+def test_two_projects_are_told_apart(page, make_daemon, tmp_path):
+    daemon = make_daemon().start()
+    for name in ("bert", "gpt"):
+        with closing(Project(daemon, tmp_path / name)) as project:
+            project.run("--snapshot", "--name", name, "sh", "-c", """echo '{"f1": 1}' > $GPULAYER_RESULT""")
+    ranking = ("job", "list", "--all", "--sort", "f1")
+    assert "2 projects" in daemon.cli(*ranking).stderr
+    of_gpt = daemon.cli(*ranking, "--json", "--directory", str(tmp_path / "gpt")).stdout
+    assert [row["name"] for row in json.loads(of_gpt)] == ["gpt"]
+
+    sign_in(page, daemon, "admin")
+    follow(page, "Jobs")
+    follow(page, "Results")
+    page.get_by_label("Project").select_option(str(tmp_path / "gpt"))
+    expect(region(page, "Ranking").get_by_role("link")).to_have_text(["gpt"])

@@ -37,8 +37,7 @@ _NAMES_SHOWN = 5
 @Help(
     examples={
         "Wait for two jobs, for at most 2 hours.": "gpulayer job wait train eval --timeout 2h",
-        "Wait for the next of your trials, and print its name.": "gpulayer job wait --any 'lr-*'",
-        "In a loop, get each of them once.": "gpulayer job wait --any --cursor-file seen.txt 'lr-*'",
+        "Print the name of the next trial that ends.": "gpulayer job wait --any --cursor-file seen.txt 'lr-*'",
         "Wait for all your batch jobs.": "gpulayer job wait --mine",
     },
     arguments="JOB…",

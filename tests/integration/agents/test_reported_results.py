@@ -103,3 +103,10 @@ def test_a_ranking_takes_one_directory_and_names_the_training_that_was_scored(da
     ]
     # Whether a job works in a directory is as private as its command.
     assert Colleague(daemon, "carol", "user").client.jobs("all", directory=tmp_path) == []
+
+
+@pytest.mark.full
+def test_the_task_whose_weights_were_scored_is_named(daemon):
+    daemon.wait_ended(daemon.batch(["sh", "-c", "mkdir out; echo w > out/w"], name="w-grid", completions=2))
+    reports(daemon, "w-eval", '{"f1": 1}', weights="w-grid.1:out").wait()
+    assert " w-grid.1 " in daemon.cli("job", "list", "--all", "--sort", "f1", "w-eval").stdout

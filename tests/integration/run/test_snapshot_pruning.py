@@ -9,7 +9,10 @@ from pathlib import Path
 import pytest
 
 import gpulayer as gl
+from tests.accounts import Accounts, UserOf, open_directory
+from tests.integration.daemon import Daemon
 from tests.integration.run.repository import blocker, commit, ended, write
+from tests.integration.running import AS_ACCOUNT
 
 pytestmark = pytest.mark.shared_daemon
 
@@ -98,3 +101,26 @@ def test_after_an_install_the_job_has_a_warning_and_its_snapshot_stays(project, 
     assert f"-m pip install --no-deps -e {project.directory}" in said
     assert "stays: the environment" in project.cli("job", "prune", "--free", "--dry-run", job)[2]
     assert "pip install" in stays_for(project, (job, status["workdir"]))
+
+
+@pytest.mark.full
+@pytest.mark.root
+def test_a_root_daemon_checks_the_environment_under_the_users_account():
+    with open_directory() as directory:
+        accounts = Accounts(directory / "accounts")
+        alice = accounts.add("alice")
+        daemon = Daemon(directory / "n1", command=accounts.command())
+        project = alice.home / "project"
+        site = ".venv/lib/python3.11/site-packages"
+        write(project, {".venv/pyvenv.cfg": "", f"{site}/gpt.pth": ""})
+        for path in (project, *project.rglob("*")):
+            os.lchown(path, alice.uid, alice.gid)
+        try:
+            token = UserOf(daemon.start(), "alice").token
+            env = {"GPULAYER_URL": daemon.url, "GPULAYER_TOKEN": token, "USER": "alice", "PATH": "/usr/bin:/bin"}
+            as_alice = [*AS_ACCOUNT, f"--reuid={alice.uid}", f"--regid={alice.gid}", sys.executable, "-m", "gpulayer"]
+            install = ["run", "--snapshot", "sh", "-c", f"pwd > {site}/gpt.pth"]
+            done = subprocess.run([*as_alice, *install], cwd=project, env=env, input="", capture_output=True, text=True)
+            assert "repair it with" in done.stderr
+        finally:
+            daemon.end()
