@@ -1,11 +1,12 @@
 """What Git sees in a snapshot, and what its commands there do to the project."""
 
 import os
+import shutil
 import subprocess
 
 import pytest
 
-from gpulayer.files.snapshots.making import repeat_snapshot
+from gpulayer.files.snapshots.making import remove_snapshot, repeat_snapshot
 from tests.files.snapshots import large, snapshot_of
 from tests.integration.run.repository import commit, git, write
 
@@ -57,3 +58,15 @@ def test_a_snapshot_shares_the_repository_and_cannot_harm_it(root):
     assert (root / "a.py").read_text() == "edited"
     subprocess.run(["cp", "-a", f"{snapshot}/.git", root], capture_output=True, check=False)
     assert git(root, "branch", "--show-current") == "main"
+
+
+def test_a_script_can_copy_its_snapshot_without_the_repository(tmp_path):
+    root = tmp_path / "project"
+    head = commit(root, {"a.py": ""})
+    snapshot, _ = snapshot_of(root)
+    shutil.copytree(snapshot, tmp_path / "code")  # it follows links, and fails at one that leads nowhere
+    assert not list((tmp_path / "code").rglob("objects"))
+    assert git(tmp_path / "code", "rev-parse", "HEAD") == head
+    remove_snapshot(str(snapshot))
+    assert sorted(os.listdir(snapshot.parent)) == [".gitignore", ".gpulayerignore"]
+    git(root, "fsck")

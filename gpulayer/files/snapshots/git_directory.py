@@ -5,10 +5,11 @@ project would then replace the data set by that link.
 
     .git                          a file that names the next directory
     .gpulayer/git/snapshot/       HEAD and the index. Tracked files that were not copied are marked skip-worktree.
-    .gpulayer/git/.git/           links to the repository's objects, refs and so on, and an info/exclude of its own
     .gpulayer/git/changes.json    how the project differed from the commit
+    ../.NAME-TIME-RAND/.git/      links to the repository's objects, refs and so on, and an info/exclude of its own
 
 All work trees of a repository share its info/exclude, which is why the snapshot reaches the repository through links.
+They lie beside the run directory, because a script that copies its code would follow them, and one may lead nowhere.
 The repository is not told of the snapshot, so it has nothing to clean up. `.git` is a file so that `cp` and `rsync`
 cannot merge it into the project's `.git`.
 """
@@ -26,10 +27,9 @@ from typing import NamedTuple
 from gpulayer.files.snapshots.git_program import GitFailed, joined, run_git, split
 from gpulayer.files.snapshots.manifest import Manifest
 from gpulayer.model.jobs.code import OWN_DIRECTORY
+from gpulayer.model.jobs.snapshot_paths import run_directory
 
 _OWN = f"{OWN_DIRECTORY}/git/snapshot"
-# A script that copies its code usually skips this name.
-_COMMON = f"{OWN_DIRECTORY}/git/.git"
 _CHANGES = f"{OWN_DIRECTORY}/git/changes.json"
 # With HEAD and the index, `git gc` in the snapshot keeps what the project needs, and its branch cannot be checked out.
 _SHARED_FILES = ("HEAD", "index", "config", "config.worktree", "shallow")
@@ -49,11 +49,13 @@ def add_git_directory(directory: str, root: str, commit: str, manifest: Manifest
         repository = common_directory(root)
     except FileNotFoundError:
         return  # the repository has been removed since the first snapshot
-    _link_repository(repository, f"{directory}/{_COMMON}")
-    hide_links(directory, (path for path, target in manifest.links.items() if os.path.isabs(target)))
-    os.mkdir(f"{directory}/{_OWN}")
+    common = _common_of(directory)
+    if not os.path.exists(common):  # the tasks of a sweep use that of their frozen snapshot
+        _link_repository(repository, common)
+        hide_links(directory, (path for path, target in manifest.links.items() if os.path.isabs(target)))
+    os.makedirs(f"{directory}/{_OWN}")
     _write(f"{directory}/{_OWN}/HEAD", f"{commit}\n")
-    _write(f"{directory}/{_OWN}/commondir", f"{os.path.relpath(_COMMON, _OWN)}\n")
+    _write(f"{directory}/{_OWN}/commondir", f"{common}\n")
     _write(f"{directory}/.git", f"gitdir: {_OWN}\n")
     with suppress(FileNotFoundError):
         _copy_index(_git_directory(source), f"{directory}/{_OWN}")
@@ -72,8 +74,13 @@ def add_git_directory(directory: str, root: str, commit: str, manifest: Manifest
 def hide_links(snapshot: str, paths: Iterable[str]) -> None:
     """Add paths to the snapshot's own excludes, if it has any. Raises OSError."""
     patterns = "".join(f"\n/{_as_pattern(path)}" for path in paths if not path.startswith("../"))
-    with suppress(FileNotFoundError), open(f"{snapshot}/{_COMMON}/info/exclude", "ab") as file:
+    with suppress(FileNotFoundError), open(f"{_common_of(snapshot)}/info/exclude", "ab") as file:
         file.write(os.fsencode(f"{patterns}\n"))
+
+
+def remove_repository_links(snapshot: str) -> None:
+    """Remove what lies beside a snapshot's run directory. The links are not followed."""
+    shutil.rmtree(os.path.dirname(_common_of(snapshot)), ignore_errors=True)
 
 
 def recorded_changes(snapshot: str) -> Changes | None:
@@ -92,6 +99,11 @@ def common_directory(root: str) -> str:
     with suppress(FileNotFoundError):  # the project may be a linked work tree itself
         return os.path.normpath(os.path.join(own, _read(f"{own}/commondir")))
     return os.path.normpath(own)
+
+
+def _common_of(snapshot: str) -> str:
+    runs, name = os.path.split(run_directory(snapshot))
+    return f"{runs}/.{name}/.git"
 
 
 def _link_repository(repository: str, target: str) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from gpulayer.files.jobs.project import NO_OPTIONS, Sharing, parents_of
-from gpulayer.files.snapshots.git_directory import add_git_directory
+from gpulayer.files.snapshots.git_directory import add_git_directory, remove_repository_links
 from gpulayer.files.snapshots.manifest import (
     MANIFEST_PATH,
     PYTHON_DIRECTORY,
@@ -104,6 +104,7 @@ def remove_snapshot(directory: str) -> None:
     """Remove a snapshot with its outputs and its tasks' directories. Links are removed, and never followed."""
     assert shutil.rmtree.avoids_symlink_attacks
     shutil.rmtree(run_directory(directory))
+    remove_repository_links(directory)
 
 
 def copy_file(source: str, target: str) -> os.stat_result:
@@ -149,6 +150,7 @@ def _new_snapshot(root: str, name: str, manifest: Manifest) -> Iterator[str]:
         write_manifest(directory, manifest)
     except BaseException:
         shutil.rmtree(run, ignore_errors=True)
+        remove_repository_links(run)
         raise
 
 

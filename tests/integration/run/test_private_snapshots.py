@@ -75,7 +75,7 @@ def test_options_declare_the_same_and_hold_for_followers_and_reruns(project):
     assert (root / "saves/adapter").read_text() == "old"
 
     listed = json.loads(project.cli("job", "list", "--all", "--json")[1])
-    assert len(os.listdir(root / ".gpulayer/runs")) == 6
+    assert len(list(root.glob(".gpulayer/runs/[!.]*"))) == 4
     own = [job["id"] for job in listed if str(root) in project.cli("job", "status", job["id"])[1].decode()]
     assert project.cli("job", "prune", "--free", *own)[0] == 0
     assert sorted(os.listdir(root / ".gpulayer/runs")) == [".gitignore", ".gpulayerignore"]
