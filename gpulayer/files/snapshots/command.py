@@ -8,17 +8,18 @@ from collections.abc import Sequence
 
 from gpulayer.files.jobs.project import is_among_outputs, parents_of
 from gpulayer.files.snapshots.manifest import Manifest
-from gpulayer.model.jobs.code import OWN_DIRECTORY, is_source
+from gpulayer.model.jobs.code import OWN_DIRECTORY, RUNS_DIRECTORY, is_source
 
 _PATH_END = r"""[^\s'":;,&|<>()]*"""
 _PATH_START = r"""(?<![^\s'"=:,(])"""
+_RUNS = rf"(?:\./)?{re.escape(RUNS_DIRECTORY)}/"
 
 
 def moved_command(argv: Sequence[str], directory: str, root: str, snapshot: str, manifest: Manifest) -> tuple[str, ...]:
     """An absolute path to the project's code leads to the copy. A relative path out of the project becomes absolute.
 
     Any other absolute path stays, so `--out /home/me/project/results` still writes there. Only a private snapshot
-    takes every path into the project that does not lead to a link.
+    takes every path into the project that does not lead to a link. A path into an earlier snapshot means that one.
     """
     code = set() if manifest.is_private else _code_paths(root, manifest)
 
@@ -28,6 +29,8 @@ def moved_command(argv: Sequence[str], directory: str, root: str, snapshot: str,
     def moved(path: str) -> str:
         whole_path = os.path.normpath(os.path.join(directory, path))
         if not os.path.isabs(path):
+            if whole_path.startswith(f"{root}/{RUNS_DIRECTORY}/"):
+                return whole_path + ("/" if path.endswith("/") else "")
             stays_inside = not os.path.normpath(os.path.join(os.path.relpath(directory, root), path)).startswith("..")
             # It may begin in another directory of the project, as in `cd src && cat ../conf/a.yaml`.
             name = next((each for each in path.split("/") if each != ".."), "")
@@ -49,7 +52,9 @@ def moved_command(argv: Sequence[str], directory: str, root: str, snapshot: str,
     def moved_word(word: str) -> str:
         if word.startswith(("/", "../")) and os.path.exists(os.path.join(directory, word)):
             return moved(word)  # it may contain spaces
-        return re.sub(rf"{_PATH_START}(?:{re.escape(root)}|/|\.\./){_PATH_END}", lambda found: moved(found[0]), word)
+        return re.sub(
+            rf"{_PATH_START}(?:{re.escape(root)}|/|\.\./|{_RUNS}){_PATH_END}", lambda found: moved(found[0]), word
+        )
 
     return tuple(map(moved_word, argv))
 
