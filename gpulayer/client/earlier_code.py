@@ -83,11 +83,13 @@ def awaited_code(transport: Transport, spec: JobSpec) -> tuple[str, Code, str]:
     return frozen[0]["name"], codes[0], snapshot
 
 
-def awaited_code_notes(transport: Transport, spec: JobSpec, project: str, *, has_same_code: bool) -> Iterator[str]:
+def awaited_code_notes(transport: Transport, spec: JobSpec, own: Code, *, has_same_code: bool) -> Iterator[str]:
     """Warn if the outputs that a job waits for may not fit its code, or may not be those of the task that it names."""
     from gpulayer.files.snapshots.frozen_code import differing_code
     from gpulayer.files.snapshots.manifest import read_manifest
 
+    project = own.project
+    has_task_directories = own.snapshot is not None and own.snapshot.has_task_directories
     for text in spec.dependencies:
         with suppress(NotFound, InvalidRequest, OSError):  # the submit, or the job's start, reports these
             status = _status_of(transport, text)
@@ -102,6 +104,11 @@ def awaited_code_notes(transport: Transport, spec: JobSpec, project: str, *, has
                 yield f"  add --same-code to run it in the code of {name}"
             if job_and_task(text)[1] is not None and manifest.role != "sweep":
                 yield f"note: the tasks of {name} share one directory, so this job gets what any of them has written"
+            follows_each_task = text in spec.after_each and spec.completions is not None
+            are_both_private = has_task_directories and manifest.role == "sweep"
+            if follows_each_task and own.snapshot is not None and not are_both_private:
+                yield f"warning: it gets the outputs of {name} only once, as they are when its first task starts"
+                yield "  for each task to get those of its own, add --private-copy to both sweeps"
 
 
 def warn_of_other_code(job: str, notes: Iterable[str]) -> None:

@@ -264,7 +264,7 @@ def submit(
     prepared = with_linked_record(prepared)
     notes = [*prepared.notes, *missed_outputs_notes(transport, prepared)]
     if prepared.record is not None and prepared.spec.dependencies:
-        notes += awaited_code_notes(transport, prepared.spec, prepared.record.code.project, has_same_code=run.same_code)
+        notes += awaited_code_notes(transport, prepared.spec, prepared.record.code, has_same_code=run.same_code)
     prepared = prepared._replace(notes=notes)
     spec = cast(dict[str, Any], call.body)
     if prepared.spec is not run.request.spec:

@@ -148,14 +148,17 @@ def _prepared(
         prepared = run_code.in_snapshot(spec, variables, earlier.checkpoint, is_for_agent=is_for_agent)
         cause = f"the job gets a snapshot, so that it does not overwrite the results of {earlier.spec.name}"
         return prepared._replace(notes=[cause, *prepared.notes])
+    continues = bool(body["failed"] or body.get("resume")) and not _is_variant(body)
     if choices.current_code:
         options = options_of(earlier.snapshot, is_private=earlier.is_private)
-        return run_code.in_snapshot(spec, variables, earlier.checkpoint, options, is_for_agent=is_for_agent)
+        continued = earlier.snapshot if continues else None
+        return run_code.in_snapshot(
+            spec, variables, earlier.checkpoint, options, is_for_agent=is_for_agent, continues=continued
+        )
     if "command" in body:
         # The new command stays as it was typed, since it may name an output in the earlier snapshot.
         in_project = replace(moved(spec, earlier.snapshot, earlier.code.project), argv=spec.argv)
         return run_code.in_earlier_code(in_project, variables, earlier.code, earlier.snapshot, gets_its_outputs=False)
-    continues = bool(body["failed"] or body.get("resume")) and not _is_variant(body)
     return run_code.in_same_code(spec, variables, earlier.code, earlier.snapshot, continues=continues)
 
 

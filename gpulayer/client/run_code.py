@@ -18,7 +18,7 @@ from gpulayer.model.errors import InvalidRequest, NotFound, StorageFailed, escap
 from gpulayer.model.jobs.code import LEFT_OUT_CHARS_MAX, LEFT_OUT_NAMES_MAX, Code, Snapshot, changed_text
 from gpulayer.model.jobs.inputs import job_and_task
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.snapshot_paths import has_independent_tasks, moved, task_directory
+from gpulayer.model.jobs.snapshot_paths import TASK_PREFIX, has_independent_tasks, moved
 
 if TYPE_CHECKING:
     from gpulayer.files.snapshots.manifest import Manifest
@@ -96,11 +96,16 @@ def in_snapshot(
     options: Sharing = NO_OPTIONS,
     *,
     is_for_agent: bool = False,
+    continues: str | None = None,
 ) -> Prepared:
-    """Make a snapshot of the project around the job's directory. Raises GpulayerError."""
+    """Make a snapshot of the project around the job's directory. Raises GpulayerError.
+
+    `continues` is the snapshot of the job that it resumes.
+    """
     from gpulayer.client.run_sharing import planned
     from gpulayer.client.snapshot_notes import plan_notes
     from gpulayer.files.snapshots.frozen_code import with_untracked_copies
+    from gpulayer.files.snapshots.lineage import record_continuation
     from gpulayer.files.snapshots.making import make_snapshot
 
     directory = os.path.realpath(spec.workdir or "")
@@ -115,6 +120,8 @@ def in_snapshot(
         is_divided = plan.is_private and has_independent_tasks(spec)
         snapshot, manifest = make_snapshot(project.root, spec.name, plan, code.commit, options, is_divided=is_divided)
         cause = _record_way_back(spec, variables, project.root, snapshot, manifest)
+        if continues is not None:
+            record_continuation(snapshot, continues)
     except OSError as error:
         raise _failure(error) from None
     code = with_untracked_copies(code, original.record.fingerprints, snapshot, manifest)
@@ -280,7 +287,7 @@ def _moved(words: Sequence[str], directory: str, code: Code, snapshot: str, mani
 
 def _place_note(snapshot: str, manifest: Manifest) -> str:
     if manifest.role == "sweep":
-        return f"each task runs in its own copy, such as {_shown(task_directory(snapshot, 0))}"
+        return f"each task runs in its own copy: {_shown(os.path.dirname(snapshot))}/{TASK_PREFIX}INDEX"
     return f"it runs in {_shown(snapshot)}"
 
 

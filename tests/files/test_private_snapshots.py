@@ -1,5 +1,6 @@
 """What a snapshot has if its project declares it."""
 
+import errno
 import os
 from pathlib import Path
 
@@ -7,7 +8,8 @@ import pytest
 
 import gpulayer as gl
 from gpulayer.client.run_code import in_snapshot
-from gpulayer.files.snapshots import private_plan
+from gpulayer.files.snapshots import private_plan, task_directories
+from gpulayer.files.snapshots.lineage import record_continuation
 from gpulayer.files.snapshots.outputs import take_outputs
 from gpulayer.files.snapshots.task_directories import TaskDirectory, fill, remove_unchanged
 from gpulayer.model.errors import InvalidRequest
@@ -158,3 +160,42 @@ def test_outputs_pass_through_a_sweep_and_only_different_files_collide(tmp_path)
     last, _ = snapshot_of(tmp_path, "private = true")
     take_outputs(str(tmp_path), Snapshot(directory=str(last), after=(task.directory,)))
     assert content_of(last) == ["out/1", "out/base", "out/model", "out/vocabulary"]
+
+
+@pytest.mark.parametrize("settings", ["private = true", ""])
+def test_a_relative_path_into_an_earlier_snapshot_means_that_snapshot(tmp_path, settings):
+    earlier, _ = snapshot_of(tmp_path, settings)
+    write(earlier, {"out/ckpt.pt": ""})
+    path = str((earlier / "out/ckpt.pt").relative_to(tmp_path))
+    _, prepared = snapshot_of(tmp_path, settings, "train", path, f"--resume=./{path}", "./out/ckpt.pt")
+    assert prepared.spec.argv == ("train", f"{tmp_path}/{path}", f"--resume={tmp_path}/{path}", "./out/ckpt.pt")
+
+
+@pytest.mark.parametrize("completions", [None, 1])
+def test_outputs_pass_through_a_rerun_that_never_started(tmp_path, completions):
+    first, second, third = (str(snapshot_of(tmp_path, "private = true", completions=completions)[0]) for _ in range(3))
+    record_continuation(second, first)
+    record_continuation(third, second)
+
+    def start(snapshot, *after):
+        wanted = Snapshot(directory=snapshot, after=after, has_task_directories=bool(completions))
+        take_outputs(str(tmp_path), wanted)
+        if completions is None:
+            return Path(snapshot)
+        fill(task := task_of(tmp_path, snapshot, 0))
+        return Path(task.directory)
+
+    write(start(first), {"checkpoint": "step 900"})
+    assert (start(third, second) / "checkpoint").read_text() == "step 900"
+
+
+def test_a_directory_that_a_full_disk_has_cut_short_is_removed(tmp_path, monkeypatch):
+    def copy_half(source, target):
+        Path(target).write_text("half")
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    task = task_of(tmp_path, snapshot_of(tmp_path, "private = true", completions=2)[0], 0)
+    monkeypatch.setattr(task_directories, "copy_file", copy_half)
+    with pytest.raises(OSError, match="No space"):
+        fill(task)
+    assert not os.path.exists(task.directory)

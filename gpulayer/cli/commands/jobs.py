@@ -201,7 +201,7 @@ def job_status(job: JobOrReplica, /, *, json: Json = False, connection: Connecti
         print_json(found)
         return
     is_served = found.get("gateway") and found["state"] not in (*ENDED_STATES, "stopping")
-    print_status(found, count, url_lines(handle, wait=False) if is_served else ())
+    print_status(found, count, url_lines(handle, wait=False) if is_served else (), index)
     if is_served and (gateway := found["gateway"]) and gateway["models"]:
         with suppress(GpulayerError):  # an earlier release has no routes
             if routes := connection.client().routes(found["id"]):

@@ -48,10 +48,10 @@ _LIMITS = {
 _RESULTS_SHOWN = 8
 
 
-def print_status(found: JobStatusJson, count: int, addresses: Sequence[str] = ()) -> None:
-    """Print the status of a job that has `count` replicas."""
+def print_status(found: JobStatusJson, count: int, addresses: Sequence[str] = (), task: int | None = None) -> None:
+    """Print the status of a job that has `count` replicas. `task` is the one that the user has named."""
     print_line(_job_heading(found, count))
-    _print_submission(found)
+    _print_submission(found, task)
     _print_work_done(found)
     _print_serving(found, addresses)
     _print_scheduling(found)
@@ -75,7 +75,7 @@ def _job_heading(found: JobStatusJson, count: int) -> str:
     )
 
 
-def _print_submission(found: JobStatusJson) -> None:
+def _print_submission(found: JobStatusJson, task: int | None) -> None:
     if image := found.get("image"):  # absent from a 0.1.0 daemon's response
         digest = f" ({image['digest'].rpartition('@')[2][:19]})" if image["digest"] else ""
         print_line(f"image: {image['reference'] + digest}")
@@ -86,7 +86,7 @@ def _print_submission(found: JobStatusJson) -> None:
         dirty = " (dirty)" if git["dirty"] else ""
         print_line(f"git: {git['commit'][:12]}{dirty}")
     if workdir := found.get("workdir"):
-        print_line(f"directory: {_directory_text(workdir, code)}")
+        print_line(f"directory: {_directory_text(workdir, code, task)}")
     if code and code.get("left_out"):  # absent before 0.8.0
         print_line(f"left out of its snapshot: {_left_out_text(code)}")
     if found["command"]:
@@ -113,9 +113,11 @@ def _code_text(code: JobCode) -> str:
     return f"{kind}; {text}" if code["snapshot"] else text
 
 
-def _directory_text(workdir: str, code: JobCode | None) -> str:
+def _directory_text(workdir: str, code: JobCode | None, task: int | None) -> str:
     if code is None or not code.get("task_directories"):  # absent before 0.8.0
         return workdir
+    if task is not None:
+        return f"{workdir_of_task(workdir, code['snapshot'], task)} for task {task}"
     return f"{workdir_of_task(workdir, code['snapshot'], 0)} for task 0, and so on"
 
 

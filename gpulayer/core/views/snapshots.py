@@ -11,7 +11,7 @@ from gpulayer.model.errors import Refused
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.code import RUNS_DIRECTORY, Snapshot
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.snapshot_paths import moved, run_directory, task_directory
+from gpulayer.model.jobs.snapshot_paths import divided_snapshot, moved, run_directory, task_directory
 from gpulayer.model.state.cluster import ClusterState, Job
 
 
@@ -24,7 +24,10 @@ def with_earlier_snapshots(state: ClusterState, spec: JobSpec) -> JobSpec:
     directories = [directory for job in alike for directory in _directories_of(job, spec)]
     since_utc = min((job.submitted_at_utc for job in alike if job.spec.snapshot is None), default=None)
     after = tuple(dict.fromkeys((*directories, *spec.snapshot.after)))
-    return _with_snapshot(spec, replace(spec.snapshot, after=after, project_outputs_since_utc=since_utc))
+    followed = [divided_snapshot(job.spec) for job in alike if job.id in spec.after_each]
+    after_each = tuple(filter(None, followed)) if spec.snapshot.has_task_directories else ()
+    snapshot = replace(spec.snapshot, after=after, after_each=after_each, project_outputs_since_utc=since_utc)
+    return _with_snapshot(spec, snapshot)
 
 
 def _directories_of(earlier: Job, spec: JobSpec) -> list[str]:

@@ -4,7 +4,8 @@ They are copied, because a job may overwrite what it reads: three fine-tunings t
 that name. Only what exceeds COPIED_BYTES_MAX is linked.
 
 The tasks of a private sweep have written to separate directories. A path that has different contents in two of them is
-left out, because any choice would pass off one task's file as the sweep's.
+left out, because any choice would pass off one task's file as the sweep's. A task that follows or continues one task
+gets the outputs of only that task, when its own directory is made.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import NamedTuple
 
 from gpulayer.files.jobs.project import is_output, parents_of
 from gpulayer.files.snapshots.git_directory import hide_links
+from gpulayer.files.snapshots.lineage import continued_snapshot, lineage_of
 from gpulayer.files.snapshots.making import copy_file, job_name_of
 from gpulayer.files.snapshots.manifest import (
     MANIFEST_PATH,
@@ -65,6 +67,9 @@ class Taken(NamedTuple):
     """The name of that sweep."""
 
 
+NOTHING_TAKEN = Taken([], [], [], [], "")
+
+
 def take_outputs(project: str, wanted: Snapshot, awaited_end_utc: float | None = None) -> Taken:
     """`awaited_end_utc` is when the last of the earlier jobs has ended. Raises OSError.
 
@@ -73,21 +78,20 @@ def take_outputs(project: str, wanted: Snapshot, awaited_end_utc: float | None =
     snapshot = frozen_directory(wanted.directory) if wanted.has_task_directories else wanted.directory
     with locked(f"{snapshot}/{OWN_DIRECTORY}/outputs.lock"):
         if os.path.exists(f"{snapshot}/{OUTPUTS_DONE_PATH}"):
-            return Taken([], [], [], [], "")
+            return NOTHING_TAKEN
         manifest = read_manifest(snapshot)
         latest = {}
         if (since_utc := wanted.project_outputs_since_utc) is not None:
             latest = {output.path: output for output in _outputs_in_project(project, manifest, since_utc)}
         collided: set[str] = set()
         sweep = ""
+        paired = paired_sweeps(snapshot, wanted.after_each) if wanted.has_task_directories else []
         for directory in wanted.after:
-            outputs, ambiguous = _outputs_of(directory)
+            outputs, ambiguous = (_by_path(directory), set()) if directory in paired else _outputs_of(directory)
             latest = {path: output for path, output in (latest | outputs).items() if path not in ambiguous}
             collided |= ambiguous
             sweep = job_name_of(directory) if ambiguous else sweep
-        own_sources = filter(is_source, latest.keys() & manifest.files.keys())
-        own_code = {path for path in own_sources if manifest.files[path] != latest[path].replaced_stamp}
-        linked = _place(snapshot, manifest, sorted(latest[path] for path in latest.keys() - own_code))
+        taken = _place_beside_own_code(snapshot, manifest, latest)
         # The project's older weights must not pass for those of the sweep.
         for path in collided.intersection(manifest.data, manifest.files):
             del manifest.files[path]
@@ -96,7 +100,33 @@ def take_outputs(project: str, wanted: Snapshot, awaited_end_utc: float | None =
         write_manifest(snapshot, manifest)
         open(f"{snapshot}/{OUTPUTS_DONE_PATH}", "wb").close()
     late = [path for path, output in latest.items() if awaited_end_utc and output.written_at_utc > awaited_end_utc]
-    return Taken(linked, sorted(own_code), sorted(late), sorted(collided - latest.keys()), sweep)
+    return taken._replace(late=sorted(late), collided=sorted(collided - latest.keys()), sweep=sweep)
+
+
+def paired_sweeps(frozen: str, after_each: Sequence[str]) -> list[str]:
+    """Return the private sweeps in which each task of this sweep has a predecessor. Later ones take precedence."""
+    earlier = continued_snapshot(frozen)
+    continued = [earlier] if earlier is not None and read_manifest(earlier).role == "sweep" else []
+    return [*after_each, *continued]
+
+
+def take_predecessors_outputs(directory: str, manifest: Manifest, sweeps: Sequence[str]) -> Taken:
+    """Give a task's new directory what the tasks with its index have written. Changes `manifest`. Raises OSError."""
+    name = os.path.basename(directory)
+    latest: dict[str, Output] = {}
+    for sweep in sweeps:
+        candidates = (f"{os.path.dirname(each)}/{name}" for each in lineage_of(sweep))
+        # A task that never started has no directory.
+        if predecessor := next(filter(_has_manifest, candidates), None):
+            latest |= _by_path(predecessor)
+    return _place_beside_own_code(directory, manifest, latest)
+
+
+def _place_beside_own_code(snapshot: str, manifest: Manifest, latest: dict[str, Output]) -> Taken:
+    own_sources = filter(is_source, latest.keys() & manifest.files.keys())
+    own_code = {path for path in own_sources if manifest.files[path] != latest[path].replaced_stamp}
+    linked = _place(snapshot, manifest, sorted(latest[path] for path in latest.keys() - own_code))
+    return NOTHING_TAKEN._replace(linked=linked, skipped=sorted(own_code))
 
 
 @contextmanager
@@ -109,9 +139,10 @@ def locked(path: str) -> Iterator[None]:
 
 def _outputs_of(snapshot: str) -> tuple[dict[str, Output], set[str]]:
     """Return the outputs by their paths, and the paths in which the tasks of a private sweep disagree."""
+    snapshot = next(filter(_has_own_outputs, lineage_of(snapshot)), snapshot)
     role = read_manifest(snapshot).role
     if role == "job":
-        return {output.path: output for output in written_in(snapshot)}, set()
+        return _by_path(snapshot), set()
     of_tasks: dict[str, Output] = {}
     collided = set()
     for directory in [snapshot] if role == "task" else _task_directories(snapshot):
@@ -120,14 +151,33 @@ def _outputs_of(snapshot: str) -> tuple[dict[str, Output], set[str]]:
             if output.path not in collided and not _has_same_content(first, output):
                 collided.add(output.path)
     # The frozen snapshot has what the sweep itself has received.
-    inherited = {output.path: output for output in written_in(frozen_directory(snapshot))}
-    return inherited | of_tasks, collided
+    return _by_path(frozen_directory(snapshot)) | of_tasks, collided
+
+
+def _has_own_outputs(snapshot: str) -> bool:
+    """A rerun that was cancelled in the queue has never received the outputs of the job that it continues."""
+    is_continuing_job = continued_snapshot(snapshot) is not None and read_manifest(snapshot).role == "job"
+    return not is_continuing_job or os.path.exists(f"{snapshot}/{OUTPUTS_DONE_PATH}")
+
+
+def _by_path(snapshot: str) -> dict[str, Output]:
+    return {output.path: output for output in written_in(snapshot)}
 
 
 def _task_directories(frozen: str) -> list[str]:
-    with os.scandir(os.path.dirname(frozen)) as listing:
-        directories = sorted(each.path for each in listing if each.name.startswith(TASK_PREFIX))
-    return [each for each in directories if os.path.exists(f"{each}/{MANIFEST_PATH}")]
+    """A rerun of the failed tasks with newer code has only those. The others are in the sweep that it continues."""
+    newest: dict[str, str] = {}
+    for sweep in lineage_of(frozen):
+        if read_manifest(sweep).role != "sweep":
+            break
+        with os.scandir(os.path.dirname(sweep)) as listing:
+            found = {each.name: each.path for each in listing if each.name.startswith(TASK_PREFIX)}
+        newest = {name: path for name, path in found.items() if _has_manifest(path)} | newest
+    return sorted(newest.values())
+
+
+def _has_manifest(directory: str) -> bool:
+    return os.path.exists(f"{directory}/{MANIFEST_PATH}")
 
 
 def _has_same_content(first: Output, second: Output) -> bool:

@@ -28,7 +28,15 @@ from gpulayer.files.snapshots.manifest import (
     stamp_of,
     write_manifest,
 )
-from gpulayer.files.snapshots.outputs import OUTPUTS_DONE_PATH, locked, written_in
+from gpulayer.files.snapshots.outputs import (
+    NOTHING_TAKEN,
+    OUTPUTS_DONE_PATH,
+    Taken,
+    locked,
+    paired_sweeps,
+    take_predecessors_outputs,
+    written_in,
+)
 from gpulayer.model.jobs.code import OWN_DIRECTORY
 from gpulayer.model.jobs.snapshot_paths import frozen_directory
 
@@ -41,17 +49,21 @@ class TaskDirectory(Struct, frozen=True, kw_only=True):
     commit: str | None
     attempt: str
     """The attempt that works in it."""
+    after_each: tuple[str, ...] = ()
+    """As in Snapshot."""
 
 
-def fill(task: TaskDirectory) -> None:
+def fill(task: TaskDirectory) -> Taken:
     """Make the directory, or complete it for a retry, which keeps what the earlier attempt has written."""
     with _locked(task):
         if os.path.exists(f"{task.directory}/{MANIFEST_PATH}"):
             _restore(task)
+            taken = NOTHING_TAKEN
         else:
-            _make(task)
+            taken = _make(task)
         with open(f"{task.directory}/{_USER_PATH}", "w") as file:
             file.write(task.attempt)
+    return taken
 
 
 def remove_unchanged(task: TaskDirectory) -> None:
@@ -83,14 +95,24 @@ def _locked(task: TaskDirectory) -> Iterator[None]:
         yield
 
 
-def _make(task: TaskDirectory) -> None:
-    frozen = frozen_directory(task.directory)
+def _make(task: TaskDirectory) -> Taken:
     directory = task.directory
-    manifest = read_manifest(frozen)._replace(role="task", inherited={})
     # The manifest comes last, so no command has run in a directory that lacks it.
     if os.path.exists(f"{directory}/{_USER_PATH}"):
         raise OSError(0, "the file has been removed", f"{directory}/{MANIFEST_PATH}")
     shutil.rmtree(directory, ignore_errors=True)
+    try:
+        return _copy_frozen(task)
+    except OSError:
+        # A part would keep a full disk full, and a reader would get its truncated files.
+        shutil.rmtree(directory, ignore_errors=True)
+        raise
+
+
+def _copy_frozen(task: TaskDirectory) -> Taken:
+    frozen = frozen_directory(task.directory)
+    directory = task.directory
+    manifest = read_manifest(frozen)._replace(role="task", inherited={})
     os.mkdir(directory)
     inherited = list(written_in(frozen)) if os.path.exists(f"{frozen}/{OUTPUTS_DONE_PATH}") else []
     # The links beside the snapshot are beside this directory too, and an earlier job's output may have replaced one.
@@ -106,7 +128,9 @@ def _make(task: TaskDirectory) -> None:
             stamps[output.path] = _inherit(output.source, f"{directory}/{output.path}")
     if task.commit is not None:
         add_git_directory(directory, task.project, task.commit, manifest, source=frozen)
+    taken = take_predecessors_outputs(directory, manifest, paired_sweeps(frozen, task.after_each))
     write_manifest(directory, manifest._replace(inherited=stamps))
+    return taken
 
 
 def _is_link_inside(frozen: str, path: str, target: str) -> bool:

@@ -39,6 +39,8 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     """Nothing was guessed: it shares only what its project has declared."""
     has_task_directories: bool = False
     """Each task works in a copy of it (snapshot_paths.py)."""
+    after_each: tuple[str, ...] = ()
+    """The private sweeps in `after` from which each task gets only the outputs of the task with its index."""
     left_out: tuple[str, ...] = ()
     """The first few paths of the project that it lacks. A directory ends with a slash."""
     left_out_count: int = 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from gpulayer.core.replica.messages import Order, StartDelayed
+from gpulayer.files.snapshots.outputs import NOTHING_TAKEN, Taken
 from gpulayer.files.snapshots.task_directories import TaskDirectory, fill, remove_unchanged
 from gpulayer.model.errors import escaped
 from gpulayer.model.jobs.code import Code
@@ -13,20 +14,19 @@ from gpulayer.runtime.process.end.ended import Ended, Finding
 from gpulayer.runtime.process.job_account import call_as_job
 
 
-async def fill_task_directory(context: AttemptContext, order: Order, run: int) -> Reason | None:
-    """Return why the run cannot start, or None."""
+async def fill_task_directory(context: AttemptContext, order: Order, run: int) -> Reason | Taken:
+    """Return why the run cannot start, or what the task has received from its predecessors."""
     if (task := _directory_of(order)) is None:
-        return None
+        return NOTHING_TAKEN
     context.emit(StartDelayed(run=run, reason=Reason(code="fetching", text="copying the snapshot for this task")))
     try:
-        await call_as_job(fill, task, context.directory, has_account=context.runs_as.account is not None)
+        return await call_as_job(fill, task, context.directory, has_account=context.runs_as.account is not None)
     except OSError as error:
         where = f" ({error.filename})" if error.filename else ""
         text = escaped(f"cannot copy the snapshot for this task: {error.strerror}{where}")
         return Reason(code="inputs_unavailable", text=text, hint="correct that, and run `RERUN`")
     finally:
         context.emit(StartDelayed(run=run, reason=None))
-    return None
 
 
 async def thin_task_directory(ended: Ended) -> list[Finding]:
@@ -47,5 +47,10 @@ def _directory_of(order: Order) -> TaskDirectory | None:
     code = order.spec.code
     if code is None or code.snapshot is None or not code.snapshot.has_task_directories:
         return None
-    attempt = str(order.assignment.id)
-    return TaskDirectory(directory=code.snapshot.directory, project=code.project, commit=code.commit, attempt=attempt)
+    return TaskDirectory(
+        directory=code.snapshot.directory,
+        project=code.project,
+        commit=code.commit,
+        attempt=str(order.assignment.id),
+        after_each=code.snapshot.after_each,
+    )

@@ -71,8 +71,10 @@ async def _prepare(
             text = escaped(f"cannot copy the outputs of an earlier job: {problem}")
             return Reason(code="inputs_unavailable", text=text, hint="correct that, and run `RERUN`")
         await _report_outputs(context, order, Taken(**result), notes)
-    if failure := await fill_task_directory(context, order, run):
-        return failure
+    filled = await fill_task_directory(context, order, run)
+    if isinstance(filled, Reason):
+        return filled
+    await _report_outputs(context, order, filled, notes)
 
     # Without a record, there is nothing to compare with. A snapshot has its manifest in any case.
     if code.basis == "unknown" and code.snapshot is None:

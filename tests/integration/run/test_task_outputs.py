@@ -1,0 +1,45 @@
+"""A task of a private sweep that follows or continues another gets the outputs of that task, and of no other."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.integration.run.repository import commit, ended, write
+
+pytestmark = pytest.mark.shared_daemon
+
+
+def test_each_task_gets_the_outputs_of_the_task_that_it_follows(project):
+    commit(project.directory, {"pyproject.toml": "[tool.gpulayer]\nprivate = true\n"})
+    # Task 1 starts only when the evaluation of task 0 has.
+    started = project.directory.parent / "started"
+    script = f"[ $GPULAYER_INDEX = 0 ] || until [ -e {started} ]; do sleep 0.05; done; echo $GPULAYER_INDEX > model"
+    grid = project.queue("--completions", "2", "sh", "-c", script)
+    scores = project.queue("--completions", "2", "--after-each", grid, "sh", "-c", f"touch {started}; cp model score")
+    assert ended(project, scores)[0]["warnings"] == []
+    assert [project.cli("job", "cp", f"{scores}.{task}:score", "-")[1] for task in range(2)] == [b"0\n", b"1\n"]
+
+
+def test_a_task_that_continues_with_new_code_gets_its_own_outputs_and_no_others(project):
+    script = "echo -n $GPULAYER_INDEX >> saved; touch done-$GPULAYER_INDEX; grep -q $GPULAYER_INDEX works"
+    commit(project.directory, {"pyproject.toml": "[tool.gpulayer]\nprivate = true\n", "works": "0"})
+    grid = project.queue("--completions", "2", "sh", "-c", script)
+    assert project.cli("job", "wait", grid)[0] == 1
+    write(project.directory, {"works": "01"})
+    again = project.cli("job", "rerun", "--failed", "--current-code", "--detach", grid)[1].decode().strip()
+    status = ended(project, again)[0]
+    assert (project.cli("job", "cp", f"{again}.1:saved", "-")[1], status["warnings"]) == (b"11", [])
+    assert not Path(status["workdir"]).with_name("task-1").joinpath("done-0").exists()
+    assert "/task-1 for task 1\n" in project.cli("job", "status", f"{again}.1")[1].decode()
+
+    code, output, errors = project.run("--after", again, "sh", "-c", "ls done-* saved")
+    assert (code, output.split()) == (2, [b"done-0", b"done-1"])
+    assert "several tasks of" in errors
+
+
+@pytest.mark.full
+def test_sweeps_that_share_a_directory_are_warned_that_outputs_come_only_once(project):
+    commit(project.directory, {"train.py": ""})
+    grid = project.queue("--snapshot", "--completions", "1", "true")
+    code, _, errors = project.run("--completions", "1", "--after-each", grid, "true")
+    assert (code, "only once, as they are when its first task starts" in errors) == (0, True)
