@@ -15,7 +15,8 @@ from gpulayer.cli.options import Json, job_and_replica
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.progress_bar import ProgressBar
 from gpulayer.cli.render import note, print_json
-from gpulayer.client.sync import Job
+from gpulayer.client.earlier_code import status_of_run
+from gpulayer.client.sync import Client, Job, transport_of
 from gpulayer.files.transfers.tree_copy import is_excluded, name_of
 from gpulayer.files.transfers.tree_stream import is_standard_output
 from gpulayer.model.errors import GpulayerError, InvalidRequest
@@ -87,7 +88,10 @@ def job_cp(
     (name, replica), path = job_and_replica(remote[1], connection), remote[2] or "."
     if attempt is not None and not remote_source:
         raise InvalidRequest("--attempt is only for copying from a replica", hint="remove it")
-    job = job_with_its_owner_noted(connection.client(), name)
+    client = connection.client()
+    job = job_with_its_owner_noted(client, name)
+    if remote_source and replica is not None:
+        job = _run_with_task(client, job, replica)
     if remote_source and attempt is None and not json:
         _note_earlier_attempts(job, replica)
     with _Progress() as progress:
@@ -140,6 +144,16 @@ class _Progress:
         self._bar.clear()
         for text in getattr(error, "__notes__", ()):
             note(text)
+
+
+def _run_with_task(client: Client, job: Job, task: int) -> Job:
+    """After `job rerun --failed`, a task that had succeeded belongs to an earlier run of the sweep."""
+    with suppress(GpulayerError):  # the copy reports its own errors
+        found = status_of_run(transport_of(client), job.id, task)
+        if found["id"] != job.id:
+            note(f"task {task} comes from the earlier run {found['id']}")
+            return Job(client, found["id"], found["name"])
+    return job
 
 
 def _note_earlier_attempts(job: Job, index: int | None) -> None:

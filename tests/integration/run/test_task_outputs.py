@@ -30,6 +30,8 @@ def test_a_task_that_continues_with_new_code_gets_its_own_outputs_and_no_others(
     status = ended(project, again)[0]
     assert (project.cli("job", "cp", f"{again}.1:saved", "-")[1], status["warnings"]) == (b"11", [])
     assert not Path(status["workdir"]).with_name("task-1").joinpath("done-0").exists()
+    code, output, errors = project.cli("job", "cp", f"{again}.0:saved", "-")
+    assert (code, output, f"from the earlier run {grid}" in errors) == (0, b"0", True)
     assert "/task-1 for task 1\n" in project.cli("job", "status", f"{again}.1")[1].decode()
 
     code, output, errors = project.run("--after", again, "sh", "-c", "ls done-* saved")
