@@ -11,6 +11,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar, cast, get_type_hints
 
@@ -47,19 +48,9 @@ async def call_as_job(
         "sandbox": str(sandbox),
         "request": msgspec.to_builtins(request),
     }
-    done = await trio.run_process(
-        [sys.executable, "-P", "-m", _CHILD],
-        stdin=json.dumps(call).encode(),  # unlike msgspec, json keeps names that are not UTF-8
-        capture_stdout=True,
-        stderr=subprocess.DEVNULL,
-        cwd="/",
-        env=without_users_modules({name: os.environ[name] for name in _INHERITED if name in os.environ}),
-        start_new_session=True,
-        check=False,
-        deliver_cancel=_kill,
-    )
+    output = await _ask_child(json.dumps(call).encode())  # unlike msgspec, json keeps names that are not UTF-8
     try:
-        response = json.loads(done.stdout)
+        response = json.loads(output)
         if "error" in response:
             raise OSError(*response["error"])
         return cast(_Result, msgspec.convert(response["result"], get_type_hints(function)["return"]))
@@ -67,5 +58,28 @@ async def call_as_job(
         raise OSError(0, "a helper process has failed") from None
 
 
-async def _kill(process: trio.Process) -> None:
-    process.kill()
+async def _ask_child(call: bytes) -> bytes:
+    """Unlike trio.run_process, do not wait for a killed child: one that waits for a hanging FUSE mount cannot die."""
+    child = await trio.lowlevel.open_process(
+        [sys.executable, "-P", "-m", _CHILD],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        cwd="/",
+        env=without_users_modules({name: os.environ[name] for name in _INHERITED if name in os.environ}),
+        start_new_session=True,
+    )
+    assert child.stdin is not None
+    assert child.stdout is not None
+    try:
+        async with child.stdout, child.stdin:
+            with suppress(trio.BrokenResourceError):  # it has failed at its start
+                await child.stdin.send_all(call)
+            await child.stdin.aclose()
+            output = b"".join([piece async for piece in child.stdout])
+        await child.wait()
+    except BaseException:
+        child.kill()
+        trio.lowlevel.spawn_system_task(child.wait)
+        raise
+    return output
