@@ -113,6 +113,15 @@ class _Judge:
     def _last_record(self) -> TaskFiles | None:
         return self._own_record if self._end.has_task_directories else unpacked(self._end.last_files)
 
+    @cached_property
+    def _has_indexed_results(self) -> bool:
+        """The tree has results such as out/3/model.pt. A summary beside them must not keep those from their reader."""
+        if self._own_record is None or self._end.task is None:
+            return False
+        top = f"{self._source.real_path}/"
+        below = (path.removeprefix(top) for path in self._own_record.written if path.startswith(top))
+        return any(self._end.task.task in numbers_in(path) for path in below)
+
     def _version_left(self, file: _File) -> Version | None:
         """Return the file as the task has left it, if it was written while the task ran."""
         return None if self._own_record is None else self._own_record.written.get(file.real_path)
@@ -151,7 +160,8 @@ class _Judge:
             if fate == "same":
                 return None
             # A person may edit the code while a sweep runs.
-            if fate == "replaced" and writers - {task.task} and not is_source(file.name):
+            is_of_other_task = fate == "replaced" and writers - {task.task} and not is_source(file.name)
+            if is_of_other_task and not self._has_indexed_results:
                 raise self._of_other_task(file, task)
         is_unchanged = left is None or left.stamp == (file.entry.size, file.entry.mtime_ns)
         if left is not None and is_unchanged:

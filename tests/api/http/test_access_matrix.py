@@ -113,6 +113,7 @@ EXPECTED = {
     "update_route": Row(ADMINS, 400, INVALID),
     "remove_route": Row(ADMINS, 400),
     "chat": Row(CLUSTER, 400, INVALID),
+    "extend_token": Row(SUBMITTERS, 404, {"gpu_hours": 1}),
     "create_token": change(ADMINS, 201, {"role": "read"}),
     "create_join_token": change(ADMINS, 201, {"advertise": "127.0.0.1"}),
     "revoke_token": change(ADMINS, 204, before="create_token"),

@@ -180,3 +180,12 @@ def test_a_job_that_damages_its_records_still_ends(project):
     script = 'for name in snapshot linked-start; do echo "$0" > .gpulayer/$name.json; done'
     job = finished(project, "--snapshot", "sh", "-c", script, damaged)["id"]
     assert "leads through a link" in project.cli("job", "cp", f"{job}:data/train.txt", "-")[2]
+
+
+def test_a_file_that_all_tasks_rewrite_beside_their_own_directories_only_warns(project, tmp_path):
+    with_data(project)
+    script = "i=$GPULAYER_INDEX; mkdir -p out/$i; echo $i > out/$i/model.pt; echo task $i > out/summary.json"
+    grid = finished(project, *ONE_BY_ONE, "sh", "-c", script)["id"]
+    code, _, errors = project.cli("job", "cp", f"{grid}.0:out", str(tmp_path / "copy"))
+    assert (code, "may be from another task: out/summary.json" in errors) == (0, True)
+    assert "no longer the file of" in project.cli("job", "cp", f"{grid}.0:out/summary.json", "-")[2]
