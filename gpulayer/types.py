@@ -10,7 +10,7 @@ an earlier release omits the keys that were added since. This module loads much 
 `TYPE_CHECKING` where start-up time matters.
 """
 
-from gpulayer.model.jobs.session import Collected, Copied, CopyProgress, MissingTasks
+from gpulayer.model.jobs.session import Collected, Copied, CopyProgress, LeftOut, MissingTasks, SavedDirectory
 from gpulayer.wire.api.current_problems import CurrentProblemJson
 from gpulayer.wire.api.directories import DirectoryJson, DiscardedJson, JobDirectoryJson, RestoredJson, StayingFilesJson
 from gpulayer.wire.api.jobs import (
@@ -274,6 +274,7 @@ __all__ = [
     "KeptJson",
     "KeysJson",
     "LeaveProgress",
+    "LeftOut",
     "LimitsJson",
     "ListedOwner",
     "ListedRevision",
@@ -353,6 +354,7 @@ __all__ = [
     "RouteTarget",
     "RouteUrl",
     "RouteUrlSettings",
+    "SavedDirectory",
     "ScaledJson",
     "ScalingDecision",
     "ScalingLoad",

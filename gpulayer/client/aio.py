@@ -46,13 +46,14 @@ from gpulayer.client.discovery import find_address
 from gpulayer.client.exec_result import ExecResult
 from gpulayer.client.http_common import READY_SECONDS_MAX, given_or_variable
 from gpulayer.client.model_calls import ModelRequest
+from gpulayer.client.saved_directories import Service, save
 from gpulayer.client.session import Session
 from gpulayer.client.stream import OutageReporter
 from gpulayer.client.transfer import Opener
 from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_most, seconds_to_wait
 from gpulayer.model.errors import Refused, Unreachable, WaitTimeout
 from gpulayer.model.jobs.origin import NEEDS_ORIGIN
-from gpulayer.model.jobs.session import Collected, Copied, CopyProgress
+from gpulayer.model.jobs.session import Collected, Copied, CopyProgress, SavedDirectory
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -670,6 +671,31 @@ class Job:
         return await self._in_thread(
             lambda opener: hands_on.copy_to(opener, source, path, replica, exclude, on_transfer)
         )
+
+    async def save_directory(
+        self,
+        file: str | os.PathLike[str],
+        *,
+        replica: int | None = None,
+        stop: bool = False,
+        on_transfer: Callable[[CopyProgress], None] | None = None,
+    ) -> SavedDirectory:
+        """Write a replica's whole directory, as it is at one moment, to a tar archive.
+
+        A running replica is paused while its node copies the files. Raises Refused if that is not possible. With
+        `stop`, the replica is stopped instead, until the archive is complete.
+        """
+        return await self._in_thread(lambda opener: save(self._service(opener), file, replica, stop, on_transfer))
+
+    def _service(self, opener: Opener) -> Service:
+        """Return the blocking ways to this job, for use in a thread."""
+        transport = self._client._transport.blocking()
+
+        def call(request: Call[T]) -> T:
+            calls.refuse_guessed_change(request, self._name_clash)
+            return transport.call(request)
+
+        return Service(self, call, opener)
 
     async def _in_thread(self, work: Callable[[Opener], T]) -> T:
         """Run a blocking session in a thread. Cancelling the task closes the session, which ends the thread."""

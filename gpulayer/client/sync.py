@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from gpulayer.client.bundle_source import UploadProgress
     from gpulayer.client.requests import JobRequest
     from gpulayer.client.session import Session
-    from gpulayer.model.jobs.session import Collected, Copied, CopyProgress
+    from gpulayer.model.jobs.session import Collected, Copied, CopyProgress, SavedDirectory
     from gpulayer.wire.api.jobs import JobJson, JobStatusJson
     from gpulayer.wire.api.responses.code_diff import CodeDiffJson
     from gpulayer.wire.api.responses.job_actions import CancelledJson, RerunJobJson, SubmittedJson
@@ -654,6 +654,24 @@ class Job:
         from gpulayer.client.hands_on import copy_to
 
         return copy_to(partial(open_session, self._client, self.id), source, path, replica, exclude, on_transfer)
+
+    def save_directory(
+        self,
+        file: str | os.PathLike[str],
+        *,
+        replica: int | None = None,
+        stop: bool = False,
+        on_transfer: Callable[[CopyProgress], None] | None = None,
+    ) -> SavedDirectory:
+        """Write a replica's whole directory, as it is at one moment, to a tar archive.
+
+        A running replica is paused while its node copies the files. Raises Refused if that is not possible. With
+        `stop`, the replica is stopped instead, until the archive is complete.
+        """
+        from gpulayer.client.saved_directories import Service, save
+
+        service = Service(self, self._call, partial(open_session, self._client, self.id))
+        return save(service, file, replica, stop, on_transfer)
 
     def _watch_until(
         self, until: UntilReady | UntilEnded, result_of: Callable[[JobStatusJson], T | None], seconds: float | None

@@ -31,6 +31,7 @@ from gpulayer.shim.channel import SOCKET_NAME, Channel, Connection, failure, lis
 from gpulayer.shim.container_run import ContainerRun
 from gpulayer.shim.log_writer import LogWriter
 from gpulayer.shim.output import PIPE_BYTES, Shared
+from gpulayer.shim.pause import CannotPause, Pause
 from gpulayer.shim.pre_stop import URGENT_REASONS, Stop
 from gpulayer.shim.requests import BadAttempt, BadRequest
 from gpulayer.shim.run import Run, names_of, signal_each
@@ -126,6 +127,7 @@ class Shim:
         self._kill_at: float | None = None
         """The monotonic time at which the grace period ends and SIGKILL starts."""
         self._save = None if self._attempt.save is None else saves.SaveTime(self._attempt.save)
+        self._pause = Pause(self._attempt.cgroup)
         self._is_killing = False
         self._sweep_at: float | None = None
         self._sweep_pause_seconds = SWEEP_PAUSE_SECONDS[0]
@@ -203,6 +205,8 @@ class Shim:
         if child_changed:
             self._handle_children()
         now = time.monotonic()
+        if _is_due(self._pause.ends_at, now) or not self._channel.has_connection:
+            self._pause.end()
         if self._run is not None and _is_due(self._run.poll_at, now):
             self._run.poll()
         self._follow_background(now)
@@ -296,7 +300,7 @@ class Shim:
         save_at = None if self._save is None else self._save.poll_at
         sample_at = None if self._background is None else self._background.poll_at
         wanted = (self._sweep_at, self._unkillable_at, poll_at, terminal_at, slow_at, streams_at, save_at, sample_at)
-        times = [at for at in wanted if at is not None]
+        times = [at for at in (*wanted, self._pause.ends_at) if at is not None]
         if self._kill_at is not None and not self._is_killing:
             times.append(self._kill_at)
         if not times:
@@ -350,6 +354,10 @@ class Shim:
                     return self._stop_on_request(request)
                 case "limit_save":
                     return self._limit_save(request)
+                case "pause":
+                    return self._begin_pause(request)
+                case "resume":
+                    return {"ok": True, "has_lasted": self._pause.end()}
                 case "pids":
                     return {"ok": True, "pids": [_shown(stat) for stat in self._tree()]}
                 case "log":
@@ -429,6 +437,7 @@ class Shim:
         number = requests.field(request, "run", int)
         if self._terminating or self._leaving:
             return failure("stopping", "the shim is shutting down")
+        self._pause.end()
         self._handle_children()
         if self._run is not None or not self._is_tree_gone():
             return failure("busy", f"processes of run {self._last_run} are still alive")
@@ -551,6 +560,21 @@ class Shim:
         grace = requests.seconds(request, "grace_seconds", self._attempt.stop_grace_seconds)
         reason = str(request.get("reason", "request"))[:CAUSE_CHARACTERS_MAX]
         self._stop(f"stop:{reason}", Stop(number, grace), reason)
+        return {"ok": True}
+
+    def _begin_pause(self, request: Json) -> Json:
+        seconds = requests.seconds(request, "seconds")
+        run = self._run
+        if run is None or run.has_exited or run.stopping is not None:
+            return failure("cannot_pause", "it is starting or stopping")
+        is_container = isinstance(run, ContainerRun)
+        processes = run.outside_processes() if is_container else self._tree()
+        if not processes:
+            return failure("cannot_pause", "it is starting or stopping")
+        try:
+            self._pause.begin(seconds, processes, is_container=is_container)
+        except CannotPause as error:
+            return failure("cannot_pause", str(error))
         return {"ok": True}
 
     def _limit_save(self, request: Json) -> Json:
@@ -761,6 +785,7 @@ class Shim:
         The first stop runs the pre-stop command before the signal. A second stop can shorten the grace period, but not
         extend it.
         """
+        self._pause.end()  # a frozen process cannot handle a signal
         self._reap()
         if self._run is not None and self._background is not None and not self._background.is_working(time.monotonic()):
             self._end_background(self._run)  # a leftover that only waits must not cost the command its success

@@ -15,6 +15,9 @@ if sys.platform == "win32":
     O_NOFOLLOW = O_NONBLOCK = 0
     O_BINARY = os.O_BINARY
 else:
+    # Not imported in `lock`, because a process that has become a job's account may be unable to read Python's files.
+    import fcntl
+
     O_NOFOLLOW = os.O_NOFOLLOW
     O_NONBLOCK = os.O_NONBLOCK
     O_BINARY = 0
@@ -118,8 +121,6 @@ def lock(fd: int) -> None:
         except PermissionError:
             raise BlockingIOError(errno.EAGAIN, "the file is locked") from None
     else:
-        import fcntl
-
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 

@@ -23,7 +23,7 @@ from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, body_of, caller_of_request, node_of, views_of
 from gpulayer.api.jobs.logs import ATTEMPTS_KEPT
 from gpulayer.api.services.endpoints import ask_leader_about, known_job_for
-from gpulayer.api.sessions import copies, work
+from gpulayer.api.sessions import copies, saves, work
 from gpulayer.api.sessions.account_copy import CopyRequest
 from gpulayer.api.sessions.attach import attach
 from gpulayer.api.sessions.copy_stream import CopyRelayResponse, CopyResponse, CopyStream
@@ -106,6 +106,11 @@ class DownloadBody(CopyBody, frozen=True):
         Meta(min_length=0, max_length=64),
         doc("Patterns of names or paths to skip."),
     ] = ()
+
+
+class SaveBody(Struct, frozen=True):
+    replica: _Replica = None
+    is_held: Annotated[bool, doc("The replica was held for this save. Wait until it has stopped.")] = False
 
 
 class ForwardBody(Struct, frozen=True):
@@ -232,6 +237,21 @@ async def upload_files(request: Request, body: CopyBody) -> Response:
         return copy
 
     return await _copy_on_its_node(request, body.replica, begin)
+
+
+@_session("/v1/jobs/{job}/save")
+async def save_directory(request: Request, body: SaveBody) -> Response:
+    """Send a replica's whole directory, at one moment, as a tar archive. A running replica is paused for the copy."""
+
+    async def begin(place: _Place) -> _Work[CopyStream]:
+        node = node_of(request)
+        where = node.replicas.supervisor.surroundings(place.attempt)
+        source = saves.Source(node, place.attempt, place.name)
+        await saves.require_whole(source, place.workdir if where is None else where.cwd)
+        _announce(request, place, "replica.copied_from", "saved the replica's directory")
+        return partial(saves.save, source, body.is_held)
+
+    return await _copy_on_its_node(request, body.replica, begin, source=".")
 
 
 @_session("/v1/jobs/{job}/forward")
@@ -525,6 +545,9 @@ async def _prepare_copy(
     if action == "download" and place.workdir and (end := await find_end(node, place.attempt.replica.job)):
         end = await trio.to_thread.run_sync(local_end, end, sandbox, abandon_on_cancel=True)
         asked = asked._replace(end=msgspec.to_builtins(end))
+    order = node.replicas.orders().get(place.attempt)
+    if action == "download" and order is not None and order.spec.kind == "service":
+        asked = asked._replace(running_service=place.name)
     transfers = node.replicas.supervisor.sandboxes.transfers
     return partial(copies.copy, asked, node.restorer.store, transfers, kept, account is not None)
 

@@ -8,6 +8,7 @@ daemon for room, and a further line of input is the response.
 
 from __future__ import annotations
 
+import hashlib  # noqa: F401  # held_files.py imports it late, when the account may be unable to read it
 import json
 import os
 import sys
@@ -21,6 +22,7 @@ import msgspec
 
 from gpulayer.api.sessions.listing import list_directory
 from gpulayer.files.jobs.changed_results import checked
+from gpulayer.files.jobs.live_files import watched
 from gpulayer.files.jobs.result_paths import find_result
 from gpulayer.files.snapshots.task_frames import whole_frames
 from gpulayer.files.transfers.resume_frames import batched, held_frames, packed, read_held
@@ -49,6 +51,8 @@ class CopyRequest(NamedTuple):
     """The file system of the sandboxes. Removing files there makes no room for a --workdir on another."""
     end: dict[str, Any] | None = None
     """A JobEnd in JSON, for a download from the workdir of a batch job."""
+    running_service: str = ""
+    """The replica's name, for a download from a service that is running."""
 
 
 class CopyIo(NamedTuple):
@@ -71,6 +75,8 @@ def serve_copy(request: CopyRequest, alias: Alias | None, io: CopyIo) -> dict[st
     send = partial(frames_of, may_grow=True, exclude=request.exclude, alias=alias, held=held)
     with closing(whole_frames(send, source.real_path, name_of(request.path), request.exclude)) as tree:
         frames = checked(tree, end, source)
+        if request.running_service:
+            frames = watched(frames, source.real_path, request.running_service)
         for batch in batched(packed(frames) if held else frames):
             io.send(batch)
     return {}
@@ -106,8 +112,16 @@ def main(request: CopyRequest) -> None:
         _become(request)
         result = serve_copy(request, alias, CopyIo(_input(), _write, _has_room))
     except GpulayerError as error:
-        result = {"error": {"kind": error.default_code, "code": error.code, "text": error.message, "hint": error.hint}}
+        result = _failure(error)
+    except Exception as error:  # noqa: BLE001
+        # Nobody reads this process's standard error, and without END the user would only learn that it has died.
+        text = f"the process that copied the files has failed: {type(error).__name__}: {error!s:.500}"
+        result = _failure(Refused(text, hint="run gpulayer doctor on the replica's node"))
     _write([Frame.of(Kind.END, result)])
+
+
+def _failure(error: GpulayerError) -> dict[str, Any]:
+    return {"error": {"kind": error.default_code, "code": error.code, "text": error.message, "hint": error.hint}}
 
 
 def _become(request: CopyRequest) -> None:

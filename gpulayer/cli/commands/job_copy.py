@@ -94,7 +94,7 @@ def job_cp(
         job = _run_with_task(client, job, replica)
     if remote_source and attempt is None and not json:
         _note_earlier_attempts(job, replica)
-    with _Progress() as progress:
+    with CopyBar() as progress:
         if remote_source:
             copied = job.copy_from(
                 path,
@@ -117,7 +117,7 @@ def job_cp(
     return 0
 
 
-class _Progress:
+class CopyBar:
     """Shows a bar on a terminal, and occasional lines elsewhere. After a failure, it names the files that stay."""
 
     def __init__(self) -> None:
@@ -188,7 +188,7 @@ def _listed(paths: list[str]) -> str:
 
 
 def _collect(job: Job, path: str, destination: str, exclude: tuple[str, ...], *, overwrite: bool, json: bool) -> int:
-    with _Progress() as progress:
+    with CopyBar() as progress:
         found = job.collect(
             path,
             destination,

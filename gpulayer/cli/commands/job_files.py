@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 from gpulayer.cli.commands.job_control import follow_change, wait_limit
+from gpulayer.cli.commands.job_copy import CopyBar
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.jobs.left_files import command_lines
@@ -13,15 +14,17 @@ from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import Row, ago, note, print_json, print_table
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.units import format_bytes
+from gpulayer.model.units import counted, format_bytes
 
 if TYPE_CHECKING:
+    from gpulayer.model.jobs.session import LeftOut
     from gpulayer.wire.api.directories import DirectoryJson
 
 
 @Help(
     examples={
         "List the directories.": "gpulayer job files notebook",
+        "Back up the directory.": "gpulayer job files notebook --save notebook.tar",
         "Put back the files of attempt 1.": "gpulayer job files notebook.0 --restore 1",
         "Delete the files that attempt 1 has left.": "gpulayer job files notebook.0 --discard 1",
     }
@@ -32,6 +35,8 @@ def job_files(
     *,
     restore: Annotated[int | None, Parameter(metavar="ATTEMPT")] = None,
     discard: Annotated[int | None, Parameter(metavar="ATTEMPT")] = None,
+    save: Annotated[str | None, Parameter(metavar="FILE")] = None,
+    stop: Annotated[bool, Parameter(negative=())] = False,
     wait: Wait = None,
     detach: Detach = False,
     json: Json = False,
@@ -48,9 +53,17 @@ def job_files(
         Restart the replica with this earlier directory. Nothing is merged: its present directory is left behind.
     discard
         Delete the files of this earlier directory. Its log stays, and so do files in a --workdir.
+    save
+        Write the directory, as it is at one moment, to this tar archive. The replica is paused briefly.
+    stop
+        With --save: stop the replica until the archive is complete, instead of pausing it.
     """
-    if restore is not None and discard is not None:
-        raise InvalidRequest("--restore and --discard cannot be combined", hint="remove one of them")
+    actions = {"--restore": restore, "--discard": discard, "--save": save}
+    chosen = [option for option, value in actions.items() if value is not None]
+    if len(chosen) > 1:
+        raise InvalidRequest(f"{chosen[0]} and {chosen[1]} cannot be combined", hint="remove one of them")
+    if stop and save is None:
+        raise InvalidRequest("--stop needs --save", hint="add --save FILE")
     name, index = job_and_replica(job, connection)
     wait_seconds = wait_limit(wait, detach)
     handle = connection.client().job(name)
@@ -59,6 +72,9 @@ def job_files(
         return
     if discard is not None:
         _discard(handle, index, discard, json=json)
+        return
+    if save is not None:
+        _save(handle, index, save, stop=stop, json=json)
         return
     directories = handle.directories(index)
     if json:
@@ -91,6 +107,23 @@ def _discard(job: Job, index: int | None, attempt: int, *, json: bool) -> None:
         note(f"deleted {files} on {directory['node']}")
     else:
         note(f"discarded {files}; {directory['node']} deletes them as soon as it can")
+
+
+def _save(job: Job, index: int | None, file: str, *, stop: bool, json: bool) -> None:
+    with CopyBar() as bar:
+        saved = job.save_directory(file, replica=index, stop=stop, on_transfer=bar.show)
+    if json:
+        print_json(saved)
+        return
+    _note_left_out(saved["left_out"])
+    pause = "" if saved["paused_seconds"] is None else f"; it was paused for {saved['paused_seconds']:.2f}s"
+    size = f"{counted(saved['files'], 'file')} ({format_bytes(saved['bytes'])})"
+    note(f"saved {size} of {job.name}.{saved['replica']} to {file}{pause}")
+
+
+def _note_left_out(paths: list[LeftOut]) -> None:
+    for each in paths:
+        note(f"left out {each['path']!r}: {each['reason']}")
 
 
 def _print_directories(name: str, directories: list[DirectoryJson]) -> None:

@@ -308,8 +308,12 @@ def is_as_sent(fd: int, entry: CopiedEntry, *, may_grow: bool) -> bool:
     return has_grown or (found.st_size, found.st_mtime_ns) == (entry.size, entry.mtime_ns)
 
 
+class ChangedMeanwhile(Refused):
+    """A file was written while it was being read."""
+
+
 def changed_meanwhile(path: str) -> Refused:
-    return Refused(f"{path!r} changed while it was being copied", hint="copy it again once it is complete")
+    return ChangedMeanwhile(f"{path!r} changed while it was being copied", hint="copy it again once it is complete")
 
 
 def _link(path: str, found: os.stat_result, target: str) -> Frame:

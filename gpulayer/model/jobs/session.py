@@ -91,6 +91,25 @@ class Copied(TypedDict):
     """Present if files have changed since their job has ended, or have replaced links."""
 
 
+class LeftOut(TypedDict):
+    """A path that a save lacks."""
+
+    path: str
+    reason: str
+
+
+class SavedDirectory(TypedDict):
+    """The result of saving a replica's directory."""
+
+    replica: int
+    node: str
+    files: int
+    bytes: int
+    paused_seconds: float | None
+    """None if the replica was not running."""
+    left_out: list[LeftOut]
+
+
 class CopyProgress(TypedDict):
     """How far a copy has come."""
 

@@ -30,7 +30,9 @@ class Checker:
         save: Callable[[CheckStage], None],
         count: Callable[[CheckOutcome], None],
         is_awaited: bool = False,
+        was_paused_since: Callable[[float], bool] = lambda at: False,
     ) -> None:
+        self._was_paused_since = was_paused_since
         self._health = Health(check, stage, _now(), is_awaited=is_awaited)
         self._target = target
         self._publish = publish
@@ -60,7 +62,10 @@ class Checker:
                         nursery.start_soon(self._probe, self._health.begin(_now()))
 
     async def _probe(self, serial: int) -> None:
+        began = _now()
         result = await probe(self._health.check, self._target)
+        if self._was_paused_since(began):
+            result = None  # a run that is paused for a save cannot respond
         if result is not None:
             if result.passed:
                 self._count("passed")

@@ -28,6 +28,7 @@ from gpulayer.runtime.checks.probes import Target
 from gpulayer.runtime.process.adoption import OnDisk, cgroup_of, run_id_from
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.run_notes import RunNotes
+from gpulayer.runtime.process.run_pause import RunPause
 from gpulayer.runtime.process.run_terminal import RunTerminal
 from gpulayer.runtime.process.run_timeout import RunTimeout
 from gpulayer.runtime.process.run_tracker import Run, RunTracker
@@ -66,6 +67,7 @@ class AttemptShell:
         self._accepts_sessions = True
         self._sessions_end = trio.Event()
         self.terminal = RunTerminal(lambda: self._connection.link)
+        self._pause = RunPause(lambda: self._connection.link)
         self._sessions = Watch(0)
 
     def enqueue(self, effect: ReplicaEffect, order: Order | None) -> None:
@@ -143,6 +145,7 @@ class AttemptShell:
             save=partial(self._services.host.sandboxes.save_check_stage, self.id, effect.run),
             count=partial(self._services.cluster.count_check, self.id),
             is_awaited=order.spec.min_replicas == 0,
+            was_paused_since=self._pause.was_paused_since,
         )
         self._context.start_soon(self._checker.run)
 
@@ -230,6 +233,7 @@ class AttemptShell:
             switch=self._switch(),
             in_container=None if container is None else partial(container.session_request, was_alive),
             terminal=self.terminal if order.spec.interactive else None,
+            pause=self._pause,
         )
 
     def _switch(self) -> dict[str, object]:

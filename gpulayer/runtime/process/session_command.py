@@ -21,6 +21,7 @@ from trio.lowlevel import FdStream
 
 import gpulayer
 from gpulayer.model.errors import Refused
+from gpulayer.runtime.process.run_pause import RunPause
 from gpulayer.runtime.process.run_terminal import RunTerminal
 from gpulayer.runtime.watch import Watch
 from gpulayer.shim.tree import SESSION_VARIABLE
@@ -48,6 +49,7 @@ class Surroundings(Struct, frozen=True, kw_only=True):
     """The fields of the keeper's request that select the replica's account and confinement."""
     in_container: Callable[[Sequence[str], Mapping[str, str], bool], dict[str, Any]] | None = None
     """Returns the keeper's request for a command, its extra variables, and whether it has a terminal."""
+    pause: RunPause | None = None
     terminal: RunTerminal | None = None
     """Set for an interactive job."""
 

@@ -39,6 +39,14 @@ def placed_version(context: AttemptContext, marker: str) -> str | None:
     return None
 
 
+def placed_bundle(sandbox: Path) -> str | None:
+    """Return the digest of the bundle that was last applied to a sandbox's directory, in whichever boot."""
+    with suppress(OSError, ValueError):
+        digest, _boot_id = (holder_of(sandbox) / "bundle.done").read_text().split()
+        return digest
+    return None
+
+
 def mark_placed(context: AttemptContext, marker: str, version: str = "") -> None:
     """Raises OSError."""
     content = f"{version} {context.node.boot_id}\n".lstrip().encode()

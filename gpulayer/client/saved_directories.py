@@ -1,0 +1,91 @@
+"""Save a replica's directory to a file. Blocks. api/sessions/saves.py has the frames."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Generator
+from contextlib import closing
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from gpulayer.client import job_calls, validation
+from gpulayer.client.calls import Call
+from gpulayer.client.job_calls import Handle
+from gpulayer.client.session import Session
+from gpulayer.client.transfer import OnTransfer, Opener, Transfer
+from gpulayer.files.atomic import replacing, sync_directory
+from gpulayer.files.transfers.tree_copy import explained
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.jobs.session import Kind, LeftOut, SavedDirectory
+
+
+class Service(NamedTuple):
+    """The blocking ways to reach one job."""
+
+    job: Handle
+    call: Callable[[Call[Any]], Any]
+    open_session: Opener
+
+
+class Download:
+    """The archive of a session `save`."""
+
+    def __init__(self, transfer: Transfer) -> None:
+        self.left_out: list[LeftOut] = []
+        self._transfer = transfer
+
+    def pieces(self, session: Session) -> Generator[bytes, None, None]:
+        """Yield the archive. It is complete only if this ends without an error."""
+        meter = self._transfer.meter
+        for frame in self._transfer.frames(session):
+            if frame.kind == Kind.ENTRY:
+                path, reason = frame.fields(path=str, reason=str)
+                self.left_out.append({"path": path, "reason": reason})
+            elif frame.kind == Kind.PLAN:
+                meter.total_bytes = frame.fields(bytes=int)[0]
+            else:
+                meter.add(len(frame.payload))
+                meter.total_bytes = max(meter.total_bytes, meter.done_bytes)  # the plan lacks the headers
+                yield frame.payload
+
+
+def save(
+    service: Service, file: str | os.PathLike[str], replica: int | None, stop: bool, on_transfer: OnTransfer
+) -> SavedDirectory:
+    path = validation.path("file", file)
+    if path == "-" or path.endswith(("/", os.sep)) or (os.path.exists(path) and not os.path.isfile(path)):
+        raise InvalidRequest(f"{path!r} is not a regular file", hint="name the archive, such as backup.tar")
+    target = Path(os.path.realpath(path))
+    download = Download(Transfer(on_transfer))
+    with explained("write", path):
+        # The file is opened first, so that a wrong path stops nothing.
+        with replacing(target) as archive:
+            held = _hold(service, replica) if stop else None
+            try:
+                body = {"replica": replica if held is None else held, "is_held": stop}
+                with closing(service.open_session("save", body)) as session:
+                    archive.writelines(download.pieces(session))
+            finally:
+                if held is not None:
+                    service.call(job_calls.release(service.job, held))
+        sync_directory(target.parent)
+    assert session.result is not None
+    return {
+        "replica": session.result["replica"],
+        "node": session.result["node"],
+        "files": session.result["files"],
+        "bytes": session.result["bytes"],
+        "paused_seconds": session.result["paused_seconds"],
+        "left_out": download.left_out,
+    }
+
+
+def _hold(service: Service, index: int | None) -> int | None:
+    """Hold the replica, and return its index. Return None if it is not on a node, or if its user holds it already."""
+    replicas = service.call(job_calls.status(service.job))["replicas"]
+    placed = (each for each in replicas if each["state"] not in ("waiting", "ended"))
+    replica = next((each for each in placed if index in (None, each["index"])), None)
+    if replica is None or (replica["reason"] or {}).get("code") == "held":
+        return None
+    service.call(job_calls.hold(service.job, replica["index"]))
+    return int(replica["index"])
