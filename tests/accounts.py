@@ -5,6 +5,8 @@
     daemon = Daemon(home, command=accounts.command())
 
 The host's user database does not change. An account that is added later is visible to a running daemon.
+
+A daemon that creates accounts needs `has_own_etc`, because useradd replaces files and writes several more.
 """
 
 import json
@@ -27,6 +29,8 @@ from tests.root import require_root
 # Unassigned on Debian and by systemd.
 FIRST_ID = 60600
 _BIND = 'mount --bind "$0/passwd" /etc/passwd && mount --bind "$0/group" /etc/group && exec "$@"'
+_BIND_ETC = 'mount --bind "$0" /etc && exec "$@"'
+_NOT_COPIED = shutil.ignore_patterns("passwd*", "group*", "shadow*", "gshadow*", "sub[ug]id*", "private", "ssh_host_*")
 
 
 class User(NamedTuple):
@@ -55,17 +59,23 @@ def open_directory():
 
 
 class Accounts:
-    def __init__(self, directory):
+    def __init__(self, directory, *, has_own_etc=False):
         require_mount_namespaces()
         self.directory, self._next_id = directory, FIRST_ID
         directory.mkdir(parents=True, exist_ok=True)
         directory.chmod(0o755)
+        self._has_own_etc = has_own_etc
+        self._files = directory / "etc" if has_own_etc else directory
+        if has_own_etc:
+            shutil.copytree("/etc", self._files, symlinks=True, ignore=_NOT_COPIED)
+            self._append("shadow")
         self._append("passwd", "root:x:0:0::/root:/bin/sh", "nobody:x:65534:65534::/nonexistent:/usr/sbin/nologin")
         self._append("group", "root:x:0:", "nogroup:x:65534:")
 
     def command(self, command=GPULAYER):
         """Return the command line that runs `command` with these accounts."""
-        return in_namespaces(["unshare", "--mount", "sh", "-c", _BIND, str(self.directory)], command)
+        script = _BIND_ETC if self._has_own_etc else _BIND
+        return in_namespaces(["unshare", "--mount", "sh", "-c", script, str(self._files)], command)
 
     def add(self, name, *, uid=None, gid=None, has_home=True):
         """Create an account, and without `gid` a group of the same name."""
@@ -75,6 +85,8 @@ class Accounts:
             user.home.mkdir(mode=0o700)
             os.chown(user.home, user.uid, user.gid)
         self._append("passwd", f"{name}:x:{user.uid}:{user.gid}::{user.home}:/bin/sh")
+        if self._has_own_etc:
+            self._append("shadow", f"{name}:*:::::::")
         return user
 
     def add_group(self, name, *members, gid=None):
@@ -87,9 +99,9 @@ class Accounts:
         return self._next_id
 
     def _append(self, name, *lines):
-        with open(self.directory / name, "a") as file:
+        with open(self._files / name, "a") as file:
             file.writelines(f"{line}\n" for line in lines)
-        (self.directory / name).chmod(0o644)
+        (self._files / name).chmod(0o600 if name == "shadow" else 0o644)
 
 
 class UserOf:

@@ -65,6 +65,8 @@ def before_call(context: schemathesis.HookContext, case: schemathesis.Case, kwar
         case.body["webhook"] = f"http://127.0.0.1:{RELAYED_PORT}/"  # the daemon would post to it
     if case.path == "/v1/cluster/sign-in" and isinstance(case.body, dict) and "://" in str(case.body.get("issuer")):
         case.body["issuer"] = f"http://127.0.0.1:{RELAYED_PORT}"  # the daemon would fetch from it
+    if case.path == "/v1/policy" and isinstance(case.body, dict) and case.body.get("create_accounts") is True:
+        case.body["create_accounts"] = False  # the daemon would change this host's user database
     if case.path.endswith("/update") and isinstance(case.body, dict):
         _name_what_goes_with_the_job(case.body)
     if case.operation.label == "POST /v1/leave" and isinstance(case.body, dict) and case.body.get("stop_all") is True:

@@ -119,7 +119,10 @@ def ask(key):
 def test_a_team_moves_from_ollama_to_one_address_that_survives_a_node(machines):
     *nodes, proxy = machines
     admin = nodes[0]
-    serve, set_budget, invite, connect_web_ui, show_usage, remove = (block.code for block in blocks_of(GUIDE))
+    # These daemons share the host's /etc, so they must not create accounts.
+    serve, set_budget, invite, _create_accounts, connect_web_ui, show_usage, remove = (
+        block.code for block in blocks_of(GUIDE)
+    )
     admin.spawn("ollama", "serve")
     admin.run_until_it_works("ollama list")
     admin.run(f"echo FROM {llama_server().model} > Modelfile; ollama create smollm2")

@@ -30,6 +30,7 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.state.cluster import Job
 from gpulayer.runtime.process.account_lookup import NoAccount
+from gpulayer.runtime.process.new_accounts import missing_tool
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.jobs import reason_to_json
 from gpulayer.wire.api.responses.job_actions import UpdatedJson
@@ -154,9 +155,12 @@ async def _account_problem_at(request: Request, id: NodeId, user: str | None) ->
 
 
 async def _account_problem(node: NodeFacade, user: str | None) -> str:
+    accounts = node.replicas.supervisor.accounts
     try:
-        await node.replicas.supervisor.accounts.find(user)
+        await accounts.find(user)
     except NoAccount as error:
+        if user is not None and accounts.uids_version():
+            return accounts.state.error or missing_tool()
         return str(error)
     return ""
 

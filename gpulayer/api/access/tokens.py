@@ -11,6 +11,7 @@ from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
+from gpulayer.api.access.account_survey import notes_on_new_user, survey
 from gpulayer.api.access.agent_tokens import access_ends_utc, agent_json, extend, key_of_agent, new_agent
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.gateway.gateway_sync import wait_for_gateways
@@ -354,6 +355,8 @@ async def _new_token(request: Request, body: TokenRequestBody) -> NewTokenJson:
             f"{command.user} had been removed, and this token has the jobs, files and secrets of that name; "
             "give a different person another name"
         )
+    if role == "user":
+        notes += notes_on_new_user(request, command.user, await survey(request, [command.user]))
     return {
         "id": token_id,
         "role": role,

@@ -22,7 +22,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from gpulayer.api.access import owner_changes, people, person_access, secrets, sign_in, tokens
+from gpulayer.api.access import account_survey, owner_changes, people, person_access, secrets, sign_in, tokens
 from gpulayer.api.checkpoints import checkpoints, resumption
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.description import described_models, description, description_export
@@ -134,6 +134,7 @@ OPERATIONS = operations_in(
     sign_in,
     people,
     person_access,
+    account_survey,
     owner_changes,
     owner_jobs,
     policy,

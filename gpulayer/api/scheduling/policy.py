@@ -5,18 +5,21 @@ from typing import Annotated, Any, TypeAlias
 from msgspec import Meta, Struct
 from starlette.requests import Request
 
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
-from gpulayer.core.cluster.commands import SetCloseExposed, SetGatewayOnly, SetPolicy
+from gpulayer.core.cluster.commands import SetCloseExposed, SetCreateAccounts, SetGatewayOnly, SetPolicy
 from gpulayer.core.cluster.gateway.keys import opens_any_owner
 from gpulayer.core.cluster.scheduling.owner_limits import commands_to_change
 from gpulayer.core.views.open_replicas import needs_closing, open_replicas
+from gpulayer.model.access.created_accounts import range_problem
 from gpulayer.model.access.keys import UseLimits
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.scheduling.owner_limits import EVERYONE, GPU_HOURS, GPUS, LIMITS, OUTSIDE_BUDGET
 from gpulayer.model.scheduling.quota import limits_set_for, owners_with_limits
 from gpulayer.model.units import DURATION_MAX
 from gpulayer.wire.api.description import Owner, limits_from_json, limits_to_json
+from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.responses.access import PolicyJson
 from gpulayer.wire.api.schema import doc
 
@@ -36,6 +39,12 @@ class PolicyRequestBody(Struct, frozen=True):
     owner: Annotated[Owner | None, doc("Whose `limits` to change. Default: those of everyone.")] = None
     gateway_only: Annotated[bool | None, doc("Close models and private services to direct connections.")] = None
     close_exposed: Annotated[bool | None, doc("Close every exposed service without `public` or `expose_port`.")] = None
+    create_accounts: Annotated[bool | None, doc("Nodes create a Unix account for each user who has none.")] = None
+    account_uids: Annotated[
+        Annotated[str, Meta(pattern=r"^[0-9]{1,10}-[0-9]{1,10}$")] | None,
+        doc("The uids of the accounts that are created from now on."),
+        hint("use a range such as 70000-99999"),
+    ] = None
 
 
 @operation("GET", "/v1/policy", role="read", users="all")
@@ -52,6 +61,8 @@ async def set_policy(request: Request, body: PolicyRequestBody) -> PolicyJson:
     if is_global and body.owner is not None:
         raise InvalidRequest("the half-life and the idle timeout are the same for all owners", hint="remove the owner")
     # This comes first, so that nothing has changed if a cluster with older nodes refuses it.
+    if body.create_accounts is not None or body.account_uids is not None:
+        await cluster.propose(_account_command(node_of(request), body))
     if body.close_exposed is not None:
         if body.owner is not None:
             raise InvalidRequest("close-exposed is the same for all owners", hint="remove the owner")
@@ -69,6 +80,21 @@ async def set_policy(request: Request, body: PolicyRequestBody) -> PolicyJson:
     return _document(request)
 
 
+def _account_command(node: NodeFacade, body: PolicyRequestBody) -> SetCreateAccounts:
+    if body.owner is not None:
+        raise InvalidRequest("create-accounts is the same for all owners", hint="remove the owner")
+    is_on = node.cluster.state.uids.is_on if body.create_accounts is None else body.create_accounts
+    if body.account_uids is None:
+        return SetCreateAccounts(is_on=is_on)
+    first, last = map(int, body.account_uids.split("-"))
+    if problem := range_problem((first, last)):
+        raise InvalidRequest(f"account_uids: {problem}", hint="use a range such as 70000-99999")
+    # A node's record shows a refusal seconds before the log has it, and so does `job explain`.
+    reports = (each.facts.capabilities.accounts for each in node.peers.table().nodes.values() if each.facts)
+    refused = {uid for report in reports if report is not None for uid in report.taken_uids}
+    return SetCreateAccounts(is_on=is_on, range=(first, last), refused=tuple(sorted(refused)))
+
+
 def _document(request: Request) -> PolicyJson:
     node = node_of(request)
     state = node.cluster.state
@@ -83,6 +109,8 @@ def _document(request: Request) -> PolicyJson:
         "idle_timeout_seconds": state.policy.idle_timeout_seconds,
         "gateway_only": state.policy.is_gateway_only,
         "close_exposed": state.policy.closes_exposed,
+        "create_accounts": state.uids.is_on,
+        "account_uids": "-".join(map(str, state.uids.range)),
         "unbound_keys": sum(map(opens_any_owner, state.tokens.values())),
         "needs_closing": needs_closing(state),
         "open_replicas": [

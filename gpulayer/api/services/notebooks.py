@@ -11,6 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from gpulayer.api.access import tokens
+from gpulayer.api.access.account_survey import notes_on_sharing
 from gpulayer.api.access.user_jobs import for_user
 from gpulayer.api.gateway.urls import GATEWAY_START_SECONDS, listening_gateways
 from gpulayer.api.http.feature_gate import require_level
@@ -52,7 +53,8 @@ class NotebookRequestBody(Struct, frozen=True):
 async def notebook(request: Request) -> NotebookJson:
     """Show the caller's notebook."""
     job = _own_notebook(request)
-    return _described(request, job, _notes_on_change(request, job) if job else _notes_on_ended(request))
+    notes = _notes_on_change(request, job) if job else _notes_on_ended(request)
+    return _described(request, job, notes + await _notes_on_account(request, job))
 
 
 @operation("POST", "/v1/notebook", role="submit", users="all", status=202, errors=(404, 409, 507))
@@ -93,7 +95,7 @@ async def notebook_link(request: Request) -> Response:
         with suppress(NotFound):  # a concurrent request has revoked it
             await node.cluster.propose(RevokeToken(token=surplus))
 
-    notes = []
+    notes = await _notes_on_account(request, job)
     if gateway.public_url and not gateway.domain:
         notes.append(f"this link goes to a node, because web apps at {gateway.public_url} need gateway.domain")
     document: NotebookLinkJson = {
@@ -140,6 +142,11 @@ def _notes_on_change(request: Request, job: Job) -> list[str]:
     if (obstacle := warning_of(node_of(request), job.spec, job.name, job.owner)) is not None:
         return [f"{job.name} cannot get these GPUs: {obstacle['text']}; {obstacle['hint']}"]
     return [f"{job.name} restarts once the new GPUs are free; its files stay, and its kernels end"]
+
+
+async def _notes_on_account(request: Request, job: Job | None) -> list[str]:
+    caller = caller_of_request(request)
+    return await notes_on_sharing(request, notebooks.notebook_name(caller.name), caller.user, job)
 
 
 def _own_notebook(request: Request) -> Job | None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import Json
+from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, print_json, print_line
 from gpulayer.cli.scheduling.limit_options import KEY_OF_OPTION, limit_of, written_limit
 from gpulayer.client.sync import Client
@@ -46,6 +47,7 @@ def policy_show(*, json: Json = False, connection: Connection = LOCAL) -> None:
         "Limit an owner's use of models": "--rpm --tpm --concurrency --daily-budget --monthly-budget --outside-budget",
         "Set the rules of the queue": "--half-life --idle-timeout",
         "Close ports": "--gateway-only --close-exposed",
+        "Keep people apart": "--create-accounts --account-uids",
     },
 )
 def policy_set(
@@ -71,6 +73,8 @@ def policy_set(
     owner: str | None = None,
     gateway_only: bool | None = None,
     close_exposed: bool | None = None,
+    create_accounts: bool | None = None,
+    account_uids: Annotated[str | None, Parameter(metavar="FIRST-LAST")] = None,
     json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
@@ -124,6 +128,10 @@ def policy_set(
         --gateway-only=false opens them again.
     close_exposed
         Close every exposed service in the same way, except those with --public or --expose-port.
+    create_accounts
+        Let each root daemon create a Unix account for a user who has none there, when their first job starts.
+    account_uids
+        The uids of the accounts that are created from now on. Default: 70000-99999.
     """
     given = {
         "max-gpus": max_gpus,
@@ -144,7 +152,8 @@ def policy_set(
         "outside-budget": outside_budget,
     }
     limits = {KEY_OF_OPTION[option]: limit_of(option, value) for option, value in given.items() if value is not None}
-    if half_life is None and idle_timeout is None and gateway_only is None and close_exposed is None and not limits:
+    settings = (half_life, idle_timeout, gateway_only, close_exposed, create_accounts, account_uids)
+    if all(setting is None for setting in settings) and not limits:
         raise InvalidRequest("nothing to set", hint="add --half-life, --idle-timeout or a limit such as --max-gpus")
     client = connection.client()
     changed = client.set_policy(
@@ -154,12 +163,16 @@ def policy_set(
         owner=owner,
         gateway_only=gateway_only,
         close_exposed=close_exposed,
+        create_accounts=create_accounts,
+        account_uids=account_uids,
     )
     if gateway_only or close_exposed:
         changed = _wait_for_filters(client, changed)
     _print(changed, json=json)
     if idle_timeout is not None and changed["idle_timeout_seconds"]:
         note("note: downloads and work on the CPU count as idle time; a job with --idle-timeout 0 is exempt")
+    if account_uids is not None and not changed.get("create_accounts"):
+        note("note: no account is created until you add --create-accounts")
     if owner is not None:
         _note_likely_person(client, owner)
 
@@ -196,6 +209,8 @@ def _print(policy: PolicyJson, *, json: bool) -> None:
         if limits:
             shown = (_shown(key, value) for key, value in limits.items())
             print_line(f"limits of {owner}: {', '.join(shown)}")
+    if policy.get("create_accounts"):
+        print_line(f"create-accounts: on, with the uids {policy['account_uids']}")
     if policy.get("gateway_only"):
         print_line("gateway-only: on")
     if policy.get("close_exposed"):

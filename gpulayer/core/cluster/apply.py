@@ -16,7 +16,7 @@ from typing import Any, TypeAlias, TypeVar
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
-from gpulayer.core.cluster.access import agents, credentials, owner_changes, people, person_access, secrets
+from gpulayer.core.cluster.access import agents, credentials, owner_changes, people, person_access, secrets, uids
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected
 from gpulayer.core.cluster.checkpoints import checkpoints
 from gpulayer.core.cluster.description import applied_sets
@@ -275,6 +275,7 @@ HANDLERS = dict(
         _handles(cmd.SetQuota, owner_limits.set_quota),
         _handles(cmd.SetGatewayOnly, policy.set_gateway_only),
         _handles(cmd.SetCloseExposed, policy.set_close_exposed),
+        _handles(cmd.SetCreateAccounts, uids.set_create_accounts),
         _handles(cmd.SetPolicy, policy.set_policy),
         _handles(cmd.SetLimits, keys.set_limits),
         _handles(cmd.SetOwnerLimits, owner_limits.set_limits),

@@ -12,6 +12,7 @@ from typing import ClassVar, Literal, TypeAlias
 from msgspec import Struct
 
 from gpulayer.model.access.agents import Agent, EndCause
+from gpulayer.model.access.created_accounts import UidRange
 from gpulayer.model.access.keys import Batch, KeyRules, Limits, Suspender
 from gpulayer.model.access.people import PersonRole, SignInSettings
 from gpulayer.model.access.trust import Authority, CaStep, GossipKey
@@ -969,6 +970,16 @@ class SetPolicy(Struct, frozen=True, kw_only=True):
     idle_timeout_seconds: float | None = None
 
 
+class SetCreateAccounts(Struct, frozen=True, kw_only=True):
+    """Let the nodes create a Unix account for each person who has none, or stop that."""
+
+    is_on: bool
+    range: UidRange | None = None
+    """None keeps the range."""
+    refused: tuple[int, ...] = ()
+    """With a range: the uids that nodes are refusing."""
+
+
 class SetCloseExposed(Struct, frozen=True, kw_only=True):
     """Close the exposed services that need a key to direct connections, or open them."""
 
@@ -1298,6 +1309,7 @@ Command: TypeAlias = (
     | SetPolicy
     | SetGatewayOnly
     | SetCloseExposed
+    | SetCreateAccounts
     | SetOwnerLimits
     | BeginJob
     | SetSchedule

@@ -59,6 +59,7 @@ def catalog_of(state: ClusterState) -> Catalog:
         sign_in_url=sign_in_url_of(state),
         is_gateway_only=state.policy.is_gateway_only,
         closes_exposed=state.policy.closes_exposed,
+        uids_version=state.uids.version,
     )
 
 

@@ -39,6 +39,7 @@ from gpulayer.core.placement.refusal import (
     pinned_node,
 )
 from gpulayer.core.placement.refusal_text import explain, summary
+from gpulayer.model.access.created_accounts import CREATE_HINT
 from gpulayer.model.access.people import is_derived_name
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.software import parse_software
@@ -230,9 +231,9 @@ def _setup_hint(refusal: Refusal) -> str:
             return "ask an administrator to set up a node with `gpulayer systemd --run-as NAME`"
         case NoAccount(user=user) if is_derived_name(user):
             link = f"gpulayer cluster link-person {user} ACCOUNT"
-            return f"ask an administrator to set supervision.fallback_account, or to run `{link}`"
+            return f"ask an administrator to run `{CREATE_HINT}`, or `{link}`"
         case NoAccount(user=user):
-            return f"ask an administrator for a Unix account named {user}, or to set supervision.fallback_account"
+            return f"ask an administrator for a Unix account named {user}, or to run `{CREATE_HINT}`"
         case NoUnprivilegedContainers():
             return "omit --image to run the command directly, or ask an administrator to submit the job"
         case LimitNotEnforced(limit=limit):

@@ -32,7 +32,7 @@ HINTS: dict[str, str] = {
     "quota": "wait for the owner's other jobs to end, or ask an administrator to raise the limit with "
     "`gpulayer policy set --owner`",
     "gpu_hours_spent": "wait, or ask an administrator to raise the budget with `gpulayer policy set --gpu-hours`",
-    "no_account": "ask an administrator for a Unix account on the node, or to set supervision.fallback_account",
+    "no_account": "ask an administrator for a Unix account on the node, or for `gpulayer policy set --create-accounts`",
     "secret_unavailable": "give the node the same secrets_key_file as the other nodes, and restart its daemon",
     "setup_failed": "see the output of --setup in `gpulayer job logs TASK`",
     "bad_command": (

@@ -15,6 +15,8 @@ PERSON_ROLES: tuple[PersonRole, ...] = ("admin", "submit", "user", "read", "cons
 ROLES_WITH_JOBS = ("admin", "submit", "user")
 RuleKind: TypeAlias = Literal["group", "domain", "email"]
 
+# The most people that one admin command takes.
+CLASS_MAX = 1000
 NAME_SUFFIX = "@sso"
 """Ends every name that is derived from a claim. No node takes such a name for a Unix account."""
 # The client secret is an ordinary secret. No caller can have this owner's name.

@@ -7,6 +7,7 @@ from typing import Literal, TypeAlias
 import msgspec
 from msgspec import Struct
 
+from gpulayer.model.access.created_accounts import AccountOffer
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.check import CheckStatus
 from gpulayer.model.jobs.directories import Directory
@@ -346,6 +347,7 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """It was lost only briefly, so its files count for more than its replacement's (returned_copies.py)."""
     may_use_loopback: bool = False
     """It may listen on loopback or on its node's address (model/access/closed_services.py)."""
+    account_offer: AccountOffer | None = None
 
     @property
     def awaits_copy(self) -> bool:

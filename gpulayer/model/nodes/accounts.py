@@ -14,6 +14,8 @@ class Accounts(Struct, frozen=True, kw_only=True):
     """The users for whom it has found no usable account, sorted, each with the reason."""
     image_error: str = ""
     """Why it cannot run such a job in a container; empty if it can."""
+    taken_uids: tuple[int, ...] = ()
+    """The uids that the cluster has allotted to refused users, and that this node uses for something else."""
 
 
 def reuse_key(reuse: str | None, user: str | None) -> str | None:

@@ -151,6 +151,8 @@ class Catalog(Struct, frozen=True, kw_only=True):
     locked_out: tuple[int, ...] = ()
     """Checksums of the names of people without access, for a node that can no longer ask the leader."""
     closes_exposed: bool = False
+    uids_version: int = 0
+    """It changes with the setting that creates accounts, and is 0 while that is off."""
 
     @property
     def closes_ports(self) -> bool:

@@ -14,6 +14,7 @@ from msgspec.structs import force_setattr, replace
 
 from gpulayer.model import ranges
 from gpulayer.model.access.agents import Agent
+from gpulayer.model.access.created_accounts import Uids
 from gpulayer.model.access.keys import KeyRules, Suspender
 from gpulayer.model.access.owners import token_owner
 from gpulayer.model.access.people import Person, SignInSettings
@@ -441,6 +442,8 @@ class Job(Struct, frozen=True, kw_only=True):
     spent_budget: LowBudget | None = None
     """While it is set, only replicas that have run before are placed (core/cluster/scheduling/gpu_budgets.py)."""
     reported: StoredResults | None = None
+    gets_created_account: bool = False
+    """It was first placed while the cluster created accounts, so it never runs under `fallback_account`."""
 
     @property
     def principal(self) -> Principal:
@@ -872,6 +875,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """By owner: what counts against a monthly budget, whether or not they have one."""
     low_budgets: Mapping[str, LowBudget] = {}
     """By owner."""
+    uids: Uids = msgspec.field(default_factory=Uids)
 
     def __post_init__(self) -> None:
         if type(self.jobs) is not JobTable:

@@ -464,6 +464,14 @@ _ROWS: tuple[Feature, ...] = (
     # Not gated: `apply` ignores the field below level 6, as older nodes do.
     Feature(level=0, name="reporting a result", formats=("ReplicaEnded.reported",)),
     Feature(level=7, name="refunds for a host that was off", formats=("RefundDowntime", "Node.downtime")),
+    Feature(
+        level=7,
+        name="creating accounts",
+        formats=(
+            *("SetCreateAccounts", "ClusterState.uids", "Job.gets_created_account", "Assignment.account_offer"),
+            *("Accounts.taken_uids", "Catalog.uids_version"),
+        ),
+    ),
     Feature(level=7, name="trying a new directory", formats=("TryOtherDirectory", "Replica.directory_trial")),
     Feature(level=7, name="a record of who keeps results", formats=("KeepResults.agent", "Retention.kept_by_agent")),
     Feature(level=7, name="private snapshots", formats=("Snapshot.is_private", "Snapshot.has_task_directories")),

@@ -59,6 +59,7 @@ class CatalogPublisher:
             standings_version=self._standings_version,
             locked_out=self._locked_out,
             closes_exposed=state.policy.closes_exposed,
+            uids_version=state.uids.version,
         )
         before = self._given
         given = CatalogGiven(stamp=OrderStamp.of(state), catalog=catalog, key_shards=tuple(self._shards))

@@ -13,8 +13,12 @@ import threading
 from contextlib import suppress
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from gpulayer.core.views.account_outlook import AccountFacts
+from gpulayer.model.access.created_accounts import AccountOffer
 from gpulayer.model.access.people import is_derived_name
+from gpulayer.runtime.process import new_accounts
 from gpulayer.shim import tree
 from gpulayer.shim.account import Account
 from gpulayer.shim.mounts import cover, unshare_mounts
@@ -28,6 +32,7 @@ PRIVILEGED_GROUPS = frozenset(
 SHARED_GROUPS = frozenset({"video", "render", "rdma", "users"})
 FIRST_REGULAR_ID = 1000
 _NOBODY = 65534
+_OTHER_RANGE = "an admin can choose another range: gpulayer policy set --account-uids FIRST-LAST"
 _CAPABILITIES = {"CHOWN": 0, "DAC_OVERRIDE": 1, "FOWNER": 3, "KILL": 5, "SETGID": 6, "SETUID": 7, "SYS_ADMIN": 21}
 
 
@@ -40,6 +45,10 @@ class AccountSettings(Struct, frozen=True, kw_only=True):
 
 class NoAccount(Exception):
     """A job has no usable account. The argument says why."""
+
+
+class UidTaken(NoAccount):
+    """This host uses the uid that the cluster has allotted for something else."""
 
 
 def switch_error() -> str:
@@ -64,25 +73,75 @@ def switch_error() -> str:
     return "".join(errors)
 
 
-def account_of(user: str | None, settings: AccountSettings) -> Account | None:
-    """Return the account for a job with this `user`, or None for the daemon's own. Raises NoAccount."""
+def account_of(user: str | None, settings: AccountSettings, offer: AccountOffer | None = None) -> Account | None:
+    """Return the account for a job with this `user`, or None for the daemon's own. Raises NoAccount.
+
+    With an `offer`, this may create the account.
+    """
     if user is None:
         entry = _entry(settings.run_as) if settings.run_as else None
         return None if entry is None or entry.pw_uid == os.geteuid() else _unprivileged(entry)
+    if offer is not None and offer.rank == "first":
+        return _created_account(user, offer.uid, settings)
     try:
-        if is_derived_name(user):
-            raise NoAccount(f"{user} is not linked to a Unix account (gpulayer cluster link-person)")
-        entry = _entry(user)
-        if entry.pw_uid < _first_regular("UID_MIN") or entry.pw_uid == _NOBODY:
-            raise NoAccount(f"{user} is a system account")
-        return _of_a_user(entry, settings)
+        return _own_account(user, settings)
     except NoAccount as own:
+        if offer is not None and (offer.rank == "after_own" or not settings.fallback_account):
+            return _created_account(user, offer.uid, settings)
         if not settings.fallback_account:
             raise
         try:
             return fallback_account(settings)
         except NoAccount as shared:
             raise NoAccount(f"{own}, and for the fallback, {shared}") from None
+
+
+def facts_of(user: str, settings: AccountSettings) -> AccountFacts:
+    """Describe the accounts that this host has for a user. It creates none."""
+    facts = AccountFacts(is_name_taken=is_name_taken(user), creation_problem=new_accounts.missing_tool())
+    try:
+        account = account_of(user, settings)
+    except NoAccount as error:
+        return replace(facts, problem=str(error))
+    assert account is not None
+    if account.name == settings.fallback_account:
+        return replace(facts, fallback=account.name)
+    return replace(facts, has_own=True)
+
+
+def is_name_taken(user: str) -> bool:
+    try:
+        _entry(user)
+    except NoAccount:
+        return False
+    return True
+
+
+def _own_account(user: str, settings: AccountSettings) -> Account:
+    if is_derived_name(user):
+        raise NoAccount(f"{user} is not linked to a Unix account (gpulayer cluster link-person)")
+    entry = _entry(user)
+    if entry.pw_uid < _first_regular("UID_MIN") or entry.pw_uid == _NOBODY:
+        raise NoAccount(f"{user} is a system account")
+    if new_accounts.is_created(entry):
+        raise NoAccount(f"{user} is the account of another person")
+    return _of_a_user(entry, settings)
+
+
+def _created_account(user: str, uid: int, settings: AccountSettings) -> Account:
+    if not uid:
+        raise NoAccount(f"the cluster has no uid left for a new account ({_OTHER_RANGE})")
+    try:
+        account = _of_a_user(new_accounts.provide(user, uid), settings)
+    except new_accounts.UidInUse as error:
+        raise UidTaken(f"{error} ({_OTHER_RANGE})") from None
+    except new_accounts.NotCreated as error:
+        raise NoAccount(str(error)) from None
+    if not settings.fallback_account:
+        return account
+    # They are added for each job, so that a later change of the fallback's groups reaches everybody.
+    groups = {*account.groups, *fallback_account(settings).groups}
+    return account._replace(groups=tuple(sorted(groups)))
 
 
 def fallback_account(settings: AccountSettings) -> Account:

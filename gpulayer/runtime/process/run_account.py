@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from gpulayer.model.access.created_accounts import CREATE_HINT, AccountOffer
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.runtime.process.account_lookup import NoAccount
 from gpulayer.runtime.process.node_accounts import NodeAccounts
@@ -41,11 +42,11 @@ class RunAccount:
             return {}
         return {"user": self._decided_for[0], "account": self.account._asdict()}
 
-    async def decide(self, user: str | None, node: str) -> Reason | None:
+    async def decide(self, user: str | None, node: str, offer: AccountOffer | None = None) -> Reason | None:
         """Return why the attempt cannot run on this node, or None."""
         try:
             if self._decided_for is None:
-                self.account = await self._accounts.resolve(user)
+                self.account = await self._accounts.resolve(user, offer)
                 self._decided_for = (user,)
             if not self.is_decided(user):
                 raise NoAccount("the sandbox was created for another user")
@@ -53,6 +54,6 @@ class RunAccount:
             if user is None:
                 hint = f"fix supervision.run_as on {node}; gpulayer doctor checks it"
                 return Reason(code="spawn_failed", text=f"cannot switch to run_as on {node}: {error}", hint=hint)
-            hint = f"ask an administrator for a Unix account on {node}, or to set supervision.fallback_account"
+            hint = f"ask an administrator for a Unix account on {node}, or to run `{CREATE_HINT}`"
             return Reason(code=NO_ACCOUNT, text=f"cannot run jobs of {user} on {node}: {error}", hint=hint)
         return None

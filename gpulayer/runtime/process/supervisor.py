@@ -37,6 +37,7 @@ from gpulayer.core.replica.messages import (
     StopRun,
     WatchConnections,
 )
+from gpulayer.core.views.account_outlook import AccountFacts
 from gpulayer.model.access.closed_services import is_closed_on_node
 from gpulayer.model.ids import AttemptId, NodeId, ReplicaId
 from gpulayer.model.jobs.check import CheckStatus
@@ -184,6 +185,7 @@ class Supervisor:
         self.ports = Ports(address=advertise, rng=rng or Random(), ports=range(ports[0], ports[1] + 1))
         self.catalog: Callable[[], Catalog] = Catalog
         """Returns the gateways' catalog, which says whose ports are closed."""
+        self.accounts.uids_version = lambda: self.catalog().uids_version
         self._fallback_account = accounts.fallback_account
         self.port_filter = PortFilter(data_dir, self._place, self._closed_ports, accounts_changed)
         self._services = Services(
@@ -310,6 +312,14 @@ class Supervisor:
             is_shared = account is not None and account.name == self._fallback_account
             closed[id] = ClosedPorts(tuple(ports), os.geteuid() if account is None else account.uid, is_shared)
         return closed
+
+    def account_facts(self, attempt: str) -> AccountFacts | None:
+        """Describe the account that an attempt has got. None if it has none here, or none yet."""
+        account = next((shell.account for id, shell in self._attempts.items() if str(id) == attempt), None)
+        if account is None:
+            return None
+        is_shared = account.name == self._fallback_account
+        return AccountFacts(fallback=account.name) if is_shared else AccountFacts(has_own=True)
 
     def has_account(self, attempt: AttemptId) -> bool:
         """Return False only if the attempt is known to run as the daemon."""

@@ -7,6 +7,7 @@ import { session } from "../session.js";
 import { card, copyButton } from "../widgets.js";
 
 const isLoopback = (url) => /^(localhost|127\.|\[::1\])/.test(new URL(url).hostname);
+const isAboutValidity = (note) => /^it (works until|does not work yet)/.test(note);
 
 /** The page's own address is of no use to others if it is that of `gpulayer ui` or of a tunnel. */
 function addressForOthers(made) {
@@ -31,7 +32,7 @@ export function newLoginCard(made, fingerprint, close) {
     made.token,
     `In a terminal: ${commandFor(url, made, fingerprint)}`,
     // A note may say that the person's access ends before the token does.
-    made.expires_at_utc && !made.notes.length && `It is valid until ${date(made.expires_at_utc)}.`,
+    made.expires_at_utc && !made.notes.some(isAboutValidity) && `It is valid until ${date(made.expires_at_utc)}.`,
   ];
   const message = lines.filter(Boolean).join("\n");
   return card(

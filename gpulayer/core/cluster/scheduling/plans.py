@@ -10,6 +10,7 @@ from functools import reduce
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
+from gpulayer.core.cluster.access import uids
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.checkpoints import checkpoints
 from gpulayer.core.cluster.instances import with_job, with_primary, with_replica
@@ -81,6 +82,7 @@ def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
         )
     if command.based_on < state.claimed_at:
         return Applied(state=replace(state, planned_at=command.based_on), result=Accepted(dropped=command.placements))
+    state = uids.with_allotted(state, (placement.job for placement in command.placements))
     held = _held(state, {placement.node for placement in command.placements})
     changed, dropped, events = _placed_replicas(state, command, held)
     broken = {placement.job for placement in dropped} & set(command.together) & changed.keys()
@@ -157,6 +159,8 @@ def _commit_without(state: ClusterState, command: cmd.CommitPlan, broken: Contai
 
 def _as_placed(state: ClusterState, job: Job, replicas: Mapping[int, Replica], nodes: Iterable[NodeId]) -> Job:
     """Return the job with these replicas, and without the claims and the reservation that they have used."""
+    if uids.gets_created_account(state, job):
+        job = replace(job, gets_created_account=True)
     job = _with_replicas(job, replicas)
     if job.claims:
         job = trimmed(replace(job, claims=without_claims(job.claims, nodes)))
@@ -289,6 +293,7 @@ def _assignment(placement: cmd.Placement, job: Job, replica: Replica, state: Clu
         checkpoints=checkpoints.sources(state, replica, placement.node),
         is_on_loopback=starts_on_loopback(state, job),
         may_use_loopback=may_use_loopback(state, job),
+        account_offer=uids.offer_for(state, job),
         requeued_from=directories_for(job, replica, placement.node) if inherits is None else (),
         inherits=inherits,
     )

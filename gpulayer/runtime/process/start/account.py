@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import trio
+from msgspec.structs import replace
 
 from gpulayer.core.replica.messages import Order, StartRefused
+from gpulayer.model.access.created_accounts import AccountOffer, account_name
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.run_account import NO_ACCOUNT
 from gpulayer.runtime.process.start.container import check_volumes
+from gpulayer.runtime.process.start.directory import holder_for
+from gpulayer.shim.account import parse_account
 
 
 class AccountChoice:
@@ -35,7 +41,7 @@ class AccountChoice:
         context.runs_as.restore(context.content or context.host.sandboxes.read_attempt(context.id))
 
         async def look_up() -> Reason | None:
-            if failure := await context.runs_as.decide(user, context.node.name):
+            if failure := await context.runs_as.decide(user, context.node.name, self._offer(order)):
                 return failure
             if context.runs_as.account is not None and mounted:
                 found = await trio.to_thread.run_sync(
@@ -48,3 +54,17 @@ class AccountChoice:
         if context.runs_as.is_decided(user) and (context.runs_as.account is None or not mounted):
             return None
         return await context.until_stopped(run, look_up, "its account was being looked up")
+
+    def _offer(self, order: Order) -> AccountOffer | None:
+        """Insist on the created account that owns an inherited directory, even if its user has got another since."""
+        offer = order.assignment.account_offer
+        holder = holder_for(order)
+        if offer is None or holder is None:
+            return offer
+        earlier = self._context.host.sandboxes.read_attempt(holder) or {}
+        with suppress(ValueError):
+            account = parse_account(earlier.get("account"))
+            is_same_user = earlier.get("user") == order.spec.requirements.user
+            if account is not None and is_same_user and account.name == account_name(account.uid):
+                return replace(offer, uid=account.uid, rank="first")
+        return offer

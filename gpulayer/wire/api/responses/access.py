@@ -108,6 +108,8 @@ class PolicyJson(TypedDict):
     idle_timeout_seconds: Annotated[float, doc("The default idle timeout of jobs. 0 means never.")]
     gateway_only: NotRequired[Annotated[bool, doc("Models and private services are closed to direct connections.")]]
     close_exposed: NotRequired[Annotated[bool, doc("So is every exposed service without `public` or `expose_port`.")]]
+    create_accounts: NotRequired[Annotated[bool, doc("Nodes create a Unix account for each user who has none.")]]
+    account_uids: NotRequired[Annotated[str, doc("The uids of those accounts, such as 70000-99999.")]]
     unbound_keys: NotRequired[Annotated[Count, doc("The keys that have `opens_any_owner`.")]]
     needs_closing: NotRequired[Annotated[bool, doc("Other machines can reach what `gateway_only` would close.")]]
     open_replicas: NotRequired[
