@@ -5,15 +5,15 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Annotated
 
-from gpulayer.cli.commands.job_control import wait_limit
+from gpulayer.cli.commands.job_control import follow_change, wait_limit
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.errors import Interrupted
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import Detach, Json, Wait
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, note_hint, print_json, print_line, reason_sentence
-from gpulayer.client.sync import Job
-from gpulayer.model.errors import JobEnded, WaitTimeout
+from gpulayer.client.sync import Client, Job
+from gpulayer.model.errors import InvalidRequest, JobEnded, NotFound, WaitTimeout
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson, ReasonJson
@@ -25,7 +25,7 @@ _LOADING_REASONS = ("queued", "starting", "not_listening", "check_pending", "upd
 @Help(
     examples={
         "Start JupyterLab with a GPU.": "gpulayer notebook --gpus 1",
-        "Return to it later.": "gpulayer notebook",
+        "Free its GPUs until you run gpulayer notebook again.": "gpulayer notebook --stop",
         "Change its GPUs, and keep its files.": "gpulayer notebook --gpus 2 --gpu-model A100",
     }
 )
@@ -33,6 +33,7 @@ def notebook(
     *,
     gpus: Annotated[float | None, Parameter(metavar="N")] = None,
     gpu_model: Annotated[str | None, Parameter(metavar="PATTERN")] = None,
+    stop: bool = False,
     wait: Wait = None,
     detach: Detach = False,
     json: Json = False,
@@ -49,10 +50,17 @@ def notebook(
         GPUs, such as 2, or 0.5 for a share of one. Default: as before, and at first 0.
     gpu_model
         GPU model, such as A100, or '' for any. Default: as before.
+    stop
+        Free its GPUs and end its kernels. Its files stay.
     """
     wait_seconds = wait_limit(wait, detach)
+    if stop and (gpus is not None or gpu_model is not None):
+        raise InvalidRequest("--stop takes no GPUs", hint="name them when you start the notebook again")
     client = connection.client()
     before = client.notebook()
+    if stop:
+        _stop(client, before["id"], wait_seconds, detach=detach, json=json)
+        return
     started = client.start_notebook(gpus=gpus, gpu_model=gpu_model)
     for text in started["notes"]:
         note(f"note: {text}")
@@ -63,7 +71,7 @@ def notebook(
     # An earlier wish for other GPUs may wait for days, and must not keep her from the notebook that still runs.
     is_usable = gpus is None and gpu_model is None and job.status()["ready"] > 0
     if not detach and not is_usable:
-        hint = f"it still starts; to call that off and keep its files: gpulayer job scale {job.name} 0"
+        hint = "it still starts; to call that off and keep its files: gpulayer notebook --stop"
         try:
             _until_ready(job, started["revision"] or 1, wait_seconds)
         except WaitTimeout:
@@ -79,7 +87,16 @@ def notebook(
         print_json({**opened, "notes": started["notes"] + opened["notes"]})
         return
     print_line(opened["link"])
-    note(f"open this link, and do not share it; to stop and keep the files: gpulayer job scale {job.name} 0")
+    note("open this link, and do not share it; to stop and keep the files: gpulayer notebook --stop")
+
+
+def _stop(client: Client, id: str | None, wait_seconds: float | None, *, detach: bool, json: bool) -> None:
+    if id is None:
+        raise NotFound("you have no notebook", hint="start one with gpulayer notebook")
+    job = client.job(id)
+    before = job.status()
+    summary = f"stopping {job.name}; its files stay, and gpulayer notebook starts it again"
+    follow_change(job, before, job.scale(0), summary, wait_seconds, detach=detach, json=json)
 
 
 def _until_ready(job: Job, revision: int, wait_seconds: float | None) -> None:

@@ -87,6 +87,17 @@ def _own_jobs_in_the_way(status: JobStatusJson, outlook: OutlookJson) -> list[st
     return sorted(names - {status["name"]})
 
 
+def _hint_about_own_jobs(names: list[str], owner: str) -> str:
+    """A cancel would end a notebook, and its owner's next one would start empty."""
+    from gpulayer.core.serving.notebooks import notebook_name
+
+    others = [name for name in names if name != notebook_name(owner)]
+    ways = [f"if you no longer need that: gpulayer job cancel {' '.join(others)}"] if others else []
+    if others != names:
+        ways.append("to free your notebook's GPUs and keep its files: gpulayer notebook --stop")
+    return "; ".join(["it waits for your own work", *ways])
+
+
 class OutlookNews:
     """Tells someone who follows a job its outlook: once, and again when the expected start changes."""
 
@@ -108,8 +119,7 @@ class OutlookNews:
             return []  # it waits for its download, and for no other job
         self._told = outlook
         if own := _own_jobs_in_the_way(status, outlook):
-            hint = f"it waits for your own work; if you no longer need that: gpulayer job cancel {' '.join(own)}"
-            outlook = {**outlook, "hint": hint}
+            outlook = {**outlook, "hint": _hint_about_own_jobs(own, status["owner"] or "")}
         lines = outlook_lines(outlook)
         if outlook["start"] == "never":
             lines.insert(0, f"warning: {status['name']} cannot start beside the running jobs, but stays in the queue")

@@ -200,7 +200,8 @@ def _job_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
     if ready == len(replicas):
         return "running"
     is_failing = any(view.check is not None and view.check.stage == "unhealthy" for view in replicas)
-    return "degraded" if ready or is_failing else "starting"
+    has_silent_host = any(view.warning is not None and view.warning.code == "awaits_host" for view in replicas)
+    return "degraded" if ready or is_failing or has_silent_host else "starting"
 
 
 def _batch_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:

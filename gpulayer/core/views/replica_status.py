@@ -320,7 +320,7 @@ def with_node_warning(
 ) -> ReplicaView:
     """Add a warning if the replica's node is unreachable.
 
-    The last reported state is still shown, because a replica survives the loss of its daemon and usually of the
+    The last reported state is usually still shown, because a replica survives the loss of its daemon and often of the
     network.
     """
     node = seen.get(replica.assignment.node) if replica.assignment is not None else None
@@ -343,7 +343,11 @@ def with_node_warning(
     if node.is_shut_down:
         warning = Reason(code=code, text=f"{view.node} was {node.reason}", hint=f"switch on {view.node}")
     if node.state == "silent" and replica.assignment is not None:
-        warning = stateful.reason_of_absent_host(job, replica.assignment, view.node, "does not respond") or warning
+        absence = stateful.reason_of_absent_host(job, replica.assignment, view.node, "does not respond")
+        warning = absence or warning
+        # Nothing replaces this replica, so its last report would hide the outage for as long as that lasts.
+        if absence is not None and view.state == "ready":
+            view = replace(view, state="unready", reason=with_hint(absence, job.name), ready_since_utc=None)
     if view.state == "assigned" and view.reason is not None and view.reason.code == "starting":
         # The node never reported this replica, so "starting" would be a guess.
         view = replace(view, reason=with_hint(warning, job.name))

@@ -63,6 +63,22 @@ def test_an_idle_notebook_is_parked_and_comes_back_with_its_files_on_other_gpus(
         client_of(node, "read", "alice").notebook_link()
 
 
+def test_the_hint_of_a_job_behind_her_notebook_stops_it_and_keeps_its_files(node):
+    assert node.cli("notebook", "--stop").returncode == 4
+    name = node.cli_json("notebook", "--gpus", "2")["name"]
+    node.cli("job", "exec", name, "--", "sh", "-c", "echo work > notes")
+    waited = node.cli("submit", "--name", "train", "--gpus", "1", "--wait", "2s", "--", "true")
+    assert "gpulayer notebook --stop" in waited.stderr
+    assert f"job cancel {name}" not in waited.stderr
+
+    assert node.cli("notebook", "--stop", "--gpus", "1").returncode == 2
+    assert node.cli_json("notebook", "--stop")["state"] == "parked"
+    assert node.wait_ended("train")["state"] == "succeeded"
+    assert node.cli("notebook", "--stop").returncode == 0
+    assert node.cli_json("notebook")["gpus"] == 2
+    assert node.cli("job", "exec", name, "--", "cat", "notes").stdout == "work\n"
+
+
 @pytest.mark.full
 def test_a_notebook_says_why_it_waits_and_takes_a_smaller_wish(node):
     node.wait_replica(node.batch(["sleep", "300"], name="train", gpus=1), lambda replica: replica["pid"])

@@ -1,6 +1,7 @@
 """Real daemons keep a service's files through maintenance, updates and moves."""
 
 import shutil
+import signal
 
 import pytest
 
@@ -139,6 +140,19 @@ def test_a_stateful_replica_waits_for_a_host_that_is_down(cluster, way):
         n2.start()
         wait_for(lambda: n1.cli("job", "files", "nb", "--restore", "1").returncode == 0)
         assert (n1.replica("nb")["node"], run(n1, "cat notebook")) == ("n1", "mine\n")
+
+
+def test_a_stateful_replica_on_a_silent_host_is_not_counted_as_ready(cluster):
+    n1, n2 = cluster(2).all
+    submit(n1, "--stateful", "--node", "n2")
+    n2.process.send_signal(signal.SIGSTOP)  # like a host without power, it neither answers nor refuses
+    try:
+        status = n1.wait_job("nb", lambda each: each["ready"] == 0)
+        assert (status["state"], status["reason"]["code"]) == ("degraded", "awaits_host")
+        wait_for(lambda: b'gpulayer_service_replicas_ready{job_name="nb"} 0' in n1.request("GET", "/metrics")[1])
+    finally:
+        n2.process.send_signal(signal.SIGCONT)
+    ready_in(n1, 1)
 
 
 @pytest.mark.full
