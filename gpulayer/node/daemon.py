@@ -61,6 +61,7 @@ from gpulayer.node.leader.disk_watch import announce_low_disks, remind_nodes
 from gpulayer.node.leader.leadership import Leadership
 from gpulayer.node.leader.notice_details import NoticeDetails
 from gpulayer.node.leader.planning import Planning
+from gpulayer.node.leader.restore_watch import watch_restore
 from gpulayer.node.leader.standstill_watch import announce_standstills
 from gpulayer.node.membership.advertise import wait_for_new_address
 from gpulayer.node.membership.certificates import Certificates
@@ -456,6 +457,7 @@ class Daemon:
         nursery.start_soon(announce_standstills, self.facade)
         nursery.start_soon(announce_low_disks, self.facade)
         nursery.start_soon(remind_nodes, self.facade)
+        nursery.start_soon(watch_restore, self.facade)
         if self._config.backup is not None:
             nursery.start_soon(keep_backing_up, self.facade, self._config.backup, self._lifecycle.set_backup_problem)
 

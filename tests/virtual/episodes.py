@@ -5,13 +5,14 @@ from typing import NamedTuple
 from tests.virtual.chores import CHORES
 from tests.virtual.faults import FAULTS
 from tests.virtual.outages import Outage
+from tests.virtual.restores import Restore
 
 ROLES = ["notebook", "notebook", "notebook", "stateful", "stateful", "leader", "follower"]
 
 
 class Plan(NamedTuple):
     fault: str
-    """A key of FAULTS or of CHORES."""
+    """A key of FAULTS or of CHORES, or `restore`, which is never drawn."""
     seconds: int = 0
     victim: str = "notebook"
     """The host of the `notebook`, the `stateful` one, the `leader` or a `follower`."""
@@ -43,4 +44,6 @@ def draw(rng):
 
 
 def episode_of(lab, plan):
+    if plan.fault == "restore":
+        return Restore(lab, plan)
     return Outage(lab, plan) if plan.fault in FAULTS else CHORES[plan.fault](lab, plan)

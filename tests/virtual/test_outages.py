@@ -56,3 +56,9 @@ def test_a_retry_behind_a_partition_finishes_the_shared_directory(tmp_path):
 @pytest.mark.parametrize("seed", range(3, 13))
 def test_random_events_cost_no_work(tmp_path, seed):
     run(tmp_path, f"--seed={seed}")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("victim", ["stateful", "follower"])
+def test_a_restore_from_before_a_move_costs_no_file(tmp_path, victim):
+    run(tmp_path, "--hosts=2", f"--plan={json.dumps({'fault': 'restore', 'victim': victim})}")

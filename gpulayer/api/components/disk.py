@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Protocol
 
+from gpulayer.core.cluster.commands import NoteDirectories
 from gpulayer.core.disk.needs import Need
 from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles
 from gpulayer.core.disk.report import Report
@@ -36,6 +37,10 @@ class Disk(Protocol):
 
     def check_left_files(self, jobs: Collection[JobId]) -> None:
         """Begin to compare the directories that these services have left here with their records."""
+        ...
+
+    async def service_directories(self, jobs: Collection[JobId], used_since_utc: float | None) -> NoteDirectories:
+        """Report the directories of these services here, and those that any other has used since that time."""
         ...
 
     def survey_soon(self) -> None: ...

@@ -27,6 +27,7 @@ from gpulayer.core.placement.what_if import WhatIf
 from gpulayer.core.views.job_status import job_view, with_hints_for_user
 from gpulayer.core.views.outlook import as_never_starting
 from gpulayer.core.views.problems import job_problems, node_problems, outage_problems, port_problems
+from gpulayer.core.views.restore_problems import restore_problems
 from gpulayer.core.views.status_types import JobView
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.replica import Reason, ReplicaStatus
@@ -101,6 +102,7 @@ class ClusterView:
         found = outage_problems(self.node.node_name, self.node.lifecycle.outages) + node_problems(self.table)
         if self.node.cluster.leads:
             found += job_problems(self.state, self.table, self.statuses, self.view)
+            found += restore_problems(self.state)
             found += port_problems(self.state, self.table)
         return sorted(found, key=lambda problem: problem.severity != "error")
 

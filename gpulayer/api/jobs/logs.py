@@ -205,6 +205,9 @@ def _numbers(replica: Replica, asked: _Selection) -> set[int]:
     """Return the requested attempts, whether or not their logs are still kept."""
     newest = replica.attempts
     every = {*range(max(1, newest - ATTEMPTS_KEPT), newest + 1), *_on(replica)} - {0}
+    if replica.restored is not None:  # the restore has skipped the numbers after these
+        last = replica.restored.known_attempts
+        every |= {*range(max(1, last - ATTEMPTS_KEPT), last + 1), *(each.attempt for each in replica.left)}
     known = {attempt: at for (index, attempt), at in asked.after.items() if index == replica.index}
     if known and max(known) <= newest:
         begun = {attempt for attempt, at in known.items() if attempt and at != PASSED}
@@ -423,7 +426,11 @@ async def _go_to_newer_attempts(
         ):
             continue
         # An added replica inherits the attempt count of earlier replicas with its index.
-        newer[index] = _on(replica) if before is None else range(before + 1, replica.attempts + 1)
+        if before is None:
+            newer[index] = _on(replica)
+        else:
+            is_after_gap = before <= job.skipped_attempts < replica.attempts
+            newer[index] = range((job.skipped_attempts if is_after_gap else before) + 1, replica.attempts + 1)
         reached[index] = replica.attempts
     found = await _find(node, owners, job, asked, newer) if newer else []
     for wanted in found:

@@ -14,6 +14,7 @@ from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.services.moves import chosen_replica, require_reachable
 from gpulayer.api.transfers.retention_requests import remind_of_left_files
 from gpulayer.core.cluster.commands import ReleaseLeftFiles, RestartWithFiles
+from gpulayer.core.cluster.services import restores
 from gpulayer.core.cluster.services.left_files import copy_command, lost_directories
 from gpulayer.core.views.directories import DirectoryView, directories_of
 from gpulayer.core.views.needed_files import needed_files
@@ -80,7 +81,10 @@ async def restore_directory(request: Request, body: EarlierDirectoryBody) -> Res
     source = _to_restore(job, replica, body.attempt)
     require_reachable(node, job, replica, source)
     current = replica.directory
-    await node.cluster.propose(RestartWithFiles(job=job.id, replica=replica.index, current=current, source=source))
+    # The replica has last run where its newer directory is, so it goes on there, with its environments.
+    host = source.node if restores.is_offered(replica, source.attempt) else None
+    command = RestartWithFiles(job=job.id, replica=replica.index, current=current, source=source, node=host)
+    await node.cluster.propose(command)
     is_exchanged = current is not None and current != source
     return {
         "id": job.id,
@@ -93,7 +97,8 @@ async def restore_directory(request: Request, body: EarlierDirectoryBody) -> Res
 def _to_restore(job: Job, replica: Replica, attempt: int) -> Directory:
     name = f"{job.name}.{replica.index}"
     if replica.directory is not None and replica.directory.attempt == attempt:
-        if replica.next_start is None:
+        is_choice = replica.restored is not None and replica.restored.is_undecided
+        if replica.next_start is None and not is_choice:
             raise Refused(f"{name} already has the directory of attempt {attempt}")
         return replica.directory  # this calls off a restore whose files cannot be fetched
     if attempt in lost_directories(job, replica):

@@ -13,9 +13,11 @@ from gpulayer.api.http.operations import BINARY, operation
 from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
 from gpulayer.api.transfers import pruned_files
 from gpulayer.api.transfers.retention_requests import (
+    FOUND_PATH,
     KEEP_PATH,
     LEFT_PATH,
     PATH,
+    DirectoriesQuery,
     KeepQuery,
     Query,
     answer,
@@ -79,6 +81,13 @@ async def peer_check_left_files(request: Request) -> Response:
     """Begin to search or delete the directories that some services have left on this node."""
     node_of(request).disk.check_left_files(_decoded(request, list[JobId]))
     return _encoded(True)
+
+
+@operation("POST", FOUND_PATH, role="peer", served_by="any_node", raw_body=BINARY)
+async def peer_service_directories(request: Request) -> Response:
+    """List the directories in which services have worked on this node, for a cluster that has been restored."""
+    query = _decoded(request, DirectoriesQuery)
+    return _encoded(await node_of(request).disk.service_directories(query.jobs, query.used_since_utc))
 
 
 @operation("GET", pruned_files.JOBS_PATH, role="peer", served_by="any_node")

@@ -22,6 +22,7 @@ from gpulayer.core.cluster.commands import (
     ReleaseLeftFiles,
     RemoveResults,
 )
+from gpulayer.core.disk.needs import Need
 from gpulayer.core.disk.results import Standing, Standings
 from gpulayer.core.leader.jobs.forgetting import asks_if_empty
 from gpulayer.core.views.needed_files import needed_files
@@ -35,6 +36,7 @@ from gpulayer.wire.peer.messages import RequestHead
 PATH = "/v1/local/retention"
 KEEP_PATH = "/v1/local/retention/keep"
 LEFT_PATH = "/v1/local/retention/left"
+FOUND_PATH = "/v1/local/retention/directories"
 # Keeps a request far below the size limit of a body.
 JOBS_MAX = 10_000
 
@@ -68,6 +70,14 @@ class KeepQuery(Struct, frozen=True):
 
     job: JobId
     standing: Standing
+
+
+class DirectoriesQuery(Struct, frozen=True, kw_only=True):
+    """The request of a restored cluster's leader to a member (node/leader/restore_watch.py)."""
+
+    jobs: frozenset[JobId]
+    used_since_utc: float | None = None
+    """If set, the node also reports the directories that any other service has used since then."""
 
 
 async def standings_of(node: NodeFacade, jobs: Collection[JobId]) -> Standings:
@@ -108,6 +118,9 @@ async def answer(node: NodeFacade, query: Query) -> Answer:
     for job in listed:
         standing = standing_of(state, job, needed.get(job.id, ()), query.node)
         standings[job.id] = replace(standing, asks_if_empty=asks_if_empty(state, job))
+    for id in query.jobs[:JOBS_MAX]:
+        if id not in state.jobs and state.restore is not None and state.restore.protects(query.node, id):
+            standings[id] = Standing(needs=(Need("restore"),))
     return Answer(standings=Standings(standings))
 
 

@@ -226,9 +226,23 @@ def cluster_restore(
     if batches := [job.name for job in found.state.jobs.values() if job.is_live and job.spec.kind == "batch"]:
         named = ", ".join(sorted(batches)[:5]) + (" and others" if len(batches) > 5 else "")
         note(f"warning: batch jobs that had not ended at the backup may repeat work that they did since: {named}")
+    if any(job.spec.stateful for job in found.state.live_jobs()):
+        _note_stateful_services(found.state.feature_level)
     note("warning: access is as it was at the backup; repeat every later revocation, suspension and removal")
     if len(found.state.nodes) > 1:
         note(
             "nodes that rejoin will stop the jobs that were submitted after the backup; if one of them still "
             "has the log, gpulayer cluster recover there keeps those jobs"
+        )
+
+
+def _note_stateful_services(feature_level: int) -> None:
+    from gpulayer.core.cluster.services.restores import LEVEL
+
+    if feature_level >= LEVEL:
+        note("stateful services first wait for the backup's nodes, which may have newer files; see gpulayer status")
+    else:
+        note(
+            "warning: this backup is from before release 0.8.0, so a stateful service that has moved since starts "
+            "with the files that it had left; check each with gpulayer job files NAME"
         )

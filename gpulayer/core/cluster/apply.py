@@ -69,6 +69,7 @@ from gpulayer.core.cluster.services import (
     directory_trials,
     groups,
     left_files,
+    restores,
     returned_copies,
     scaling,
     updates,
@@ -111,6 +112,7 @@ def apply(state: ClusterState, entry: cmd.LogEntry) -> Applied:
     after = got_revisions.recorded(stamped, after)
     after = interruptions.recorded(after, events)
     after = left_files.recorded(stamped, after)  # after every rule that changes a replica's directory
+    after = restores.followed(stamped, after)
     after = notifications.with_notices(stamped, after, events)
     events = tuple(changes.annotated(stamped, after, entry, event) for event in events)
     return replace(applied, state=after, events=events)
@@ -236,6 +238,8 @@ HANDLERS = dict(
         _handles(cmd.NoteEmptyJobs, retention.note_empty_jobs),
         _handles(cmd.NoteLeftFiles, left_files.note_left_files),
         _handles(cmd.ReleaseLeftFiles, left_files.release_left_files),
+        _handles(cmd.NoteDirectories, restores.note_directories),
+        _handles(cmd.EndRestoreWait, restores.end_restore_wait),
         _handles(cmd.CheckpointCopied, checkpoints.copied),
         _handles(cmd.MarkLost, lost_nodes.mark_lost),
         _handles(cmd.Reconcile, lost_nodes.reconcile),

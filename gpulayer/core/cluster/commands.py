@@ -24,6 +24,7 @@ from gpulayer.model.jobs.left_files import LeftFiles
 from gpulayer.model.jobs.replica import DeviceShare, Outcome, OwnFiles, Reason, Saved, SetAside
 from gpulayer.model.jobs.reported import ResultFile
 from gpulayer.model.jobs.resource_use import ResourceUse
+from gpulayer.model.jobs.restores import FoundDirectory
 from gpulayer.model.jobs.retention import Removal
 from gpulayer.model.jobs.schedule import Schedule, Span
 from gpulayer.model.jobs.secret import Sealed
@@ -864,6 +865,19 @@ class ReleaseLeftFiles(Struct, frozen=True, kw_only=True):
     """For `over_limit`: the sizes and the limit."""
 
 
+class NoteDirectories(Struct, frozen=True, kw_only=True):
+    """A member of a restored cluster reports the directories in which services have worked."""
+
+    node: NodeId
+    path: str
+    """The node's directory of sandboxes."""
+    found: tuple[FoundDirectory, ...]
+
+
+class EndRestoreWait(Struct, frozen=True, kw_only=True):
+    """Let stateful replicas start, although some members of the restored backup have not reported."""
+
+
 class NoteEmptyJobs(Struct, frozen=True, kw_only=True):
     """Record that the only attempt of each of these ended jobs has left no files."""
 
@@ -1280,6 +1294,8 @@ Command: TypeAlias = (
     | NoteEmptyJobs
     | NoteLeftFiles
     | ReleaseLeftFiles
+    | NoteDirectories
+    | EndRestoreWait
     | CreateToken
     | RevokeToken
     | SetSignIn

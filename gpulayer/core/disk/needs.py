@@ -20,6 +20,7 @@ _REASONS = {
     "lost": "the directory of a live service",
     "left": "left behind by a live service",
     "unreported": "left behind by a live service",
+    "restore": "newer than the restored backup",
     "transfer": "being copied",
 }
 

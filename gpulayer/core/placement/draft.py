@@ -581,7 +581,7 @@ class Draft:
             job=job.id,
             revision=job.revision,
             replica=replica,
-            attempt=job.replica(replica).attempts + 1,
+            attempt=job.next_attempt(job.replica(replica)),
             node=node,
             devices=found.devices,
             score=score,

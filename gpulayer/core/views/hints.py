@@ -127,6 +127,7 @@ HINTS: dict[str, str] = {
     "`gpulayer job cancel JOB` and then `RERUN`",
     "checkpoint_lost": "`RERUN` starts without a checkpoint; --checkpoint-every keeps a copy on another node",
     "awaits_host": "bring the host back; `gpulayer job move TASK --empty` starts it elsewhere without its files",
+    "awaits_restore": "see `gpulayer status` and `gpulayer job files JOB`",
     "files_unavailable": "see `gpulayer job files JOB`",
     "new_directory": "see `gpulayer job files JOB`",
     "files_kept": "to use the bundle's version of a file, copy it with `gpulayer job cp`",

@@ -117,6 +117,7 @@ REASON_CODES: tuple[str, ...] = (
     "syncing",
     "saving",
     "awaits_host",
+    "awaits_restore",
     "files_unavailable",
     "files_kept",
     "new_directory",
@@ -348,6 +349,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     may_use_loopback: bool = False
     """It may listen on loopback or on its node's address (model/access/closed_services.py)."""
     account_offer: AccountOffer | None = None
+    restore_wait: Reason | None = None
+    """While it is set, no run starts. A run that has started goes on (core/cluster/services/restores.py)."""
 
     @property
     def awaits_copy(self) -> bool:

@@ -32,6 +32,7 @@ from gpulayer.model.jobs.pending_weights import MissingUpdate, PendingWeights
 from gpulayer.model.jobs.replica import Assignment, DeviceShare, Outcome, Reason, Saved, SetAside
 from gpulayer.model.jobs.reported import StoredResults
 from gpulayer.model.jobs.resource_use import ResourceUse
+from gpulayer.model.jobs.restores import Restore, RestoredReplica
 from gpulayer.model.jobs.retention import Retention
 from gpulayer.model.jobs.schedule import Schedule
 from gpulayer.model.jobs.secret import Secret
@@ -123,6 +124,7 @@ class Replica(Struct, frozen=True, kw_only=True):
     unstarted_attempts: tuple[int, ...] = ()
     """The latest attempts that are known to have executed nothing (core/cluster/jobs/shared_directory.py)."""
     directory_trial: DirectoryTrial | None = None
+    restored: RestoredReplica | None = None
 
     @property
     def awaited_instance(self) -> Assignment | None:
@@ -442,6 +444,8 @@ class Job(Struct, frozen=True, kw_only=True):
     spent_budget: LowBudget | None = None
     """While it is set, only replicas that have run before are placed (core/cluster/scheduling/gpu_budgets.py)."""
     reported: StoredResults | None = None
+    skipped_attempts: int = 0
+    """Its replicas may have used the attempt numbers up to this one between a backup and its restore."""
     gets_created_account: bool = False
     """It was first placed while the cluster created accounts, so it never runs under `fallback_account`."""
 
@@ -479,6 +483,10 @@ class Job(Struct, frozen=True, kw_only=True):
         found = self.find_replica(index)
         assert found is not None, f"{self.id} has no replica {index}"
         return found
+
+    def next_attempt(self, replica: Replica) -> int:
+        """Return the number of the replica's next attempt. It names a directory, so it is never used twice."""
+        return max(replica.attempts, self.skipped_attempts) + 1
 
     @property
     def attempts(self) -> int:
@@ -875,6 +883,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """By owner: what counts against a monthly budget, whether or not they have one."""
     low_budgets: Mapping[str, LowBudget] = {}
     """By owner."""
+    restore: Restore | None = None
     uids: Uids = msgspec.field(default_factory=Uids)
 
     def __post_init__(self) -> None:

@@ -496,6 +496,14 @@ _ROWS: tuple[Feature, ...] = (
         name="the warning about a changed environment",
         formats=("WarnJob.code=environment_changed", "JobWarning.code=environment_changed"),
     ),
+    Feature(
+        level=7,
+        name="the search for newer directories after a restore",
+        formats=(
+            *("NoteDirectories", "EndRestoreWait", "ClusterState.restore", "Job.skipped_attempts"),
+            *("Replica.restored", "Assignment.restore_wait"),
+        ),
+    ),
     # Add new features above this line.
 )
 

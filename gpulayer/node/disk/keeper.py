@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.transfers.retention_requests import standings_of
-from gpulayer.core.cluster.commands import ReleaseLeftFiles
+from gpulayer.core.cluster.commands import NoteDirectories, ReleaseLeftFiles
 from gpulayer.core.disk import budget
 from gpulayer.core.disk.arrivals import ArrivalCosts, Claim
 from gpulayer.core.disk.budget import Shortage, Victim
@@ -41,6 +41,7 @@ from gpulayer.node.disk.stores import FileSystem, Stores
 from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.runtime.checkpoints.restore import arrival_key
 from gpulayer.runtime.drive import now
+from gpulayer.runtime.process.sandbox.found_directories import found_directories
 from gpulayer.runtime.storage.room import Demand, fits, space_of
 from gpulayer.runtime.ticks import next_tick
 
@@ -295,6 +296,15 @@ class DiskKeeper:
         found = await self._over_limit(ended, Standings({**known.jobs, job: standing}), KEEP_SECONDS_MAX)
         self.survey_soon()
         return found.get(job, "")
+
+    async def service_directories(self, jobs: Collection[JobId], used_since_utc: float | None) -> NoteDirectories:
+        id = self._node().node_id
+        sandboxes = self._stores.sandboxes
+        # Not in the thread of the surveys: stateful services wait for this report.
+        found = await trio.to_thread.run_sync(
+            found_directories, sandboxes, id, jobs, used_since_utc, abandon_on_cancel=True
+        )
+        return NoteDirectories(node=id, path=str(sandboxes.root), found=tuple(found))
 
     async def needed_sandboxes(self) -> list[tuple[EndedSandbox, Need]]:
         node = self._node()

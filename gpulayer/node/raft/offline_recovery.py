@@ -11,6 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.nodes.recovery import recovered_state
+from gpulayer.core.cluster.services import restores
 from gpulayer.files.atomic import sync_directory
 from gpulayer.model.errors import GpulayerError, Refused, StorageFailed
 from gpulayer.model.ids import NodeId
@@ -124,6 +125,7 @@ async def _restore(path: Path, backup: Backup, name: str, archive: str) -> NodeI
             restore_data(archive, path)  # before the log, so that an interrupted restore can be run again
         pin_level(path, backup.state.feature_level)
         state = recovered_state(backup.state, data.node_id, backup.state.generation + GENERATIONS)
+        state = restores.restored(state, time.time())
         # Usage is counted from the time of the restore. The backup's jobs may have ended long ago.
         state = replace(state, time_utc=max(state.time_utc, time.time()))
         # A daemon would start a new cluster from an empty log.db, so the log gets that name when it is complete.

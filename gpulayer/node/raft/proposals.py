@@ -39,6 +39,8 @@ ENDING = (
     cmd.RemoveResults,
     cmd.NoteLeftFiles,
     cmd.ReleaseLeftFiles,
+    cmd.NoteDirectories,
+    cmd.EndRestoreWait,
     cmd.RevokeToken,
     cmd.AnnounceDisk,
     cmd.NoticesDelivered,

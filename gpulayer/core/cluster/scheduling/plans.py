@@ -236,7 +236,7 @@ def _still_holds(
         return False
     if placement.replica not in waiting:
         return False
-    if placement.attempt != (replicas.get(placement.replica) or job.replica(placement.replica)).attempts + 1:
+    if placement.attempt != job.next_attempt(replicas.get(placement.replica) or job.replica(placement.replica)):
         return False
     if not job.spec.shares_nodes and held.replicas[node.id, job.id]:
         return False

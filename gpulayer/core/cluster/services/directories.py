@@ -21,6 +21,7 @@ from gpulayer.core.cluster.instances import node_name, stopped_there, with_job, 
 from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.core.cluster.nodes.eviction import judged
 from gpulayer.core.cluster.scheduling.claims import inheriting, with_claims
+from gpulayer.core.cluster.services import restores
 from gpulayer.core.cluster.services.scaling import changeable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.directories import Directory, DirectoryTrial, NextStart
@@ -134,6 +135,13 @@ def restart_with_files(state: ClusterState, command: RestartWithFiles) -> Applie
         if node not in state.nodes:
             return rejected(state, "not_found", f"node {node} not found", "see gpulayer node list")
 
+    keeps_directory = source is not None and source == replica.directory
+    is_plain_move = keeps_directory and command.node is not None
+    if not is_plain_move and replica.restored is not None and replica.restored.is_undecided:
+        replica = restores.decided(replica)
+        if keeps_directory and replica.next_start is None:
+            return finish(state, with_replica(job, replica), ())
+
     own = replica.assignment
     if own is not None and own.gate == "open" and source == replica.directory and command.node is not None:
         return _move_when_it_fits(state, job, replica, NextStart(node=command.node, source=source))
@@ -145,7 +153,7 @@ def restart_with_files(state: ClusterState, command: RestartWithFiles) -> Applie
     else:
         text = f"{name} starts again{where}, with the files of attempt {source.attempt}"
         if state.feature_level >= level_of("Replica.directory_trial"):
-            chosen = DirectoryTrial(stage="chosen", attempt=replica.attempts + 1, earlier=source)
+            chosen = DirectoryTrial(stage="chosen", attempt=job.next_attempt(replica), earlier=source)
             replica = replace(replica, directory_trial=chosen)
     for instance in replica.instances:
         replica = stopped_there(replica, instance, Reason(code="moved", text=text))

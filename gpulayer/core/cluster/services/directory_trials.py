@@ -54,7 +54,7 @@ def next_trial(state: ClusterState, job: Job, instance: Assignment, *, is_reques
         return None
 
     trial = replica.directory_trial
-    attempt = replica.attempts + 1
+    attempt = job.next_attempt(replica)
     if trial is not None and trial.attempt == instance.attempt:
         if trial.stage == "new":
             left = replica.left_files(trial.earlier.attempt)

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import NoteLeftFiles, ReleaseLeftFiles
 from gpulayer.core.cluster.instances import node_name, with_job, with_replica
+from gpulayer.core.cluster.services import restores
 from gpulayer.core.cluster.services.directories import directory_of
 from gpulayer.model import ranges
 from gpulayer.model.jobs.directories import Directory
@@ -137,12 +138,15 @@ def release_left_files(state: ClusterState, command: ReleaseLeftFiles) -> Applie
     if command.cause == "over_limit":
         if files.state != "kept":
             return rejected(state, "refused", f"the directory of attempt {files.attempt} is not kept")
+        if restores.is_offered(replica, files.attempt):
+            return rejected(state, "refused", f"the directory of attempt {files.attempt} awaits its owner's choice")
         changed = replace(files, state="released")
         events = (_release_event(state, job, replica, files, command.figures),)
     elif command.cause == "discarded":
         changed = replace(files, state="discarded")
         text = f"{_named(state, job, replica, files)} are discarded"
         events = (_event(state, job, replica, files, "job.files_discarded", text),)
+    replica = restores.without_newer(replica, files.attempt)
     left = (changed if each is files else each for each in replica.left)
     replica = replace(replica, left=tuple(each for each in left if each is not None))
     return Applied(state=with_job(state, with_replica(job, replica)), result=Accepted(), events=events)

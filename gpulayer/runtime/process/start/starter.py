@@ -33,6 +33,7 @@ from gpulayer.runtime.process.start.launch import Launcher
 from gpulayer.runtime.process.start.lease import RunLease
 from gpulayer.runtime.process.start.models import await_key
 from gpulayer.runtime.process.start.origin import RunOrigin
+from gpulayer.runtime.process.start.restore_wait import await_restore
 from gpulayer.runtime.process.start.shim import RunShim
 from gpulayer.runtime.process.start.weights import check_weights
 
@@ -80,7 +81,8 @@ class RunStarter:
         spec = order.spec
         previous = self._tracker.run
         return (
-            await self._account.require(run, order)
+            await await_restore(context, order, run)
+            or await self._account.require(run, order)
             or _as_refusal(run, context.host.limit_groups.obstacle(spec.requirements, context.node.name))
             or _as_refusal(run, await check_weights(context.sources.weights, context.node.name, order))
             or context.sources.secret_keys.open(spec.secrets, order.secrets).failure

@@ -1,0 +1,115 @@
+"""When a restored stateful replica may start, and which attempt numbers it uses."""
+
+import pytest
+from msgspec.structs import replace
+
+from gpulayer.core.cluster import commands as cmd
+from gpulayer.core.cluster.applied import Rejected
+from gpulayer.core.cluster.services import restores
+from gpulayer.core.views.restore_problems import restore_problems
+from gpulayer.model.jobs.directories import Directory
+from gpulayer.model.jobs.left_files import LeftFiles
+from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.jobs.restores import FoundDirectory
+from tests.core.cluster.states import Cluster, admit, gpu, service, submit
+
+WEB = "j-web"
+
+
+def backed_up(*, stateful=True, level=restores.LEVEL, is_prepared=True):
+    cluster = Cluster(admit("a", gpu("a0")), admit("b", gpu("b0")))
+    cluster.state = replace(cluster.state, feature_level=level)
+    cluster.do(submit(service(gpus=1, stateful=stateful)))
+    cluster.plan()
+    if is_prepared:
+        cluster.do(cmd.ReplicaPrepared(job=WEB, replica=0, attempt=1))
+    return cluster
+
+
+def restored(seconds_later=0.0, **options):
+    cluster = backed_up(**options)
+    cluster.state = restores.restored(cluster.state, cluster.state.time_utc + seconds_later)
+    return cluster
+
+
+def found(attempt, last_attempt, node="n-b", job=WEB):
+    directory = Directory(node=node, attempt=attempt, revision=1)
+    return FoundDirectory(job=job, job_name="web", replica=0, directory=directory, last_attempt=last_attempt)
+
+
+def report(cluster, node, *directories):
+    cluster.do(cmd.NoteDirectories(node=node, path="/data/sandboxes", found=directories))
+
+
+def waits(cluster):
+    return cluster.job().replica(0).assignment.restore_wait is not None
+
+
+def problems(cluster):
+    return [(each.code, each.severity) for each in restore_problems(cluster.state)]
+
+
+def test_a_replica_waits_until_every_member_has_reported():
+    cluster = restored()
+    report(cluster, "n-a", found(1, 5, "n-a"))  # later attempts have only used the backup's directory
+    assert (waits(cluster), problems(cluster)) == (True, [("awaits_members", "warning")])
+    report(cluster, "n-b")
+    assert (waits(cluster), problems(cluster)) == (False, [])
+
+
+@pytest.mark.parametrize("command", [cmd.EndRestoreWait(), cmd.RemoveNode(node="n-b")])
+def test_the_time_limit_or_a_removal_ends_the_wait(command):
+    cluster = restored()
+    report(cluster, "n-a")
+    cluster.do(command)
+    assert not waits(cluster)
+
+
+@pytest.mark.parametrize("options", [{"stateful": False}, {"level": restores.LEVEL - 1}])
+def test_other_services_and_earlier_backups_do_not_wait(options):
+    assert not waits(restored(**options))
+
+
+def test_a_choice_outlasts_the_time_limit_and_the_owners_limit_but_not_a_discard():
+    cluster = restored()
+    report(cluster, "n-b", found(2, 2))
+    cluster.do(cmd.NoteLeftFiles(job=WEB, replica=0, files=LeftFiles(node="n-b", attempt=2, revision=1)))
+    cluster.do(cmd.EndRestoreWait())
+    release = cmd.ReleaseLeftFiles(job=WEB, replica=0, attempt=2, cause="over_limit")
+    assert isinstance(cluster.do(release).result, Rejected)
+    assert (waits(cluster), problems(cluster)) == (True, [("newer_files", "error")])
+    cluster.do(replace(release, cause="discarded"))
+    assert (waits(cluster), problems(cluster)) == (False, [])
+
+
+def test_a_late_report_is_a_problem_and_holds_nothing_back():
+    cluster = restored()
+    cluster.do(cmd.EndRestoreWait())
+    report(cluster, "n-b", found(2, 2))
+    assert (waits(cluster), problems(cluster)) == (False, [("newer_files", "warning")])
+
+
+def test_a_directory_that_was_still_behind_its_gate_in_the_backup_is_newer():
+    cluster = restored(is_prepared=False)
+    report(cluster, "n-a", found(1, 1, "n-a"))
+    assert ("newer_files", "error") in problems(cluster)
+
+
+def test_a_second_restore_of_one_backup_skips_the_numbers_of_the_first():
+    attempts = []
+    for seconds_later in (60, 120):
+        cluster = restored(seconds_later)
+        cluster.do(cmd.ReplicaRefused(job=WEB, replica=0, attempt=1, reason=Reason(code="cancelled")))
+        cluster.plan()
+        assert waits(cluster)
+        attempts.append(cluster.job().replica(0).assignment.attempt)
+    assert attempts == [162, 222]
+
+
+def test_an_unknown_job_is_protected_until_its_node_reports_that_it_has_no_directory():
+    cluster = restored()
+    assert cluster.state.restore.protects("n-b", "j-batch")
+    report(cluster, "n-b", found(1, 1, job="j-late"))
+    assert [cluster.state.restore.protects("n-b", job) for job in ("j-batch", "j-late")] == [False, True]
+    report(cluster, "n-b")
+    assert not cluster.state.restore.protects("n-b", "j-late")
