@@ -10,7 +10,7 @@ from gpulayer.core.disk.needs import Need
 from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles
 from gpulayer.core.disk.report import Report
 from gpulayer.core.disk.results import EndedSandbox, Standing
-from gpulayer.model.ids import JobId
+from gpulayer.model.ids import AttemptId, JobId
 
 
 class Disk(Protocol):
@@ -41,6 +41,14 @@ class Disk(Protocol):
 
     async def service_directories(self, jobs: Collection[JobId], used_since_utc: float | None) -> NoteDirectories:
         """Report the directories of these services here, and those that any other has used since that time."""
+        ...
+
+    async def bytes_to_copy(self, attempt: AttemptId) -> int:
+        """Return how much a move would copy of the directory that this attempt has created, or 0 if that is unknown."""
+        ...
+
+    async def obstacle_to_store(self, size_bytes: int) -> str:
+        """Return why such a copy would not fit on this node, even if it freed what it may; or an empty string."""
         ...
 
     def survey_soon(self) -> None: ...

@@ -9,6 +9,7 @@ from starlette.requests import Request
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
+from gpulayer.api.services.move_space import require_disk_space
 from gpulayer.core.cluster.commands import RestartWithFiles
 from gpulayer.core.cluster.instances import node_name
 from gpulayer.core.placement.fit import Choice, fit, left_of, without_weights
@@ -59,6 +60,9 @@ async def move(request: Request, body: MoveBody) -> MovedJson:
     source = None if body.empty else required_directory(job, replica)
     if source is not None and source.node != target:
         require_reachable(node, job, replica, source)
+        is_under_way = replica.assignment is not None and replica.assignment.node == target
+        if target is not None and not is_under_way:
+            await require_disk_space(node, job, replica.index, source, target)
     current = replica.directory
     command = RestartWithFiles(job=job.id, replica=replica.index, current=current, source=source, node=target)
     await node.cluster.propose(command)

@@ -17,6 +17,8 @@ from gpulayer.api.transfers.retention_requests import (
     KEEP_PATH,
     LEFT_PATH,
     PATH,
+    SIZE_PATH,
+    SPACE_PATH,
     DirectoriesQuery,
     KeepQuery,
     Query,
@@ -28,7 +30,7 @@ from gpulayer.core.disk.pruning import FilesQuery
 from gpulayer.core.views.needed_files import has_ended_on_former_node
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.errors import InvalidRequest, Refused
-from gpulayer.model.ids import JobId
+from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.state.features import level_of
 from gpulayer.wire.api.jobs import results_to_json
 from gpulayer.wire.api.responses.job_actions import KeptJson
@@ -88,6 +90,18 @@ async def peer_service_directories(request: Request) -> Response:
     """List the directories in which services have worked on this node, for a cluster that has been restored."""
     query = _decoded(request, DirectoriesQuery)
     return _encoded(await node_of(request).disk.service_directories(query.jobs, query.used_since_utc))
+
+
+@operation("POST", SIZE_PATH, role="peer", served_by="any_node", raw_body=BINARY)
+async def peer_bytes_to_copy(request: Request) -> Response:
+    """Measure what a move would copy of a service's directory on this node."""
+    return _encoded(await node_of(request).disk.bytes_to_copy(_decoded(request, AttemptId)))
+
+
+@operation("POST", SPACE_PATH, role="peer", served_by="any_node", raw_body=BINARY)
+async def peer_obstacle_to_store(request: Request) -> Response:
+    """Tell why a directory of this many bytes would not fit on this node."""
+    return _encoded(await node_of(request).disk.obstacle_to_store(_decoded(request, int)))
 
 
 @operation("GET", pruned_files.JOBS_PATH, role="peer", served_by="any_node")

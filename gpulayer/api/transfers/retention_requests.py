@@ -37,6 +37,8 @@ PATH = "/v1/local/retention"
 KEEP_PATH = "/v1/local/retention/keep"
 LEFT_PATH = "/v1/local/retention/left"
 FOUND_PATH = "/v1/local/retention/directories"
+SIZE_PATH = "/v1/local/retention/size"
+SPACE_PATH = "/v1/local/retention/space"
 # Keeps a request far below the size limit of a body.
 JOBS_MAX = 10_000
 

@@ -11,7 +11,7 @@ from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import Detach, JobOrReplica, Json, Wait, job_and_replica
 from gpulayer.cli.render import note, note_hint, print_json, reason_sentence
 from gpulayer.client.sync import Job
-from gpulayer.model.errors import InvalidRequest, WaitTimeout
+from gpulayer.model.errors import InvalidRequest, JobEnded, WaitTimeout
 from gpulayer.model.units import format_duration
 
 if TYPE_CHECKING:
@@ -41,7 +41,8 @@ def job_move(
     """Move a replica of a stateful service to another node, with its working directory.
 
     The replica keeps running until that node has room for it. It then stops, and starts again when its files have been
-    copied. Virtual environments are not copied, and neither are $HOME and a --workdir.
+    copied. Virtual environments are not copied, and neither are $HOME and a --workdir. If the copy fails, the replica
+    starts again where it was.
 
     Parameters
     ----------
@@ -78,6 +79,17 @@ def job_move(
     if not detach and not empty:
         wait_seconds = _wait_until_placed(handle, moved, wait_seconds)
     follow_change(handle, before, moved, summary, wait_seconds, detach=detach, json=json)
+    if not detach:
+        _raise_if_called_off(handle.status(), moved)
+
+
+def _raise_if_called_off(status: JobStatusJson, moved: MovedJson) -> None:
+    """Raise JobEnded if the replica has gone back to its old node, because its files could not be copied."""
+    for replica in status["replicas"]:
+        warning = replica["warning"]
+        if replica["index"] == moved["replica"] and warning is not None and warning["code"] == "move_failed":
+            message = f"{moved['name']}.{moved['replica']}: {warning['text']}"
+            raise JobEnded(message, hint=warning["hint"], state=status["state"])
 
 
 def _note_files_left(moved: MovedJson, replica: str) -> None:
@@ -92,6 +104,7 @@ def _wait_until_placed(job: Job, moved: MovedJson, wait_seconds: float | None) -
     has_explained = False
     try:
         for status in job.watch(wait_seconds):
+            _raise_if_called_off(status, moved)
             if not _is_on_old_node(status, moved):
                 break
             warning = next(each["warning"] for each in status["replicas"] if each["index"] == moved["replica"])

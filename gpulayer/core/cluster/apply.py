@@ -67,6 +67,7 @@ from gpulayer.core.cluster.services import (
     autoscaling,
     directories,
     directory_trials,
+    failed_moves,
     groups,
     left_files,
     restores,
@@ -109,6 +110,7 @@ def apply(state: ClusterState, entry: cmd.LogEntry) -> Applied:
     after = agents.followed(stamped, after)
     after = owner_changes.followed(stamped, after)
     after = directories.recorded(stamped, after)
+    after = failed_moves.followed(stamped, after)
     after = got_revisions.recorded(stamped, after)
     after = interruptions.recorded(after, events)
     after = left_files.recorded(stamped, after)  # after every rule that changes a replica's directory
@@ -150,6 +152,10 @@ def _numbered(events: tuple[Event, ...], index: int) -> tuple[Event, ...]:
 def _replica_ended(state: ClusterState, command: cmd.ReplicaEnded) -> Applied:
     applied = host_stops.requeued(state, command) or replica_reports.replica_ended(state, command)
     return reported_results.recorded(state, applied, command)
+
+
+def _restart_with_files(state: ClusterState, command: cmd.RestartWithFiles) -> Applied:
+    return failed_moves.after_request(directories.restart_with_files(state, command), command)
 
 
 def _end_blocks(state: ClusterState, command: cmd.EndBlocks) -> Applied:
@@ -216,7 +222,7 @@ HANDLERS = dict(
         _handles(cmd.PostponeRollout, updates.postpone_rollout),
         _handles(cmd.PermitRestart, relocation.permit_restart),
         _handles(cmd.MoveReplica, relocation.move_replica),
-        _handles(cmd.RestartWithFiles, directories.restart_with_files),
+        _handles(cmd.RestartWithFiles, _restart_with_files),
         _handles(cmd.TryOtherDirectory, directory_trials.try_other_directory),
         _handles(cmd.StopGroup, groups.stop_group),
         _handles(cmd.CommitPlan, plans.commit_plan),

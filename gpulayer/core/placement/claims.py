@@ -114,7 +114,13 @@ class Claims:
 
     def _is_usable(self, job: Job, node: NodeId) -> bool:
         state = self._index.state
-        if node in self._closed or not is_allowed(state, job.spec, job.owner, state.nodes[node]):
+        if node in self._closed:
+            return False
+        # A replica that is moving is bound to its new node, but needs the old one if the copy fails.
+        is_way_back = job.spec.stateful and any(
+            each.is_moving and each.directory is not None and each.directory.node == node for each in job.replicas
+        )
+        if not is_way_back and not is_allowed(state, job.spec, job.owner, state.nodes[node]):
             return False
         is_backing_off = job.id not in self._index.queue.jobs and any(each.retry_at_utc for each in job.replicas)
         if is_backing_off and not job.spec.has_groups:  # like any service, a group keeps its GPUs between runs

@@ -448,7 +448,7 @@ class Draft:
     def _keep_unused(self, job: Job, claims: list[Claim], placements: Iterable[Placed]) -> None:
         if claims:
             unused = without_claims(claims, (each.node for each in placements))
-            unused = unused[max(0, len(unused) - job.unplaced + self._placed_of(job)) :]
+            unused = unused[max(0, len(unused) - job.claims_max + self._placed_of(job)) :]
             self.claims.hold(job, gangs.whole_claims(self._state, job, unused) if job.spec.nodes else unused)
 
     def _make_room(

@@ -128,6 +128,7 @@ HINTS: dict[str, str] = {
     "checkpoint_lost": "`RERUN` starts without a checkpoint; --checkpoint-every keeps a copy on another node",
     "awaits_host": "bring the host back; `gpulayer job move TASK --empty` starts it elsewhere without its files",
     "awaits_restore": "see `gpulayer status` and `gpulayer job files JOB`",
+    "move_failed": "fix the cause, and run `gpulayer job move` again",
     "files_unavailable": "see `gpulayer job files JOB`",
     "new_directory": "see `gpulayer job files JOB`",
     "files_kept": "to use the bundle's version of a file, copy it with `gpulayer job cp`",

@@ -226,7 +226,7 @@ def _with_run_warnings(
 def _with_directory_warning(view: ReplicaView, job: Job, replica: Replica, assignment: Assignment) -> ReplicaView:
     of_trial = stateful.warning_of_trial(job, replica, assignment, is_ready=view.state == "ready")
     if view.warning is None:
-        return replace(view, warning=of_trial or stateful.warning_of_kept_files(job, assignment))
+        return replace(view, warning=replica.failed_move or of_trial or stateful.warning_of_kept_files(job, assignment))
     if of_trial is None:
         return view
     # A crash loop must not hide that the replica has changed its directory.

@@ -120,6 +120,7 @@ REASON_CODES: tuple[str, ...] = (
     "awaits_restore",
     "files_unavailable",
     "files_kept",
+    "move_failed",
     "new_directory",
     "superseded",
     "background_work",
@@ -349,6 +350,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     may_use_loopback: bool = False
     """It may listen on loopback or on its node's address (model/access/closed_services.py)."""
     account_offer: AccountOffer | None = None
+    may_return: bool = False
+    """If its directory cannot be copied, its node refuses it (core/cluster/services/failed_moves.py)."""
     restore_wait: Reason | None = None
     """While it is set, no run starts. A run that has started goes on (core/cluster/services/restores.py)."""
 

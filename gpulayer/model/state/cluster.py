@@ -125,6 +125,8 @@ class Replica(Struct, frozen=True, kw_only=True):
     """The latest attempts that are known to have executed nothing (core/cluster/jobs/shared_directory.py)."""
     directory_trial: DirectoryTrial | None = None
     restored: RestoredReplica | None = None
+    failed_move: Reason | None = None
+    """Why its latest move was called off (core/cluster/services/failed_moves.py)."""
 
     @property
     def awaited_instance(self) -> Assignment | None:
@@ -157,6 +159,12 @@ class Replica(Struct, frozen=True, kw_only=True):
         """
         own = self.assignment
         return own is not None and own.leaving and all(other.withdrawn or other.leaving for other in self.others)
+
+    @property
+    def is_moving(self) -> bool:
+        """Whether its directory is being copied to its new node, and it goes back to the old one if that fails."""
+        own = self.assignment
+        return own is not None and own.may_return and own.awaits_copy and own.withdrawn is None
 
     @property
     def is_held(self) -> bool:
@@ -577,6 +585,12 @@ class Job(Struct, frozen=True, kw_only=True):
         live = (each for each in self.replicas if each.outcome is None and each.outage is None)
         count = sum(each.assignment is None or each.is_to_move for each in live)
         return count + (0 if self.tasks is None else ranges.count(self.startable_tasks))
+
+    @property
+    def claims_max(self) -> int:
+        """How many claims it can use: one for each placement that it needs, or will need if a move fails."""
+        moving = sum(each.is_moving for each in self.replicas) if self.spec.stateful else 0
+        return self.unplaced + moving
 
     @property
     def startable_tasks(self) -> ranges.Ranges:

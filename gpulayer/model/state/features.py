@@ -504,6 +504,7 @@ _ROWS: tuple[Feature, ...] = (
             *("Replica.restored", "Assignment.restore_wait"),
         ),
     ),
+    Feature(level=7, name="going back after a failed move", formats=("Assignment.may_return", "Replica.failed_move")),
     # Add new features above this line.
 )
 

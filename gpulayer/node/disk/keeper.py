@@ -39,6 +39,7 @@ from gpulayer.node.disk.empty_jobs import EmptyJobs
 from gpulayer.node.disk.left_files import LeftFilesWatch
 from gpulayer.node.disk.stores import FileSystem, Stores
 from gpulayer.node.worker.node_events import NodeEvents
+from gpulayer.runtime.checkpoints.directory_size import bytes_to_copy
 from gpulayer.runtime.checkpoints.restore import arrival_key
 from gpulayer.runtime.drive import now
 from gpulayer.runtime.process.sandbox.found_directories import found_directories
@@ -305,6 +306,21 @@ class DiskKeeper:
             found_directories, sandboxes, id, jobs, used_since_utc, abandon_on_cancel=True
         )
         return NoteDirectories(node=id, path=str(sandboxes.root), found=tuple(found))
+
+    async def bytes_to_copy(self, attempt: AttemptId) -> int:
+        work = self._stores.sandboxes.work(attempt)
+        return await trio.to_thread.run_sync(bytes_to_copy, work, abandon_on_cancel=True)
+
+    async def obstacle_to_store(self, size_bytes: int) -> str:
+        root = self._stores.sandboxes.root
+        reserve_bytes = self._free_min_bytes
+        with suppress(OSError):
+            path = root if await trio.Path(root).is_dir() else self._stores.data_dir
+            demand = Demand(path=path, size_bytes=size_bytes, reserve_bytes=reserve_bytes, is_trial=True)
+            if not await self.make_room(demand):
+                free = format_bytes(space_of(path).free_bytes)
+                return f"it has {free} free, must keep {format_bytes(reserve_bytes)} free, and cannot remove enough"
+        return ""
 
     async def needed_sandboxes(self) -> list[tuple[EndedSandbox, Need]]:
         node = self._node()

@@ -23,7 +23,7 @@ from gpulayer.core.cluster.jobs.job_control import unknown_job
 from gpulayer.core.cluster.jobs.termination import by_policy, finish
 from gpulayer.core.cluster.nodes import node_blocks, registry
 from gpulayer.core.cluster.scheduling.claims import inheriting
-from gpulayer.core.cluster.services import groups, updates
+from gpulayer.core.cluster.services import failed_moves, groups, updates
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment, Outcome, Reason
 from gpulayer.model.nodes.node import Accelerator
@@ -213,6 +213,7 @@ def replica_refused(state: ClusterState, command: cmd.ReplicaRefused) -> Applied
     state, observed_events = _with_observed(state, assignment.node, command.observed)
     freed = without_instance(replica, command.attempt)
     freed = shared_directory.with_unstarted(state, job, freed, command.attempt)
+    freed = failed_moves.after_refusal(state, job, freed, assignment, command.reason)
     events: tuple[Event, ...] = (released_event(state, job, assignment),)
     if replica.outcome is None and assignment is replica.assignment:  # otherwise only the release matters
         name = node_name(state, assignment.node)

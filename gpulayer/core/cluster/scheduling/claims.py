@@ -20,7 +20,7 @@ def trimmed(job: Job) -> Job:
     """Drop the oldest claims, and the reservation, that no replica needs."""
     if job.reservation is not None and not job.unplaced:
         job = replace(job, reservation=None)
-    surplus = len(job.claims) - job.unplaced if job.claims else 0
+    surplus = len(job.claims) - job.claims_max if job.claims else 0
     return replace(job, claims=job.claims[surplus:]) if surplus > 0 else job
 
 

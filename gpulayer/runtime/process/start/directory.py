@@ -13,7 +13,7 @@ from functools import partial
 
 import trio
 
-from gpulayer.core.replica.messages import Order, StartDelayed
+from gpulayer.core.replica.messages import Order, StartDelayed, StartRefused
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.replica import Reason
@@ -89,7 +89,9 @@ async def _is_in_use(context: AttemptContext, holder: AttemptId) -> bool:
     return any(user in live for user in users)
 
 
-async def place_copied_directory(context: AttemptContext, order: Order, run: int, notes: list[str]) -> Reason | None:
+async def place_copied_directory(
+    context: AttemptContext, order: Order, run: int, notes: list[str]
+) -> Reason | StartRefused | None:
     """Return why the run cannot start, or None. Adds lines for the replica's log to `notes`. Raises OSError."""
     source = order.assignment.inherits
     restorer = context.sources.checkpoints
@@ -103,7 +105,8 @@ async def place_copied_directory(context: AttemptContext, order: Order, run: int
     await trio.to_thread.run_sync(note_first_ready, context.directory)
     copy = partial(_copy, context, order, restorer, source, run, notes)
     if failure := await context.until_stopped(run, copy, "its files were being copied"):
-        return failure
+        goes_back = order.assignment.may_return and failure.code == "files_unavailable"
+        return StartRefused(run=run, reason=failure) if goes_back else failure
     await trio.to_thread.run_sync(_mark_copied, context, source)
     return None
 
