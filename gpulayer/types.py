@@ -10,7 +10,15 @@ an earlier release omits the keys that were added since. This module loads much 
 `TYPE_CHECKING` where start-up time matters.
 """
 
-from gpulayer.model.jobs.session import Collected, Copied, CopyProgress, LeftOut, MissingTasks, SavedDirectory
+from gpulayer.model.jobs.session import (
+    Collected,
+    Copied,
+    CopyProgress,
+    LeftOut,
+    LoadedDirectory,
+    MissingTasks,
+    SavedDirectory,
+)
 from gpulayer.wire.api.current_problems import CurrentProblemJson
 from gpulayer.wire.api.directories import DirectoryJson, DiscardedJson, JobDirectoryJson, RestoredJson, StayingFilesJson
 from gpulayer.wire.api.jobs import (
@@ -280,6 +288,7 @@ __all__ = [
     "ListedRevision",
     "ListedToken",
     "LoadPercent",
+    "LoadedDirectory",
     "LogMemberState",
     "LogState",
     "LoggedError",

@@ -45,6 +45,7 @@ from gpulayer.client.calls import Call, Feed, job_path
 from gpulayer.client.discovery import find_address
 from gpulayer.client.exec_result import ExecResult
 from gpulayer.client.http_common import READY_SECONDS_MAX, given_or_variable
+from gpulayer.client.loaded_directories import load
 from gpulayer.client.model_calls import ModelRequest
 from gpulayer.client.saved_directories import Service, save
 from gpulayer.client.session import Session
@@ -53,7 +54,7 @@ from gpulayer.client.transfer import Opener
 from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_most, seconds_to_wait
 from gpulayer.model.errors import Refused, Unreachable, WaitTimeout
 from gpulayer.model.jobs.origin import NEEDS_ORIGIN
-from gpulayer.model.jobs.session import Collected, Copied, CopyProgress, SavedDirectory
+from gpulayer.model.jobs.session import Collected, Copied, CopyProgress, LoadedDirectory, SavedDirectory
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -686,6 +687,36 @@ class Job:
         `stop`, the replica is stopped instead, until the archive is complete.
         """
         return await self._in_thread(lambda opener: save(self._service(opener), file, replica, stop, on_transfer))
+
+    async def load_directory(
+        self,
+        file: str | os.PathLike[str] | None = None,
+        *,
+        from_job: str | None = None,
+        from_replica: int | None = None,
+        replica: int | None = None,
+        on_transfer: Callable[[CopyProgress], None] | None = None,
+    ) -> LoadedDirectory:
+        """Replace a stateful replica's directory by a tar archive, or by the directory of the ended job `from_job`.
+
+        The files are copied and verified before the replica is stopped. This returns once its restart is requested.
+        Its present directory is left behind, and the source stays as it is.
+        """
+        transport = self._client._transport.blocking()
+
+        def work(opener: Opener) -> LoadedDirectory:
+            service = self._service(opener)
+            return load(
+                service,
+                lambda path, body: Session(transport, path, body),
+                file,
+                from_job,
+                from_replica,
+                replica,
+                on_transfer,
+            )
+
+        return await self._in_thread(work)
 
     def _service(self, opener: Opener) -> Service:
         """Return the blocking ways to this job, for use in a thread."""

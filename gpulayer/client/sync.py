@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from gpulayer.client.bundle_source import UploadProgress
     from gpulayer.client.requests import JobRequest
     from gpulayer.client.session import Session
-    from gpulayer.model.jobs.session import Collected, Copied, CopyProgress, SavedDirectory
+    from gpulayer.model.jobs.session import Collected, Copied, CopyProgress, LoadedDirectory, SavedDirectory
     from gpulayer.wire.api.jobs import JobJson, JobStatusJson
     from gpulayer.wire.api.responses.code_diff import CodeDiffJson
     from gpulayer.wire.api.responses.job_actions import CancelledJson, RerunJobJson, SubmittedJson
@@ -672,6 +672,28 @@ class Job:
 
         service = Service(self, self._call, partial(open_session, self._client, self.id))
         return save(service, file, replica, stop, on_transfer)
+
+    def load_directory(
+        self,
+        file: str | os.PathLike[str] | None = None,
+        *,
+        from_job: str | None = None,
+        from_replica: int | None = None,
+        replica: int | None = None,
+        on_transfer: Callable[[CopyProgress], None] | None = None,
+    ) -> LoadedDirectory:
+        """Replace a stateful replica's directory by a tar archive, or by the directory of the ended job `from_job`.
+
+        The files are copied and verified before the replica is stopped. This returns once its restart is requested.
+        Its present directory is left behind, and the source stays as it is.
+        """
+        from gpulayer.client.loaded_directories import load
+        from gpulayer.client.saved_directories import Service
+        from gpulayer.client.session import Session
+
+        service = Service(self, self._call, partial(open_session, self._client, self.id))
+        open_path = partial(Session, self._client._transport)
+        return load(service, open_path, file, from_job, from_replica, replica, on_transfer)
 
     def _watch_until(
         self, until: UntilReady | UntilEnded, result_of: Callable[[JobStatusJson], T | None], seconds: float | None

@@ -21,7 +21,7 @@ from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.meter import Meter, MeterReader
 from gpulayer.model.state.features import level_of
 from gpulayer.runtime.checkpoints.restore import arrival_key
-from gpulayer.runtime.storage.arrivals import job_of
+from gpulayer.runtime.storage.arrivals import is_load, job_of
 from gpulayer.runtime.ticks import next_tick
 
 log = structlog.get_logger()
@@ -30,6 +30,8 @@ ROUND_SECONDS = 2.0
 RETRY_SECONDS = 30.0
 # The files of a live job stay this long after their last use, unless it runs on this node or is expected here.
 UNUSED_SECONDS_MAX = 3600.0
+# A parked service gets its load only when it is started.
+LOAD_SECONDS_MAX = 30 * 86400.0
 
 
 class Prefetcher:
@@ -120,6 +122,8 @@ class Prefetcher:
             running = {each.replica.job for each in self._node.replicas.orders()}
             for key, seconds in ages.items():
                 is_forgotten = seconds > UNUSED_SECONDS_MAX and key not in expected and job_of(key) not in running
+                if is_load(key):
+                    is_forgotten = seconds > LOAD_SECONDS_MAX
                 if is_forgotten or job_of(key) not in live:
                     await trio.to_thread.run_sync(self._arrivals.remove, key, abandon_on_cancel=True)
         except OSError as error:

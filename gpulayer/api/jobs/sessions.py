@@ -23,7 +23,8 @@ from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, body_of, caller_of_request, node_of, views_of
 from gpulayer.api.jobs.logs import ATTEMPTS_KEPT
 from gpulayer.api.services.endpoints import ask_leader_about, known_job_for
-from gpulayer.api.sessions import copies, saves, work
+from gpulayer.api.services.loads import LoadTargetBody, find_load_target
+from gpulayer.api.sessions import copies, load_stream, saves, work
 from gpulayer.api.sessions.account_copy import CopyRequest
 from gpulayer.api.sessions.attach import attach
 from gpulayer.api.sessions.copy_stream import CopyRelayResponse, CopyResponse, CopyStream
@@ -252,6 +253,29 @@ async def save_directory(request: Request, body: SaveBody) -> Response:
         return partial(saves.save, source, body.is_held)
 
     return await _copy_on_its_node(request, body.replica, begin, source=".")
+
+
+@_session("/v1/jobs/{job}/stage")
+async def stage_archive(request: Request, body: LoadTargetBody) -> Response:
+    """Unpack and verify a tar archive on the node that will run a replica. The replica is not touched."""
+    if PEER_REQUEST in request.scope:
+        place = msgspec.json.decode(request.headers[_PLACE_HEADER], type=_Place)
+    else:
+        place = await _place_of_load(request, body)
+    if _is_here(request, place):
+        return CopyResponse(partial(load_stream.receive, node_of(request), place.attempt.replica))
+    return CopyRelayResponse(node_of(request), place.node, _relayed(request, place, CHANNEL_HEADER))
+
+
+async def _place_of_load(request: Request, body: LoadTargetBody) -> _Place:
+    current = views_of(request).now()
+    caller = caller_of_request(request)
+    job = await _job_from_leader(current, request.path_params["job"], None, caller, needs_workdir=False)
+    if not caller.may_enter_jobs_of(job.principal):
+        raise not_own(caller, job.name, job.principal.owner)
+    target = await find_load_target(current.node, job.id, body)
+    attempt = AttemptId(ReplicaId(job.id, target["replica"]), 0)  # the attempt that gets the files does not exist yet
+    return _Place(attempt=attempt, name=f"{job.name}.{target['replica']}", node=NodeId(target["node_id"]))
 
 
 @_session("/v1/jobs/{job}/forward")

@@ -1,4 +1,4 @@
-"""List the working directories of a service, and restore or discard an earlier one."""
+"""List the working directories of a service, restore or discard an earlier one, and load one."""
 
 from contextlib import suppress
 from typing import Annotated, TypedDict
@@ -11,6 +11,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
+from gpulayer.api.services.loads import LoadBody, LoadTargetBody, StagingNodeJson, choose_target, restart_with_load
 from gpulayer.api.services.moves import chosen_replica, require_reachable
 from gpulayer.api.transfers.retention_requests import remind_of_left_files
 from gpulayer.core.cluster.commands import ReleaseLeftFiles, RestartWithFiles
@@ -92,6 +93,18 @@ async def restore_directory(request: Request, body: EarlierDirectoryBody) -> Res
         "replica": replica.index,
         "previous_attempt": current.attempt if current is not None and is_exchanged else None,
     }
+
+
+@operation("POST", "/v1/jobs/{job}/directories/load-target", role="submit", users="own", errors=(404, 409))
+async def load_target(request: Request, body: LoadTargetBody) -> StagingNodeJson:
+    """Check that a replica's directory can be replaced, and choose the node for the archive. Changes nothing."""
+    return choose_target(node_of(request), request.path_params["job"], body.replica)
+
+
+@operation("POST", "/v1/jobs/{job}/directories/load", role="submit", users="own", status=202, errors=(404, 409, 507))
+async def load_directory(request: Request, body: LoadBody) -> RestoredJson:
+    """Restart a replica with the files of a staged archive. Its present directory is left behind."""
+    return await restart_with_load(node_of(request), request.path_params["job"], body)
 
 
 def _to_restore(job: Job, replica: Replica, attempt: int) -> Directory:

@@ -168,7 +168,7 @@ async def _client_channel(
             channel = own = hand_over()
         except OSError as error:
             raise Unreachable(f"the client is gone: {error}") from error
-        if scope["path"].endswith("/upload"):
+        if scope["path"].endswith(("/upload", "/stage")):
             own.socket.limit_unacknowledged(UPLOADER_GONE_SECONDS)
 
     async def close_when_cancelled() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING, Annotated
 
 from gpulayer.cli.commands.job_control import follow_change, wait_limit
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     examples={
         "List the directories.": "gpulayer job files notebook",
         "Back up the directory.": "gpulayer job files notebook --save notebook.tar",
+        "Replace the directory by that backup.": "gpulayer job files notebook --load notebook.tar",
         "Put back the files of attempt 1.": "gpulayer job files notebook.0 --restore 1",
         "Delete the files that attempt 1 has left.": "gpulayer job files notebook.0 --discard 1",
     }
@@ -37,6 +39,7 @@ def job_files(
     discard: Annotated[int | None, Parameter(metavar="ATTEMPT")] = None,
     save: Annotated[str | None, Parameter(metavar="FILE")] = None,
     stop: Annotated[bool, Parameter(negative=())] = False,
+    load: Annotated[str | None, Parameter(metavar="FILE_OR_JOB")] = None,
     wait: Wait = None,
     detach: Detach = False,
     json: Json = False,
@@ -57,8 +60,11 @@ def job_files(
         Write the directory, as it is at one moment, to this tar archive. The replica is paused briefly.
     stop
         With --save: stop the replica until the archive is complete, instead of pausing it.
+    load
+        Restart the replica with the files of this archive, or of this ended job. Nothing is merged: its present
+        directory is left behind.
     """
-    actions = {"--restore": restore, "--discard": discard, "--save": save}
+    actions = {"--restore": restore, "--discard": discard, "--save": save, "--load": load}
     chosen = [option for option, value in actions.items() if value is not None]
     if len(chosen) > 1:
         raise InvalidRequest(f"{chosen[0]} and {chosen[1]} cannot be combined", hint="remove one of them")
@@ -76,6 +82,9 @@ def job_files(
     if save is not None:
         _save(handle, index, save, stop=stop, json=json)
         return
+    if load is not None:
+        _load(handle, index, load, connection, wait_seconds, detach=detach, json=json)
+        return
     directories = handle.directories(index)
     if json:
         print_json(directories)
@@ -89,9 +98,7 @@ def _restore(job: Job, index: int | None, attempt: int, wait: float | None, *, d
     before = job.status()
     response = job.restore_directory(attempt, index)
     replica = f"{job.name}.{response['replica']}"
-    if (previous := response["previous_attempt"]) is not None:
-        command = f"gpulayer job cp --attempt {previous} {replica}:. DIR"
-        note(f"note: the files that {replica} has now stay behind; copy them with: {command}")
+    _note_previous(replica, response["previous_attempt"])
     summary = f"restarting {replica} with the files of attempt {attempt}"
     follow_change(job, before, response, summary, wait, detach=detach, json=json)
 
@@ -119,6 +126,39 @@ def _save(job: Job, index: int | None, file: str, *, stop: bool, json: bool) -> 
     pause = "" if saved["paused_seconds"] is None else f"; it was paused for {saved['paused_seconds']:.2f}s"
     size = f"{counted(saved['files'], 'file')} ({format_bytes(saved['bytes'])})"
     note(f"saved {size} of {job.name}.{saved['replica']} to {file}{pause}")
+
+
+def _load(
+    job: Job, index: int | None, source: str, connection: Connection, wait: float | None, *, detach: bool, json: bool
+) -> None:
+    before = job.status()
+    with CopyBar() as bar:
+        if _names_file(source):
+            loaded = job.load_directory(source, replica=index, on_transfer=bar.show)
+        else:
+            name, of_source = job_and_replica(source, connection)
+            loaded = job.load_directory(from_job=name, from_replica=of_source, replica=index, on_transfer=bar.show)
+    replica = f"{job.name}.{loaded['replica']}"
+    _note_left_out(loaded["left_out"])
+    _note_previous(replica, loaded["previous_attempt"])
+    size = f"{counted(loaded['files'], 'file')} ({format_bytes(loaded['bytes'])})"
+    summary = f"{replica} starts on {loaded['node']} with the {size} of {source}"
+    # A parked or deferred service is not going to be ready soon.
+    is_started_later = not before["replicas"] or (before["reason"] or {"code": ""})["code"] == "deferred"
+    if is_started_later:
+        summary = f"when {replica} is started, it gets the {size} of {source}, on {loaded['node']}"
+    follow_change(job, before, loaded, summary, wait, detach=detach or is_started_later, json=json)
+
+
+def _names_file(source: str) -> bool:
+    """A missing `backup.tar` must be reported as a missing file, and not as an unknown job."""
+    return os.path.isfile(source) or os.path.basename(source) != source or ".tar" in source
+
+
+def _note_previous(replica: str, attempt: int | None) -> None:
+    if attempt is not None:
+        command = f"gpulayer job cp --attempt {attempt} {replica}:. DIR"
+        note(f"note: the files that {replica} has now stay behind; copy them with: {command}")
 
 
 def _note_left_out(paths: list[LeftOut]) -> None:

@@ -806,8 +806,10 @@ class RestartWithFiles(Struct, frozen=True, kw_only=True):
     current: Directory | None
     """The directory that the replica had when the user asked. The command is rejected if that has changed."""
     source: Directory | None
-    """None for an empty directory."""
+    """None for an empty directory, and for a load."""
     node: NodeId | None = None
+    load: str | None = None
+    """Names the files of an archive that are staged on `node`."""
 
 
 class TryOtherDirectory(Struct, frozen=True, kw_only=True):

@@ -31,7 +31,9 @@ class NextStart(Struct, frozen=True, kw_only=True):
     node: NodeId | None = None
     """None for the node that the replica would get anyway."""
     source: Directory | None = None
-    """None for an empty directory."""
+    """None for an empty directory, and for a load."""
+    load: str | None = None
+    """Names the files of an archive that are staged on `node` (runtime/archives/staged.py)."""
 
 
 class DirectoryTrial(Struct, frozen=True, kw_only=True):

@@ -339,6 +339,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """The time that plans allow for its save after a timeout or a recall (model/jobs/save_time.py)."""
     inherits: Directory | None = None
     """The directory that it starts with. It works in one on its own node, and copies one from another node."""
+    load: str | None = None
+    """It starts with the files of this staged archive instead (model/jobs/directories.py)."""
     kept_files: tuple[str, ...] = ()
     """Files of its bundle that were not applied to that directory, because the service had changed them."""
     uncopied_files: tuple[str, ...] = ()
@@ -357,8 +359,14 @@ class Assignment(Struct, frozen=True, kw_only=True):
 
     @property
     def awaits_copy(self) -> bool:
-        """Whether its own directory is only a placeholder, which a copy from another node will replace."""
-        return self.inherits is not None and self.inherits.node != self.node and self.gate != "open"
+        """Whether its own directory is only a placeholder, which a copy from another node or a load will replace."""
+        is_moving = self.inherits is not None and self.inherits.node != self.node
+        return (is_moving or self.load is not None) and self.gate != "open"
+
+    @property
+    def has_earlier_files(self) -> bool:
+        """Whether it starts with files that a service may have written."""
+        return self.inherits is not None or self.load is not None
 
     @property
     def directory_attempt(self) -> int:

@@ -110,6 +110,21 @@ class SavedDirectory(TypedDict):
     left_out: list[LeftOut]
 
 
+class LoadedDirectory(TypedDict):
+    """The result of a load. The replica is then about to start with the files."""
+
+    id: str
+    name: str
+    replica: int
+    previous_attempt: int | None
+    """The attempt whose directory the replica leaves behind."""
+    node: str
+    files: int
+    bytes: int
+    left_out: list[LeftOut]
+    """What was not taken from an ended job's directory."""
+
+
 class CopyProgress(TypedDict):
     """How far a copy has come."""
 

@@ -505,6 +505,9 @@ _ROWS: tuple[Feature, ...] = (
         ),
     ),
     Feature(level=7, name="going back after a failed move", formats=("Assignment.may_return", "Replica.failed_move")),
+    Feature(
+        level=7, name="loading a directory", formats=("RestartWithFiles.load", "NextStart.load", "Assignment.load")
+    ),
     # Add new features above this line.
 )
 

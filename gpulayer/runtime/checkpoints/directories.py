@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -54,14 +54,21 @@ async def copy_directory(
 
 
 def _install(tree: NewTree, work: Path, skipped: Sequence[bytes]) -> list[bytes]:
-    """Put the tree in place, with the environments that the setup has built instead of the skipped ones."""
+    tree.path.chmod(0o700)
+    return replace_work(work, tree.move_to, skipped)
+
+
+def replace_work(work: Path, move_to: Callable[[int, str], None], skipped: Sequence[bytes]) -> list[bytes]:
+    """Put a tree in place, with the environments that the setup has built instead of the skipped ones.
+
+    `move_to` gives the tree a name in an open directory. Returns the skipped paths that `work` still lacks.
+    """
     fresh = work.with_name("checkpoint.old")
     remove_tree(fresh)
     with ExitStack() as stack:
         sandbox = _opened(stack, os.open(work.parent, DIRECTORY_FLAGS))
-        tree.path.chmod(0o700)
         work.rename(fresh)
-        tree.move_to(sandbox, work.name)
+        move_to(sandbox, work.name)
         tops = [_opened(stack, os.open(each, DIRECTORY_FLAGS)) for each in (fresh, work)]
         lacking = [path for path in skipped if not _carry_over(os.fsdecode(path), *tops)]
     remove_tree(fresh)

@@ -2,9 +2,11 @@
 
     sandboxes/.arriving/BOOT/JOB.inputs-HASH/      a job's inputs (api/transfers/inputs.py)
     sandboxes/.arriving/BOOT/JOB.REPLICA.ATTEMPT/  files of the checkpoint that this attempt has written
+    sandboxes/.arriving/loads/JOB.REPLICA.load-ID/ the files of an archive (archives/staged.py)
 
-They lie beside the sandboxes, so that they can be moved there. Nothing is synced, so those of an earlier boot are not
-used. Each has a source elsewhere, and so can be removed whenever nobody has taken it.
+They lie beside the sandboxes, so that they can be moved there. Only a load is synced, so the others of an earlier boot
+are not used. Each has a source elsewhere, and so can be removed whenever nobody has taken it.
+A load stays until it is used or replaced, its job ends, or node/prefetch.py finds it too old.
 """
 
 from __future__ import annotations
@@ -19,12 +21,13 @@ from pathlib import Path
 import trio
 
 from gpulayer.core.disk.items import Cost, Item, Size
-from gpulayer.model.ids import JobId
+from gpulayer.model.ids import JobId, ReplicaId
 from gpulayer.model.meter import Meter
 from gpulayer.runtime.storage.removal import freed_by_removing, remove_tree
 from gpulayer.shim import linux
 
 POLL_SECONDS = 0.02
+_LOAD = ".load-"
 # Marks the directories that this process is removing.
 _REMOVED = f"removed-{os.urandom(4).hex()}-"
 
@@ -53,11 +56,20 @@ def job_of(key: str) -> JobId:
     return JobId(key.partition(".")[0])
 
 
+def load_key(replica: ReplicaId, load: str) -> str:
+    return f"{replica.job}.{replica.index}{_LOAD}{load}"
+
+
+def is_load(key: str) -> bool:
+    return _LOAD in key
+
+
 class Arrivals:
     """Any thread may use it."""
 
     def __init__(self, sandboxes: Path) -> None:
         self.root = sandboxes / ".arriving" / linux.boot_id()
+        self._loads = self.root.with_name("loads")
         self.is_in_use = True
         """False if there is nothing to tidy."""
         self._lock = threading.Lock()
@@ -65,7 +77,7 @@ class Arrivals:
 
     @contextmanager
     def if_free(self, key: str, meter: Meter | None = None) -> Iterator[Arrival | None]:
-        arrival = Arrival(self.root / key, meter or Meter())
+        arrival = Arrival(self._path(key), meter or Meter())
         with self._lock:
             is_free = self._taken.setdefault(key, arrival) is arrival
         self.is_in_use = True
@@ -91,10 +103,11 @@ class Arrivals:
     def ages(self) -> dict[str, float]:
         """Return for how many seconds each has been unused. Blocks."""
         found = {}
-        with suppress(FileNotFoundError), os.scandir(self.root) as entries:
-            for each in entries:
-                with suppress(FileNotFoundError):
-                    found[each.name] = 0.0 if each.name in self._taken else time.time() - each.stat().st_mtime
+        for directory in (self.root, self._loads):
+            with suppress(FileNotFoundError), os.scandir(directory) as entries:
+                for each in entries:
+                    with suppress(FileNotFoundError):
+                        found[each.name] = 0.0 if each.name in self._taken else time.time() - each.stat().st_mtime
         return found
 
     def items(self, costs: Mapping[str, Cost], now_utc: float) -> list[Item]:
@@ -103,12 +116,27 @@ class Arrivals:
             Item(
                 kind="arriving",
                 name=key,
-                size=Size(*freed_by_removing([self.root / key])),
-                cost=Cost.IN_USE if key in self._taken else costs.get(key, Cost.SPARE),
+                size=Size(*freed_by_removing([self._path(key)])),
+                cost=self._cost_of(key, costs),
                 used_at_utc=now_utc - seconds,
             )
             for key, seconds in self.ages().items()
         ]
+
+    def _cost_of(self, key: str, costs: Mapping[str, Cost]) -> Cost:
+        if key in self._taken:
+            return Cost.IN_USE
+        # The node cannot fetch a load again, and its replica may already have been stopped for it.
+        return Cost.IN_USE if is_load(key) else costs.get(key, Cost.SPARE)
+
+    def _path(self, key: str) -> Path:
+        return (self._loads if is_load(key) else self.root) / key
+
+    def remove_other_loads(self, replica: ReplicaId, load: str) -> None:
+        """A replica has at most one staged load on a node. Blocks."""
+        for key in self.ages():
+            if key.startswith(load_key(replica, "")) and key != load_key(replica, load):
+                self.remove(key)
 
     def remove(self, key: str) -> bool:
         """Return False if a transfer has taken it. Blocks."""
@@ -125,6 +153,6 @@ class Arrivals:
             self.is_in_use = True
         with suppress(FileNotFoundError):
             for path in self.root.parent.iterdir():
-                if path != self.root and not path.name.startswith(_REMOVED):
+                if path not in (self.root, self._loads) and not path.name.startswith(_REMOVED):
                     remove_tree(path)
         return ages

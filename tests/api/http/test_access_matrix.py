@@ -96,6 +96,8 @@ EXPECTED = {
     "prune": change(OWNERS, 200, {"jobs": ["{job}"]}, before="cancel"),
     # An allowed caller learns that the replica is not running.
     **dict.fromkeys(("restart", "hold", "release", "forward_port", "attach_to_terminal"), Row(OWNERS, 409, {})),
+    **dict.fromkeys(("load_target", "stage_archive"), Row(OWNERS, 409, {})),
+    "load_directory": Row(OWNERS, 409, {"node": "n1", "load": "0" * 16}),
     "save_directory": Row(OWNERS, 409, {}),
     **dict.fromkeys(("download_files", "list_files", "upload_files"), Row(OWNERS, 409, {"path": "."})),
     "collect_results": Row(OWNERS, 409, {"path": "."}),  # the job is a service

@@ -1,4 +1,4 @@
-"""Real daemons save a service's directory while it writes."""
+"""Real daemons save a service's directory while it writes, and load it again."""
 
 import sqlite3
 import subprocess
@@ -86,6 +86,88 @@ def test_a_service_that_cannot_be_paused_is_stopped_only_on_request(make_daemon)
     ok(node, "job", "hold", "db")
     ok(node, "job", "files", "db", "--save", "held.tar", "--stop")
     assert node.replica("db")["reason"]["code"] == "held"
+
+
+def bundle(node, **files):
+    (directory := node.home / "code").mkdir(exist_ok=True)
+    for name, content in files.items():
+        (directory / name).write_text(content + "\n")
+    return "--bundle", str(directory)
+
+
+def test_a_load_replaces_the_directory_and_applies_the_present_bundle(daemon):
+    setup = "mkdir -p env && touch env/pyvenv.cfg"
+    submit(daemon, IDLE, *bundle(daemon, app="1", config="1"), "--setup", setup)
+    run(daemon, "echo saved > rows; echo edited > config")
+    ok(daemon, "job", "files", "db", "--save", "db.tar", "--stop")
+    ok(daemon, "job", "update", "db", *bundle(daemon, app="2", config="2"), "--min-healthy", "0s")
+    run(daemon, "echo later > rows; touch log")
+    pid = daemon.replica("db")["pid"]
+
+    (daemon.home / "bad.tar").write_bytes((daemon.home / "db.tar").read_bytes().replace(b"saved\n", b"wrong\n"))
+    refused = daemon.cli("job", "files", "db", "--load", "bad.tar")
+    assert (refused.returncode, "checksum" in refused.stderr, daemon.replica("db")["pid"]) == (2, True, pid)
+
+    assert "--attempt 1" in ok(daemon, "job", "files", "db", "--load", "db.tar").stderr
+    found = run(daemon, "cat rows app config; ls env; ls log || echo absent").split()
+    assert found == ["saved", "2", "edited", "pyvenv.cfg", "absent"]
+    ok(daemon, "job", "cp", "--attempt", "1", "db:rows", "replaced")
+    assert (daemon.home / "replaced").read_text() == "later\n"
+    assert not list((daemon.data_dir / "sandboxes/.arriving/loads").iterdir())
+
+
+def test_a_new_service_loads_the_directory_of_a_cancelled_one(cluster):
+    n1, n2 = cluster(2).all
+    submit(n1, IDLE, "--node", "n1")
+    run(n1, "echo mine > rows")
+    old = n1.job("db")["id"]
+    assert "has not ended" in n1.cli("job", "files", "db", "--load", old).stderr
+    n1.cancel(old)
+    n1.wait_ended(old)
+    submit(n1, IDLE, "--node", "n2")
+    ok(n2, "job", "files", "db", "--load", old)
+    assert run(n1, "cat rows") == "mine\n"
+    ok(n1, "job", "cp", f"{old}:rows", "source")
+
+
+@pytest.mark.full
+def test_a_service_that_has_not_started_gets_the_files_at_its_start(daemon):
+    (daemon.home / "rows").write_text("mine\n")
+    subprocess.run(["tar", "-cf", "db.tar", "rows"], cwd=daemon.home, check=True)
+    submit(daemon, ["sh", "-c", "cat rows > seen; exec sleep 300"], "--begin", "+15s", "--detach")
+    ok(daemon, "job", "files", "db", "--load", "db.tar")
+    daemon.wait_replica("db", lambda each: each["state"] == "ready")
+    assert run(daemon, "cat seen") == "mine\n"
+
+
+@pytest.mark.full
+def test_a_parked_service_keeps_its_load_through_a_restart_of_the_daemon(daemon):
+    submit(daemon, IDLE)
+    run(daemon, "echo saved > rows")
+    ok(daemon, "job", "scale", "db", "0")
+    daemon.wait_nothing_left()
+    ok(daemon, "job", "files", "db", "--save", "db.tar")
+    assert "when db.0 is started" in ok(daemon, "job", "files", "db", "--load", "db.tar").stderr
+    daemon.restart9()
+    ok(daemon, "job", "scale", "db", "1")
+    assert daemon.wait_replica("db", lambda each: each["state"] == "ready")["attempt"] == 2
+    assert run(daemon, "cat rows") == "saved\n"
+    assert "starting with the loaded files" in ok(daemon, "job", "logs", "db").stdout
+
+
+@pytest.mark.full
+def test_a_service_whose_host_has_died_is_loaded_on_another_node(cluster):
+    n1, n2 = cluster(2).all
+    ok(n1, "node", "cordon", "n1")
+    submit(n1, IDLE)
+    ok(n1, "node", "uncordon", "n1")
+    run(n1, "echo saved > rows")
+    ok(n1, "job", "files", "db", "--save", "db.tar", "--stop")
+    n2.kill9()
+    n2.kill_all_on_host()
+    wait_for(lambda: any(each["state"] not in ("alive", "suspect") for each in n1.call("GET", "/v1/nodes")))
+    ok(n1, "job", "files", "db", "--load", "db.tar")
+    assert (n1.replica("db")["node"], run(n1, "cat rows")) == ("n1", "saved\n")
 
 
 @pytest.mark.full

@@ -65,7 +65,7 @@ def replica_prepared(state: ClusterState, command: ReplicaPrepared) -> Applied:
         return finish(state, job, ())
     prepared = replace(instance, gate="prepared", awaits_files=False, kept_files=command.kept_files[:KEPT_FILES_MAX])
     if instance.awaits_copy:  # it has its copy now, and no longer needs the source
-        prepared = replace(prepared, inherits=None, uncopied_files=command.uncopied_files[:KEPT_FILES_MAX])
+        prepared = replace(prepared, inherits=None, load=None, uncopied_files=command.uncopied_files[:KEPT_FILES_MAX])
     replica = replace(with_instance(replica, prepared), next_start=None)
     if job.spec.checkpoint is not None:
         sandbox = Saved(node=instance.node, attempt=instance.attempt, at_utc=state.time_utc)

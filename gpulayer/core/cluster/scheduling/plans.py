@@ -296,6 +296,7 @@ def _assignment(placement: cmd.Placement, job: Job, replica: Replica, state: Clu
         account_offer=uids.offer_for(state, job),
         requeued_from=directories_for(job, replica, placement.node) if inherits is None else (),
         inherits=inherits,
+        load=None if replica.next_start is None else replica.next_start.load,
     )
 
 

@@ -3,7 +3,7 @@
     the replica                      its new instance gets
     is --stateful                    its directory, always. It is bound to that node (model/state/hosts.py).
     may have files of its own        its directory, if it starts on the same node and in the same revision
-    has a user's `next_start`        the directory that the user has named, or an empty one
+    has a user's `next_start`        the directory that the user has named or loaded, or an empty one
     cannot start in that directory   an empty one, on trial (directory_trials.py)
     keeps no state, as a model       an empty directory
 
@@ -114,8 +114,13 @@ def without_host(replica: Replica, node: NodeId) -> Replica:
     if replica.next_start is not None and replica.next_start.node == node:
         replica = replace(replica, next_start=None)
     if replica.directory is not None and replica.directory.node == node:
-        replica = replace(replica, directory=None, next_start=None)
+        # A load does not depend on the directory that it replaces.
+        replica = replace(replica, directory=None, next_start=replica.next_start if _awaits_load(replica) else None)
     return replica
+
+
+def _awaits_load(replica: Replica) -> bool:
+    return replica.next_start is not None and replica.next_start.load is not None
 
 
 def restart_with_files(state: ClusterState, command: RestartWithFiles) -> Applied:
@@ -134,6 +139,9 @@ def restart_with_files(state: ClusterState, command: RestartWithFiles) -> Applie
     for node in filter(None, (command.node, source and source.node)):
         if node not in state.nodes:
             return rejected(state, "not_found", f"node {node} not found", "see gpulayer node list")
+    if _awaits_load(replica) and command.node is not None and command.load is None:
+        # The move would have no source, and would thus start in an empty directory.
+        return rejected(state, "refused", f"{name} has not started with its loaded files yet", "move it after that")
 
     keeps_directory = source is not None and source == replica.directory
     is_plain_move = keeps_directory and command.node is not None
@@ -147,7 +155,10 @@ def restart_with_files(state: ClusterState, command: RestartWithFiles) -> Applie
         return _move_when_it_fits(state, job, replica, NextStart(node=command.node, source=source))
 
     where = "" if command.node is None else f" on {node_name(state, command.node)}"
-    if source is None:
+    if command.load is not None:
+        # Its directory stays the present one until an instance has the files, so that a restore can call the load off.
+        text = f"{name} starts again{where}, with loaded files"
+    elif source is None:
         text = f"{name} starts again{where}, in an empty directory"
         replica = replace(replica, directory=None)
     else:
@@ -158,7 +169,7 @@ def restart_with_files(state: ClusterState, command: RestartWithFiles) -> Applie
     for instance in replica.instances:
         replica = stopped_there(replica, instance, Reason(code="moved", text=text))
     # An instance that returns with its node must not overrule the user.
-    replica = replace(replica, lost=(), next_start=NextStart(node=command.node, source=source))
+    replica = replace(replica, lost=(), next_start=NextStart(node=command.node, source=source, load=command.load))
     event = event_of(state, "replica.move_requested", text, job=job.id, replica=replica.index)
     return finish(state, inheriting(state, with_replica(job, replica)), (event,))
 

@@ -45,6 +45,8 @@ def _has_begun_to_move(was: Replica, replica: Replica) -> bool:
     own = replica.assignment
     if own is None or was.instance(own.attempt) is not None or not own.awaits_copy:
         return False
+    if own.load is not None:
+        return False  # a load has no node to go back to
     # After an update that excludes its node, the replica has no `next_start`, and no way back.
     return replica.next_start is not None and own.inherits == replica.directory
 

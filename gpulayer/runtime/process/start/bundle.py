@@ -48,7 +48,7 @@ class RunBundle:
         if digest is None or await trio.to_thread.run_sync(self._is_unpacked, digest):
             return None
         order = self._context.cluster.order(self._context.id)
-        if order is not None and order.assignment.inherits is not None:
+        if order is not None and order.assignment.has_earlier_files:
             failure = await self._merge(digest, run)
         else:
             failure = await self._until_stopped(run, partial(self._context.sources.provide_bundle, digest, self._work))

@@ -28,6 +28,7 @@ from gpulayer.runtime.process.start.directory import holder_for, place_copied_di
 from gpulayer.runtime.process.start.gate import pass_gate
 from gpulayer.runtime.process.start.image import RunImage
 from gpulayer.runtime.process.start.inputs import place_inputs
+from gpulayer.runtime.process.start.load import place_loaded_directory
 from gpulayer.runtime.process.start.origin import RunOrigin
 from gpulayer.runtime.process.start.requeue import earlier_files, place_requeued_files
 from gpulayer.runtime.process.start.setup import prepare_setup
@@ -57,6 +58,8 @@ class RunFiles:
         image = self._image.local
         lines = earlier_files(order) if effect.run == 1 else []
         if not effect.is_setup and (failure := await place_copied_directory(context, order, effect.run, lines)):
+            return failure
+        if not effect.is_setup and (failure := await place_loaded_directory(context, order, lines)):
             return failure
         holder = None if holder_for(order) is None else holder_of(context.directory)
         if holder is not None:

@@ -49,7 +49,7 @@ async def _pass(context: AttemptContext, order: Order, run: int, notes: list[str
     prepared = ReplicaPrepared(
         job=id.replica.job, replica=id.replica.index, attempt=id.attempt, set_aside=restored.set_aside
     )
-    if order.assignment.inherits is not None:
+    if order.assignment.has_earlier_files:
         prepared = await trio.to_thread.run_sync(_with_missing_files, context.directory, prepared, notes)
     pause = POLL_SECONDS[0]
     report_at = 0.0
