@@ -96,10 +96,13 @@ def job_files(
 
 def _restore(job: Job, index: int | None, attempt: int, wait: float | None, *, detach: bool, json: bool) -> None:
     before = job.status()
+    # After a cluster's restore, naming the current directory is a choice, and restarts nothing.
+    is_current = any((each["attempt"], each["state"]) == (attempt, "current") for each in job.directories(index))
     response = job.restore_directory(attempt, index)
     replica = f"{job.name}.{response['replica']}"
     _note_previous(replica, response["previous_attempt"])
-    summary = f"restarting {replica} with the files of attempt {attempt}"
+    action = f"{replica} goes on" if is_current else f"restarting {replica}"
+    summary = f"{action} with the files of attempt {attempt}"
     follow_change(job, before, response, summary, wait, detach=detach, json=json)
 
 
