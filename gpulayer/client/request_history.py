@@ -268,6 +268,7 @@ HISTORY = """
 0.7.0 POST /v1/tokens/*/suspend
 0.8.0 GET /v1/jobs ?directory ?real_directory
 0.8.0 GET /v1/jobs/* ?earlier_runs
+0.8.0 GET /v1/people ?check
 0.8.0 GET /v1/reported-results ?directory ?real_directory
 0.8.0 POST /v1/jobs/*/directories/load load node replica
 0.8.0 POST /v1/jobs/*/directories/load-target replica

@@ -4,10 +4,13 @@ import math
 import os
 import time
 from collections.abc import Iterable
+from typing import Annotated
 
+from msgspec import Meta, Struct
 from starlette.requests import Request
 
 from gpulayer.api.access.local_accounts import accounts_by_node
+from gpulayer.api.access.name_checks import with_checks
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.local_callers import admin_name
 from gpulayer.api.http.operations import operation
@@ -32,20 +35,29 @@ from gpulayer.wire.api.responses.people import (
     PersonJson,
     PersonStatusJson,
 )
+from gpulayer.wire.api.schema import doc
 
 NAMES_MAX = 100
 
 
+class _PeopleQuery(Struct, frozen=True):
+    check: Annotated[
+        Annotated[str, Meta(max_length=2000)] | None,
+        doc("Names that you are about to give to new people, separated by commas. The nodes are asked about them."),
+    ] = None
+
+
 @operation("GET", "/v1/people", role="admin", compresses=True)
-async def people(request: Request) -> PeopleJson:
+async def people(request: Request, query: _PeopleQuery) -> PeopleJson:
     """List everybody who has access or owns something as `owners`, and the records of single sign-on as `people`."""
     node = node_of(request)
     accounts = await accounts_by_node(node)
     views = people_of(node.cluster.state, accounts)
-    return {
+    listed: PeopleJson = {
         "people": [sign_in_json(name, view) for name, view in views.items() if view.record.signs_in],
         "owners": [_listed(node, name, view) for name, view in views.items()],
     }
+    return listed if query.check is None else await with_checks(request, listed, query.check.split(","))
 
 
 @operation("GET", "/v1/people/{person}", role="admin", errors=(404,))

@@ -26,6 +26,8 @@ from gpulayer.core.cluster.gateway.keys import opens_any_owner
 from gpulayer.core.cluster.gateway.token_counts import last_use_of_key
 from gpulayer.core.cluster.scheduling import gpu_budgets
 from gpulayer.core.gateway.key_reach import reach_of
+from gpulayer.core.views.inheritance import inheritance_of
+from gpulayer.core.views.people import people_of
 from gpulayer.model.access import agents
 from gpulayer.model.access.calendar import day_of, spent_in
 from gpulayer.model.access.headers import AGENT_PREFIX
@@ -314,7 +316,7 @@ def _check_may_create(node: NodeFacade, caller: Caller, body: TokenRequestBody) 
         raise _needs_admin(caller, "create a token for the API, or a key for somebody else")
     if body.job:
         _check_is_no_job_id(node.cluster.state, body.job)
-    _check_user_name(node.cluster.state, body.role, body.user)
+    check_user_name(node.cluster.state, body.role, body.user)
 
 
 async def _new_token(request: Request, body: TokenRequestBody) -> NewTokenJson:
@@ -355,8 +357,8 @@ async def _new_token(request: Request, body: TokenRequestBody) -> NewTokenJson:
             f"{command.user} had been removed, and this token has the jobs, files and secrets of that name; "
             "give a different person another name"
         )
-    if role == "user":
-        notes += notes_on_new_user(request, command.user, await survey(request, [command.user]))
+    if role in ("user", "consumer"):
+        notes += await _notes_on_person(request, state, command)
     return {
         "id": token_id,
         "role": role,
@@ -371,6 +373,16 @@ async def _new_token(request: Request, body: TokenRequestBody) -> NewTokenJson:
         "login_url": None if is_key else node.proxy_url or None,
         "token": secret,
     }
+
+
+async def _notes_on_person(request: Request, before: ClusterState, command: CreateToken) -> list[str]:
+    """List what the holder of a new login inherits, and warn if no node would run their jobs."""
+    name = command.user
+    # A consumer runs no job, so no Unix account matters.
+    found = await survey(request, [name], nodes=None if command.role == "user" else ())
+    inherited = inheritance_of(before, name, people_of(before, {}).get(name), found.of(name))
+    notes = [f"the name {name} already has {', '.join(inherited)}"] if inherited else []
+    return notes + notes_on_new_user(request, name, found)
 
 
 def _access_notes(state: ClusterState, holder: str, expires_at_utc: float | None) -> list[str]:
@@ -398,7 +410,7 @@ def _check_is_no_job_id(state: ClusterState, text: str) -> None:
         raise invalid("job", f"{text} is a job id, but a key is bound to a name", f"use {job.name}")
 
 
-def _check_user_name(state: ClusterState, role: Role, user: str | None) -> None:
+def check_user_name(state: ClusterState, role: Role, user: str | None) -> None:
     if role in ("user", "consumer") and user in ("root", admin_name(os.geteuid())):
         problem = f"{user} is the name of the unix socket's admin, whose secrets the token could use"
         raise Refused(f"user: {problem}", hint="choose another name", field="user")

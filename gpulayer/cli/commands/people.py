@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Annotated, TypeAlias
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, TypeAlias, TypeVar
 
+from gpulayer.cli.access.classes import change_people
 from gpulayer.cli.access.people_report import (
     belonging_lines,
     local_time,
@@ -21,10 +23,18 @@ from gpulayer.cli.options import Json
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, print_json
 from gpulayer.client.sync import Client, request_json
+from gpulayer.files.people_list import is_class
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound
 from gpulayer.model.units import parse_duration
 
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.people import PersonStatusJson
+
 _Name: TypeAlias = Annotated[str, Parameter(help="The person's name, as gpulayer cluster people shows it.")]
+_Names: TypeAlias = Annotated[
+    str, Parameter(help="A name from gpulayer cluster people, several as alice,bob, or @FILE with one on each line.")
+]
+_Result = TypeVar("_Result")
 
 
 @Help(
@@ -71,7 +81,7 @@ def cluster_people(
     }
 )
 def cluster_extend_person(
-    name: _Name,
+    name: _Names,
     /,
     *,
     lasts: Annotated[str | None, Parameter(name="--for", metavar="DURATION")] = None,
@@ -97,9 +107,11 @@ def cluster_extend_person(
         raise InvalidRequest("give either --for or --until", hint="for example, --for 90d")
     if lasts is not None:
         parse_duration(lasts, "--for")
-    with _suggesting_names(client := connection.client(), name):
-        person = client.extend_person(name, f"+{lasts}" if until is None else until, logins=login or None)
-    print_json(person) if json else note_extension(person)
+    if login and is_class([name]):
+        raise InvalidRequest("--login names the token of one person", hint="name one person, or remove --login")
+    client = connection.client()
+    end = f"+{lasts}" if until is None else until
+    _change(client, name, lambda each: client.extend_person(each, end, logins=login or None), note_extension, json=json)
 
 
 @Help(
@@ -108,7 +120,7 @@ def cluster_extend_person(
         "Remove the end date.": "gpulayer cluster end-date alice none",
     }
 )
-def cluster_end_date(name: _Name, date: str, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
+def cluster_end_date(name: _Names, date: str, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
     """Set the day on which a person's access ends. From then on they are treated as suspended.
 
     It extends no token and no key; extend-person does that.
@@ -118,27 +130,30 @@ def cluster_end_date(name: _Name, date: str, /, *, json: Json = False, connectio
     date
         Their last day, such as 2027-06-30, a time such as 2027-06-30T18:00 or +90d, or none.
     """
-    with _suggesting_names(client := connection.client(), name):
-        person = client.set_end_date(name, None if date == "none" else date)
-    if json:
-        print_json(person)
-        return
+    client = connection.client()
+    end = None if date == "none" else date
+    _change(client, name, lambda each: client.set_end_date(each, end), _note_end_date, json=json, locks_out=bool(end))
+
+
+def _note_end_date(person: PersonStatusJson) -> None:
+    name = person["name"]
     end_utc = person["end_date_utc"]
     note(f"{name} has no end date" if end_utc is None else f"the access of {name} ends at {local_time(end_utc)}")
     note_all(person["notes"])
 
 
 @Help(examples={"Lock a person out.": "gpulayer cluster suspend-person alice"})
-def cluster_suspend_person(name: _Name, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
+def cluster_suspend_person(name: _Names, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
     """Refuse a person's tokens, keys, sign-ins and Unix account, and hold their queued jobs and schedules.
 
     Their running jobs go on, and their shared models keep answering. Nothing is deleted.
     """
-    with _suggesting_names(client := connection.client(), name):
-        person = client.suspend_person(name)
-    if json:
-        print_json(person)
-        return
+    client = connection.client()
+    _change(client, name, client.suspend_person, _note_suspension, json=json, locks_out=True)
+
+
+def _note_suspension(person: PersonStatusJson) -> None:
+    name = person["name"]
     note(f"suspended {name}; undo that with: gpulayer cluster restore-person {name}")
     for line in belonging_lines(name, person["belongings"], is_removed=False):
         note(line)
@@ -147,7 +162,7 @@ def cluster_suspend_person(name: _Name, /, *, json: Json = False, connection: Co
 
 @Help(examples={"Remove a person who has left.": "gpulayer cluster remove-person alice"})
 def cluster_remove_person(
-    name: _Name,
+    name: _Names,
     /,
     *,
     cancel_jobs: Annotated[bool, Parameter(negative=())] = False,
@@ -163,22 +178,29 @@ def cluster_remove_person(
     cancel_jobs
         Also cancel their jobs, except shared and public services. It works after the removal too.
     """
-    with _suggesting_names(client := connection.client(), name):
-        removed = client.remove_person(name, cancel_jobs=cancel_jobs)
-    print_json(removed) if json else note_removal(removed)
+    client = connection.client()
+    remove = partial(client.remove_person, cancel_jobs=cancel_jobs)
+    _change(client, name, remove, note_removal, json=json, locks_out=True)
 
 
 @Help(examples={"Admit that person again.": "gpulayer cluster restore-person alice"})
-def cluster_restore_person(name: _Name, /, *, connection: Connection = LOCAL) -> None:
+def cluster_restore_person(name: _Names, /, *, connection: Connection = LOCAL) -> None:
     """Let a suspended or removed person in again, and release their jobs.
 
     After a suspension, everything works as before. After a removal, their tokens, keys and schedules do not return.
     """
-    with _suggesting_names(client := connection.client(), name):
-        client.restore_person(name)
-    note(f"restored {name}")
-    with suppress(GpulayerError):  # the leader may be of an earlier release, or the name may have nothing left
-        note_all(client.person(name)["notes"])
+    client = connection.client()
+
+    def restore(each: str) -> str:
+        client.restore_person(each)
+        return each
+
+    def show(each: str) -> None:
+        note(f"restored {each}")
+        with suppress(GpulayerError):  # the leader may be of an earlier release, or the name may have nothing left
+            note_all(client.person(each)["notes"])
+
+    _change(client, name, restore, show, json=False)
 
 
 @Help(
@@ -199,6 +221,19 @@ def cluster_link_person(name: _Name, owner: str, /, *, json: Json = False, conne
     with _suggesting_names(client := connection.client(), name):
         person = client.link_person(name, owner)
     print_json(person) if json else note(f"{name} is now {owner}, and must sign in again")
+
+
+def _change(
+    client: Client,
+    names: str,
+    change: Callable[[str], _Result],
+    show: Callable[[_Result], None],
+    *,
+    json: bool,
+    locks_out: bool = False,
+) -> None:
+    with _suggesting_names(client, names):
+        change_people(client, [names], change, show, json=json, locks_out=locks_out)
 
 
 @contextmanager

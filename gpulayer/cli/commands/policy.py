@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
+from gpulayer.cli.access.classes import existing_people
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import Json
@@ -13,6 +15,7 @@ from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, print_json, print_line
 from gpulayer.cli.scheduling.limit_options import KEY_OF_OPTION, limit_of, written_limit
 from gpulayer.client.sync import Client
+from gpulayer.files.people_list import is_class
 from gpulayer.model.access.people import NAME_SUFFIX
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.scheduling.owner_limits import LIMITS
@@ -122,7 +125,7 @@ def policy_set(
     outside_budget
         Tokens per UTC month at the routes' URLs. Once they are spent, the cluster's own models still answer.
     owner
-        Set the limits of this user only.
+        Set the limits of this user only. For several, give alice,bob or @FILE, with one name on each line.
     gateway_only
         Close models and private services to direct connections, so that a key is the only way to them.
         --gateway-only=false opens them again.
@@ -156,16 +159,19 @@ def policy_set(
     if all(setting is None for setting in settings) and not limits:
         raise InvalidRequest("nothing to set", hint="add --half-life, --idle-timeout or a limit such as --max-gpus")
     client = connection.client()
-    changed = client.set_policy(
+    set_for = partial(
+        client.set_policy,
         half_life_seconds=None if half_life is None else parse_duration(half_life, "--half-life"),
         idle_timeout_seconds=None if idle_timeout is None else parse_duration(idle_timeout, "--idle-timeout"),
         limits=limits or None,
-        owner=owner,
         gateway_only=gateway_only,
         close_exposed=close_exposed,
         create_accounts=create_accounts,
         account_uids=account_uids,
     )
+    is_for_class = owner is not None and is_class([owner])
+    for each in existing_people(client, [owner]) if owner and is_for_class else [owner]:
+        changed = set_for(owner=each)
     if gateway_only or close_exposed:
         changed = _wait_for_filters(client, changed)
     _print(changed, json=json)
@@ -173,7 +179,7 @@ def policy_set(
         note("note: downloads and work on the CPU count as idle time; a job with --idle-timeout 0 is exempt")
     if account_uids is not None and not changed.get("create_accounts"):
         note("note: no account is created until you add --create-accounts")
-    if owner is not None:
+    if owner is not None and not is_for_class:
         _note_likely_person(client, owner)
 
 

@@ -7,9 +7,12 @@ import os
 import shlex
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Literal, TypeAlias
 
+from gpulayer.cli.access.classes import for_each, new_people
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.gateway.key_limits import NO_LIMITS, LimitOptions, agent_text, allowance_lines, limits_text
 from gpulayer.cli.help.declaration import Help
@@ -19,6 +22,7 @@ from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import Row, ago, note, print_json, print_line, print_table, utc
 from gpulayer.client.address import Loopback, Secure, is_loopback, parse_url
 from gpulayer.client.sync import Client
+from gpulayer.files.people_list import is_class
 from gpulayer.model.access.owners import USER_PATTERN
 from gpulayer.model.access.token_cache import APPROVED_SECONDS, APPROVED_SECONDS_ALONE
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, PermissionDenied, Unreachable
@@ -45,7 +49,7 @@ _KeyId: TypeAlias = Annotated[str, Parameter(help="The id from gpulayer token li
     },
     common_options="--role --user --join --uses --for --gpu-hours",
     sections={
-        "Admit a person or a program": "--role --user --max-gpus --job --shared --manage --label --for",
+        "Admit a person or a program": "--role --user --same-person --max-gpus --job --shared --manage --label --for",
         "Limit an agent": "--gpu-hours --secret",
         "Admit hosts": "--join --uses --advertise --node",
     },
@@ -54,6 +58,7 @@ def token_create(
     *,
     role: Literal["admin", "submit", "read", "user", "invoke", "consumer", "agent"] | None = None,
     user: str | None = None,
+    same_person: Annotated[tuple[str, ...], Parameter(negative=(), metavar="NAME")] = (),
     max_gpus: float | None = None,
     gpu_hours: float | None = None,
     secret: Annotated[tuple[str, ...], Parameter(negative=())] = (),
@@ -87,6 +92,9 @@ def token_create(
     user
         The person who holds the token, and owns its jobs and secrets. Required for a user or a consumer. A key's
         tokens are counted for this person, who by default is you.
+    same_person
+        --user also takes several users or consumers, as alice,bob or as @FILE with one name on each line. None gets a
+        token if a name is already in use, unless this option says that it is the same person. Repeatable.
     max_gpus
         Set the quota of that owner: the most GPUs that their jobs may hold together.
     gpu_hours
@@ -118,6 +126,8 @@ def token_create(
     if shared and (role != "invoke" or job is not None):
         raise InvalidRequest("--shared requires --role invoke, and no --job", hint="remove --shared or the other")
     _check_agent_options(role, has_limits=gpu_hours is not None or bool(secret), lasts=lasts)
+    is_for_class = user is not None and is_class([user])
+    _check_class_options(role, is_for_class=is_for_class, same_person=same_person)
     given = limits.given()
     client = connection.client()
     if join:
@@ -133,6 +143,10 @@ def token_create(
         raise InvalidRequest("--uses, --advertise and --node require --join", hint="add --join, or remove them")
     _check_holder_options(role, user=user, max_gpus=max_gpus)
     lasts_seconds = None if lasts is None else parse_duration(lasts, "--for")
+    if user is not None and is_for_class:
+        create = partial(client.create_token, role, label, lasts_seconds=lasts_seconds, max_gpus=max_gpus)
+        _create_logins(client, new_people(client, user, same_person), lambda name: create(user=name), json=json)
+        return
     if role == "agent":
         _start_daemon_if_needed(client, connection)
         _reject_job(client, "create")
@@ -156,6 +170,31 @@ def token_create(
     else:
         models = [each for each in limits.model if each]
         _print_token(client, made, job=job, models=models, user=user, manages=manage, is_for_shared=shared)
+
+
+def _check_class_options(role: str | None, *, is_for_class: bool, same_person: tuple[str, ...]) -> None:
+    if is_for_class and role not in ("user", "consumer"):
+        raise InvalidRequest("several people require --role user or consumer", hint="create other tokens one by one")
+    if same_person and not is_for_class:
+        raise InvalidRequest("--same-person requires several people in --user", hint="remove --same-person")
+
+
+def _create_logins(client: Client, names: list[str], create: Callable[[str], NewTokenJson], *, json: bool) -> None:
+    """Print a name and a token on each line, as for a mail merge."""
+    public_url = None
+
+    def show(made: NewTokenJson) -> None:
+        nonlocal public_url
+        public_url = made["login_url"]
+        print_line(f"{made['user']},{made['token']}")
+        for text in made["notes"]:
+            note(f"note: {text}")
+
+    for_each(names, create, show, json=json)
+    if not json:
+        note(f"created {counted(len(names), 'token')}; send each person only their own")
+        with suppress(GpulayerError):  # the tokens exist, so the command has succeeded
+            _print_how_to_connect(client, "each person", public_url)
 
 
 def _reject_job(client: Client, verb: str) -> None:

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+import gpulayer
 from tests.accounts import Accounts, UserOf, open_directory
 from tests.integration.daemon import Daemon, wait_for
 from tests.integration.sshd import PRIVATE_RUN, provide_sshd
@@ -146,5 +147,59 @@ def test_an_admin_is_warned_of_a_person_whose_jobs_no_node_would_run():
         assert added.stdout.startswith("gpl_")
         assert "no node can run the jobs or the notebook of carol yet" in added.stderr
         assert "gpulayer policy set --create-accounts" in added.stderr
-        for role, user in (("user", "alice"), ("consumer", "dave")):
-            assert site.daemon.call("POST", "/v1/tokens", {"role": role, "user": user})["notes"] == []
+        client = site.daemon.client()
+        assert client.create_token("user", user="alice")["notes"] == ["the name alice already has a Unix account on n1"]
+        assert client.create_token("consumer", user="dave")["notes"] == []
+
+
+def test_a_class_is_added_and_changed_whole_or_not_at_all(site):
+    daemon, path = site.daemon, site.home / "class.txt"
+    add = ("token", "create", "--role", "user", "--user", f"@{path}", "--for", "90d")
+
+    def states():
+        return {each["name"]: each["state"] for each in daemon.client().everyone() if each["name"].startswith("st-")}
+
+    path.write_text("st-1\nalice\nearly\nst-2\n")
+    refused = " ".join(daemon.cli(*add).stderr.split())
+    assert "line 2: the name alice already has" in refused
+    assert "a Unix account on n1" in refused
+    assert "line 3: the name early already has 1 login, 1 live job" in refused
+    assert states() == {}
+
+    path.write_text("st-1\nalice same\nearly\nst-2\n")
+    tokens = dict(line.split(",") for line in daemon.cli(*add, "--same-person", "early").stdout.splitlines())
+    assert list(tokens) == ["st-1", "alice", "early", "st-2"]
+    assert gpulayer.connect(daemon.url, token=tokens["st-2"]).whoami()["name"] == "st-2"
+
+    assert "there is no person st-3" in daemon.cli("cluster", "suspend-person", "st-1,st-3").stderr
+    assert states() == {"st-1": "active", "st-2": "active"}
+    path.write_text("st-1\nst-2\n")
+    assert len(daemon.cli_json("cluster", "end-date", f"@{path}", "+30d")) == 2
+    assert "owner st-2" in daemon.cli("policy", "set", "--owner", f"@{path}", "--max-priority", "1").stdout
+    daemon.cli("cluster", "remove-person", f"@{path}")
+    assert states() == {"st-1": "removed", "st-2": "removed"}
+
+
+@pytest.mark.full
+def test_every_node_knows_its_own_names_and_gives_a_person_the_same_uid():
+    with node_with("") as site:
+        first = site.daemon
+        accounts = Accounts(site.home / "second-accounts", has_own_etc=True)
+        accounts.add("zoe")
+        second = Daemon(site.home / "second", name="n2", command=accounts.command())
+        made = first.call("POST", "/v1/join-tokens", {"advertise": "127.0.0.1"})
+        try:
+            second.start("--join", made["seed"], env={"GPULAYER_JOIN_TOKEN": made["token"]})
+            wait_for(lambda: [node["state"] for node in first.client().nodes()] == ["alive", "alive"])
+            notes = first.client().create_token("user", user="zoe")["notes"]
+            assert notes == ["the name zoe already has a Unix account on n2"]
+
+            first.client().set_policy(create_accounts=True)
+            job = UserOf(first, "carol").submit(
+                ["sh", "-c", "id -un; exec sleep 300"], "service", port=False, replicas=2
+            )
+            wait_for(lambda: len(first.output(job)) == 2)
+            assert {replica["node"] for replica in first.job(job)["replicas"]} == {"n1", "n2"}
+            assert first.output(job) == ["gl-70000", "gl-70000"]
+        finally:
+            second.end()

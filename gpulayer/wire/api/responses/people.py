@@ -117,6 +117,11 @@ class PeopleJson(TypedDict):
     owners: NotRequired[
         Annotated[list[ListedOwner], doc("Every name that has access, jobs, secrets, a limit or recent spending.")]
     ]
+    inherits: NotRequired[
+        Annotated[dict[str, list[str]], doc("For `check`: what each name already has, such as `2 secrets`.")]
+    ]
+    unusable: NotRequired[Annotated[dict[str, str], doc("For `check`: the names that no user can have, and why.")]]
+    silent_nodes: NotRequired[Annotated[list[str], doc("For `check`: the nodes whose Unix accounts are unknown.")]]
 
 
 class RemovedPersonJson(TypedDict):

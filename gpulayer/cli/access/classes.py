@@ -1,0 +1,113 @@
+"""Run an admin's command for several people. Every name is checked before the first change."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, TypeVar
+from urllib.parse import urlencode
+
+from gpulayer.cli.render import note, print_json
+from gpulayer.client.sync import Client, request_json
+from gpulayer.files.people_list import SAME, Listed, is_class, nothing_changed, people_in
+from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.people import PeopleJson
+
+_Result = TypeVar("_Result")
+# So many of the longest names fit into the query.
+_NAMES_PER_REQUEST = 30
+
+
+def existing_people(client: Client, arguments: Sequence[str], *, locks_out: bool = False) -> list[str]:
+    """Return the names, if the cluster knows them all. With `locks_out`, none may be the caller or a daemon's admin."""
+    listed = people_in(arguments)
+    known = {each["name"]: each for each in client.everyone()}
+    if unknown := [each.problem(f"there is no person {each.name}") for each in listed if each.name not in known]:
+        raise NotFound(nothing_changed(unknown), hint="gpulayer cluster people shows the names")
+    if locks_out:
+        caller = client.whoami()["name"]
+        exempt = [each for each in listed if each.name == caller or not known[each.name]["can_be_locked_out"]]
+        if exempt:
+            problems = [each.problem(f"{each.name} is you, or the admin of a daemon") for each in exempt]
+            raise Refused(nothing_changed(problems), hint="take that name off the list")
+    return [each.name for each in listed]
+
+
+def new_people(client: Client, argument: str, same: Sequence[str]) -> list[str]:
+    """Return the names, if each is new or is marked as the same person."""
+    listed = people_in([argument])
+    marked = {each.name for each in people_in(same)} if same else set()
+    if strangers := sorted(marked - {each.name for each in listed}):
+        raise InvalidRequest(f"--same-person: {strangers[0]} is not among the people of --user", hint="check the name")
+    problems = []
+    silent = set[str]()
+    for start in range(0, len(listed), _NAMES_PER_REQUEST):
+        some = listed[start : start + _NAMES_PER_REQUEST]
+        query = urlencode({"check": ",".join(each.name for each in some)})
+        checked: PeopleJson = request_json(client, "GET", f"/v1/people?{query}")
+        if "inherits" not in checked:
+            raise Refused(
+                "the leader's release cannot check several names", hint="upgrade it, or add people one by one"
+            )
+        problems += [each.problem(problem) for each in some if (problem := _obstacle(each, checked, marked))]
+        silent.update(checked["silent_nodes"])
+    if problems:
+        hint = f"give a new person another name; for the same person, write `NAME {SAME}` or add --same-person NAME"
+        raise Refused(nothing_changed(problems), hint=hint)
+    if silent:
+        note(f"note: the names were not checked against the Unix accounts of {', '.join(sorted(silent)):.200}")
+    return [each.name for each in listed]
+
+
+def _obstacle(person: Listed, checked: PeopleJson, marked: set[str]) -> str:
+    if problem := checked["unusable"].get(person.name):
+        return problem
+    inherits = checked["inherits"][person.name]
+    if inherits and not (person.is_same or person.name in marked):
+        return f"the name {person.name} already has {', '.join(inherits)}"
+    return ""
+
+
+def for_each(
+    names: Sequence[str], change: Callable[[str], _Result], show: Callable[[_Result], None], *, json: bool
+) -> None:
+    """Change each person. One person's refusal does not stop the others, but an unreachable cluster does."""
+    results = []
+    refused = []
+    try:
+        for name in names:
+            try:
+                results.append(change(name))
+            except (Refused, NotFound) as error:
+                note(f"{name} is unchanged: {error.message}; {error.hint}")
+                refused.append(name)
+                continue
+            if not json:
+                show(results[-1])
+    except GpulayerError as error:
+        error.message += f" (at {name}, after {len(results)} of {len(names)} people were changed)"
+        raise
+    finally:
+        if json:  # also after an error, because a new token is shown only once
+            print_json(results)
+    if refused:
+        message = f"{len(refused)} of {len(names)} people are unchanged: {', '.join(refused):.400}"
+        raise Refused(message, hint="repeat the command for only those people")
+
+
+def change_people(
+    client: Client,
+    arguments: Sequence[str],
+    change: Callable[[str], _Result],
+    show: Callable[[_Result], None],
+    *,
+    json: bool,
+    locks_out: bool = False,
+) -> None:
+    """Change one person or a class. The JSON of a class is an array."""
+    if is_class(arguments):
+        for_each(existing_people(client, arguments, locks_out=locks_out), change, show, json=json)
+        return
+    result = change(arguments[0])
+    print_json(result) if json else show(result)

@@ -1,0 +1,91 @@
+"""Read the people that an admin names: `alice`, `alice,bob`, or `@class.txt` for a file with one person on each line.
+
+A line has a name, and then `same` if the cluster or a node already knows that very person. The file may come from a
+spreadsheet, so it may have a header, quotes, and empty rows and columns.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from gpulayer.files.text import read_text
+from gpulayer.model.access.owners import USER_PATTERN
+from gpulayer.model.access.people import CLASS_MAX
+from gpulayer.model.errors import InvalidRequest
+
+SAME = "same"
+PROBLEMS_SHOWN_MAX = 10
+_HEADERS = ("name", "names", "user", "users", "username", "login", "person", "people", "student", "students")
+_SEPARATORS = re.compile(r"[\s,;]+")
+_HINT = f"give one name on each line, such as alice or `alice {SAME}`; begin any other line with #"
+
+
+class Listed(NamedTuple):
+    name: str
+    is_same: bool = False
+    place: str = ""
+    """Such as `class.txt, line 3`. Empty for a name on the command line."""
+
+    def problem(self, text: str) -> str:
+        return f"{self.place}: {text}" if self.place else text
+
+
+def is_class(arguments: Sequence[str]) -> bool:
+    """Return whether the arguments are more than one plain name. No name has a comma, or begins with @."""
+    return len(arguments) != 1 or arguments[0].startswith("@") or "," in arguments[0]
+
+
+def people_in(arguments: Sequence[str]) -> list[Listed]:
+    """Return each person once. Raises InvalidRequest with every line that is wrong."""
+    listed: list[Listed] = []
+    problems: list[str] = []
+    for argument in arguments:
+        if argument.startswith("@"):
+            path = argument[1:]
+            listed += _rows(read_text(path, "the list of people"), path, problems)
+        else:
+            listed += [Listed(name.strip()) for name in argument.split(",") if name.strip()]
+    problems += _problems_of_names(listed)
+    if problems:
+        raise InvalidRequest(nothing_changed(problems), hint=_HINT)
+    if not 0 < len(listed) <= CLASS_MAX:
+        raise InvalidRequest(f"the list has {len(listed)} people", hint=f"name between 1 and {CLASS_MAX} at once")
+    return listed
+
+
+def nothing_changed(problems: Sequence[str]) -> str:
+    more = len(problems) - PROBLEMS_SHOWN_MAX
+    return "nothing was changed: " + "; ".join(problems[:PROBLEMS_SHOWN_MAX]) + (f"; and {more} more" * (more > 0))
+
+
+def _rows(text: str, path: str, problems: list[str]) -> Iterator[Listed]:
+    is_first = True
+    for number, line in enumerate(text.removesuffix("\x1a").split("\n"), 1):
+        cells = [cell.strip("\"'") for cell in _SEPARATORS.split(line.partition("#")[0])]
+        cells = [cell for cell in cells if cell]
+        if not cells or cells == ["sep="]:  # Excel's declaration of the separator
+            continue
+        is_header = is_first and cells[0].lower() in _HEADERS
+        is_first = False
+        if is_header:
+            continue
+        name, *rest = cells
+        row = Listed(name, is_same=bool(rest), place=f"{path}, line {number}")
+        if name.lower() == SAME:
+            problems.append(row.problem(f"the name is missing before `{SAME}`"))
+        elif [word.lower() for word in rest] in ([], [SAME]):
+            yield row
+        else:  # the line is not quoted, because the file may be a list of tokens
+            problems.append(row.problem(f"it has several words or columns, but only `{SAME}` may follow the name"))
+
+
+def _problems_of_names(listed: Sequence[Listed]) -> Iterator[str]:
+    seen: set[str] = set()
+    for person in listed:
+        if not USER_PATTERN.fullmatch(person.name):
+            yield person.problem(f"{person.name!r:.24} is not a name of ASCII letters, digits and _.@-")
+        elif person.name.lower() in seen:
+            yield person.problem(f"{person.name} is listed twice")
+        seen.add(person.name.lower())
