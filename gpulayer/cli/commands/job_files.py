@@ -28,7 +28,6 @@ if TYPE_CHECKING:
         "Back up the directory.": "gpulayer job files notebook --save notebook.tar",
         "Replace the directory by that backup.": "gpulayer job files notebook --load notebook.tar",
         "Put back the files of attempt 1.": "gpulayer job files notebook.0 --restore 1",
-        "Delete the files that attempt 1 has left.": "gpulayer job files notebook.0 --discard 1",
     }
 )
 def job_files(
