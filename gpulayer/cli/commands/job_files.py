@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
 @Help(
     examples={
-        "List the directories.": "gpulayer job files notebook",
         "Back up the directory.": "gpulayer job files notebook --save notebook.tar",
         "Replace the directory by that backup.": "gpulayer job files notebook --load notebook.tar",
         "Put back the files of attempt 1.": "gpulayer job files notebook.0 --restore 1",
