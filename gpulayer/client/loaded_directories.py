@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
-from typing import Any
+from typing import TypedDict, cast
 
 from gpulayer.client import validation
 from gpulayer.client.calls import get, job_path, post
@@ -19,6 +19,16 @@ from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, Kind, LoadedDi
 
 OpenPath = Callable[[str, dict[str, object]], Session]
 """Opens a session of any job, given its path and its body."""
+
+
+class _Staged(TypedDict):
+    """The verified files that wait on a node until their replica starts with them."""
+
+    load: str
+    replica: int
+    node: str
+    files: int
+    bytes: int
 
 
 def load(
@@ -67,7 +77,7 @@ def _ended_job(service: Service, name: str) -> str:
     return str(status["id"])
 
 
-def _stage_file(service: Service, replica: int | None, path: str, transfer: Transfer) -> dict[str, Any]:
+def _stage_file(service: Service, replica: int | None, path: str, transfer: Transfer) -> _Staged:
     with explained("read", path), open(path, "rb") as archive:
         transfer.meter.total_bytes = os.fstat(archive.fileno()).st_size
 
@@ -79,7 +89,7 @@ def _stage_file(service: Service, replica: int | None, path: str, transfer: Tran
         return _stage(service, replica, pieces(), transfer)
 
 
-def _stage(service: Service, replica: int | None, pieces: Iterator[bytes], transfer: Transfer) -> dict[str, Any]:
+def _stage(service: Service, replica: int | None, pieces: Iterator[bytes], transfer: Transfer) -> _Staged:
     """Send an archive to its node, and return that node's result once it has verified the files."""
     is_all_sent = False
     with closing(service.open_session("stage", {"replica": replica})) as session:
@@ -89,4 +99,4 @@ def _stage(service: Service, replica: int | None, pieces: Iterator[bytes], trans
                 is_all_sent = piece is None
                 session.send(Frame(Kind.EOF) if piece is None else Frame(Kind.DATA, piece))
             transfer.poll(session)
-        return session.result
+        return cast(_Staged, session.result)

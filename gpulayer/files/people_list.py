@@ -57,7 +57,8 @@ def people_in(arguments: Sequence[str]) -> list[Listed]:
 
 def nothing_changed(problems: Sequence[str]) -> str:
     more = len(problems) - PROBLEMS_SHOWN_MAX
-    return "nothing was changed: " + "; ".join(problems[:PROBLEMS_SHOWN_MAX]) + (f"; and {more} more" * (more > 0))
+    rest = f"; and {more} more" if more > 0 else ""
+    return "nothing was changed: " + "; ".join(problems[:PROBLEMS_SHOWN_MAX]) + rest
 
 
 def _rows(text: str, path: str, problems: list[str]) -> Iterator[Listed]:

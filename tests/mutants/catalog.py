@@ -445,7 +445,7 @@ JOBS = (
     Mutant(
         name="failed-dependency-is-ignored",
         file="core/cluster/jobs/termination.py",
-        old='if ended.outcome.result == "succeeded" or ended.id not in dependent.spec.after:',
+        old='if outcome.result == "succeeded" or ended.id not in dependent.spec.after:',
         new="if True:",
         test="integration/jobs/test_batch.py::test_dependents_follow_the_outcome_and_prune_removes_only_ended_jobs",
         fails_at='== "dependency_failed"',
