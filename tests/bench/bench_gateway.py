@@ -5,8 +5,8 @@
     latency   the median latency that it adds on one connection, also when another gateway chooses the replica
     streams   lost streams and peak memory of one worker, with 1,500 streams of 5 events a second
 
-The gateway checks a key with all four limits, routes by model, balances two replicas by prefix, and counts tokens.
-Release 0.6.0 does the same. Every prompt is different. The proxies run in a shuffled order in each round; a line has
+The gateway checks a key with all four limits, routes by model, balances two replicas by prefix, and counts tokens. The
+latest release does the same. Every prompt is different. The proxies run in a shuffled order in each round; a line has
 the median and the range of the rounds. A starved proxy merges events and so looks cheap: rounds with merged or late
 events are not counted. This needs wrk and nginx.
 """
@@ -37,7 +37,7 @@ from gpulayer.model.access.keys import Limits
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.serving.gateway import Tunnel
 from tests.bench.proxies import PATH, TOKEN_STREAM, Processes, Proxy, program
-from tests.compat.release import extract
+from tests.compat.release import LATEST, extract
 from tests.gateway.harness import KEY, NODE, Gateway, key_of, make_trust, route
 from tests.own_ports import free_port
 
@@ -147,12 +147,12 @@ def gateway(
 
 
 def contenders(bench: Bench, processes: Processes, replicas: list[int]) -> list[Proxy]:
-    python = bench.directory / "python-0.6.0"
-    python.write_text(f'#!/bin/sh\nexec {shlex.join(extract("0.6.0", bench.directory).python)} "$@"\n')
+    python = bench.directory / "python-release"
+    python.write_text(f'#!/bin/sh\nexec {shlex.join(extract(LATEST, bench.directory).python)} "$@"\n')
     python.chmod(0o755)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "executable", str(python))
-        released = replace(gateway(bench, processes, replicas)[0], name="gpulayer 0.6.0")
+        released = replace(gateway(bench, processes, replicas)[0], name=f"gpulayer {LATEST}")
     remote = gateway(bench, processes, replicas, is_remote=True)[0]
     return [gateway(bench, processes, replicas)[0], remote, released, *processes.peers(replicas, bench.sglang_python)]
 
