@@ -20,6 +20,7 @@ from gpulayer.core.cluster.commands import (
 )
 from gpulayer.core.replica.messages import AttemptEffect, Report, ReportAccepted, ReportRefused, ReportReleased
 from gpulayer.model.jobs.replica import HOST_FAULT_REASONS
+from gpulayer.model.state.features import features_needed, level_of
 
 LogReport: TypeAlias = (
     ReplicaEnded
@@ -61,6 +62,16 @@ def report_of(effect: AttemptEffect) -> LogReport | None:
             return ReplicaAccepted(job=job, replica=replica, attempt=attempt, has_no_work=is_preparing)
         case _:
             return None
+
+
+def readable_at(feature_level: int, report: LogReport) -> LogReport:
+    """Return the report in a form that every leader of this feature level can decode.
+
+    During an upgrade, the leader may not know a warning's code, and would close the connection. The text matters more.
+    """
+    if isinstance(report, WarnJob) and features_needed(report, above=max(feature_level, level_of("WarnJob"))):
+        return replace(report, code="input_changed")
+    return report
 
 
 def merged(reports: Iterable[LogReport]) -> list[LogReport]:

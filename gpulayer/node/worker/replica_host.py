@@ -21,7 +21,7 @@ from gpulayer.core.agent.self_tests import SelfTests
 from gpulayer.core.cluster.commands import ReplicaAccepted, ReplicaEnded, ReplicaReleased
 from gpulayer.core.metrics.service_counts import ServiceCounts
 from gpulayer.core.orders.messages import FollowOrders
-from gpulayer.core.orders.reports import LogReport, merged, report_of
+from gpulayer.core.orders.reports import LogReport, merged, readable_at, report_of
 from gpulayer.core.replica.messages import (
     AgentEffect,
     Announce,
@@ -329,7 +329,7 @@ class ReplicaHost:
         self._reports.append(command)
 
     async def _commit(self, command: LogReport) -> None:
-        await self._context.session.report_nowait(command).wait()
+        await self._context.session.report_nowait(readable_at(self.own_record.pinned_level, command)).wait()
 
     async def _send_reports(self) -> None:
         """Send all reports before waiting, to keep the order: a release that overtook its end would be refused."""

@@ -10,14 +10,12 @@ from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import dataclass, field
 
 import trio
-from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import ReplicaEnded, ReplicaReleased, WarnJob
-from gpulayer.core.orders.reports import LogReport
+from gpulayer.core.orders.reports import LogReport, readable_at
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.warnings import TEXT_LENGTH_MAX
-from gpulayer.model.state.features import features_needed
 from gpulayer.runtime.process.end.ended import Finding
 from gpulayer.runtime.process.end.steps import has_end_steps
 
@@ -26,7 +24,7 @@ from gpulayer.runtime.process.end.steps import has_end_steps
 class _Ending:
     held: dict[type, ReplicaEnded | ReplicaReleased] = field(default_factory=dict)
     """The latest report of each kind, since the agent repeats them."""
-    warnings: list[WarnJob] | None = None
+    warnings: list[LogReport] | None = None
     """None while the steps are being taken."""
 
 
@@ -62,11 +60,10 @@ class HeldReports:
         ending.warnings = [self._warning(order.assignment.id, each) for each in await self._take_steps(order)]
         self._pass_on(ending)
 
-    def _warning(self, id: AttemptId, finding: Finding) -> WarnJob:
+    def _warning(self, id: AttemptId, finding: Finding) -> LogReport:
         text = finding.text[:TEXT_LENGTH_MAX]
         report = WarnJob(job=id.replica.job, replica=id.replica.index, attempt=id.attempt, code=finding.code, text=text)
-        # During an upgrade, the leader may be unable to read a newer code. The text matters more.
-        return replace(report, code="input_changed") if features_needed(report, above=self._feature_level()) else report
+        return readable_at(self._feature_level(), report)
 
     def _pass_on(self, ending: _Ending) -> None:
         if ending.warnings is None:
