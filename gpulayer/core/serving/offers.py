@@ -26,9 +26,10 @@ from gpulayer.model.trees.weights import key_of
 from gpulayer.model.units import MILLI, format_bytes
 
 # Only the weights and the engines move, because a network volume is too slow for the Raft log.
+# Several nodes may mount one volume. `mv -T` fails if another node's weights are already there.
 _MOVE_TO_VOLUME = (
     "move the weights to a larger volume: in the data directory (/var/lib/gpulayer for root), run "
-    "`mkdir -p weights && mv weights /VOLUME/gpulayer-weights && ln -s /VOLUME/gpulayer-weights weights`"
+    "`mkdir -p weights && mv -T weights /VOLUME/gpulayer-weights && ln -s /VOLUME/gpulayer-weights weights`"
 )
 
 

@@ -107,6 +107,18 @@ def test_the_hint_for_a_small_disk_suits_the_host(software, disk, frees, moves):
     assert ("of disk" in raised.value.hint, "ln -s" in raised.value.hint) == (frees, moves)
 
 
+def test_the_steps_for_a_volume_never_link_to_the_weights_of_another_node(tmp_path):
+    with pytest.raises(Refused) as raised:
+        plan([Host().node()], disks=[DiskUse(name="data", total_mib=20480, free_mib=20480)])
+    steps = raised.value.hint.split("`")[1].replace("/VOLUME", str(tmp_path))
+    for node in ("first", "second"):
+        (tmp_path / node / "weights").mkdir(parents=True)
+        (tmp_path / node / "weights" / node).touch()
+        subprocess.run(["sh", "-c", steps], cwd=tmp_path / node, check=False)
+    for node in ("first", "second"):
+        assert [each.name for each in (tmp_path / node / "weights").iterdir()] == [node]
+
+
 @pytest.mark.parametrize(
     ("code", "text", "is_replaced"),
     [
