@@ -727,3 +727,26 @@ def test_an_adapter_from_a_pruned_training_stays_in_a_new_plan(node, tmp_path, i
     spec = node.client().job("tuned").spec()
     assert (spec["weights"], spec["model"]) == (before["weights"], before["model"])
     assert "1024" in spec["command"]
+
+
+@pytest.mark.full
+def test_a_second_rollback_says_that_it_returns_to_the_newer_weights(node, tmp_path):
+    for number, files in enumerate((chat_model(), OTHER)):
+        serve(node, str(written(tmp_path / str(number), files)))
+    first, second = (run(node, "job", "rollback", "tuned", "--weights", *FAST).stderr for _ in range(2))
+    assert ("are newer than" in first, "are newer than" in second) == (False, True)
+
+
+@pytest.mark.full
+def test_stored_weights_without_their_code_cannot_be_trusted_to_run_it(node, tmp_path):
+    files = chat_model(auto_map={"AutoModelForCausalLM": "own.Model"}) | {"own.py": b"class Model: ..."}
+    directory = written(tmp_path / "mine", files)
+    serve(node, str(directory))
+    refused = node.cli("serve", "--update", "tuned", "--", "--trust-remote-code")
+    assert "were stored without the model's code" in refused.stderr
+    assert (refused.returncode != 0, node.job("tuned")["revision"]) == (True, 1)
+
+    hinted = re.search("name its files again: gpulayer (.*)", refused.stderr)[1]
+    run(node, *shlex.split(hinted.replace("PATH", str(directory))))
+    run(node, "serve", "--update", "tuned", "--", "--max-model-len", "1024")
+    assert {"--trust-remote-code", "1024"} <= set(node.client().job("tuned").spec()["command"])

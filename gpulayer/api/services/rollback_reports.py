@@ -25,6 +25,11 @@ def rollback_report(job: Job, revision: int, wanted: JobSpec, restored: JobSpec)
     notes = []
     if weights_of(restored) and changes_weights:
         notes.append(f"{job.name} returns to the weights of {_described(job, revision)}")
+        if _first_revision_with(job, restored) > _first_revision_with(job, job.spec):
+            notes.append(
+                f"these weights are newer than those that they replace; to go further back, "
+                f"see gpulayer job history {job.name}, and add --to N"
+            )
     elif weights_of(restored):
         notes.append(f"the weights of {job.name} stay as they are{_way_to_earlier_weights(job, restored)}")
     if access := note_on_access(restored, wanted):
@@ -36,6 +41,11 @@ def rollback_report(job: Job, revision: int, wanted: JobSpec, restored: JobSpec)
         "weight_sources": [source_to_json(source) for source in job.sources_of(revision)],
         "notes": notes,
     }
+
+
+def _first_revision_with(job: Job, spec: JobSpec) -> int:
+    """Return the first retained revision that has the weights of `spec`."""
+    return next((past.number for past in job.past if weights_of(past.spec) == weights_of(spec)), job.revision)
 
 
 def _way_to_earlier_weights(job: Job, restored: JobSpec) -> str:
