@@ -41,7 +41,8 @@ def validate_exposure(spec: Struct, options: Mapping[str, Option]) -> None:
         if other in given:
             problem = " cannot be combined with {other}, which needs no key"
             setting = Setting(options[other], given[other])
-            raise InvalidOption(options["private"], problem, hint="remove {field} or {other}", other=setting)
+            hint = "remove {field} or {other}; an update needs --unset for the old one"
+            raise InvalidOption(options["private"], problem, hint=hint, other=setting)
     if "private" in given and "shared" in given:
         shared = Setting(options["shared"], True)
         problem = " cannot be combined with {shared}, which lets every user in"

@@ -2,18 +2,51 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from itertools import takewhile
+
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.secret import name_of, variable_of
 
 KEY_OPTIONS = ("--api-key", "--api-key-file")
 _KEY_VARIABLES = frozenset(("VLLM_API_KEY", "LLAMA_API_KEY"))
 
 
+def admits_more_keys(spec: JobSpec, other: JobSpec) -> bool:
+    """Return whether the engine of `spec` would answer a caller whom the engine of `other` refuses."""
+    keys = _keys(spec)
+    other_keys = _keys(other)
+    if not other_keys:
+        return False
+    return not keys or not keys <= other_keys
+
+
 def has_engine_key(spec: JobSpec) -> bool:
-    options = (word.partition("=")[0].replace("_", "-") for word in spec.argv)
-    return bool(key_variables(spec)) or any(option in KEY_OPTIONS for option in options)
+    return bool(_keys(spec))
+
+
+def _keys(spec: JobSpec) -> set[str | tuple[str, int | None]]:
+    """Return the engine's keys. A file's path stands for the keys in it, and a secret's version for its value."""
+    versions = dict(spec.secret_pins)
+    secrets = [name_of(each) for each in spec.secrets if variable_of(each) in _KEY_VARIABLES]
+    return {
+        *_keys_in_arguments(spec.argv),
+        *(value for variable, value in spec.env if variable in _KEY_VARIABLES),
+        *((name, versions.get(name)) for name in secrets),
+    }
+
+
+def _keys_in_arguments(argv: Sequence[str]) -> Iterator[str]:
+    for place, word in enumerate(argv):
+        option, equals, value = word.partition("=")
+        if option.replace("_", "-") not in KEY_OPTIONS:
+            continue
+        values = [value] if equals else argv[place + 1 :]
+        yield from values[:1]
+        # vLLM takes several keys after one option.
+        yield from takewhile(lambda each: not each.startswith("-"), values[1:])
 
 
 def key_variables(spec: JobSpec) -> list[str]:
-    # A secret is NAME or NAME=VARIABLE.
-    variables = {*dict(spec.env), *(each.rpartition("=")[2] for each in spec.secrets)}
+    variables = {*dict(spec.env), *map(variable_of, spec.secrets)}
     return sorted(variables & _KEY_VARIABLES)

@@ -102,6 +102,24 @@ def test_no_rollback_widens_access_and_its_hint_does(node, tmp_path, case):
         assert access_of(job) == opened
 
 
+def test_a_rollback_names_a_replaced_key_of_the_engine_without_showing_it(node, tmp_path):
+    job = started(node, tmp_path, {"expose": True, "public": True, "env": {"VLLM_API_KEY": "leaked"}})
+    job.update(env={"VLLM_API_KEY": "rotated"}, min_healthy=0)
+    settled(node)
+    printed = KINDS["plain"](node)
+    assert not job.spec()["public"]
+    assert "the engine's own key is that of the earlier revision" in printed
+    assert "leaked" not in printed
+
+
+def test_the_hint_for_making_a_public_service_private_works(node, tmp_path):
+    job = started(node, tmp_path, {"expose": True, "public": True})
+    refusal = node.cli("job", "update", "web", "--private").stderr
+    assert "an update needs --unset" in refusal
+    assert node.cli("job", "update", "web", "--private", "--unset", "public").returncode == 0
+    assert job.spec()["private"]
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("how", ["file", "unset", "apply"])
 def test_an_explicit_change_still_widens_access(node, tmp_path, how):

@@ -16,7 +16,7 @@ from gpulayer.model.jobs.access_options import ACCESS_OPTIONS
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.options import Setting
-from gpulayer.model.serving.engine_keys import has_engine_key
+from gpulayer.model.serving.engine_keys import admits_more_keys, has_engine_key
 from gpulayer.model.state.cluster import ClusterState, Job, PastRevision
 
 # From this feature level, `apply` retains the earlier weights, and an automatic rollback uses `without_wider_access`.
@@ -69,8 +69,8 @@ def without_wider_access(state: ClusterState, job: Job, earlier: JobSpec) -> Job
     has_nothing_in_common = earlier.is_exposed and not restored.is_exposed
     if opens_port or has_nothing_in_common:
         access = _values(current, ACCESS_OPTIONS)
-    if has_engine_key(current) and not has_engine_key(earlier):
-        # The engine would no longer ask for a key, so the gateway must.
+    if admits_more_keys(earlier, current):
+        # The engine would ask for no key, or accept a key that has been replaced, so the gateway must ask.
         access |= {"public": False, "expose_port": None}
     return _with_access(earlier, access)
 
@@ -129,7 +129,10 @@ def note_on_access(restored: JobSpec, earlier: JobSpec) -> str:
         for name in kept
     )
     command = update_command(earlier, [*kept, *differing(restored, earlier, ("keep_prefix", *_NEED_EXPOSURE))])
-    return f"a rollback never widens access, so {restored.name} runs {' and '.join(states)}; to widen it, run {command}"
+    note = f"a rollback never widens access, so {restored.name} runs {' and '.join(states)}"
+    if has_engine_key(restored):
+        note += "; the engine's own key is that of the earlier revision, so replace it first if it is revoked"
+    return f"{note}; to widen it, run {command}"
 
 
 def update_command(wanted: JobSpec, names: Sequence[str]) -> str:

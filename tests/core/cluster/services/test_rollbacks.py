@@ -75,6 +75,35 @@ def test_the_gateway_asks_for_a_key_if_the_restored_engine_does_not():
     assert not rollbacks.without_wider_access(cluster.state, cluster.job(), earlier).public
 
 
+def keys(*values):
+    return {"argv": ("vllm", "--api-key", *values, "--seed", "1")}
+
+
+def secret_key(version):
+    return {"secrets": ("KEY=VLLM_API_KEY",), "secret_pins": (("KEY", version),)}
+
+
+@pytest.mark.parametrize(
+    ("earlier", "current", "stays_public"),
+    [
+        (keys("old"), keys("new"), False),
+        (keys("a", "revoked"), keys("a"), False),
+        ({"argv": ("vllm", "--api_key=old")}, {"argv": ("vllm", "--api_key=new")}, False),
+        ({"env": (("LLAMA_API_KEY", "old"),)}, {"env": (("LLAMA_API_KEY", "new"),)}, False),
+        (secret_key(1), secret_key(2), False),
+        (secret_key(1), secret_key(1), True),
+        (keys("a"), keys("a", "added"), True),
+        (keys("a"), {"argv": ("vllm", "--api-key=a", "--seed", "2")}, True),
+        (keys("a"), {}, True),
+    ],
+)
+def test_a_replaced_key_of_the_engine_does_not_open_the_model_again(earlier, current, stays_public):
+    cluster = started(models=("m",), public=True)
+    spec = cluster.job().spec
+    job = replace(cluster.job(), spec=replace(spec, **current))
+    assert rollbacks.without_wider_access(cluster.state, job, replace(spec, **earlier)).public == stays_public
+
+
 @pytest.mark.parametrize(("level", "port"), [(rollbacks.LEVEL - 1, 9000), (rollbacks.LEVEL, None)])
 def test_a_failed_update_reopens_a_port_only_beside_older_nodes(level, port):
     cluster = started(level, expose=True, expose_port=9000)
