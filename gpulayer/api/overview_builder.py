@@ -15,10 +15,10 @@ from gpulayer.core.cluster.checkpoints.checkpoints import drain_awaits_copy
 from gpulayer.core.placement.capacity import Holder, holdings_of, node_capacity, rooms_by_node
 from gpulayer.core.views.job_status import is_waiting
 from gpulayer.model.ids import JobId, NodeId
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.activity import Activity, ServiceRate
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.nodes.node_view import NodeView
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.wire.api.current_problems import problem_to_json
 from gpulayer.wire.api.jobs import gateway_to_json, job_summary

@@ -13,6 +13,8 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from gpulayer.model.errors import escaped
+from gpulayer.model.reasons.containers import PULLING
+from gpulayer.model.reasons.files import FETCHING
 from gpulayer.model.units import format_duration
 
 if TYPE_CHECKING:
@@ -170,7 +172,7 @@ def reason_text(reason: ReasonJson | NodeRefusal | None) -> str:
     if not reason:
         return ""
     text = reason["text"]
-    if text and reason["code"] in ("pulling", "fetching"):  # the text begins with that verb
+    if text and reason["code"] in (PULLING.code, FETCHING.code):  # the text begins with that verb
         return text
     return f"{reason['code']}: {text}" if text else reason["code"]
 

@@ -21,6 +21,7 @@ from gpulayer.client.http_common import NoResponse
 from gpulayer.client.waits import JobWaits
 from gpulayer.model.errors import InvalidRequest, NotFound, Unreachable
 from gpulayer.model.ids import RETRY_KEY_PREFIX
+from gpulayer.model.reasons.batches import DEPENDENCY_FAILED
 from gpulayer.model.redaction import WithSecrets
 
 if TYPE_CHECKING:
@@ -155,7 +156,7 @@ def files_of(request: JobRequest) -> BundleSource | None:
 def warn_if_blocked(response: SubmittedJson) -> None:
     """Warn the caller of `submit` if the job was accepted but cannot start without a person's action."""
     if reason := response.get("warning"):
-        waits = "" if reason["code"] == "dependency_failed" else f"job {response['name']} waits: "  # old weights
+        waits = "" if reason["code"] == DEPENDENCY_FAILED.code else f"job {response['name']} waits: "  # old weights
         # If warnings are errors, the caller must still get the handle of the job that now exists.
         with suppress(JobWaits):
             warnings.warn(f"{waits}{reason['text']} ({reason['hint']})", JobWaits, stacklevel=3)

@@ -23,6 +23,7 @@ from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES, ended
 from gpulayer.model import ranges
 from gpulayer.model.errors import GpulayerError, JobEnded, NotFound, Refused, Unreachable
+from gpulayer.model.reasons.nodes import NODE_LOST
 from gpulayer.system import waiting
 from gpulayer.wire.api.responses.job_actions import SubmittedJson
 
@@ -318,7 +319,7 @@ def _death(job: Job, index: int, has_succeeded: bool) -> JobEnded:
     last_line = f"; last output: {replica['last_lines'][-1][:300]}" if replica and replica["last_lines"] else ""
     if has_succeeded:
         state = "succeeded"
-    elif reason is not None and reason["code"] == "node_lost":
+    elif reason is not None and reason["code"] == NODE_LOST.code:
         state = "lost"
     else:
         state = "failed"

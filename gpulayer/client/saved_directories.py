@@ -17,6 +17,7 @@ from gpulayer.files.atomic import NewFile
 from gpulayer.files.transfers.tree_copy import explained
 from gpulayer.model.errors import InvalidRequest, Unreachable
 from gpulayer.model.jobs.session import Kind, LeftOut, SavedDirectory
+from gpulayer.model.reasons.commands import HELD
 
 
 class Service(NamedTuple):
@@ -95,7 +96,7 @@ def _hold(service: Service, index: int | None) -> int | None:
     replicas = service.call(job_calls.status(service.job))["replicas"]
     placed = (each for each in replicas if each["state"] not in ("waiting", "ended"))
     replica = next((each for each in placed if index in (None, each["index"])), None)
-    if replica is None or (replica["reason"] or {}).get("code") == "held":
+    if replica is None or (replica["reason"] or {}).get("code") == HELD.code:
         return None
     service.call(job_calls.hold(service.job, replica["index"]))
     return int(replica["index"])

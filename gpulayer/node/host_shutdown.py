@@ -16,13 +16,14 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import ReplicaEnded
-from gpulayer.core.replica.life_status import SYNCING
 from gpulayer.core.replica.messages import AttemptEvent, HostStopping, Order
 from gpulayer.core.replica.reasons import SHUT_DOWN
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs import save_time
-from gpulayer.model.jobs.replica import BY_SHUTDOWN, Exit, Outcome, Reason
+from gpulayer.model.jobs.replica import BY_SHUTDOWN, Exit, Outcome
 from gpulayer.model.nodes.node import Shutdown
+from gpulayer.model.reasons.exits import INTERRUPTED
+from gpulayer.model.reasons.files import SYNCING
 from gpulayer.model.state.features import level_of
 from gpulayer.node.checkpoint_upkeep import CheckpointUpkeep
 from gpulayer.node.membership.mesh import Mesh
@@ -179,7 +180,7 @@ async def _stop_replicas(context: NodeContext, host: ReplicaHost, notifier: Serv
             await trio.sleep(POLL_SECONDS)
         return
     with _extend_stop(notifier, SYNC_SECONDS_MAX, "writing results to disk"):
-        while any(status.reason == SYNCING for status in host.agent.statuses().values()):  # noqa: ASYNC110
+        while any(SYNCING.matches(status.reason) for status in host.agent.statuses().values()):  # noqa: ASYNC110
             await trio.sleep(POLL_SECONDS)
 
 
@@ -208,7 +209,7 @@ async def _withdraw_gangs(context: NodeContext, host: ReplicaHost) -> None:
         order = context.orders.get(id)
         if order is None or order.spec.kind != "batch" or (order.spec.nodes or 1) == 1 or status.pid is None:
             continue
-        reason = Reason(code="interrupted", text=SHUT_DOWN)
+        reason = INTERRUPTED.reason(SHUT_DOWN)
         outcome = Outcome(result="failed", reason=reason, exit=Exit(run=status.run, ended_by=BY_SHUTDOWN))
         end = ReplicaEnded(
             job=id.replica.job, replica=id.replica.index, attempt=id.attempt, outcome=outcome, released=False

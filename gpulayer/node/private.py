@@ -36,8 +36,8 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.server import bind_sockets
 from gpulayer.core.cluster.commands import StopJob
 from gpulayer.model.errors import GpulayerError, NotFound, Refused
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.locations import LOCAL_RESULTS_NAME, SOCKET_NAME
+from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.node.config import Config, DeviceOwner, UpOptions
 from gpulayer.node.config_loader import load_config
 from gpulayer.node.sd_notify import ServiceNotifier
@@ -56,7 +56,7 @@ NEIGHBOUR_SECONDS_MAX = 10.0
 # The log is temporary, so frequent device changes may fill it.
 OBSERVED_SECONDS = 0.5
 
-_STOPPED = Reason(code="cancelled", text="the submitting command has exited")
+_STOPPED = CANCELLED.reason("the submitting command has exited")
 
 
 def main(arguments: Sequence[str]) -> int:

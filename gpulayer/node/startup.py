@@ -29,9 +29,9 @@ from gpulayer.files.atomic import atomic_write
 from gpulayer.files.text import read_text
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.locations import SOCKET_NAME
 from gpulayer.model.nodes.node import Capabilities
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.node import last_start, own_stop
 from gpulayer.node.config import Config, UpOptions
 from gpulayer.node.config_loader import load_config

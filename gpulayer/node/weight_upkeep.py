@@ -12,7 +12,7 @@ from gpulayer.api.weights.weight_sets import ask, holders_of, manifest_of, token
 from gpulayer.core.weights.transfers import Task
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.node.leader.engine_trials import EngineTrials
 from gpulayer.node.leader.job_weights import JobWeights
 from gpulayer.runtime.drive import now

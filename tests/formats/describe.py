@@ -23,7 +23,7 @@ from gpulayer.core.orders.messages import LeaderToNode
 from gpulayer.core.placement import refusal
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.origin import StandardStreams
-from gpulayer.model.jobs.replica import REASON_CODES
+from gpulayer.model.reasons.catalog import KINDS
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.features import FEATURES
 from gpulayer.model.wire_names import WireField, wire_fields, wire_name
@@ -224,7 +224,7 @@ def _names() -> Iterator[Entry]:
         for field in wire_fields(kind):  # asdict() uses the Python names
             yield Entry(f"{label}.{field.attribute}", _signature(field), label, is_read and field.default is NODEFAULT)
     yield from (Entry(f"refusal.{refusal.code_of_type(kind)}") for kind in typing.get_args(refusal.Refusal))
-    yield from (Entry(f"reason.{code}") for code in REASON_CODES)
+    yield from (Entry(f"reason.{code}") for code in KINDS)
     yield from (Entry(f"error.{code}") for code in set(_error_codes(GpulayerError)))
     yield from (Entry(f"python.{name}") for name in gpulayer.__all__)
 

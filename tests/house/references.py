@@ -1,4 +1,4 @@
-"""Generate the CLI, HTTP and Python references from the parser, the operation table and the signatures.
+"""Generate the references from the parser, the operation table, the signatures and the declared reasons.
 
 Run `python -m tests.house.regenerate` after changing a command, an option, an operation or a client method.
 """
@@ -16,6 +16,7 @@ import pytest
 from gpulayer.api.http.application import CLIENT_OPERATIONS, openapi_document
 from gpulayer.cli.app import help_page
 from gpulayer.cli.command_tree import COMMANDS, GROUPS
+from gpulayer.model.reasons import catalog
 from gpulayer.wire.api.fields import Json
 from tests.house import python_reference, request_history, typed_lists
 
@@ -187,11 +188,29 @@ def release_notes() -> str:
     )
 
 
+def reasons_page() -> str:
+    blocks = [
+        "# Reason codes",
+        _GENERATED,
+        _wrapped(
+            "A *reason* says why a job is in its current state. `gpulayer job status` prints each reason with its "
+            "remedy. A program should compare a reason's `code`, because its `headline` and its `text` may change. In "
+            "these tables, a *replica* is one copy of a job, and a *run* is one start of its command. The "
+            "[glossary](glossary.md) has the other terms."
+        ),
+    ]
+    for subject in catalog.SUBJECTS:
+        rows = [f"| `{kind.code}` | {kind.headline} | {kind.meaning} |" for kind in catalog.declared_in(subject)]
+        blocks += [f"## {subject.TITLE}", "\n".join(["| code | headline | meaning |", "| --- | --- | --- |", *rows])]
+    return _page(*blocks)
+
+
 PAGES = {
     DOCS.parent / "release-notes.md": release_notes,
     DOCS / "cli-reference.md": cli_reference,
     DOCS / "http-reference.md": http_reference,
     DOCS / "python-reference.md": python_page,
+    DOCS / "reasons.md": reasons_page,
     request_history.PATH: request_history.source,
     **typed_lists.SOURCES,
 }

@@ -12,7 +12,6 @@ import pytest
 from packaging.requirements import Requirement
 
 from gpulayer.model.errors import BY_CODE
-from gpulayer.model.jobs.replica import REASON_CODES
 from gpulayer.node import config_sources
 from gpulayer.runtime.accelerators import declared
 from gpulayer.wire.api.errors import _STATUS_OF_CODE
@@ -148,10 +147,6 @@ def codes_listed_under(heading: str) -> set[str]:
     """Return the codes in the first table column of one section of the troubleshooting page."""
     section = (ROOT / "docs/operate/troubleshooting.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     return set(re.findall(r"`(\w+)`", "".join(re.findall(r"^\| ([^|]+)", section, re.MULTILINE))))
-
-
-def test_every_reason_code_is_listed() -> None:
-    assert codes_listed_under("Reason codes") == set(REASON_CODES)
 
 
 def test_every_error_code_is_listed() -> None:

@@ -1,4 +1,4 @@
-"""Generate the lists of job options that must be source text: for type checkers, and for a quick start of the CLI."""
+"""Generate the lists that must be source text: for type checkers, a quick start of the CLI, and a job's runner."""
 
 import json
 import re
@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from gpulayer.model.jobs.declarations import OPTIONS
+from gpulayer.model.reasons.catalog import KINDS
 from gpulayer.wire.options.table import kind_of
 
 PACKAGE = Path(__file__).parents[2] / "gpulayer"
@@ -51,6 +52,10 @@ _LINES = {
     "client/requests.py": [list(_arguments("service")), list(_arguments("batch"))],
     "wire/api/responses/specification.py": [list(_response_keys())],
     "cli/argv.py": [[f'"--{each.cli}",' for each in OPTIONS.values() if each.kind == "flag"]],
+    "runners/slurm_job/records.py": [
+        [f'"{kind.code}": "{kind.slurm_state}",' for kind in KINDS.values() if kind.slurm_state],
+        [f'"{kind.code}": "{kind.slurm_reason}",' for kind in KINDS.values() if kind.slurm_reason],
+    ],
 }
 SOURCES = {PACKAGE / name: partial(_filled, PACKAGE / name, regions) for name, regions in _LINES.items()}
 

@@ -12,7 +12,7 @@ from gpulayer.core.cluster.applied import Accepted
 from gpulayer.core.cluster.commands import Command, StopJob
 from gpulayer.core.consensus.messages import ReadWanted
 from gpulayer.core.replicated_state import CommandWanted, Decided, NotDecided, ReplicatedStateEvent
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from tests.core.cluster.states import batch, submit
 from tests.sim.linearizability import Operation
 from tests.sim.machines import command

@@ -15,7 +15,7 @@ from gpulayer.core.cluster.applied import Rejected
 from gpulayer.core.cluster.weights.renewed_updates import placeholders_to_submit
 from gpulayer.core.cluster.weights.source_jobs import failed_sources
 from gpulayer.core.weights.job_sources import obstacle_to_weights, records_failure, source_of
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.serving.plan_record import VARIABLE, PlanRecord
 from gpulayer.model.trees.job_paths import parse_job_path
 from gpulayer.model.trees.weights import key_of

@@ -15,7 +15,7 @@ from gpulayer.core.cluster.jobs.images import RETRY_SECONDS
 from gpulayer.core.replica.messages import PullProgressed, StartRefused
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.image import Containers, ImagePin, image_key
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.process.start.image import REPORT_AGAIN_SECONDS
 from tests.core.cluster.batch_invariants import draw_batch
 from tests.core.cluster.engines import update

@@ -41,7 +41,8 @@ from gpulayer.core.replica.messages import (
 )
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.check import CheckResult, CheckStage
-from gpulayer.model.jobs.replica import Exit, Reason
+from gpulayer.model.jobs.replica import Exit
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import MILLI, Instant
 
 if TYPE_CHECKING:

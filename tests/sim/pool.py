@@ -22,7 +22,8 @@ from gpulayer.core.leader.nodes.node_reports import node_report
 from gpulayer.core.leader.services.autoscaler import Autoscaler, LoadObserved
 from gpulayer.core.replica import drain
 from gpulayer.gateway.worker import EARLY_REPORT_SECONDS
-from gpulayer.model.jobs.replica import Exit, Outcome, Reason, ReplicaStatus
+from gpulayer.model.jobs.replica import Exit, Outcome, ReplicaStatus
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.shared_map import differences
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.features import SUPPORTED_LEVEL

@@ -7,7 +7,7 @@ from gpulayer.core.cluster.commands import CordonNode, DrainNode, StopJob
 from gpulayer.core.cluster.instances import reset_replica, with_replica
 from gpulayer.core.cluster.nodes import lost_nodes
 from gpulayer.core.replica.messages import AttemptEffect, StopRun
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from tests.core.cluster.states import batch, service
 from tests.sim.users import with_command
 from tests.sim.workloads import at_work, attempts, begin, commit, cut_off, elsewhere, job_of, runs

@@ -18,8 +18,8 @@ from gpulayer.core.cluster import commands
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.job import JobSpec, Requirements
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.node import Accelerator, Capabilities, NumaNode
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.event import Event
 from gpulayer.wire.codec import INT_MAX, INT_MIN, DecodeError, EncodeError, decode, digest, encode, encode_large

@@ -26,7 +26,9 @@ from gpulayer.core.views.needed_files import needed_files
 from gpulayer.model.access.created_accounts import AccountOffer
 from gpulayer.model.errors import GpulayerError, NotFound, Refused
 from gpulayer.model.ids import JobId, NodeId
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.commands import CANCELLED
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import NO_ACCOUNT
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
 from gpulayer.runtime.process.account_lookup import NoAccount
@@ -77,7 +79,7 @@ async def _ended(request: Request, notebook: Job, owner: str) -> Job:
     node = node_of(request)
     if notebook.stopping is None:
         text = f"cancelled by {caller_of_request(request).description}, to give its files to {owner}"
-        await node.cluster.propose(StopJob(job=notebook.id, reason=Reason(code="cancelled", text=text)))
+        await node.cluster.propose(StopJob(job=notebook.id, reason=CANCELLED.reason(text)))
     for key in notebooks.link_keys(node.cluster.state, notebook):
         with suppress(NotFound):  # a concurrent request has revoked it
             await node.cluster.propose(RevokeToken(token=key))
@@ -125,7 +127,7 @@ async def give_sandboxes(request: Request, id: JobId) -> Reason | None:
         return None
     name, problem = min(problems.items())
     text = f"{job.owner} cannot yet read the files that {job.name} may have on {name}: {problem}"
-    return Reason(code="no_account", text=text, hint=f"later, repeat gpulayer job give {job.id} {job.owner}")
+    return NO_ACCOUNT.reason(text, hint=f"later, repeat gpulayer job give {job.id} {job.owner}")
 
 
 async def give_own_sandboxes(node: NodeFacade, wanted: SandboxesWanted) -> str:

@@ -29,7 +29,7 @@ from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.starts import UNTESTED
 from gpulayer.model.state.cluster import Job
 from gpulayer.runtime.process.account_lookup import NoAccount
 from gpulayer.runtime.process.new_accounts import missing_tool
@@ -68,7 +68,7 @@ async def give(request: Request, body: GiveBody) -> UpdatedJson:
         await node.cluster.propose(await _checked_command(request, job, body))
     if changes_owner and not job.size:
         text = f"{job.name} has no replica now, so its start as {body.owner} is untested"
-        warning = Reason(code="untested", text=text, hint="start it once before you remove the former owner's files")
+        warning = UNTESTED.reason(text, hint="start it once before you remove the former owner's files")
     return {
         "id": job.id,
         "name": job.name,

@@ -24,7 +24,7 @@ from gpulayer.model.access.logins import expiry_of, logins_by_name, usual_login
 from gpulayer.model.access.standing import record_of, signed_in_person, standing_of
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NAME_PATTERN, TokenId
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.units import counted, format_time
 from gpulayer.wire.api.responses.people import ExtendedPersonJson, PersonJson, PersonStatusJson, RemovedPersonJson
@@ -183,7 +183,7 @@ async def _cancel_own_jobs(node: NodeFacade, name: str, admin: str) -> int:
     live = (job for job in node.cluster.state.live_jobs() if job.owner == name and job.stopping is None)
     # Newest first, so that no job fails because one that it waits for was cancelled.
     jobs = sorted((job for job in live if not serves_others(job)), key=lambda job: -job.submitted_at_index)
-    reason = Reason(code="cancelled", text=f"cancelled by {admin or 'an admin'}")
+    reason = CANCELLED.reason(f"cancelled by {admin or 'an admin'}")
     for start in range(0, len(jobs), JOBS_PER_ENTRY):
         ids = tuple(job.id for job in jobs[start : start + JOBS_PER_ENTRY])
         await node.cluster.propose(cmd.StopJobs(jobs=ids, reason=reason))

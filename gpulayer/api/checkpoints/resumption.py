@@ -12,11 +12,11 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import BINARY, operation
 from gpulayer.api.http.request_context import body_of, node_of
 from gpulayer.api.http.to_leader import ask_node
-from gpulayer.core.cluster.checkpoints.checkpoints import LOST, UNAVAILABLE
 from gpulayer.core.cluster.checkpoints.resumption import places_of
 from gpulayer.model import ranges
 from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused
 from gpulayer.model.ids import NodeId, ReplicaId
+from gpulayer.model.reasons.checkpoints import CHECKPOINT_LOST, CHECKPOINT_UNAVAILABLE
 from gpulayer.model.state.cluster import Job
 from gpulayer.runtime.checkpoints.store import CheckpointStore, parsed_name, stored_name
 from gpulayer.wire.peer.messages import RequestHead
@@ -72,9 +72,13 @@ async def retain_checkpoints(node: NodeFacade, job: Job) -> ranges.Ranges:
         listed += f" and {len(missing) - REPLICAS_NAMED_MAX} more" if len(missing) > REPLICAS_NAMED_MAX else ""
         if down := sorted({silent[holder] for index in missing for holder, _ in places[index] if holder in silent}):
             hint = "bring the node back, or omit --resume to start from the beginning"
-            raise Refused(f"cannot get the checkpoint of {listed}: {down[0]}", hint=hint, code=UNAVAILABLE)
+            raise Refused(
+                f"cannot get the checkpoint of {listed}: {down[0]}", hint=hint, code=CHECKPOINT_UNAVAILABLE.code
+            )
         hint = "omit --resume to start from the beginning; gpulayer job keep protects a job's files"
-        raise Refused(f"the checkpoint of {listed} is gone: its files have been removed", hint=hint, code=LOST)
+        raise Refused(
+            f"the checkpoint of {listed} is gone: its files have been removed", hint=hint, code=CHECKPOINT_LOST.code
+        )
     copies = {index: found[1] for index, found in places.items() if len(found) > 1}
     return ranges.of(index for index, copy in copies.items() if copy not in kept and copy[0] not in silent)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 
 
 class Lifecycle(Protocol):

@@ -13,7 +13,7 @@ from gpulayer.core.weights.last_copies import last_copies
 from gpulayer.core.weights.transfers import Transfers
 from gpulayer.core.weights.wants import Want, Wants, live_specs
 from gpulayer.model.ids import JobId, NodeId
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.shared_map import differences
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.trees.job_paths import is_job_path

@@ -17,7 +17,7 @@ from gpulayer.api.weights.weight_sets import cannot_wait
 from gpulayer.core.weights.job_sources import resolve_model
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.serving.fallback import BUILD_REPLACED
+from gpulayer.model.reasons.engines import BUILD_REPLACED
 from gpulayer.model.serving.plan_record import record_in
 from gpulayer.model.state.applied_set import SetMember
 from gpulayer.model.state.cluster import Job
@@ -126,7 +126,7 @@ def _last_applied(job: Job, member: SetMember) -> JobSpec | None:
 def _after_fallbacks(job: Job, spec: JobSpec) -> JobSpec:
     """Return the revision with which the cluster has replaced a plan whose engine did not start."""
     for past, following in zip(job.past, _revisions(job)[1:], strict=True):
-        is_replaced = past.failed is not None and past.failed.code == BUILD_REPLACED
+        is_replaced = BUILD_REPLACED.matches(past.failed)
         if is_replaced and processes_digest(past.spec) == processes_digest(spec):
             spec = following
     return spec

@@ -13,7 +13,7 @@ from gpulayer.core.cluster.nodes.feature_levels import rejection
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from gpulayer.wire.api.fields import merged
 from gpulayer.wire.api.job_spec import parse_submit, spec_from_json

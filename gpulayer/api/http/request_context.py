@@ -30,8 +30,11 @@ from gpulayer.core.views.problems import job_problems, node_problems, outage_pro
 from gpulayer.core.views.restore_problems import restore_problems
 from gpulayer.core.views.status_types import JobView
 from gpulayer.model.ids import AttemptId, JobId, NodeId
-from gpulayer.model.jobs.replica import Reason, ReplicaStatus
+from gpulayer.model.jobs.replica import ReplicaStatus
 from gpulayer.model.nodes.node_view import Table
+from gpulayer.model.reasons.files import FETCHING
+from gpulayer.model.reasons.queue import NO_CAPACITY, QUOTA
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.outlook import Outlook
 from gpulayer.model.scheduling.pool import wakes_on_gpus
 from gpulayer.model.scheduling.quota import limits_of
@@ -124,7 +127,7 @@ class ClusterView:
         # A running array shows no waiting task. Its owner would see free GPUs, and no reason why they stay unused.
         if job.tasks is not None and view.reason is None and (self._has_models or limits_of(self.state, job.owner)):
             reason = next(map(self._reason_to_wait(job.id), job.waiting_replicas()), None)
-            if reason is not None and (reason.code == "quota" or KEEPS_ROOM in reason.text):
+            if reason is not None and (reason.code == QUOTA.code or KEEPS_ROOM in reason.text):
                 return replace(view, reason=reason)
         if view.state == "waiting" and self.never_starts(job):
             return as_never_starting(view)
@@ -187,7 +190,7 @@ class ClusterView:
             reason = self.node.weight_directory.probing.get((job, self.state.jobs[job].revision), reason)
         if reason is not None and (progress := self.node.prefetching.reported(job)):
             reason = replace(reason, text=f"{reason.text}; {progress}")
-        if reason is None or reason.code not in ("fetching", "no_capacity"):
+        if reason is None or reason.code not in (FETCHING.code, NO_CAPACITY.code):
             return reason
         if not (references := self.state.jobs[job].spec.requirements.weights):
             return reason
@@ -195,7 +198,7 @@ class ClusterView:
         found = directory.transfers.reason(
             references, self.node_names, may_name=lambda reference: not is_public or directory.is_public(reference)
         )
-        if found is None or reason.code == "fetching":
+        if found is None or reason.code == FETCHING.code:
             return found or reason
         return replace(reason, text=f"{reason.text}; {found.text}")
 

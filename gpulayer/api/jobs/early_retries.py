@@ -11,8 +11,9 @@ from collections.abc import Collection
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.core.cluster.jobs.shared_directory import may_meet_a_retry
 from gpulayer.core.leader.nodes.node_loss import loss_commands, recorded_outcomes
-from gpulayer.model.jobs.replica import Assignment, Reason
+from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.nodes.node_view import Table
+from gpulayer.model.reasons.nodes import NODE_LOST
 from gpulayer.model.state.cluster import ClusterState, Job
 
 
@@ -36,7 +37,7 @@ async def give_up(node: NodeFacade, table: Table, instances: Collection[Assignme
     """Declare the attempts lost, as the leader would at the end of the wait. One that has ended keeps its outcome."""
     for id in sorted({instance.node for instance in instances}):
         seen = table.nodes[id]
-        why = Reason(code="node_lost", text=f"{seen.name} is {seen.state}, and a user has asked for a retry")
+        why = NODE_LOST.reason(f"{seen.name} is {seen.state}, and a user has asked for a retry")
         there = [instance for instance in instances if instance.node == id]
         reports, lost = loss_commands(node.cluster.state.nodes[id], there, recorded_outcomes(seen.replicas), why)
         for report in reports:

@@ -73,9 +73,14 @@ from gpulayer.model.jobs.batch import COMPLETIONS_MAX
 from gpulayer.model.jobs.git import GIT_HEADER, GIT_PATTERN
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.limits import REPLICAS_MAX
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.retention import PROTECTED_DAYS
 from gpulayer.model.nodes.node_view import Table
+from gpulayer.model.reasons.commands import CANCELLED, RESTART_REQUESTED
+from gpulayer.model.reasons.exits import EXIT_ZERO
+from gpulayer.model.reasons.gpus import GPU_BROKEN
+from gpulayer.model.reasons.health import TOO_BUSY
+from gpulayer.model.reasons.queue import QUEUED
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.reserved_rooms import rooms_held_by
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
@@ -478,7 +483,7 @@ def _add_next_steps(status: JobStatusJson, *, is_model: bool) -> None:
     for replica in status["replicas"]:
         reason = replica["reason"]
         exit = replica["last_exit"]
-        if reason is None or exit is None or exit["ended_by"] != "itself" or reason["code"] == "gpu_broken":
+        if reason is None or exit is None or exit["ended_by"] != "itself" or reason["code"] == GPU_BROKEN.code:
             continue
         if (cause := start_error(replica["last_lines"]).cause) is None:
             continue
@@ -513,7 +518,7 @@ def _is_about_to_be_placed(current: ClusterView, job: Job, view: JobView) -> boo
     # Only the replicas in the view are asked for, because their reasons are already computed.
     first = next((each for each in view.replicas if each.state == "waiting"), None)
     reason = None if first is None else current.waiting_reasons.get((job.id, first.index))
-    return reason is not None and reason.code == "queued"
+    return QUEUED.matches(reason)
 
 
 def _last_lines(details: AttemptDetails) -> list[str]:
@@ -529,10 +534,10 @@ def _attempt(job: JobId, replica: ReplicaView) -> AttemptId:
 
 def _shows_lines(replica: ReplicaView) -> bool:
     """Return whether the replica has failed or is not ready yet."""
-    code = replica.reason.code if replica.reason is not None else "exit_zero"
+    code = replica.reason.code if replica.reason is not None else EXIT_ZERO.code
     if replica.state == "ended":
-        return code not in ("exit_zero", "cancelled")
-    return replica.state != "ready" and code not in ("cancelled", "restart_requested")
+        return code not in (EXIT_ZERO.code, CANCELLED.code)
+    return replica.state != "ready" and code not in (CANCELLED.code, RESTART_REQUESTED.code)
 
 
 @operation("GET", "/v1/jobs/{job}/spec", role="submit", users="own", served_by="log_replica", errors=(404,))
@@ -550,7 +555,7 @@ async def cancel(request: Request, body: CancelBody) -> CancelledJson:
     node = node_of(request)
     job = resolve_job(node.cluster.state, request.path_params["job"])
     text = f"cancelled by {caller_of_request(request).description}"
-    await node.cluster.propose(StopJob(job=job.id, reason=Reason(code="cancelled", text=text), force=body.force))
+    await node.cluster.propose(StopJob(job=job.id, reason=CANCELLED.reason(text), force=body.force))
     now = node.cluster.state.jobs.get(job.id, job)
     state = view_of(request).view(now).state if now.outcome is None else now.outcome.result
     return with_kept_days(node.cluster.state, now, {"id": job.id, "name": job.name, "state": state})
@@ -621,7 +626,7 @@ async def scale(request: Request, body: ScaleBody) -> ScaledJson:
     job = resolve_job(current.state, request.path_params["job"])
     # Readiness is not in the log, so the command carries it.
     unready = [view for view in current.view(job).replicas if view.state != "ready" or not view.is_verified]
-    busy = [view.index for view in reversed(unready) if view.reason is not None and view.reason.code == "too_busy"]
+    busy = [view.index for view in reversed(unready) if TOO_BUSY.matches(view.reason)]
     idle = [view.index for view in unready if view.index not in busy]
     # A replica that is too busy for its check may still be serving, so name only as many as have to go.
     not_ready = (*idle, *busy[: max(0, job.size - replicas - len(idle))])

@@ -10,7 +10,7 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.jobs.jobs import with_kept_days
 from gpulayer.core.cluster.commands import StopJobs
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.state.cluster import Job
 from gpulayer.wire.api.description import Owner
 from gpulayer.wire.api.responses.job_actions import CancelledJobsJson, CancelledJson
@@ -51,7 +51,7 @@ async def cancel_jobs(request: Request, body: CancelJobsBody) -> CancelledJobsJs
     # Newest first, so that no job fails because one that it waits for was cancelled.
     jobs.sort(key=lambda job: job.submitted_at_index, reverse=True)
     page = jobs[:JOBS_PER_REQUEST]
-    reason = Reason(code="cancelled", text=f"cancelled by {caller.description}")
+    reason = CANCELLED.reason(f"cancelled by {caller.description}")
     for start in range(0, len(page), JOBS_PER_ENTRY):
         ids = tuple(job.id for job in page[start : start + JOBS_PER_ENTRY])
         await node.cluster.propose(StopJobs(jobs=ids, reason=reason, force=body.force))

@@ -28,9 +28,11 @@ from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.node_view import NodeView
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.net.tcp_listener import listen_tcp
 from gpulayer.runtime.net.tcp_probe import probe_tcp
 from gpulayer.runtime.observe.logging_setup import recent_errors
+from gpulayer.wire.api.jobs import reason_to_json
 from gpulayer.wire.api.responses.diagnosis import PEERS_MAX, ConnectivityJson, Health, PeerPaths, ProbedPaths
 from gpulayer.wire.peer.messages import RequestHead
 
@@ -49,6 +51,13 @@ class _ProbeBody(Struct, frozen=True):
     node: str
     ports: Annotated[tuple[Annotated[int, Meta(ge=1, le=65535)], ...], Meta(min_length=0, max_length=2)]
     nonce: Annotated[str, Meta(max_length=64)]
+
+
+class _PeerHealth(Struct, frozen=True):
+    """A peer's `Health`. A peer of 0.7.0 sends no headlines, so this node adds its own."""
+
+    outages: list[Reason]
+    warnings: list[str]
 
 
 @operation("POST", "/v1/connectivity", role="admin", served_by="any_node", is_for_outages=True)
@@ -87,7 +96,7 @@ async def connectivity(request: Request) -> ConnectivityJson:
 
 def _health(node: NodeFacade) -> Health:
     return {
-        "outages": [{"code": each.code, "text": each.text, "hint": each.hint} for each in node.lifecycle.outages],
+        "outages": [reason_to_json(each) for each in node.lifecycle.outages],
         "warnings": list(node.lifecycle.warnings),
     }
 
@@ -132,9 +141,9 @@ async def _probed_by(node: NodeFacade, seen: NodeView, ports: list[int]) -> Peer
             result["peer_tcp"] = bool(probed["peer_tcp"])
             result["service_ports"] = bool(probed["service_ports"]) if ports else None
             if "outages" in probed:  # absent before 0.5.0
-                health = msgspec.convert(probed, Health)
-                result["outages"] = health["outages"]
-                result["warnings"] = health["warnings"]
+                health = msgspec.convert(probed, _PeerHealth)
+                result["outages"] = [reason_to_json(each) for each in health.outages]
+                result["warnings"] = health.warnings
         except GpulayerError as error:
             result["error"] = "its version cannot run the test" if error.code == "not_found" else error.message
         except (LookupError, TypeError, ValueError, msgspec.ValidationError):

@@ -83,14 +83,15 @@ def _jobs_of_log(current: ClusterView) -> JobCounts:
     waiting = [job for job in live if is_waiting(job)]
     by_state.update(waiting=len(waiting))
     # Thousands of jobs may be queued, so views are built only for those that are shown.
+    shown = [(job, current.view(job)) for job in waiting[:SHOWN_MAX]]
     queued: list[QueuedJob] = [
         {
             "id": view.id,
             "name": view.name,
-            "reason": reason_to_json(view.reason),
+            "reason": reason_to_json(view.reason, job.spec),
             "expected_start_utc": view.start_by_utc,
         }
-        for view in map(current.view, waiting[:SHOWN_MAX])
+        for job, view in shown
     ]
     views = [(job, current.view(job)) for job in live if not is_waiting(job)]
     by_state.update(view.state for _, view in views)

@@ -26,8 +26,8 @@ from gpulayer.core.cluster.checkpoints import checkpoints
 from gpulayer.core.cluster.commands import DrainNode, RemoveNode, StopJob
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.node import Node
+from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.units import counted
 from gpulayer.wire.api.directories import StayingFilesJson
@@ -43,7 +43,7 @@ KEPT_EMPTY_SECONDS = 10.0
 # An election is over by then. Progress is kept, so `leave` can be repeated.
 WITHOUT_LEADER_SECONDS_MAX = 30.0
 
-_LEAVING = Reason(code="cancelled", text="its node is leaving the cluster")
+_LEAVING = CANCELLED.reason("its node is leaving the cluster")
 
 
 class LeaveBody(Struct, frozen=True):

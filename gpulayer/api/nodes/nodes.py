@@ -19,10 +19,13 @@ from gpulayer.core.views.resolve import resolve_gpu, resolve_node, resolve_repli
 from gpulayer.model.access.principal import Principal
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.meter import transfer_in
 from gpulayer.model.nodes.node import BLOCK_REASON_CHARS_MAX, BLOCK_SECONDS, BLOCK_SECONDS_MAX
 from gpulayer.model.nodes.node_view import NodeView, Table
+from gpulayer.model.reasons.checkpoints import CHECKPOINT_UNAVAILABLE, SAVING
+from gpulayer.model.reasons.nodes import NODE_LOST
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.services import DRAINING
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import DURATION_MAX, counted
 from gpulayer.wire.api.jobs import reason_to_json
@@ -45,8 +48,8 @@ class UnblockBody(Struct, frozen=True):
     gpu: Annotated[str | None, doc(f"{_ONE_GPU} Default: the node and all of its GPUs.")] = None
 
 
-_CHECKPOINT_HERE = Reason(
-    code="checkpoint_unavailable", text="its checkpoint is only on this node", hint="a drain copies it to another node"
+_CHECKPOINT_HERE = CHECKPOINT_UNAVAILABLE.reason(
+    "its checkpoint is only on this node", hint="a drain copies it to another node"
 )
 
 
@@ -186,7 +189,7 @@ async def remove_node(request: Request, body: RemovalBody) -> RemovedJson:
     are_waiting = is_lost and all(has_default_times(job) or job.spec.stateful for job in jobs)
     if held and (is_abandoned or are_waiting):
         outcomes = recorded_outcomes(seen.replicas) if seen is not None else {}
-        why = Reason(code="node_lost", text=f"{name} was removed, and its replicas were abandoned")
+        why = NODE_LOST.reason(f"{name} was removed, and its replicas were abandoned")
         reports, lost = loss_commands(node.cluster.state.nodes[named], held, outcomes, why)
         for report in reports:
             await node.cluster.propose(report)
@@ -229,8 +232,8 @@ def _resolve(request: Request) -> tuple[NodeFacade, NodeId]:
 
 def _saving(current: ClusterView, job: Job, index: int, node: NodeId) -> Reason | None:
     statuses = (current.statuses.get(each.id) for each in job.replica(index).instances if each.node == node)
-    is_saving = any(status and status.reason and status.reason.code == "saving" for status in statuses)
-    return Reason(code="saving", text="saving its checkpoint") if is_saving else None
+    is_saving = any(status and status.reason and status.reason.code == SAVING.code for status in statuses)
+    return SAVING.reason("saving its checkpoint") if is_saving else None
 
 
 def _checkpoint_here(current: ClusterView, job: Job, index: int) -> Reason:
@@ -256,7 +259,11 @@ def _document(current: ClusterView, named: NodeId, gpu: str = "") -> NodeCareJso
         for view in current.view(job).replicas:
             if view.index in here:
                 draining = (each.reason for each in view.draining if each.node == node.name)
-                own = view.reason if view.node == node.name and view.reason and view.reason.code == "draining" else None
+                own = (
+                    view.reason
+                    if view.node == node.name and view.reason and view.reason.code == DRAINING.code
+                    else None
+                )
                 saving = _saving(current, job, view.index, named)
                 waits = own or next(draining, None) or saving or current.reason_to_move(job, view.index)
                 left.append(

@@ -254,7 +254,7 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
         {
             "index": replica.index,
             "state": replica.state,
-            "reason": reason_to_json(replica.reason),
+            "reason": reason_to_json(replica.reason, job.spec),
             "node": replica.node or None,
             "devices": devices_to_json(replica.devices),
             "why": [*_why(replica, explained.get(replica.index)), *history_of(job, job.replica(replica.index))],
@@ -269,7 +269,7 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
         "id": job.id,
         "name": job.name,
         "state": view.state,
-        "reason": reason_to_json(view.reason),
+        "reason": reason_to_json(view.reason, job.spec),
         "outlook": outlook_to_json(current.state, job, outlook),
         "replicas": replicas,
     }

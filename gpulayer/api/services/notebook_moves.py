@@ -5,11 +5,13 @@ from starlette.requests import Request
 from gpulayer.api.http.request_context import view_of
 from gpulayer.core.views.node_table import why_closed
 from gpulayer.core.views.notebook_move import offer_to_move
+from gpulayer.model.reasons.kind import codes_of
+from gpulayer.model.reasons.queue import GPU_HOURS_SPENT, QUOTA
 from gpulayer.model.state.cluster import Job
 from gpulayer.wire.api.responses.notebooks import NotebookMoveJson
 
 # The owner's limits are the same on every node.
-_LIMITS = ("quota", "gpu_hours_spent")
+_LIMITS = codes_of(QUOTA, GPU_HOURS_SPENT)
 
 
 def offered_move(request: Request, job: Job) -> NotebookMoveJson | None:

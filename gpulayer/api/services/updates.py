@@ -31,8 +31,8 @@ from gpulayer.core.weights.job_sources import records_failure, resolve_sources
 from gpulayer.core.weights.wants import live_specs
 from gpulayer.model.errors import NotFound, Refused
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Reason
-from gpulayer.model.serving.fallback import BUILD_REPLACED
+from gpulayer.model.reasons.commands import CANCELLED
+from gpulayer.model.reasons.engines import BUILD_REPLACED
 from gpulayer.model.state.cluster import Job, PastRevision
 from gpulayer.model.trees.job_paths import is_job_path
 from gpulayer.wire.api.fields import Json, merged
@@ -126,7 +126,7 @@ def _with_earlier_weights(job: Job) -> PastRevision:
 
 async def _returned(node: NodeFacade, job: Job) -> UpdatedJson:
     """End a change of owner as if it had failed."""
-    why = Reason(code="cancelled", text=f"an admin has stopped giving it to {job.owner}")
+    why = CANCELLED.reason(f"an admin has stopped giving it to {job.owner}")
     await node.cluster.propose(EndRollout(job=job.id, revision=job.revision, failed=why))
     was = job.revision
     return {"id": job.id, "name": job.name, "revision": was + 1, "was": was, "changed": ["owner"], "warning": None}
@@ -144,7 +144,7 @@ def _earlier(job: Job, number: int | None) -> PastRevision:
     if has_pending_update or job.postponed_revision is not None:  # it runs as it did before that update
         return PastRevision(number=job.revision, spec=job.spec, since_utc=0.0)
     failed = job.past[-1].failed if job.past else None
-    if failed is not None and failed.code != BUILD_REPLACED:
+    if failed is not None and failed.code != BUILD_REPLACED.code:
         raise Refused(
             f"{job.name} {'has already been' if job.rollout is None else 'is already being'} rolled back, "
             f"because revision {job.past[-1].number} failed",

@@ -28,7 +28,7 @@ from gpulayer.model.errors import (
     WaitTimeout,
 )
 from gpulayer.model.jobs.name_patterns import is_pattern
-from gpulayer.model.jobs.replica import NODE_AWAY_REASONS
+from gpulayer.model.reasons.nodes import NODE_AWAY_REASONS
 from gpulayer.model.units import counted, format_duration, parse_duration
 
 if TYPE_CHECKING:

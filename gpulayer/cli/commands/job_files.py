@@ -15,6 +15,7 @@ from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import Row, ago, note, print_json, print_table
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.reasons.queue import DEFERRED
 from gpulayer.model.units import counted, format_bytes
 
 if TYPE_CHECKING:
@@ -145,7 +146,7 @@ def _load(
     size = f"{counted(loaded['files'], 'file')} ({format_bytes(loaded['bytes'])})"
     summary = f"{replica} starts on {loaded['node']} with the {size} of {source}"
     # A parked or deferred service is not going to be ready soon.
-    is_started_later = not before["replicas"] or (before["reason"] or {"code": ""})["code"] == "deferred"
+    is_started_later = not before["replicas"] or (before["reason"] or {"code": ""})["code"] == DEFERRED.code
     if is_started_later:
         summary = f"when {replica} is started, it gets the {size} of {source}, on {loaded['node']}"
     follow_change(job, before, loaded, summary, wait, detach=detach or is_started_later, json=json)

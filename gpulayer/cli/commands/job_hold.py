@@ -10,6 +10,7 @@ from gpulayer.cli.options import JobOrReplica, Json, job_and_replica
 from gpulayer.cli.render import note, print_json, reason_code
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import WaitTimeout
+from gpulayer.model.reasons.commands import HELD
 from gpulayer.model.units import format_duration, parse_duration
 
 POLL_SECONDS = 0.1
@@ -58,7 +59,7 @@ def job_hold(job: JobOrReplica, /, *, wait: str = "2m", json: Json = False, conn
 
 def _is_held(job: Job, index: int) -> bool:
     replicas = (each for each in job.status()["replicas"] if each["index"] == index)
-    return any(each["state"] == "unready" and reason_code(each["reason"]) == "held" for each in replicas)
+    return any(each["state"] == "unready" and reason_code(each["reason"]) == HELD.code for each in replicas)
 
 
 @Help(examples={"Start it again.": "gpulayer job release web.1"})

@@ -12,6 +12,7 @@ from gpulayer.cli.options import Detach, JobOrReplica, Json, Wait, job_and_repli
 from gpulayer.cli.render import note, note_hint, print_json, reason_sentence
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest, JobEnded, WaitTimeout
+from gpulayer.model.reasons.service_files import MOVE_FAILED
 from gpulayer.model.units import format_duration
 
 if TYPE_CHECKING:
@@ -87,7 +88,7 @@ def _raise_if_called_off(status: JobStatusJson, moved: MovedJson) -> None:
     """Raise JobEnded if the replica has gone back to its old node, because its files could not be copied."""
     for replica in status["replicas"]:
         warning = replica["warning"]
-        if replica["index"] == moved["replica"] and warning is not None and warning["code"] == "move_failed":
+        if replica["index"] == moved["replica"] and warning is not None and warning["code"] == MOVE_FAILED.code:
             message = f"{moved['name']}.{moved['replica']}: {warning['text']}"
             raise JobEnded(message, hint=warning["hint"], state=status["state"])
 

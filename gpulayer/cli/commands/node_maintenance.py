@@ -17,6 +17,9 @@ from gpulayer.client.stream import OUTAGE_REPORTED_AFTER_SECONDS, RECONNECT_SECO
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import InvalidRequest, Unreachable
 from gpulayer.model.nodes.node import BLOCK_SECONDS_MAX
+from gpulayer.model.reasons.checkpoints import CHECKPOINT_UNAVAILABLE, SAVING
+from gpulayer.model.reasons.queue import QUEUED
+from gpulayer.model.reasons.services import DRAINING
 from gpulayer.model.units import counted, format_duration, format_time, parse_duration
 
 if TYPE_CHECKING:
@@ -269,15 +272,15 @@ def why_left(state: NodeCareJson) -> list[str]:
 
 def _why_left(left: RemainingReplica, until: str) -> str:
     waits_for = left["waits_for"]
-    if waits_for is not None and waits_for["code"] == "draining":
+    if waits_for is not None and waits_for["code"] == DRAINING.code:
         return f"is draining: {reason_sentence(waits_for)}"
-    if waits_for is not None and waits_for["code"] == "checkpoint_unavailable":
+    if waits_for is not None and waits_for["code"] == CHECKPOINT_UNAVAILABLE.code:
         return "has stopped, and its checkpoint is being copied to another node"
-    if waits_for is not None and waits_for["code"] == "saving":
+    if waits_for is not None and waits_for["code"] == SAVING.code:
         return "is saving its checkpoint"
     if left["stopping"]:
         return "is stopping"
-    if waits_for is not None and waits_for["code"] == "queued":
+    if waits_for is not None and waits_for["code"] == QUEUED.code:
         return reason_sentence(waits_for)  # its replacement has been placed
     if waits_for is not None:
         return f"fits nowhere else: {reason_sentence(waits_for)}"

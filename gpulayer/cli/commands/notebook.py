@@ -15,13 +15,19 @@ from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, note_hint, print_json, print_line, reason_sentence
 from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import InvalidRequest, JobEnded, NotFound, WaitTimeout
+from gpulayer.model.reasons.health import CHECK_PENDING, NOT_LISTENING
+from gpulayer.model.reasons.kind import codes_of
+from gpulayer.model.reasons.nodes import NODE_DRAINED
+from gpulayer.model.reasons.queue import NEVER_FITS, NO_CAPACITY, QUEUED
+from gpulayer.model.reasons.services import UPDATING
+from gpulayer.model.reasons.starts import STARTING
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson, ReasonJson
 
 # They sound like faults, but only say that JupyterLab is loading.
-_LOADING_REASONS = ("queued", "starting", "not_listening", "check_pending", "updating")
-_WAITS_FOR_NODE = ("no_capacity", "never_fits", "node_drained")
+_LOADING_REASONS = codes_of(QUEUED, STARTING, NOT_LISTENING, CHECK_PENDING, UPDATING)
+_WAITS_FOR_NODE = codes_of(NO_CAPACITY, NEVER_FITS, NODE_DRAINED)
 
 
 @Help(

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from gpulayer.core.views.open_replicas import CLOSING_COMMAND
 from gpulayer.model.nodes.finding import Finding
-from gpulayer.model.state.problem import OPEN_PORT
+from gpulayer.model.reasons.services import OPEN_PORT
 from gpulayer.runtime.storage.last_failure import last_failure
 from gpulayer.runtime.storage.mounts import missing_disk
 from gpulayer.wire.api.node_types import NodeJson
@@ -42,7 +42,7 @@ def check_cluster(report: ConnectivityJson, status: StatusJson) -> Iterator[Find
     for problem in status.get("problems", []):
         listed.add(problem["text"])
         subject = "jobs" if problem["job"] else "cluster"
-        if problem["code"] == OPEN_PORT:
+        if problem["code"] == OPEN_PORT.code:
             subject = "access"
         yield Finding(subject, problem["severity"], problem["text"], problem["hint"])
     asked: dict[str, Health] = {each["node"]: each for each in report["peers"]}

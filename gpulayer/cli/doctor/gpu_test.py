@@ -15,6 +15,8 @@ from gpulayer.core.diagnosis.facts import read_facts
 from gpulayer.core.diagnosis.gpu import SLOW_HINT, GpuFacts, failure_of, peer_finding, slow_ones
 from gpulayer.core.diagnosis.network import NetworkFacts, network_findings
 from gpulayer.model.nodes.finding import Finding, Status
+from gpulayer.model.reasons.containers import IMAGE_UNAVAILABLE, PULL_FAILED, PULLING
+from gpulayer.model.reasons.kind import codes_of
 from gpulayer.wire.api.jobs import ReplicaJson
 from gpulayer.wire.api.node_types import NodeDevice, NodeJson
 
@@ -30,7 +32,7 @@ _LIMITS: dict[str, dict[str, Any]] = {
 # A job that names no model gets no display card.
 _ANY_MODEL = {"gpu_model": ["*"]}
 _NO_ROOM_HINT = "run the test again when there is room, or with a token whose quota allows it"
-_NO_IMAGE = ("image_unavailable", "pull_failed", "pulling")
+_NO_IMAGE = codes_of(IMAGE_UNAVAILABLE, PULL_FAILED, PULLING)
 
 
 class Result(Struct, frozen=True):

@@ -15,6 +15,7 @@ from gpulayer.client.requests import batch
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES
 from gpulayer.model.errors import GpulayerError, PermissionDenied
+from gpulayer.model.reasons.containers import PULLING
 from gpulayer.wire.api.jobs import JobStatusJson
 
 # The room was free a moment ago, so a job that waits longer has lost it to other work.
@@ -131,7 +132,7 @@ def _poll(probe: ProbeJob) -> None:
         why = reasons[0]["text"]
     else:
         why = status["state"]
-    if any(reason["code"] == "pulling" for reason in reasons):
+    if any(reason["code"] == PULLING.code for reason in reasons):
         probe.running_at = now
         probe.problem = why if now > probe.submitted_at + PULL_SECONDS_MAX else ""
     elif any(each["state"] == "waiting" for each in replicas):

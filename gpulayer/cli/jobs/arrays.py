@@ -11,6 +11,10 @@ from gpulayer.cli.render import note, reason_sentence, terminal_width
 from gpulayer.cli.scheduling.outlook import OutlookNews
 from gpulayer.cli.transfers.transfer_news import TransferNews
 from gpulayer.model import ranges
+from gpulayer.model.reasons.batches import RETRYING
+from gpulayer.model.reasons.kind import codes_of
+from gpulayer.model.reasons.queue import QUEUED
+from gpulayer.model.reasons.starts import SETTING_UP, STARTING
 from gpulayer.model.units import format_duration
 
 if TYPE_CHECKING:
@@ -23,7 +27,7 @@ _TICK_SECONDS = 1.0
 _FAILURES_SHOWN_MAX = 10
 _OTHER_STATES: Final = ("failed", "cancelled", "running")
 # Every array passes through these between two tasks.
-_ROUTINE_REASONS = frozenset(("starting", "queued", "retrying", "setting_up"))
+_ROUTINE_REASONS = codes_of(STARTING, QUEUED, RETRYING, SETTING_UP)
 
 
 def progress_text(tasks: TasksJson) -> str:

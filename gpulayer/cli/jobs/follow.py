@@ -21,6 +21,8 @@ from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Client, Job, new_files
 from gpulayer.client.waits import ENDED_STATES, ended, is_all_ready, waiting_for
 from gpulayer.model.errors import GpulayerError, JobEnded, Unreachable, WaitTimeout
+from gpulayer.model.reasons.gpus import GPU_UUID_REJECTED
+from gpulayer.model.reasons.health import CHECK_REJECTED
 from gpulayer.model.units import format_duration
 from gpulayer.system import console
 
@@ -119,7 +121,7 @@ def _raise_if_rolled_back(job: Job, status: JobStatusJson, revision: int, progre
     back = status["rolled_back"]
     # A later update that superseded this one is rolled back together with it.
     if back is not None and back["revision"] >= revision:
-        if reason_code(back["reason"]) != "check_rejected":
+        if reason_code(back["reason"]) != CHECK_REJECTED.code:
             progress.show_successor_output()
         raise _rolled_back(job, status, back)
 
@@ -127,7 +129,7 @@ def _raise_if_rolled_back(job: Job, status: JobStatusJson, revision: int, progre
 def _rolled_back(job: Job, status: JobStatusJson, back: RolledBack) -> JobEnded:
     revision = back["revision"]
     reason = back["reason"]
-    if reason_code(reason) == "check_rejected":
+    if reason_code(reason) == CHECK_REJECTED.code:
         hint = (
             "correct the check, or wait if the server is still loading, and update again; check options that you do "
             "not name keep their values, and --unset OPTION resets one"
@@ -359,6 +361,6 @@ def exit_code_of(job: Job, status: JobStatusJson) -> int:
 def _has_rejected_gpu_uuid(job: Job) -> bool:
     """Return whether a run could not parse its GPU's UUID. Once it has ended, only the events have that warning."""
     try:
-        return any(event["data"].get("reason") == "gpu_uuid_rejected" for event in job.events())
+        return any(event["data"].get("reason") == GPU_UUID_REJECTED.code for event in job.events())
     except GpulayerError:
         return False

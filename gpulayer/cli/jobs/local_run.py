@@ -29,6 +29,9 @@ from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES, ended, waiting_for
 from gpulayer.model.errors import GpulayerError, InvalidRequest, JobEnded, Refused, Unreachable, WaitTimeout
 from gpulayer.model.jobs.save_time import save_seconds_max
+from gpulayer.model.reasons.commands import CANCELLED
+from gpulayer.model.reasons.queue import NEVER_FITS
+from gpulayer.model.reasons.starts import BAD_COMMAND
 from gpulayer.model.units import format_duration
 
 if TYPE_CHECKING:
@@ -105,7 +108,7 @@ def _refuse_what_never_fits(client: Client, job: Job, warning: ReasonJson | None
     deadline = time.monotonic() + DRIVER_SECONDS_MAX
     reason = warning
     is_reported = False
-    while reason is not None and reason["code"] == "never_fits":
+    while reason is not None and reason["code"] == NEVER_FITS.code:
         (node,) = client.nodes()
         may_come = node["gpu_detect"] == "error"
         if not may_come or time.monotonic() >= deadline:
@@ -239,9 +242,9 @@ class _LocalJob(Job):
 
 def _reason_for_here(reason: ReasonJson | None) -> ReasonJson | None:
     # Only this command cancels the job, and it explains that itself.
-    if reason is None or reason["code"] == "cancelled":
+    if reason is None or reason["code"] == CANCELLED.code:
         return None
-    return {**reason, "hint": _BAD_COMMAND_HINT if reason["code"] == "bad_command" else _for_here(reason["hint"])}
+    return {**reason, "hint": _BAD_COMMAND_HINT if reason["code"] == BAD_COMMAND.code else _for_here(reason["hint"])}
 
 
 def _for_here(hint: str) -> str:

@@ -17,14 +17,25 @@ from gpulayer.client.sync import Job, fetched_fraction
 from gpulayer.client.waits import describe_replicas
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.meter import without_transfer
+from gpulayer.model.reasons.batches import DEPENDENCY, GANG_RESTART, RETRYING
+from gpulayer.model.reasons.commands import RESTART_REQUESTED
+from gpulayer.model.reasons.containers import PULLING
+from gpulayer.model.reasons.exits import INTERRUPTED
+from gpulayer.model.reasons.files import FETCHING
+from gpulayer.model.reasons.gpus import GPU_NOT_HELD, GPU_SHARED, NO_GPU_INDEX
+from gpulayer.model.reasons.health import NEVER_READY, NOT_LISTENING
+from gpulayer.model.reasons.kind import codes_of
+from gpulayer.model.reasons.queue import DEFERRED, NEVER_FITS, QUEUED
+from gpulayer.model.reasons.service_files import FILES_KEPT, NEW_DIRECTORY
+from gpulayer.model.reasons.starts import STARTING
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, SuccessorInstance
 
 # Reasons that every healthy start passes through. They are reported only if they persist.
-_NORMAL_START_REASONS = frozenset(("starting", "not_listening", "queued"))
+_NORMAL_START_REASONS = codes_of(STARTING, NOT_LISTENING, QUEUED)
 # Reasons for a restart that do not indicate a failure.
-_NO_FAILURES = frozenset(("restart_requested", "interrupted"))
+_NO_FAILURES = codes_of(RESTART_REQUESTED, INTERRUPTED)
 # The events of a batch that is placed again after it had started.
 _START_OVER_EVENTS = frozenset(("replica.drained", "replica.lost", "replica.preempted", "replica.requeued"))
 # Most services are ready by then, and need no progress report.
@@ -34,7 +45,7 @@ _REMIND_SECONDS = 5.0
 _REPEAT_SECONDS = 60.0
 _NAMED_MAX = 5
 # Replica warnings that are printed while waiting, because the user can fix them at once.
-_URGENT_WARNINGS = ("files_kept", "new_directory", "no_gpu_index", "gpu_not_held", "gpu_shared")
+_URGENT_WARNINGS = codes_of(FILES_KEPT, NEW_DIRECTORY, NO_GPU_INDEX, GPU_NOT_HELD, GPU_SHARED)
 _LAST_LINES = 5
 # A run's last lines are accompanied by the shim's notes about its start, its end and the consequence.
 _LINES_ABOUT_A_RUN = 4
@@ -65,14 +76,14 @@ class ProgressLine(NamedTuple):
 def waiting_line(replica: ReplicaJson | SuccessorInstance) -> ProgressLine:
     """Describe why a replica is not placed, unless it is about to be, or that its image or weights are on their way."""
     reason = replica["reason"]
-    if reason and reason["code"] in ("pulling", "fetching"):  # the reminders show its further progress
+    if reason and reason["code"] in (PULLING.code, FETCHING.code):  # the reminders show its further progress
         return ProgressLine(without_transfer(reason_sentence(reason)), topic=reason["code"])
     if replica["state"] != "waiting" or not reason or reason["code"] in _NORMAL_START_REASONS:
         return ProgressLine()
     sentence = without_transfer(reason_sentence(reason))
-    if reason["code"] == "never_fits":
+    if reason["code"] == NEVER_FITS.code:
         return ProgressLine(sentence, reason["hint"], is_warning=True)
-    if reason["code"] in ("retrying", "dependency", "deferred"):
+    if reason["code"] in (RETRYING.code, DEPENDENCY.code, DEFERRED.code):
         return ProgressLine(sentence)
     return ProgressLine(f"waiting: {sentence}", reason["hint"])
 
@@ -118,7 +129,7 @@ class _Progress(ABC):
 
     def _show_download(self, status: JobStatusJson) -> None:
         reasons = (each["reason"] for each in status["replicas"])
-        fetching = next((each for each in reasons if each and each["code"] == "fetching"), None)
+        fetching = next((each for each in reasons if each and each["code"] == FETCHING.code), None)
         if fetching is not None and (fraction := fetched_fraction(self._job)) is not None:
             self._bar.show(fraction, fetching["text"])
             self._news_at = time.monotonic()  # no reminder is needed
@@ -315,7 +326,7 @@ class ServiceProgress(_Progress):
                     return ProgressLine()
                 self._placed[replica["index"]] = replica["attempt"]
                 return ProgressLine(f"placed on {replica['node']}")
-            case "starting" if reason_code(reason) == "pulling":
+            case "starting" if reason_code(reason) == PULLING.code:
                 return waiting_line(replica)
             case "assigned" | "starting" if reason:
                 return ProgressLine(without_transfer(reason_sentence(reason)), reason["hint"])
@@ -323,7 +334,7 @@ class ServiceProgress(_Progress):
                 self._placed[replica["index"]] = replica["attempt"]
                 # Its hint follows its last output.
                 return ProgressLine(reason_sentence(reason) or "ended", then=replica["next"] or "")
-            case "stopping" if reason and reason["code"] == "never_ready":
+            case "stopping" if reason and reason["code"] == NEVER_READY.code:
                 # The same reason is reported in a moment, when the run has ended.
                 return ProgressLine()
             case state:
@@ -343,7 +354,7 @@ class ServiceProgress(_Progress):
         """Describe the new instance that will take over."""
         what = f"revision {successor['revision']}"
         reason = successor["reason"]
-        if reason and reason["code"] == "pulling":
+        if reason and reason["code"] == PULLING.code:
             line = waiting_line(successor)
             return line._replace(text=f"{what}: {line.text}")
         if not successor["node"]:
@@ -383,7 +394,7 @@ class BatchProgress(_Progress):
             begun = self._begun.get(index, attempt)
             if index in self._begun and (replica["state"] == "waiting" or attempt > begun):
                 del self._begun[index]
-                if reason_code(replica["reason"]) not in ("retrying", "gang_restart"):  # these name the cause
+                if reason_code(replica["reason"]) not in (RETRYING.code, GANG_RESTART.code):  # these name the cause
                     self._report_start_over(index, begun)
             if replica["pid"]:
                 self._begun[index] = attempt
@@ -413,4 +424,4 @@ class BatchProgress(_Progress):
             )
 
     def _is_held(self, replica: ReplicaJson) -> bool:
-        return replica["state"] == "waiting" or reason_code(replica["reason"]) == "pulling"
+        return replica["state"] == "waiting" or reason_code(replica["reason"]) == PULLING.code

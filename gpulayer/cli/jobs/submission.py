@@ -29,6 +29,8 @@ from gpulayer.model.jobs.exposure import GROUPS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.limits import REPLICAS_MAX
 from gpulayer.model.jobs.secret import variable_of
+from gpulayer.model.reasons.batches import DEPENDENCY_FAILED
+from gpulayer.model.reasons.queue import BLOCKED, NEVER_FITS, NO_CAPACITY, PREEMPTING, QUEUED
 from gpulayer.model.units import counted, format_bytes, parse_duration
 from gpulayer.system import console
 from gpulayer.system.host import IS_LINUX, needs_linux
@@ -285,7 +287,7 @@ def print_detached(response: "SubmittedJson", *, json: bool) -> int:
 
 def print_idle_gpus(response: "SubmittedJson") -> None:
     """Print the warning that reserved GPUs stay idle, which following a job does not show."""
-    if (warning := response.get("warning")) and warning["code"] == "queued":
+    if (warning := response.get("warning")) and warning["code"] == QUEUED.code:
         _print_warning(warning)
 
 
@@ -325,18 +327,20 @@ def _restarts_forever(request: JobRequest) -> bool:
 
 def _is_shown_while_waiting(warning: "ReasonJson", spec: JobSpec) -> bool:
     """Return whether following the job shows this warning anyway."""
-    if warning["code"] in ("dependency_failed", "queued"):
+    if warning["code"] in (DEPENDENCY_FAILED.code, QUEUED.code):
         return False
-    if warning["code"] == "blocked":
+    if warning["code"] == BLOCKED.code:
         return not (spec.dependencies or spec.singleton)  # a job has an outlook only once it is in the queue
     # The reason of a waiting rank does not tell that its gang or group lacks nodes, and so would wait forever.
-    return not (spec.nodes and warning["code"] == "no_capacity")
+    return not (spec.nodes and warning["code"] == NO_CAPACITY.code)
 
 
 def _print_warning(reason: "ReasonJson | None") -> None:
     """Print the response's warning, such as why the job cannot start until a user intervenes."""
     if reason:
-        waits = "" if reason["code"] in ("never_fits", "blocked", "dependency_failed") else "the job is waiting: "
+        waits = (
+            "" if reason["code"] in (NEVER_FITS.code, BLOCKED.code, DEPENDENCY_FAILED.code) else "the job is waiting: "
+        )
         note(f"warning: {waits}{reason['text']}")
         note_hint(reason["hint"])
 
@@ -367,7 +371,7 @@ def print_dry_run(found: "DryRunJson", *, json: bool) -> int:
         indexes = f"{first['index']}-{others[-1]['index']}" if others else first["index"]
         devices = ",".join(device["uuid"] for device in first["devices"])
         # A node on which the job would preempt is the one that it would get. The summary names the victims.
-        cleared = next((each["node"] for each in first["refusals"] if each["code"] == "preempting"), None)
+        cleared = next((each["node"] for each in first["refusals"] if each["code"] == PREEMPTING.code), None)
         print_line(pairs(replica=indexes, node=first["node"] or cleared or "none", devices=devices or None))
         for line in refusal_lines([] if cleared else first["refusals"]):
             print_line(f"  {line}")

@@ -19,6 +19,7 @@ from gpulayer.client.sync import Client, Job, open_session
 from gpulayer.client.waits import ENDED_STATES, waiting_for
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable, WaitTimeout
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, Kind
+from gpulayer.model.reasons.starts import SETTING_UP
 from gpulayer.model.units import format_duration
 from gpulayer.system import console
 
@@ -131,7 +132,7 @@ class TerminalJob:
                     if status["state"] in ENDED_STATES:
                         return status, None
                     replica = _replica_of(status, self._index)
-                    if reason_code(replica["reason"]) == "setting_up":
+                    if reason_code(replica["reason"]) == SETTING_UP.code:
                         if not is_setup_reported:
                             self._note(f"running the setup command; see gpulayer job logs -f {self._job.name}")
                         is_setup_reported = True

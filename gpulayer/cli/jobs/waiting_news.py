@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import note, reason_sentence
+from gpulayer.model.reasons.queue import QUEUED
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobFields
@@ -14,7 +15,7 @@ class WaitingNews:
     """Each kind of reason gets one line, also if a hundred jobs have it."""
 
     def __init__(self) -> None:
-        self._codes = {"queued"}  # such a job is about to be placed
+        self._codes = {QUEUED.code}  # such a job is about to be placed
 
     def report(self, job: JobFields) -> None:
         reason = job["reason"]

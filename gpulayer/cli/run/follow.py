@@ -22,6 +22,8 @@ from gpulayer.client.sync import Client, Job, open_session
 from gpulayer.client.waits import ENDED_STATES, forgotten
 from gpulayer.model import ranges
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable, WaitTimeout
+from gpulayer.model.reasons.exits import EXIT_NONZERO
+from gpulayer.model.reasons.starts import BAD_COMMAND, BAD_WORKDIR, SETTING_UP
 from gpulayer.shim.stream_messages import OUTAGE_SECONDS_MAX
 from gpulayer.system.console import Wakeups
 
@@ -236,7 +238,7 @@ class _Attempts:
         self.progress.report(status)
         if self._is_over(status):
             return True
-        if reason_code(replica["reason"]) != "setting_up":
+        if reason_code(replica["reason"]) != SETTING_UP.code:
             return bool(replica["pid"]) and replica["attempt"] == self._attempt
         if not self._is_setup_reported:
             note(f"gpulayer: running the setup command; see gpulayer job logs -f {self._job.name}")
@@ -264,16 +266,16 @@ def _exit_code(job: Job, status: JobStatusJson, relay: Relay) -> int:
     replica = status["replicas"][0]
     exit = replica["last_exit"]
     if exit and exit["ended_by"] == "itself" and relay.received:
-        if exit["code"] and reason_code(replica["reason"]) == "exit_nonzero":
+        if exit["code"] and reason_code(replica["reason"]) == EXIT_NONZERO.code:
             return exit["code"]
         if exit["signal"] == signal.SIGPIPE and relay.output.closed:
             return 128 + signal.SIGPIPE
         if exit["signal"] == signal.SIGINT and relay.is_interrupted:
             _die_of(signal.SIGINT)
     reason = replica["reason"]
-    if reason and reason["code"] in ("bad_command", "bad_workdir"):  # their hints are about sandboxes
+    if reason and reason["code"] in (BAD_COMMAND.code, BAD_WORKDIR.code):  # their hints are about sandboxes
         note(f"gpulayer: {reason['text']}")
-        return NOT_EXECUTED_EXIT_CODE if reason["code"] == "bad_command" else NO_JOB_EXIT_CODE
+        return NOT_EXECUTED_EXIT_CODE if reason["code"] == BAD_COMMAND.code else NO_JOB_EXIT_CODE
     from gpulayer.cli.jobs.follow import exit_code_of
 
     relay.output.end_line()

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import ago, utc
+from gpulayer.model.reasons.files import FETCHING
 from gpulayer.model.units import format_duration
 
 if TYPE_CHECKING:
@@ -113,7 +114,7 @@ class OutlookNews:
         if outlook is None or is_routine or status["state"] == "idle" or not self._is_news(outlook):
             return []
         is_fetching = any(
-            replica["reason"] and replica["reason"]["code"] == "fetching" for replica in status["replicas"]
+            replica["reason"] and replica["reason"]["code"] == FETCHING.code for replica in status["replicas"]
         )
         if is_fetching and not outlook["in_the_way"]:
             return []  # it waits for its download, and for no other job

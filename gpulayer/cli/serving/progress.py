@@ -12,6 +12,8 @@ from gpulayer.cli.serving.steps import Step
 from gpulayer.client.sync import Client, Job
 from gpulayer.core.replica.start_errors import plain_line
 from gpulayer.model.errors import GpulayerError
+from gpulayer.model.reasons.containers import PULLING
+from gpulayer.model.reasons.starts import SETTING_UP
 from gpulayer.model.units import format_bytes, format_duration
 
 if TYPE_CHECKING:
@@ -49,9 +51,9 @@ def step_of(client: Client, job: Job, references: Collection[str], status: JobSt
     node = instance["node"]
     if instance["state"] == "ready":  # a new instance, which is about to take over
         return None
-    if reason_code(reason) == "pulling":
+    if reason_code(reason) == PULLING.code:
         return Step("getting the engine's image", reason_sentence(reason))
-    if node and reason_code(reason) == "setting_up":
+    if node and reason_code(reason) == SETTING_UP.code:
         return Step(f"running the setup on {node}", _latest_line(job, index))
     if node and instance["state"] in ("assigned", "starting"):
         return Step(f"loading the model on {node}", _latest_line(job, index))

@@ -17,9 +17,18 @@ from gpulayer.client.waits import ENDED_STATES, ended, is_all_ready, waiting_for
 from gpulayer.core.replica.start_errors import build_fault, start_error
 from gpulayer.core.serving.llama_conda import conda_build_in
 from gpulayer.model.errors import GpulayerError, JobEnded, WaitTimeout
-from gpulayer.model.jobs.image import IMAGE_FAILURES
-from gpulayer.model.jobs.replica import Reason
-from gpulayer.model.serving.fallback import BUILD_REPLACED, BuildFault, fallback_for, install_fault
+from gpulayer.model.reasons.batches import RETRYING
+from gpulayer.model.reasons.commands import CANCELLED, RESTART_REQUESTED
+from gpulayer.model.reasons.containers import IMAGE_FAILURES
+from gpulayer.model.reasons.engines import BUILD_REPLACED
+from gpulayer.model.reasons.exits import EXIT_NONZERO, EXIT_ZERO, INTERRUPTED, SIGNAL
+from gpulayer.model.reasons.files import DISK_FULL, WEIGHTS_UNAVAILABLE
+from gpulayer.model.reasons.health import CHECK_PENDING, CRASH_LOOP, NOT_LISTENING
+from gpulayer.model.reasons.kind import codes_of
+from gpulayer.model.reasons.queue import NEVER_FITS, NO_CAPACITY
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import PORT_TAKEN
+from gpulayer.model.serving.fallback import BuildFault, fallback_for, install_fault
 from gpulayer.model.units import format_duration
 from gpulayer.wire.api.job_spec import spec_from_json
 
@@ -31,11 +40,13 @@ _OUTPUT_LINES_MAX = 1000
 _FALLBACK_SECONDS_MAX = 15.0
 _POLL_SECONDS = 0.2
 # The next run does not depend on these ends of a run.
-_PASSING = ("restart_requested", "interrupted", "port_taken")
+_PASSING = codes_of(RESTART_REQUESTED, INTERRUPTED, PORT_TAKEN)
 # A transfer that has failed for one of these reasons needs no person.
 _PASSING_TRANSFER_FAILURES = ("hub_unreachable", "hub_rate_limited", "hub_listing", "unreachable", "no_leader")
 # An engine is in these states for as long as it loads, and the steps show that.
-_ROUTINE = ("not_listening", "check_pending")
+_ROUTINE = codes_of(NOT_LISTENING, CHECK_PENDING)
+# Their hints only name the log, which the error shows anyway.
+_PLAIN_EXITS = codes_of(EXIT_NONZERO, EXIT_ZERO, SIGNAL, RETRYING, CRASH_LOOP)
 
 
 class StartFailed(GpulayerError):
@@ -115,15 +126,15 @@ class ModelStart:
         if pending and pending[1]["state"] in ("waiting", "assigned", "starting"):
             reasons.append(pending[1]["reason"])
         # While all GPUs are in use, an update waits for the room of its own old replica.
-        skipped = (*_ROUTINE, "no_capacity") if status["rollout"] else _ROUTINE
+        skipped = (*_ROUTINE, NO_CAPACITY.code) if status["rollout"] else _ROUTINE
         lines, self._replaced_errors = self._replaced_errors, []
         for reason in reasons:
             if reason is None or not reason["hint"] or reason["code"] in skipped:
                 continue
-            topic = reason["text"] if reason["code"] == BUILD_REPLACED else reason["code"]
+            topic = reason["text"] if reason["code"] == BUILD_REPLACED.code else reason["code"]
             if topic not in self._advised:
                 self._advised.add(topic)
-                lines += [f"{'warning' if reason['code'] == 'never_fits' else 'note'}: {reason['text']}"]
+                lines += [f"{'warning' if reason['code'] == NEVER_FITS.code else 'note'}: {reason['text']}"]
                 lines += [f"hint: {reason['hint']}"]
         return lines if is_serving(status) else [*lines, *self._outlook.lines(status)]
 
@@ -144,7 +155,7 @@ class ModelStart:
         if is_serving(status):  # whatever happens to a replica that autoscaling adds
             return
         pending = pending_instance(status)
-        if pending and reason_code(pending[1]["reason"]) == "weights_unavailable":
+        if pending and reason_code(pending[1]["reason"]) == WEIGHTS_UNAVAILABLE.code:
             self._check_transfers(status["revision"])
         # During an update, a failure of the new revision is a rollback, and one of the old revision does not matter.
         if rollout is None or rollout["back_to"] is None:
@@ -181,7 +192,7 @@ class ModelStart:
                     f"cannot {action} {weights['name']} on {weights['transfers'][0]['node']}: {lasting[0]['text']}"
                 )
                 # A full disk is a matter of one node.
-                is_of_request = lasting[0]["code"] not in ("disk_full", "storage_failed")
+                is_of_request = lasting[0]["code"] not in (DISK_FULL.code, "storage_failed")
                 raise StartFailed(message, hint=lasting[0]["hint"], is_of_request=is_of_request)
 
     def _check_replica(self, replica: ReplicaJson, status: JobStatusJson) -> None:
@@ -192,20 +203,18 @@ class ModelStart:
         if replica["state"] == "waiting" and reason and reason["code"] in IMAGE_FAILURES:
             raise StartFailed(reason["text"], hint=reason["hint"], end_code=reason["code"])
         # A group, or a replica that is moved, is placed again instead of being restarted.
-        if replica["state"] == "waiting" and (reason_code(reason) == "retrying" or status["crash_looping"]):
+        if replica["state"] == "waiting" and (reason_code(reason) == RETRYING.code or status["crash_looping"]):
             raise self._failed_run(replica, reason, self._lines(previous=True))
-        if replica["state"] in ("backing_off", "ended") and reason_code(reason) != "cancelled":
+        if replica["state"] in ("backing_off", "ended") and reason_code(reason) != CANCELLED.code:
             raise self._failed_run(replica, reason, self._lines_of(replica, replica["run"]))
         # The next run may have begun before any status showed the pause.
         if last_exit and last_exit["ended_by"] == "itself" and _exit_of(replica) not in self._earlier_exits:
-            why: ReasonJson = {"code": "exit_nonzero", "text": last_exit["text"], "hint": ""}
+            why: ReasonJson = {"code": EXIT_NONZERO.code, "headline": "", "text": last_exit["text"], "hint": ""}
             raise self._failed_run(replica, why, self._lines_of(replica, last_exit["run"]))
 
     def _failed_run(self, replica: ReplicaJson, reason: ReasonJson | None, lines: list[LogLine]) -> StartFailed:
         where = f" on {replica['node']}" if replica["node"] else ""
-        # The hint for a plain exit only names the log.
-        is_plain = reason_code(reason) in ("exit_nonzero", "exit_zero", "signal", "retrying", "crash_loop")
-        hint = reason["hint"] if reason and not is_plain else ""
+        hint = reason["hint"] if reason and reason["code"] not in _PLAIN_EXITS else ""
         message = f"{self._job.name} failed to start{where}: {reason_sentence(reason)}"
         return StartFailed(message, hint=hint, output=_output(lines), end_code=reason_code(reason) or "")
 

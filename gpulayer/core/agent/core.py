@@ -28,9 +28,13 @@ from gpulayer.core.base import Tick
 from gpulayer.core.replica import drain, life_state, life_status, lifecycle
 from gpulayer.core.replica import messages as msg
 from gpulayer.core.replica.life_state import Lifecycle
-from gpulayer.core.replica.reasons import STOPPED_BEFORE, unkillable
+from gpulayer.core.replica.reasons import STOPPED_BEFORE
 from gpulayer.model.ids import AttemptId, NodeId
-from gpulayer.model.jobs.replica import Exit, Outcome, Reason, ReplicaStatus
+from gpulayer.model.jobs.replica import Exit, Outcome, ReplicaStatus
+from gpulayer.model.reasons.batches import REPLICA_ENDED
+from gpulayer.model.reasons.commands import CANCELLED
+from gpulayer.model.reasons.exits import unkillable
+from gpulayer.model.reasons.nodes import NO_CURRENT_ORDERS
 from gpulayer.model.units import NEVER, Instant
 
 # A commit takes milliseconds and an election up to two seconds, so a report is lost by then. Repeating it is harmless.
@@ -43,9 +47,9 @@ LEFTOVER_GRACE_SECONDS = 10.0
 # How many histories of finished attempts are kept for `job explain`. Each is about 5 KB.
 CLOSED_MAX = 200
 
-_NO_ORDER = Reason(code="cancelled", text="no longer assigned: it was stopped or moved while this node was unreachable")
-_END_KNOWN = Reason(code="replica_ended", text="its outcome is already committed")
-_NOT_CURRENT = Reason(code="no_current_orders", text="found at daemon startup; waiting for assignments from the leader")
+_NO_ORDER = CANCELLED.reason("no longer assigned: it was stopped or moved while this node was unreachable")
+_END_KNOWN = REPLICA_ENDED.reason("its outcome is already committed")
+_NOT_CURRENT = NO_CURRENT_ORDERS.reason("found at daemon startup; waiting for assignments from the leader")
 
 
 @dataclass(slots=True, kw_only=True)

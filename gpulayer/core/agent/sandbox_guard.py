@@ -9,8 +9,10 @@ import math
 from collections.abc import Mapping
 
 from gpulayer.model.ids import AttemptId
-from gpulayer.model.jobs.replica import Assignment, Reason
-from gpulayer.model.units import Instant, format_bytes
+from gpulayer.model.jobs.replica import Assignment
+from gpulayer.model.reasons.files import filling_disk, sandbox_full
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.units import Instant
 
 MIB = 2**20
 # A sandbox with a limit is measured at least this often, because other processes may free what it takes.
@@ -63,8 +65,7 @@ class SandboxGuard:
         for id, size in sizes.items():
             self._measured[id], instance = (size, self._free, now), live[id]
             if 0 < (limit := instance.sandbox_mib_max * MIB) < size:
-                text = f"its sandbox has {format_bytes(size)}, and its owner's limit is {format_bytes(limit)}"
-                found[id] = Reason(code="sandbox_full", text=text)
+                found[id] = sandbox_full(size, limit)
             elif self._is_watching:
                 first_size, first_free = self._watched.setdefault(id, (size, self._free))
                 least = max(GROWTH_MIN, GROWTH_SHARE * (first_free - self._free))
@@ -75,6 +76,5 @@ class SandboxGuard:
         # A slow walk delays the next round too.
         if growth and self._free + freeable - self._rate * (STOP_SECONDS + 2 * (now - self._last[1])) < self._floor:
             id = max(growth, key=growth.__getitem__)
-            text = f"its sandbox has grown to {format_bytes(sizes[id])}, and was about to fill the node's disk"
-            found[id] = Reason(code="filling_disk", text=text)
+            found[id] = filling_disk(sizes[id])
         return found

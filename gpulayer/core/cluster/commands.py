@@ -21,7 +21,7 @@ from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.image import ImagePin
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.left_files import LeftFiles
-from gpulayer.model.jobs.replica import DeviceShare, Outcome, OwnFiles, Reason, Saved, SetAside
+from gpulayer.model.jobs.replica import DeviceShare, Outcome, OwnFiles, Saved, SetAside
 from gpulayer.model.jobs.reported import ResultFile
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.restores import FoundDirectory
@@ -33,6 +33,7 @@ from gpulayer.model.jobs.warnings import KeptCode
 from gpulayer.model.jobs.weight_sources import WeightSource
 from gpulayer.model.nodes.node import Accelerator, Capabilities, Downtime, Shutdown
 from gpulayer.model.ranges import Ranges
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.autoscaling import Decision, Measurements, StartFailure, Surplus, Use
 from gpulayer.model.scheduling.owner_limits import OUTSIDE_BUDGET
 from gpulayer.model.scheduling.queue_view import RecordedView

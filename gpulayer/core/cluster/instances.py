@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import event_of
 from gpulayer.model import ranges
 from gpulayer.model.ids import AttemptId, NodeId
-from gpulayer.model.jobs.replica import Assignment, Outcome, Reason
+from gpulayer.model.jobs.replica import Assignment, Outcome
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState, FailedPlacement, Job, Replica
 from gpulayer.model.state.event import Event
 from gpulayer.model.units import counted

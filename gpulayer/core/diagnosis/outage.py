@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.node_view import NodeView, Table
+from gpulayer.model.reasons.reason import Reason
 
 # A larger cluster has other hosts for the services, and is less likely to be down as a whole.
 ALONE_NODES_MAX = 3

@@ -9,12 +9,15 @@ from typing import Literal, TypeAlias, get_args
 
 from gpulayer.core.replica.messages import Announce, Order
 from gpulayer.model.ids import AttemptId
+from gpulayer.model.reasons.exits import EXIT_NONZERO, EXIT_ZERO, INTERRUPTED, OUT_OF_MEMORY, SIGNAL
+from gpulayer.model.reasons.health import NEVER_READY, UNHEALTHY
+from gpulayer.model.reasons.kind import codes_of
 
 CheckOutcome: TypeAlias = Literal["passed", "failed", "starting"]
 """starting: it failed before the run's first pass, as it does while a model loads."""
 CHECK_OUTCOMES: tuple[CheckOutcome, ...] = get_args(CheckOutcome)
 RESTART_CAUSES = (
-    *("exit_nonzero", "exit_zero", "signal", "out_of_memory", "unhealthy", "never_ready", "interrupted"),
+    *codes_of(EXIT_NONZERO, EXIT_ZERO, SIGNAL, OUT_OF_MEMORY, UNHEALTHY, NEVER_READY, INTERRUPTED),
     *("requested", "other"),
 )
 

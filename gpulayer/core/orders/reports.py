@@ -19,7 +19,8 @@ from gpulayer.core.cluster.commands import (
     WarnJob,
 )
 from gpulayer.core.replica.messages import AttemptEffect, Report, ReportAccepted, ReportRefused, ReportReleased
-from gpulayer.model.jobs.replica import HOST_FAULT_REASONS
+from gpulayer.model.reasons.files import FILLING_DISK, SANDBOX_FULL
+from gpulayer.model.reasons.starts import HOST_FAULT_REASONS
 from gpulayer.model.state.features import features_needed, level_of
 
 LogReport: TypeAlias = (
@@ -42,9 +43,9 @@ def report_of(effect: AttemptEffect) -> LogReport | None:
     attempt = effect.attempt.attempt
     match effect.effect:
         case Report(outcome=outcome, released=released):
-            filled_disk = outcome.reason.code == "filling_disk"
+            filled_disk = outcome.reason.code == FILLING_DISK.code
             if filled_disk:  # if the replica ends for it, programs expect the released code
-                outcome = replace(outcome, reason=replace(outcome.reason, code="sandbox_full"))
+                outcome = replace(outcome, reason=replace(outcome.reason, code=SANDBOX_FULL.code))
             return ReplicaEnded(
                 job=job,
                 replica=replica,

@@ -33,6 +33,7 @@ from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.requirements import Requirements
 from gpulayer.model.nodes.accounts import reuse_key
 from gpulayer.model.nodes.node import Node
+from gpulayer.model.reasons.containers import ENGINE_FAILED
 from gpulayer.model.state.cluster import Claim, ClusterState, Job, Replica
 from gpulayer.model.state.hosts import required_node
 from gpulayer.model.units import MILLI
@@ -286,7 +287,7 @@ def _ends_on(node: NodeId, replica: Replica) -> bool:
 
 def _with_no_newer_cuda(state: ClusterState, replica: Replica, failed: list[NodeId]) -> list[NodeId]:
     """Return the nodes to avoid first after an engine's failure, whose usual cause is a driver that is too old."""
-    if replica.last_failure is None or replica.last_failure.code != "engine_failed":
+    if not ENGINE_FAILED.matches(replica.last_failure):
         return []
     versions = {id: dict(node.capabilities.drivers).get("cuda", "") for id, node in state.nodes.items()}
     too_old = {versions[id] for id in failed if versions.get(id)}

@@ -20,7 +20,9 @@ from gpulayer.core.placement.view import View
 from gpulayer.core.placement.waiting_reason import waiting_reason
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.limits import REPLICAS_MAX
-from gpulayer.model.jobs.replica import Assignment, DeviceShare, Reason
+from gpulayer.model.jobs.replica import Assignment, DeviceShare
+from gpulayer.model.reasons.queue import QUEUED
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.outlook import Outlook
 from gpulayer.model.scheduling.queue_view import Demand
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -205,7 +207,7 @@ class _WaitingReasons(Mapping[ReplicaKey, Reason]):
 
     def __getitem__(self, key: ReplicaKey) -> Reason:
         if key in self._placed:
-            return Reason(code="queued", text=f"about to be placed on {self._state.nodes[self._placed[key]].name}")
+            return QUEUED.reason(f"about to be placed on {self._state.nodes[self._placed[key]].name}")
         refusals = self._draft.refusals.get(key)
         if refusals is None:
             job = self._state.jobs[key[0]]

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from gpulayer.model.ids import NodeId
+from gpulayer.model.reasons.exits import EXIT_NONZERO, OUT_OF_MEMORY, SIGNAL
+from gpulayer.model.reasons.kind import codes_of
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 
 # A program that fails this often on one node tries another.
 FAILURES_MAX = 2
 # Failures of the program itself, as opposed to those of its node.
-_OF_THE_PROGRAM = ("exit_nonzero", "signal", "out_of_memory")
+_OF_THE_PROGRAM = codes_of(EXIT_NONZERO, SIGNAL, OUT_OF_MEMORY)
 
 
 def home_of(state: ClusterState, job: Job, replica: Replica) -> list[NodeId]:

@@ -16,8 +16,9 @@ from gpulayer.core.placement.refusal_text import NAMES_SHOWN
 from gpulayer.core.placement.waiting_reason import quota_reason, waiting_reason
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.node import Node
+from gpulayer.model.reasons.queue import BLOCKED, NO_CAPACITY, QUOTA
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.quota import command_to_allow, limits_of
 from gpulayer.model.serving.notebooks import is_notebook
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
@@ -59,9 +60,8 @@ def _beside_permanent_work(index: Index, spec: JobSpec, owner: str) -> Reason | 
         f"{state.jobs[each.replica.job].name}.{each.replica.index} on {state.nodes[each.node].name}" for each in staying
     ]
     listed = ", ".join(names[:NAMES_SHOWN]) + (f" and {len(names) - NAMES_SHOWN} more" if names[NAMES_SHOWN:] else "")
-    return Reason(
-        code="blocked",
-        text=f"the job cannot start beside {listed}: such a service never yields, and cannot be moved away",
+    return BLOCKED.reason(
+        f"the job cannot start beside {listed}: such a service never yields, and cannot be moved away",
         hint=_hint_beside([state.jobs[each.replica.job] for each in staying]),
     )
 
@@ -104,11 +104,10 @@ def _on_empty_nodes(index: Index, spec: JobSpec, owner: str) -> Reason | None:
     if able and not spec.shares_nodes and spec.replicas > able:
         if spec.node is not None:
             text = f"{spec.replicas} replicas need {spec.replicas} nodes (spread=node), but the job is pinned to one"
-            return Reason(code="no_capacity", text=text, hint=f"use --spread any to run them all on {spec.node}")
+            return NO_CAPACITY.reason(text, hint=f"use --spread any to run them all on {spec.node}")
         on = "1 node" if able == 1 else f"{able} nodes"
-        return Reason(
-            code="no_capacity",
-            text=(f"{spec.replicas} replicas need {spec.replicas} nodes (spread=node), but only {on} can run this job"),
+        return NO_CAPACITY.reason(
+            (f"{spec.replicas} replicas need {spec.replicas} nodes (spread=node), but only {on} can run this job"),
             hint="add a node, or use --spread any to let replicas share a node",
         )
     return None
@@ -120,13 +119,13 @@ def _obstacle_to_gangs(state: ClusterState, spec: JobSpec, size: int, able: list
     where = "" if spec.same is None else f" in one {spec.same}"
     if not sizes:
         text = f"no node that can run this job has the label {spec.same}"
-        return Reason(code="no_capacity", text=text, hint="set it under [labels] in the nodes' configuration")
+        return NO_CAPACITY.reason(text, hint="set it under [labels] in the nodes' configuration")
     if max(sizes) < size:
         text = f"the {what} needs {size} nodes{where}, but only {counted(max(sizes), 'node')} can run this job"
-        return Reason(code="no_capacity", text=text, hint="add a node, or lower --nodes")
+        return NO_CAPACITY.reason(text, hint="add a node, or lower --nodes")
     if spec.has_groups and (most := sum(each // size for each in sizes)) < spec.replicas:
         text = f"each group needs its own {size} nodes{where}, so only {most} of {spec.replicas} can run"
-        return Reason(code="no_capacity", text=text, hint="add nodes, or lower --replicas")
+        return NO_CAPACITY.reason(text, hint="add nodes, or lower --replicas")
     return None
 
 
@@ -146,9 +145,8 @@ def _in_limits(state: ClusterState, spec: JobSpec, owner: str) -> Reason | None:
     if spec.kind == "service" and spec.replicas * spec.ranks * milli > quota:
         command = command_to_allow(owner, "gpus_milli", spec.replicas * spec.ranks * milli)
         enough = f"enough for {quota // (milli * spec.ranks)} of {spec.replicas} replicas"
-        return Reason(
-            code="quota",
-            text=f"the GPU quota of {owner} is {format_gpus(quota)}, {enough}",
+        return QUOTA.reason(
+            f"the GPU quota of {owner} is {format_gpus(quota)}, {enough}",
             hint=f"request fewer replicas, or ask an administrator to run `{command}`",
         )
     return None

@@ -33,7 +33,7 @@ from gpulayer.core.placement.turns import turns
 from gpulayer.core.placement.view import View
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import Claim, ClusterState
 
 # The planner's version. Increase it whenever the same state can yield another plan or digest: versions may be mixed.

@@ -10,8 +10,10 @@ from gpulayer.core.placement.allowed_nodes import refusal_by_options
 from gpulayer.core.placement.fit import Choice, count_fitting, fit, left_of, without_weights
 from gpulayer.core.placement.gangs import domains
 from gpulayer.model.ids import JobId, NodeId
-from gpulayer.model.jobs.replica import Assignment, Reason
+from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.nodes.node import Node
+from gpulayer.model.reasons.queue import NEVER_FITS, QUOTA
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.quota import Limited, command_to_allow, limits_of
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import MILLI, format_gpus
@@ -116,9 +118,8 @@ def obstacle_to_use(state: ClusterState, job: Job) -> Reason | None:
         for resource, most in limits_of(state, owner).items():
             needed = sum(amount_for_one(each, resource) for each in counted)
             if len(counted) > 1 and needed > most:
-                return Reason(
-                    code="quota",
-                    text=f"{_listed(counted, resource)}, but the limit of {owner} is {_amount(most, resource)}",
+                return QUOTA.reason(
+                    f"{_listed(counted, resource)}, but the limit of {owner} is {_amount(most, resource)}",
                     hint=f"request less, or ask an administrator to run `{command_to_allow(owner, resource, needed)}`",
                 )
     nodes = [_as_healthy(node) for node in state.nodes.values()]
@@ -127,9 +128,8 @@ def obstacle_to_use(state: ClusterState, job: Job) -> Reason | None:
         return None
     sizes = sorted((sum(left_of(node).gpu_milli.values()) for node in nodes), reverse=True)
     shown = " + ".join(map(format_gpus, sizes[:NODES_SHOWN])) + (" + …" if sizes[NODES_SHOWN:] else "")
-    return Reason(
-        code="never_fits",
-        text=f"{_listed([job, *models], 'gpus_milli')}; they never fit together on nodes with {shown} GPUs",
+    return NEVER_FITS.reason(
+        f"{_listed([job, *models], 'gpus_milli')}; they never fit together on nodes with {shown} GPUs",
         hint="request fewer GPUs, serve smaller models, or add a node",
     )
 

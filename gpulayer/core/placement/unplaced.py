@@ -18,6 +18,7 @@ from gpulayer.core.placement.refusal import NotAllAtOnce, Preempting, Refusal, i
 from gpulayer.core.placement.reservations import Reservations
 from gpulayer.core.placement.score import Score
 from gpulayer.model.ids import NodeId
+from gpulayer.model.reasons.queue import PREEMPTED
 from gpulayer.model.scheduling.pool import leaves_room_for_models
 from gpulayer.model.state.cluster import Job
 
@@ -80,7 +81,7 @@ class Refusals:
         jobs = self._index.state.jobs
         others = (instance for room in rooms for instance in room.awaited if instance.replica.job != job.id)
         is_made = any(
-            job.claims or each.withdrawn is None or each.withdrawn.code == "preempted"
+            job.claims or each.withdrawn is None or each.withdrawn.code == PREEMPTED.code
             for each in others
             if each.withdrawn or jobs[each.replica.job].replica(each.replica.index).outcome is None
         )

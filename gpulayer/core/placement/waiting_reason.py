@@ -41,8 +41,10 @@ from gpulayer.core.placement.refusal import (
 from gpulayer.core.placement.refusal_text import explain, summary
 from gpulayer.model.access.created_accounts import CREATE_HINT
 from gpulayer.model.access.people import is_derived_name
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.software import parse_software
+from gpulayer.model.reasons.files import FETCHING
+from gpulayer.model.reasons.queue import NEVER_FITS, NO_CAPACITY, PREEMPTING, QUOTA
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.quota import command_to_allow
 from gpulayer.model.units import format_size
 
@@ -60,14 +62,14 @@ def quota_reason(over: OverQuota) -> Reason:
             remedy = f"wait, or let {over.owner} stop their notebook and keep its files with `gpulayer notebook --stop`"
         enough = over.used_milli + over.models_milli + over.needed_milli
     command = command_to_allow(over.owner, over.resource or "gpus_milli", enough)
-    return Reason(code="quota", text=explain(over), hint=f"{remedy}, or ask an administrator to run `{command}`")
+    return QUOTA.reason(explain(over), hint=f"{remedy}, or ask an administrator to run `{command}`")
 
 
 def waiting_reason(refusals: Iterable[Refusal]) -> Reason:
     """Return a waiting replica's reason: `never_fits` if every refusal is permanent, usually `no_capacity`."""
     refusals = tuple(refusals)
     if not refusals:
-        return Reason(code="no_capacity", text=summary(refusals), hint="join a node to the cluster")
+        return NO_CAPACITY.reason(summary(refusals), hint="join a node to the cluster")
     # A quota holds the replica back on every node, so the other refusals do not matter yet.
     if over := over_quota(refusals):
         return quota_reason(over)
@@ -75,11 +77,11 @@ def waiting_reason(refusals: Iterable[Refusal]) -> Reason:
         return _preempting_reason(refusals)
     temporary = [refusal for refusal in refusals if not is_permanent(refusal)]
     if not temporary:
-        return Reason(code="never_fits", text=summary(refusals), hint=_never_fits_hint(refusals))
+        return NEVER_FITS.reason(summary(refusals), hint=_never_fits_hint(refusals))
     if _any_is(MissingWeights, temporary):
-        return Reason(code="fetching", text="fetching its weights")
+        return FETCHING.reason("fetching its weights")
     hint = _no_capacity_hint(temporary, pinned=pinned_node(refusals))
-    return Reason(code="no_capacity", text=summary(refusals), hint=hint)
+    return NO_CAPACITY.reason(summary(refusals), hint=hint)
 
 
 def _any_is(kind: type[Refusal], refusals: Iterable[Refusal]) -> bool:
@@ -99,12 +101,12 @@ def _preempting_reason(refusals: Sequence[Refusal]) -> Reason:
     some_yield_or_move = any(isinstance(refusal, Preempting) and refusal.how != "stop" for refusal in refusals)
     if some_yield_or_move:
         # The hint below is only about replicas that are being stopped.
-        return Reason(code="preempting", text=f"making room: {summary(refusals)}")
+        return PREEMPTING.reason(f"making room: {summary(refusals)}")
     hint = (
         "those replicas stop within their --stop-grace; their owner or an administrator can kill them with "
         "`gpulayer job cancel --force`"
     )
-    return Reason(code="preempting", text=f"making room by preemption: {summary(refusals)}", hint=hint)
+    return PREEMPTING.reason(f"making room by preemption: {summary(refusals)}", hint=hint)
 
 
 def _no_capacity_hint(temporary: Sequence[Refusal], *, pinned: str) -> str:

@@ -13,7 +13,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.replica.messages import Order
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.services import DRAINING
 from gpulayer.model.units import Instant, counted
 
 # After this long, clients that poll the endpoints every second have stopped sending requests.
@@ -47,7 +48,7 @@ class Drain(Struct, frozen=True, kw_only=True):
     def reason(self, withdrawn: Reason) -> Reason:
         """Describe what the run is waiting for, and why it was withdrawn."""
         waits_for = f"{counted(self.connections, 'connection')} open" if self.connections else "gets no new requests"
-        return Reason(code="draining", text=f"{waits_for} ({withdrawn.text or withdrawn.code})")
+        return DRAINING.reason(f"{waits_for} ({withdrawn.text or withdrawn.code})")
 
 
 def begin(timeout_seconds: float, now: Instant, *, elapsed_seconds: float = 0.0, is_yield: bool = False) -> Drain:

@@ -5,7 +5,10 @@ from __future__ import annotations
 import re
 
 from gpulayer.model.ids import program_name
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.containers import ENGINE_FAILED, IMAGE_UNAVAILABLE, PULL_FAILED
+from gpulayer.model.reasons.files import DISK_FULL
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import BAD_COMMAND, BAD_WORKDIR
 from gpulayer.model.units import format_bytes
 
 MESSAGE_CHARS_MAX = 300
@@ -75,7 +78,9 @@ def pull_failure(reference: str, node: str, message: str) -> Reason:
     text = f"cannot pull {reference} on {node}: {one_line(message)}"
     if _is_disk_full(message):
         return _disk_full(text)
-    return Reason(code="image_unavailable" if re.search(_UNAVAILABLE, message, re.I) else "pull_failed", text=text)
+    return Reason(
+        code=IMAGE_UNAVAILABLE.code if re.search(_UNAVAILABLE, message, re.I) else PULL_FAILED.code, text=text
+    )
 
 
 def start_failure(message: str, *, program: str = "", has_secrets: bool = False) -> Reason:
@@ -83,9 +88,7 @@ def start_failure(message: str, *, program: str = "", has_secrets: bool = False)
     text = one_line(message)
     if needed := re.search(r"unsatisfied condition: cuda>=([0-9.]{1,8}[0-9])", message):
         hint = f"add --cuda {needed[1]}, use an image for an older CUDA, or upgrade the driver"
-        return Reason(
-            code="engine_failed", text=f"the image needs CUDA {needed[1]}, but the driver is older", hint=hint
-        )
+        return ENGINE_FAILED.reason(f"the image needs CUDA {needed[1]}, but the driver is older", hint=hint)
     if program != program_name(program) and re.search(_BAD_COMMAND, message, re.I):
         # The engine quotes the whole word, which is a command line and may hold a secret.
         text = f"the image has no program {program_name(program) + ' …'!r}: pass each argument separately"
@@ -94,15 +97,15 @@ def start_failure(message: str, *, program: str = "", has_secrets: bool = False)
     if re.search(_BAD_COMMAND, message, re.I):
         if has_secrets and not message.startswith(_WRAPPER_PREFIX):
             text = f"cannot execute the image's /bin/sh, which a container with secrets needs: {text}"
-            return Reason(code="bad_command", text=text, hint="use an image that has /bin/sh, or omit --secret")
+            return BAD_COMMAND.reason(text, hint="use an image that has /bin/sh, or omit --secret")
         hint = "name a program that the image has after --; --setup needs /bin/sh there"
         if re.search("is a directory|permission denied", message, re.I):
             hint = "the first word after -- is the program; to pass a model's path, name the server before it"
-        return Reason(code="bad_command", text=f"cannot execute the command in the container: {text}", hint=hint)
+        return BAD_COMMAND.reason(f"cannot execute the command in the container: {text}", hint=hint)
     if re.search(r"workdir|chdir to cwd", message):
-        return Reason(code="bad_workdir", text=text, hint="with --image, --workdir is a directory in the container")
+        return BAD_WORKDIR.reason(text, hint="with --image, --workdir is a directory in the container")
     hint = _CDI_HINT if re.search(r"CDI|could not select device driver", message) else ""
-    return Reason(code="engine_failed", text=f"the container engine failed: {text}", hint=hint)
+    return ENGINE_FAILED.reason(f"the container engine failed: {text}", hint=hint)
 
 
 def _is_disk_full(message: str) -> bool:
@@ -113,4 +116,4 @@ def _disk_full(text: str) -> Reason:
     hint = (
         "free space in the engine's storage on the node, for example with `podman image prune` or `docker image prune`"
     )
-    return Reason(code="disk_full", text=text, hint=hint)
+    return DISK_FULL.reason(text, hint=hint)

@@ -16,15 +16,12 @@ from gpulayer.core.replica.programs import recognise
 from gpulayer.core.replica.shell_line import read
 from gpulayer.model.jobs.declarations import GpuIds
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import DeviceShare, Reason
+from gpulayer.model.jobs.replica import DeviceShare
 from gpulayer.model.nodes.node import Accelerator
+from gpulayer.model.reasons.gpus import NO_GPU_INDEX
+from gpulayer.model.reasons.reason import Reason
 
 _BARE_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-UUID_REJECTED = Reason(
-    code="gpu_uuid_rejected",
-    text="the program tried to parse a GPU UUID in CUDA_VISIBLE_DEVICES as a number",
-    hint="the program needs numeric GPU ids: use --gpu-ids index",
-)
 
 
 class GpuNames(Struct, frozen=True, kw_only=True):
@@ -56,11 +53,11 @@ def gpu_names(
     problem = f"no reliable GPU index on {node_name}: {obstacle}"
     hint = "fix the cause, or use --gpu-ids uuid if the program accepts UUIDs"
     if spec.gpu_ids == "index":
-        return GpuNames(error=Reason(code="no_gpu_index", text=f"--gpu-ids index: {problem}", hint=hint))
+        return GpuNames(error=NO_GPU_INDEX.reason(f"--gpu-ids index: {problem}", hint=hint))
     if "cuda" not in kinds:
         return GpuNames()  # CUDA's ids do not matter on other accelerators
     text = f"CUDA_VISIBLE_DEVICES has UUIDs although {wanted_by}; there is {problem}"
-    return GpuNames(warning=Reason(code="no_gpu_index", text=text, hint=hint))
+    return GpuNames(warning=NO_GPU_INDEX.reason(text, hint=hint))
 
 
 def gpu_names_in_container(spec: JobSpec, devices: Sequence[Accelerator], default: GpuIds) -> GpuNames:

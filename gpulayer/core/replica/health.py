@@ -20,7 +20,8 @@ from msgspec.structs import replace
 
 from gpulayer.core.replica.polling import poll_seconds
 from gpulayer.model.jobs.check import CheckResult, CheckStage, CheckStatus, HealthCheck
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.health import CHECK_FAILED, CHECK_PENDING, UNHEALTHY
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import NEVER, Instant
 
 STARTING_INTERVAL_SECONDS = 0.5
@@ -115,15 +116,15 @@ def problem(check: HealthCheck, status: CheckStatus) -> Reason | None:
     """Return why the check keeps the run unlisted, or None if it does not."""
     last = "" if status.last is None else f": {status.last.summary}"
     if status.stage == "starting":
-        return Reason(code="check_pending", text=f"{check.label} has not passed yet{last}")
+        return CHECK_PENDING.reason(f"{check.label} has not passed yet{last}")
     if status.stage == "unhealthy":
-        return Reason(code="check_failed", text=f"{check.label} is failing{last}")
+        return CHECK_FAILED.reason(f"{check.label} is failing{last}")
     return None
 
 
 def restart_reason(check: HealthCheck, status: CheckStatus) -> Reason:
     last = "" if status.last is None else f": {status.last.summary}"
-    return Reason(code="unhealthy", text=f"{check.label} failed {status.failures} times in a row{last}")
+    return UNHEALTHY.reason(f"{check.label} failed {status.failures} times in a row{last}")
 
 
 def failure_notes(check: HealthCheck, before: CheckStatus, after: CheckStatus) -> list[str]:

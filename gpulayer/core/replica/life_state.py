@@ -7,12 +7,13 @@ from typing import TypeAlias
 from msgspec import Struct
 
 from gpulayer.core.replica import messages as msg
-from gpulayer.core.replica import reasons
 from gpulayer.core.replica.drain import Drain
 from gpulayer.model.jobs.check import CheckStatus, HealthCheck
 from gpulayer.model.jobs.image import WantedImage
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Endpoint, Exit, Listener, Outcome, Reason, Streaks
+from gpulayer.model.jobs.replica import Endpoint, Exit, Listener, Outcome, Streaks
+from gpulayer.model.reasons.commands import RESTART_BY_USER, held_for_debugging
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import NEVER, Instant
 
 # Enough for the events of ten restarts. `job explain` shows the history.
@@ -214,11 +215,7 @@ Step: TypeAlias = tuple[Lifecycle, list[msg.ReplicaEffect]]
 def restart_reason(life: Lifecycle) -> Reason:
     """Return why a user wants the run to stop."""
     name = f"{life.order.job_name}.{life.order.assignment.replica.index}"
-    return reasons.held(name) if life.is_held else RESTART_REQUESTED
-
-
-RESTART_REQUESTED = Reason(code="restart_requested", text="restart requested")
-RELEASED = Reason(code="restart_requested", text="released from a hold")
+    return held_for_debugging(name) if life.is_held else RESTART_BY_USER
 
 
 def endpoint_of(life: Lifecycle) -> Endpoint | None:

@@ -7,7 +7,6 @@ from typing import assert_never
 from msgspec.structs import replace
 
 from gpulayer.core.replica import messages as msg
-from gpulayer.core.replica import reasons
 from gpulayer.core.replica.drain import Drain
 from gpulayer.core.replica.life_state import (
     BackingOff,
@@ -23,10 +22,17 @@ from gpulayer.core.replica.life_state import (
     restart_reason,
 )
 from gpulayer.model.jobs.check import CheckStatus
-from gpulayer.model.jobs.replica import Reason, ReplicaState, ReplicaStatus
+from gpulayer.model.jobs.replica import ReplicaStatus
+from gpulayer.model.jobs.replica_state import ReplicaState
+from gpulayer.model.reasons.batches import REPLICA_ENDED
+from gpulayer.model.reasons.checkpoints import saving_before
+from gpulayer.model.reasons.containers import PULLING
+from gpulayer.model.reasons.exits import background_work, unkillable
+from gpulayer.model.reasons.files import WRITING_RESULTS
+from gpulayer.model.reasons.gpus import devices_not_clear
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import SETTING_UP, STARTING
 from gpulayer.model.units import NEVER
-
-SYNCING = Reason(code="syncing", text="exited with 0; writing its results to disk")
 
 
 def owed(life: Lifecycle, *, outcome_known: bool, is_recalled: bool = False) -> msg.Owed | None:
@@ -103,22 +109,22 @@ def _check_status(life: Lifecycle) -> CheckStatus | None:
 
 
 def _state(life: Lifecycle) -> tuple[ReplicaState, Reason | None, Process | None]:
-    stuck = reasons.unkillable(life.unkillable) if life.unkillable else None
+    stuck = unkillable(life.unkillable) if life.unkillable else None
     if stuck is None and life.not_clear:
-        stuck = reasons.devices_not_clear(life.not_clear)
+        stuck = devices_not_clear(life.not_clear)
     match life.phase:
         case Launching(cancelled=None, pull=pull) if pull:
-            return "starting", Reason(code="pulling", text=pull), None
+            return "starting", PULLING.reason(pull), None
         case Launching(cancelled=None, delay=delay):
-            return "starting", delay or Reason(code="starting", text=f"starting run {life.run}"), None
+            return "starting", delay or STARTING.reason(f"starting run {life.run}"), None
         case Launching(cancelled=reason):
             return "stopping", reason, None
         case Starting() | Ready() | Unready() | Stopping() if life.syncing_run == life.run:
-            return "stopping", SYNCING, replace(life.phase.process, pid=None)
+            return "stopping", WRITING_RESULTS, replace(life.phase.process, pid=None)
         case Starting(process=process, reason=reason):
             return "starting", reason, process
         case Ready(process=process) if life.background is not None and life.background.run == life.run:
-            return "ready", reasons.background_work(life.background.names), process
+            return "ready", background_work(life.background.names), process
         case Ready(process=process):
             return "ready", None, process
         case Unready(process=process, reason=reason):
@@ -126,8 +132,7 @@ def _state(life: Lifecycle) -> tuple[ReplicaState, Reason | None, Process | None
         case Stopping(process=process, reason=reason, drain=Drain() as draining):
             return "stopping", draining.reason(reason), process
         case Stopping(process=process, reason=reason, exit=None) if life.is_saving and stuck is None:
-            text = f"saving its checkpoint ({reason.text or reason.code})"
-            return "stopping", Reason(code="saving", text=text), process
+            return "stopping", saving_before(reason), process
         case Stopping(process=process, reason=reason, exit=exit):
             return "stopping", stuck or reason, process if exit is None else None
         case BackingOff() if life.is_held:
@@ -136,7 +141,7 @@ def _state(life: Lifecycle) -> tuple[ReplicaState, Reason | None, Process | None
                 if life.is_holding
                 else ("stopping", stuck or restart_reason(life), None)
             )
-        case BackingOff(reason=Reason(code="setting_up") as reason):
+        case BackingOff(reason=Reason(code=SETTING_UP.code) as reason):
             return "starting", stuck or reason, None
         case BackingOff(gone=gone, counts=counts, reason=reason):
             # Until the process tree is gone, that is what the replica is waiting for.
@@ -147,7 +152,7 @@ def _state(life: Lifecycle) -> tuple[ReplicaState, Reason | None, Process | None
         case Ended(outcome=outcome, gone=gone):
             if not gone and stuck is not None:
                 return "stopping", stuck, None
-            known = Reason(code="replica_ended", text="ended; releasing its resources")
+            known = REPLICA_ENDED.reason("ended; releasing its resources")
             return "ended", outcome.reason if outcome is not None else known, None
         case _:
             assert_never(life.phase)

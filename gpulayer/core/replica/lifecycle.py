@@ -94,7 +94,13 @@ from gpulayer.core.replica.transitions.stopping import (
     with_kill_time,
     with_save_limit,
 )
-from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.jobs.replica import Outcome
+from gpulayer.model.reasons.commands import CANCELLED
+from gpulayer.model.reasons.kind import codes_of
+from gpulayer.model.reasons.nodes import NODE_DRAINED
+from gpulayer.model.reasons.queue import PREEMPTED
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.services import MOVED, REPLACED, SCALED_DOWN, YIELDED
 from gpulayer.model.units import NEVER, Instant
 
 _OfTheAttempt: TypeAlias = (
@@ -110,7 +116,7 @@ _OfTheAttempt: TypeAlias = (
 
 # These stops follow a withdrawal, which is final. If the attempt is wanted afterwards, a backup has been restored.
 _GIVEN_UP = tuple(
-    f"stop:{why}" for why in ("cancelled", "replaced", "scaled_down", "moved", "node_drained", "preempted", "yielded")
+    f"stop:{why}" for why in codes_of(CANCELLED, REPLACED, SCALED_DOWN, MOVED, NODE_DRAINED, PREEMPTED, YIELDED)
 )
 
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.gpus import DRIVER_TOO_OLD
+from gpulayer.model.reasons.reason import Reason
 
 _WARNING = re.compile(r"CUDA initialization: The NVIDIA driver on your system is too old \(found version (\d{4,5})\)")
 _WHEELS_FOR_CUDA_12 = "https://download.pytorch.org/whl/cu126"
@@ -25,7 +26,7 @@ def old_driver_warning(output: Iterable[str]) -> Reason | None:
     hint = f"upgrade the driver, or install a PyTorch that is built for CUDA {major}"
     if major == 12:
         hint += f", such as from the index {_WHEELS_FOR_CUDA_12}"
-    return Reason(code="driver_too_old", text=f"{text}; the job may be running on the CPU", hint=hint)
+    return DRIVER_TOO_OLD.reason(f"{text}; the job may be running on the CPU", hint=hint)
 
 
 def kept_text(warning: Reason) -> str:

@@ -2,18 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from gpulayer.core.replica import command_lint
 from gpulayer.core.replica.engine_output import start_failure
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Exit, Reason
+from gpulayer.model.jobs.replica import Exit
+from gpulayer.model.reasons.commands import RESTART_BY_USER, STOPPED_FOR_HOLD
+from gpulayer.model.reasons.exits import (
+    EXIT_NONZERO,
+    EXIT_ZERO,
+    INTERRUPTED,
+    LEFT_BACKGROUND_PROCESSES,
+    OUT_OF_MEMORY,
+    SIGNAL,
+    SUPERVISOR_KILLED,
+    TIMEOUT,
+)
+from gpulayer.model.reasons.files import NOT_SYNCED
+from gpulayer.model.reasons.gpus import GPU_BROKEN, GPU_UUID_REJECTED
+from gpulayer.model.reasons.health import NEVER_READY, UNHEALTHY
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import SETUP_FAILED, SPAWN_FAILED
 from gpulayer.model.units import format_duration, format_size
 
 _NAMES_SHOWN = 5
 _SIGKILL = 9
 SHUT_DOWN = "stopped by a shutdown of its host"
-STOPPED_BEFORE = Reason(code="interrupted", text="already stopped on this node while its assignment was unknown")
+STOPPED_BEFORE = INTERRUPTED.reason("already stopped on this node while its assignment was unknown")
 
 
 def reason_for_exit(exit: Exit, spec: JobSpec, log_name: str, warning: Reason | None = None) -> Reason:
@@ -21,7 +35,7 @@ def reason_for_exit(exit: Exit, spec: JobSpec, log_name: str, warning: Reason | 
     latest warning, which may name the cause of a failure. `log_name` is the job's name, or a task's."""
     see_log = f"see `gpulayer job logs {log_name}{'' if spec.kind == 'batch' else ' --previous'}`"
     after = f"after {seconds(exit.uptime_seconds)}"
-    if warning is not None and warning.code == "gpu_broken":
+    if GPU_BROKEN.matches(warning):
         return Reason(code=warning.code, text=f"failed {after}, on {warning.text}")
     if exit.engine_error and exit.ended_by in ("itself", "stop:start_hangs"):
         return start_failure(exit.engine_error, program="".join(spec.argv[:1]), has_secrets=bool(spec.secrets))
@@ -31,25 +45,23 @@ def reason_for_exit(exit: Exit, spec: JobSpec, log_name: str, warning: Reason | 
         case "timeout":
             limit = format_duration(spec.timeout_seconds) if spec.timeout_seconds is not None else "its limit"
             resume = ", or continue with `gpulayer job rerun JOB --resume`" if spec.can_resume else ""
-            return Reason(code="timeout", text=f"timed out after {limit}", hint=f"raise --timeout{resume}; {see_log}")
+            return TIMEOUT.reason(f"timed out after {limit}", hint=f"raise --timeout{resume}; {see_log}")
         case "supervisor_killed":
             return _unknown(after)
         case "interrupted":
-            return Reason(
-                code="interrupted",
-                text="the host went down during the run; exit status unknown",
+            return INTERRUPTED.reason(
+                "the host went down during the run; exit status unknown",
                 hint="resubmit the job if it is still needed" if spec.kind == "batch" else "",
             )
         case "shim_terminated":
-            return Reason(
-                code="interrupted",
-                text=f"the shim was terminated {after}, possibly by a host shutdown",
+            return INTERRUPTED.reason(
+                f"the shim was terminated {after}, possibly by a host shutdown",
                 hint="use `gpulayer job cancel JOB` to stop a job",
             )
         case "not_synced":
-            return Reason(code="not_synced", text=f"exit code 0 {after}, but its results could not be written to disk")
+            return NOT_SYNCED.reason(f"exit code 0 {after}, but its results could not be written to disk")
         case "spawn_failed":
-            return Reason(code="spawn_failed", text="the command could not be executed", hint=see_log)
+            return SPAWN_FAILED.reason("the command could not be executed", hint=see_log)
         case _:
             return _reason_for_status(exit, spec, warning, after, see_log)
 
@@ -61,24 +73,23 @@ def _reason_for_stop(ended_by: str, spec: JobSpec, after: str) -> Reason:
             return _lease_expired(spec, after)
         case "stop:shutdown":
             hint = "run it again with `RERUN`; with --checkpoint, a job resumes by itself"
-            return Reason(code="interrupted", text=SHUT_DOWN, hint=hint if spec.kind == "batch" else "")
+            return INTERRUPTED.reason(SHUT_DOWN, hint=hint if spec.kind == "batch" else "")
         case "stop:never_ready":
             return never_ready(spec, None)
         case "stop:unhealthy":
-            return Reason(code="unhealthy", text=f"the health check kept failing {after}")
+            return UNHEALTHY.reason(f"the health check kept failing {after}")
         case "stop:restart_requested":
-            return Reason(code="restart_requested", text="restart requested")
+            return RESTART_BY_USER
         case "stop:unattended":
-            return Reason(
-                code="timeout",
-                text=f"stopped {after}: it was idle, and no client was attached to its terminal for 15m",
+            return TIMEOUT.reason(
+                f"stopped {after}: it was idle, and no client was attached to its terminal for 15m",
                 hint="return sooner with `gpulayer job attach`",
             )
         case "stop:held":
-            return Reason(code="held", text="stopped for a hold")
+            return STOPPED_FOR_HOLD
         case _:
             # A previous daemon requested this stop, and the current assignment does not.
-            return Reason(code="interrupted", text=f"stopped {after} ({ended_by.removeprefix('stop:')})")
+            return INTERRUPTED.reason(f"stopped {after} ({ended_by.removeprefix('stop:')})")
 
 
 def _lease_expired(spec: JobSpec, after: str) -> Reason:
@@ -88,7 +99,7 @@ def _lease_expired(spec: JobSpec, after: str) -> Reason:
         hint = "the replica restarts when the leader is reachable again"
     else:
         hint = "resubmit the job if it is still needed"
-    return Reason(code="interrupted", text=text, hint=hint)
+    return INTERRUPTED.reason(text, hint=hint)
 
 
 def _reason_for_status(exit: Exit, spec: JobSpec, warning: Reason | None, after: str, see_log: str) -> Reason:
@@ -103,17 +114,17 @@ def _reason_for_status(exit: Exit, spec: JobSpec, warning: Reason | None, after:
     if exit.signal == _SIGKILL:
         hint = f"the host may have run out of memory: check `dmesg` for oom-kill; {hint}"
     if exit.signal is not None:
-        return Reason(code="signal", text=f"signal {exit.signal_text} {after}", hint=hint)
+        return SIGNAL.reason(f"signal {exit.signal_text} {after}", hint=hint)
     if exit.code is None:
         return _unknown(after)
     cause = str(command_lint.after_exit(spec, exit) or "")
     if exit.code == 0:
-        return Reason(code="exit_zero", text=f"exit code 0 {after}", hint=cause)
-    if warning is not None and warning.code == "gpu_uuid_rejected":
+        return EXIT_ZERO.reason(f"exit code 0 {after}", hint=cause)
+    if GPU_UUID_REJECTED.matches(warning):
         cause = warning.hint
     if cause:
         hint = f"{cause}; {hint}"
-    return Reason(code="exit_nonzero", text=f"exit code {exit.code} {after}", hint=hint)
+    return EXIT_NONZERO.reason(f"exit code {exit.code} {after}", hint=hint)
 
 
 def _out_of_memory(peak_mib: int, limit_mib: int | None, after: str, see_log: str) -> Reason:
@@ -123,16 +134,16 @@ def _out_of_memory(peak_mib: int, limit_mib: int | None, after: str, see_log: st
     if use:
         text += f" ({use})"
     hint = "raise --memory-limit, or use less memory" if limit_mib else "the host is short of memory"
-    return Reason(code="out_of_memory", text=text, hint=f"{hint}; {see_log}")
+    return OUT_OF_MEMORY.reason(text, hint=f"{hint}; {see_log}")
 
 
 def describe_exit(exit: Exit, reason: Reason) -> str:
     """Describe an exit for the replica's log, such as `exited with code 1 after 0.3 s`."""
     match reason.code:
-        case "exit_zero" | "exit_nonzero":
+        case EXIT_ZERO.code | EXIT_NONZERO.code:
             ending = f"exited with code {exit.code} after {seconds(exit.uptime_seconds)}"
             return f"{ending} and left {_left(exit)}" if exit.code == 0 and _has_left(exit) else ending
-        case "signal" if exit.signal is not None:
+        case SIGNAL.code if exit.signal is not None:
             return f"killed by signal {exit.signal_text} after {seconds(exit.uptime_seconds)}"
         case _:
             return reason.text
@@ -140,24 +151,17 @@ def describe_exit(exit: Exit, reason: Reason) -> str:
 
 def setup_failed(exit: Exit, cause: Reason) -> Reason:
     """Return the reason for a setup command that ended by itself without success."""
-    if cause.code == "out_of_memory":
-        return Reason(code="setup_failed", text=f"the setup command ran {cause.text}", hint=cause.hint)
+    if cause.code == OUT_OF_MEMORY.code:
+        return SETUP_FAILED.reason(f"the setup command ran {cause.text}", hint=cause.hint)
     how = f"exited with code {exit.code}" if exit.signal is None else f"was killed by signal {exit.signal_text}"
-    return Reason(code="setup_failed", text=f"the setup command {how} after {seconds(exit.uptime_seconds)}")
-
-
-def held(replica: str) -> Reason:
-    """Return the reason of a held replica, whose name is such as `web.2`."""
-    hint = f"debug it with `gpulayer job shell {replica}`; `gpulayer job release {replica}` starts it again"
-    return Reason(code="held", text="held for debugging", hint=hint)
+    return SETUP_FAILED.reason(f"the setup command {how} after {seconds(exit.uptime_seconds)}")
 
 
 def timed_out(spec: JobSpec) -> Reason:
     """Return the reason for a timeout that expired between two runs."""
     limit = f" of {format_duration(spec.timeout_seconds)}" if spec.timeout_seconds is not None else ""
-    return Reason(
-        code="timeout",
-        text=f"the timeout{limit} expired while waiting for a restart",
+    return TIMEOUT.reason(
+        f"the timeout{limit} expired while waiting for a restart",
         hint="raise --timeout; see `gpulayer job logs JOB`",
     )
 
@@ -166,20 +170,14 @@ def never_ready(spec: JobSpec, last_seen: Reason | None) -> Reason:
     """Return the reason for a start timeout. The last readiness result, `last_seen`, usually names the cause."""
     limit = spec.start_timeout_seconds
     text = "not ready within the start timeout" + (f" of {format_duration(limit)}" if limit is not None else "")
-    return Reason(
-        code="never_ready",
-        text=text + (f": {last_seen.text}" if last_seen is not None and last_seen.text else ""),
+    return NEVER_READY.reason(
+        text + (f": {last_seen.text}" if last_seen is not None and last_seen.text else ""),
         hint=(last_seen.hint if last_seen is not None else "")
         or (
             f"make the server {'listen on $HOST:$PORT' if spec.check is None else 'pass its health check'}; if it "
             "needs more time, raise --start-timeout"
         ),
     )
-
-
-def background_work(names: str) -> Reason:
-    text = f"its command has exited with 0, but processes in the background are still computing: {names}"
-    return Reason(code="background_work", text=text)
 
 
 def left_in_background(exit: Exit, spec: JobSpec) -> Reason | None:
@@ -193,7 +191,7 @@ def left_in_background(exit: Exit, spec: JobSpec) -> Reason | None:
         hint = str(trap)
     else:
         hint = "a run ends with its main process: end the script with `exec PROGRAM` or `wait`, and do not daemonize"
-    return Reason(code="left_background_processes", text=f"left {_left(exit)}", hint=hint)
+    return LEFT_BACKGROUND_PROCESSES.reason(f"left {_left(exit)}", hint=hint)
 
 
 def _has_left(exit: Exit) -> bool:
@@ -206,36 +204,6 @@ def _left(exit: Exit) -> str:
     processes = "1 process" if exit.left_background == 1 else f"{exit.left_background} processes"
     were = "which was stopped" if exit.left_background == 1 else "which were stopped"
     return f"{processes} in the background{f' ({names})' if names else ''}, {were}"
-
-
-def unkillable(pids: tuple[int, ...]) -> Reason:
-    shown = ", ".join(str(pid) for pid in pids[:_NAMES_SHOWN])
-    return Reason(
-        code="unkillable",
-        text=f"pid {shown} survived SIGKILL",
-        hint=(
-            "check for a hung device or file system (state D in ps); the replica holds its GPUs until the process exits"
-        ),
-    )
-
-
-def devices_not_clear(text: str) -> Reason:
-    return Reason(
-        code="devices_not_clear",
-        text=f"all processes have exited, but {text}",
-        hint="after 30 s, the GPU is marked unhealthy and the replica is released",
-    )
-
-
-def gpus_not_held(replica: str, gpus: Sequence[str]) -> Reason:
-    """Return the warning for a replica, such as `train.0`, that has processes on these GPUs without holding them."""
-    more = f" and {len(gpus) - _NAMES_SHOWN} more" if len(gpus) > _NAMES_SHOWN else ""
-    return Reason(
-        code="gpu_not_held",
-        text=f"{replica} uses {', '.join(gpus[:_NAMES_SHOWN])}{more}, which it does not hold",
-        hint="remove whatever overrides CUDA_VISIBLE_DEVICES, such as `deepspeed --num_gpus`; `gpulayer audit` lists "
-        "the processes",
-    )
 
 
 def seconds(value: float) -> str:
@@ -256,8 +224,7 @@ def restarts_used(count: int, most: int | None) -> str:
 
 
 def _unknown(after: str) -> Reason:
-    return Reason(
-        code="supervisor_killed",
-        text=f"the shim was killed {after}; exit status unknown",
+    return SUPERVISOR_KILLED.reason(
+        f"the shim was killed {after}; exit status unknown",
         hint="the host may have run out of memory: check `dmesg` for oom-kill",
     )

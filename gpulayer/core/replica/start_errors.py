@@ -12,8 +12,12 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from gpulayer.core.replica.causes import CAUSES, DRIVER_ERROR, NO_GPU, OF_ANY_BUILD, Cause, of_older_build
-from gpulayer.model.jobs.image import IMAGE_FAILURES
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.containers import IMAGE_FAILURES
+from gpulayer.model.reasons.exits import EXIT_NONZERO, EXIT_ZERO, OUT_OF_MEMORY, SIGNAL
+from gpulayer.model.reasons.files import DISK_FULL, SANDBOX_FULL
+from gpulayer.model.reasons.health import NEVER_READY
+from gpulayer.model.reasons.kind import codes_of
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.serving.conda_title import title_in
 from gpulayer.model.serving.fallback import BuildFault
 
@@ -56,7 +60,7 @@ _CONSEQUENCE = re.compile(
 # vLLM logs the tracebacks of optional imports, and goes on.
 _HARMLESS = re.compile(r"\b(?:WARNING|INFO|DEBUG)\S* \S*\d\d-\d\d [0-9:.]+")
 # The ends of a run that the program has brought about, unlike a limit, a taken port or a lost device.
-_OWN_FAILURES = ("exit_nonzero", "exit_zero", "signal", "never_ready")
+_OWN_FAILURES = codes_of(EXIT_NONZERO, EXIT_ZERO, SIGNAL, NEVER_READY)
 # The kernel kills for lack of memory, and a shutdown or a person terminates.
 _FROM_OUTSIDE = re.compile(r"SIG(?:KILL|TERM|INT|HUP)\b|code (?:137|143)\b")
 
@@ -81,7 +85,7 @@ def start_error(output: Sequence[str]) -> StartError:
 
 def build_fault(cause: Cause | None, end: Reason) -> BuildFault | None:
     """Return why a model should try its next build after a failed first start, or None if that would not help."""
-    if cause in OF_ANY_BUILD or end.code in ("disk_full", "sandbox_full", "out_of_memory"):
+    if cause in OF_ANY_BUILD or end.code in (DISK_FULL.code, SANDBOX_FULL.code, OUT_OF_MEMORY.code):
         return None
     if end.code in IMAGE_FAILURES:
         is_disk_full = any(re.search(known.pattern, end.text, re.IGNORECASE) for known in OF_ANY_BUILD)

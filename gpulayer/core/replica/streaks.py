@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from gpulayer.model.jobs.replica import STEADY_SECONDS, Streaks
+from gpulayer.model.reasons.exits import EXIT_NONZERO
+from gpulayer.model.reasons.health import UNHEALTHY
 
 # A server may open its port and then exit because a second port or a file is unavailable.
 START_SECONDS = 10.0
@@ -13,10 +15,10 @@ HEALTHY_SECONDS = 600.0
 def after_run(before: Streaks, *, code: str, failed: bool, ready_seconds: float | None) -> Streaks:
     """Return the counts after one more run. `code` is why it ended; `ready_seconds` is None if it was never ready."""
     lasted = ready_seconds or 0.0
-    is_failed_start = failed and (ready_seconds is None or (code == "exit_nonzero" and lasted < START_SECONDS))
+    is_failed_start = failed and (ready_seconds is None or (code == EXIT_NONZERO.code and lasted < START_SECONDS))
     unhealthy_before = before.unhealthy if lasted < HEALTHY_SECONDS else 0
     return Streaks(
         short_runs=before.short_runs + 1 if lasted < STEADY_SECONDS else 0,
         failed_starts=before.failed_starts + 1 if is_failed_start else 0,
-        unhealthy=unhealthy_before + 1 if code == "unhealthy" else unhealthy_before,
+        unhealthy=unhealthy_before + 1 if code == UNHEALTHY.code else unhealthy_before,
     )

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.engines import built_without
+from gpulayer.model.reasons.reason import Reason
 
 # By their names in /proc/cpuinfo and in llama.cpp. Wider ones, such as AVX-512, gain much less.
 _INSTRUCTIONS = {"avx2": "AVX2", "asimddp": "DOTPROD"}
@@ -19,6 +20,5 @@ def slow_build(output: Iterable[str], cpuinfo: str) -> Reason | None:
     flags = set(cpuinfo.split())
     for flag, name in _INSTRUCTIONS.items():
         if flag in flags and f" {name} = 1" not in listed:
-            text = f"llama-server was built without {name}, which this CPU has, so it can be several times slower"
-            return Reason(code="slow_cpu_build", text=text, hint=HINT)
+            return built_without(name, hint=HINT)
     return None

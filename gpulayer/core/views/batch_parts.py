@@ -14,6 +14,7 @@ from gpulayer.core.views.batches import reason_not_queued
 from gpulayer.model import ranges
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.replica import Exit, ReplicaStatus
+from gpulayer.model.reasons.queue import QUEUED
 from gpulayer.model.state.cluster import Job, Replica
 
 PartState: TypeAlias = Literal["waiting", "running", "stopping", "succeeded", "failed", "cancelled", "lost"]
@@ -84,4 +85,4 @@ def _part(job: Job, ranks: Sequence[Replica], tasks: ranges.Ranges, statuses: St
 
 def _why_waiting(job: Job, replica: Replica) -> str:
     reason = reason_not_queued(job, replica)
-    return "queued" if reason is None else reason.code
+    return QUEUED.code if reason is None else reason.code

@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.checkpoints.checkpoints import UNAVAILABLE, is_stranded
+from gpulayer.core.cluster.checkpoints.checkpoints import is_stranded
 from gpulayer.core.cluster.scheduling import gpu_budgets
 from gpulayer.core.cluster.scheduling.notebook_budgets import hint_without_budget
 from gpulayer.model import ranges
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.image import IMAGE_FAILURES
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.node import Node
+from gpulayer.model.reasons.batches import DEPENDENCY, REQUEUED, RETRYING
+from gpulayer.model.reasons.checkpoints import CHECKPOINT_UNAVAILABLE
+from gpulayer.model.reasons.commands import CANCELLED, HELD_BY_USER, held_for_owner
+from gpulayer.model.reasons.queue import GPU_HOURS_SPENT, PREEMPTED, deferred_until
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.serving.notebooks import is_notebook
 from gpulayer.model.state.cluster import Job, Replica
-from gpulayer.model.units import counted, format_time
+from gpulayer.model.units import counted
 
 _NAMED_MAX = 3
 
@@ -77,9 +79,7 @@ def shown_replicas(job: Job, also: Iterable[int] = ()) -> Iterable[Replica]:
         indices.update((job.startable_tasks or tasks.pending)[:1])  # its reason explains why nothing runs
     shown = {index: job.replica(index) for index in indices} | {each.index: each for each in job.replicas}
     if job.stopping is not None:
-        never = replace(
-            job.stopping, result="cancelled", exit=None, reason=Reason(code="cancelled", text="not started")
-        )
+        never = replace(job.stopping, result="cancelled", exit=None, reason=CANCELLED.reason("not started"))
         shown |= {at: replace(each, outcome=never) for at, each in shown.items() if ranges.contains(tasks.pending, at)}
     return [shown[index] for index in sorted(shown)]
 
@@ -92,7 +92,7 @@ def reason_of_stranded(job: Job, replica: Replica, nodes: Mapping[NodeId, Node])
     if (stranded := next((each for each in needing if is_stranded(nodes, each)), None)) is None:
         return None
     names = " and ".join(nodes[each.node].name for each in stranded.checkpoints if each.node in nodes)
-    return Reason(code=UNAVAILABLE, text=f"the checkpoint of replica {stranded.index} is only on the lost {names}")
+    return CHECKPOINT_UNAVAILABLE.reason(f"the checkpoint of replica {stranded.index} is only on the lost {names}")
 
 
 def reason_of_budget(job: Job) -> Reason | None:
@@ -101,24 +101,17 @@ def reason_of_budget(job: Job) -> Reason | None:
     hint = f"an admin can raise the budget with `gpulayer policy set --owner {job.owner} --gpu-hours N/month`"
     if is_notebook(job):
         hint = hint_without_budget(job)
-    return Reason(code="gpu_hours_spent", text=gpu_budgets.describe(job.owner, job.spent_budget), hint=hint)
-
-
-def _reason_of_hold(job: Job) -> Reason:
-    if job.is_held_for_owner:
-        hint = f"an admin sees why with `gpulayer cluster people {job.owner}`"
-        return Reason(code="held", text=f"held while {job.owner} has no access", hint=hint)
-    return Reason(code="held", text="held by a user", hint="`gpulayer job release JOB` returns it to the queue")
+    return GPU_HOURS_SPENT.reason(gpu_budgets.describe(job.owner, job.spent_budget), hint=hint)
 
 
 def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
     """Return why an unplaced replica is not in the queue, if it waits for something other than resources."""
     if job.is_on_hold:
-        return _reason_of_hold(job)
+        return held_for_owner(job.owner) if job.is_held_for_owner else HELD_BY_USER
     if job.spent_budget is not None and not replica.attempts:
         return reason_of_budget(job)
     if job.begin_utc:
-        return Reason(code="deferred", text=f"waiting until {format_time(job.begin_utc, seen_from_utc=0)}")
+        return deferred_until(job.begin_utc)
     if job.pending is not None and job.is_placeholder:
         return job.pending.reason
     if job.awaited:
@@ -126,47 +119,25 @@ def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
         more = f" and {len(job.awaited) - _NAMED_MAX} more" if len(job.awaited) > _NAMED_MAX else ""
         hint = f"see `gpulayer job status {job.awaited[0][1]}`"
         verb = "succeed" if all(id in job.spec.after for id, _ in job.awaited) else "end"
-        return Reason(code="dependency", text=f"waiting for {names}{more} to {verb}", hint=hint)
+        return DEPENDENCY.reason(f"waiting for {names}{more} to {verb}", hint=hint)
     if each := next((each for each in job.awaited_tasks if ranges.contains(each.indices, replica.index)), None):
         text = f"waiting for task {replica.index} of {each.name} to succeed"
-        return Reason(code="dependency", text=text, hint=f"see `gpulayer job status {each.name}`")
+        return DEPENDENCY.reason(text, hint=f"see `gpulayer job status {each.name}`")
     if job.models_wait is not None:
         return job.models_wait
     if replica.retry_at_utc and replica.last_failure is not None:
-        if job.waits_for_image(replica) or replica.last_failure.code in ("checkpoint_unavailable", "requeued"):
+        if job.waits_for_image(replica) or replica.last_failure.code in (CHECKPOINT_UNAVAILABLE.code, REQUEUED.code):
             return replica.last_failure
         if job.spec.has_groups:
-            return replace(replica.last_failure, code="retrying")
+            return replace(replica.last_failure, code=RETRYING.code)
         text = f"retry {replica.retries} of {job.spec.retries} after: {replica.last_failure.text}"
-        return Reason(code="retrying", text=text)
+        return RETRYING.reason(text)
     stopping = (instance.withdrawn for instance in replica.others if instance.withdrawn is not None)
     if job.spec.is_at_most_once and (
-        why := next((each for each in stopping if each.code in ("preempted", "requeued")), None)
+        why := next((each for each in stopping if each.code in (PREEMPTED.code, REQUEUED.code)), None)
     ):
         return replace(why, text=f"{why.text}; stopping, and then back in the queue")
     return None
-
-
-def next_while_waiting(replica: Replica, reason: Reason | None, now_utc: float) -> str:
-    """Return what happens next, if one of this module's reasons decides that."""
-    match reason.code if reason is not None else "":
-        case "dependency":
-            return "starts when these jobs have ended, and fails if one that --after names does not succeed"
-        case "node_unreachable":
-            limit = format_time(replica.retry_at_utc, seen_from_utc=now_utc)
-            return f"ends as lost unless its node returns before {limit}"
-        case "held" if replica.assignment is None:  # a service's held replica keeps its node and its GPUs
-            return "joins the queue when it is released"
-        case "gpu_hours_spent":
-            return "joins the queue when its owner has GPU-hours again"
-        case "deferred":
-            return "joins the queue at that time"
-        case "checkpoint_unavailable":
-            return "starts when a node can get its checkpoint"
-        case code if code == "retrying" or (code in (*IMAGE_FAILURES, "requeued") and replica.retry_at_utc):
-            return f"returns to the queue in {max(1, math.ceil(replica.retry_at_utc - now_utc))} s"
-        case _:
-            return ""
 
 
 def history_of(job: Job, replica: Replica) -> Iterable[str]:

@@ -7,7 +7,8 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from gpulayer.model.ids import AttemptId, ReplicaId
-from gpulayer.model.jobs.replica import Reason, ReplicaStatus
+from gpulayer.model.jobs.replica import ReplicaStatus
+from gpulayer.model.reasons.batches import rank_not_running
 
 # A rank on such a node does not count as running.
 UNREACHED = ("silent", "lost", "left")
@@ -22,6 +23,6 @@ def as_listed(
     for rank in range(1, ranks) if status.state == "ready" and index % ranks == 0 else ():
         peer = status_of(AttemptId(ReplicaId(job, index + rank), status.attempt.attempt))
         if peer is None or peer.state != "ready":
-            why = Reason(code="waiting_for_ranks", text=f"rank {rank} of its group is not running")
+            why = rank_not_running(rank)
             return replace(status, state="unready", endpoint=None, ready_since_utc=None, reason=why)
     return status

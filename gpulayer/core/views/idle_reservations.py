@@ -6,7 +6,8 @@ nothing until `train` ends. Both that job and the small ones behind it get a war
 
 from __future__ import annotations
 
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.queue import QUEUED
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.outlook import Outlook
 from gpulayer.model.state.cluster import ClusterState, Job
 
@@ -33,7 +34,7 @@ def warning_for(state: ClusterState, job: Job, outlook: Outlook) -> Reason | Non
             hint = f"to use that GPU meanwhile, submit with {_BACKFILL}"
             if job.principal.owns(other.principal):
                 hint += f", or free it with `gpulayer job hold {other.id}`"
-            return Reason(code="queued", text=text, hint=hint)
+            return QUEUED.reason(text, hint=hint)
     if not outlook.is_reserved or not outlook.nodes:
         return None
     endless = (state.jobs[each.job] for each in outlook.in_the_way if each.how == "ends" and each.gone_by_utc is None)
@@ -49,7 +50,7 @@ def _warning_of_large_job(job: Job, in_the_way: Job) -> Reason:
     # In an agent's command, the name could mean a job of its own.
     awaited = name if job.principal.is_same(in_the_way.principal) else in_the_way.id
     hint = f"to reserve nothing until then, cancel this job and submit it with --after-any {awaited}"
-    return Reason(code="queued", text=text, hint=f"{hint}; jobs with {_BACKFILL} can use those GPUs anyway")
+    return QUEUED.reason(text, hint=f"{hint}; jobs with {_BACKFILL} can use those GPUs anyway")
 
 
 def _gpus_milli(job: Job) -> int:

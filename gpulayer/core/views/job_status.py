@@ -21,7 +21,7 @@ from gpulayer.core.views.batches import (
 )
 from gpulayer.core.views.directories import left_behind
 from gpulayer.core.views.groups import UNREACHED, as_listed
-from gpulayer.core.views.hints import for_user, hint_for, with_hint, with_job_hint
+from gpulayer.core.views.hints import for_user, hint_of, with_hint, with_job_hint
 from gpulayer.core.views.needed_files import has_ended_on_former_node
 from gpulayer.core.views.replica_status import (
     WaitingReasons,
@@ -42,16 +42,20 @@ from gpulayer.core.views.status_types import (
     without_other_ranks,
 )
 from gpulayer.model.ids import AttemptId, JobId, NodeId
-from gpulayer.model.jobs.replica import (
-    NODE_AWAY_REASONS,
-    Reason,
-    ReplicaStatus,
-)
+from gpulayer.model.jobs.replica import ReplicaStatus
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.nodes.node_view import NodeView
+from gpulayer.model.reasons.commands import CANCELLED
+from gpulayer.model.reasons.engines import BUILD_REPLACED
+from gpulayer.model.reasons.files import SYNCING
+from gpulayer.model.reasons.nodes import NODE_AWAY_REASONS
+from gpulayer.model.reasons.queue import NEVER_FITS, NO_CAPACITY, QUOTA
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.service_files import AWAITS_HOST
+from gpulayer.model.reasons.services import IDLE, UPDATING
+from gpulayer.model.reasons.starts import STARTING
 from gpulayer.model.scheduling.pool import measured_start
 from gpulayer.model.serving.conda_title import title_in
-from gpulayer.model.serving.fallback import BUILD_REPLACED
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.units import format_duration
 
@@ -80,9 +84,9 @@ def job_view(
         if found is not None and job.stand_in is not None:
             meanwhile = "answers on a CPU" if job.stand_in_job else f"cannot use a CPU: {job.stand_in.problem}"
             found = replace(found, text=f"{found.text}; meanwhile it {meanwhile}")
-        if found is None or found.code not in ("no_capacity", "never_fits") or not suggest_explain:
+        if found is None or found.code not in (NO_CAPACITY.code, NEVER_FITS.code) or not suggest_explain:
             return found
-        return replace(found, hint=f"{found.hint or hint_for(found.code)}; `gpulayer job explain JOB` has details")
+        return replace(found, hint=f"{hint_of(found)}; `gpulayer job explain JOB` has details")
 
     statuses = _with_whole_groups(job, statuses, seen) if job.spec.has_groups else statuses
     replicas = tuple(
@@ -141,7 +145,7 @@ def _with_hint_of_job(reason: Reason, job: Job, replicas: Iterable[ReplicaView])
     """Add the job's hint. A cancelled job that waits only for unreachable nodes gets the hint of such a replica."""
     stopping = [view for view in replicas if view.state == "stopping"]
     is_stuck = all(view.warning is not None and view.warning.code in NODE_AWAY_REASONS for view in stopping)
-    if reason.code == "cancelled" and stopping and is_stuck and stopping[0].reason is not None:
+    if reason.code == CANCELLED.code and stopping and is_stuck and stopping[0].reason is not None:
         return with_hint(replace(reason, hint=stopping[0].reason.hint), job.name)
     return with_job_hint(reason, job)
 
@@ -169,7 +173,7 @@ def with_hints_for_user(view: JobView, *, is_owner: bool) -> JobView:
 
 def _rolled_back(job: Job) -> RolledBack | None:
     last = job.past[-1] if job.past else None
-    if last is None or last.failed is None or last.failed.code == BUILD_REPLACED:
+    if last is None or last.failed is None or last.failed.code == BUILD_REPLACED.code:
         return None
     return RolledBack(revision=last.number, reason=last.failed)
 
@@ -200,7 +204,7 @@ def _job_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
     if ready == len(replicas):
         return "running"
     is_failing = any(view.check is not None and view.check.stage == "unhealthy" for view in replicas)
-    has_silent_host = any(view.warning is not None and view.warning.code == "awaits_host" for view in replicas)
+    has_silent_host = any(AWAITS_HOST.matches(view.warning) for view in replicas)
     return "degraded" if ready or is_failing or has_silent_host else "starting"
 
 
@@ -218,7 +222,7 @@ def _batch_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
 def _reason_of_sync(replicas: tuple[ReplicaView, ...]) -> Reason | None:
     """Return the reason of the replicas that have not ended, if they all wait only for their disks."""
     reasons = [view.reason for view in replicas if view.state != "ended"]
-    if reasons and all(reason is not None and reason.code == "syncing" for reason in reasons):
+    if reasons and all(SYNCING.matches(reason) for reason in reasons):
         return reasons[0]
     return None
 
@@ -240,7 +244,7 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
         return _reason_of_update(job, replicas)
     worst = min((view for view in replicas if _holds_job_back(job, view)), key=_urgency, default=None)
     if worst is None or worst.reason is None:
-        return Reason(code="starting", text="no status reported yet")
+        return STARTING.reason("no status reported yet")
     if (
         len(replicas) == 1
         or job.tasks is not None
@@ -254,11 +258,11 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
 def _reason_of_idle(job: Job) -> Reason:
     decision = None if job.autoscaling is None else job.autoscaling.decision
     if (failed := reason_of_failed_start(job)) is not None:
-        return replace(failed, code="idle", text=f"scaled to zero; {failed.text}")
+        return replace(failed, code=IDLE.code, text=f"scaled to zero; {failed.text}")
     if decision is not None and decision.cause == "yielded":
         never = "; it has never been ready" if measured_start(job) is None else ""
-        return Reason(code="idle", text=f"{decision.detail}{never}; at zero until the next request")
-    return Reason(code="idle", text="scaled to zero until the next request")
+        return IDLE.reason(f"{decision.detail}{never}; at zero until the next request")
+    return IDLE.reason("scaled to zero until the next request")
 
 
 def _reason_of_update(job: Job, replicas: tuple[ReplicaView, ...]) -> Reason:
@@ -268,12 +272,12 @@ def _reason_of_update(job: Job, replicas: tuple[ReplicaView, ...]) -> Reason:
     for instance in pending:
         if instance.reason is not None:
             text = f"{progress}; {_what_delays_update(instance, instance.reason)}"
-            return Reason(code="updating", text=text, hint=_hint_of_update(job, replicas, instance.reason))
+            return UPDATING.reason(text, hint=_hint_of_update(job, replicas, instance.reason))
     min_healthy = job.rollout.min_healthy_seconds if job.rollout is not None else 0.0
     has_begun = bool(done or pending)
     if min_healthy and has_begun and all(instance.state == "ready" for instance in pending):
         progress += f"; new replicas must stay ready for {format_duration(min_healthy)} (--min-healthy)"
-    return Reason(code="updating", text=progress)
+    return UPDATING.reason(progress)
 
 
 def _pending_instances(replicas: Iterable[ReplicaView]) -> list[Successor | ReplicaView]:
@@ -289,17 +293,17 @@ def _pending_instances(replicas: Iterable[ReplicaView]) -> list[Successor | Repl
 
 def _what_delays_update(instance: Successor | ReplicaView, reason: Reason) -> str:
     why = reason.text or reason.code
-    if isinstance(instance, Successor) and reason.code in ("no_capacity", "quota"):
+    if isinstance(instance, Successor) and reason.code in (NO_CAPACITY.code, QUOTA.code):
         return f"the old instance keeps running while its replacement waits for room ({why})"
     return f"the next one is {instance.state.replace('_', ' ')}: {why}"
 
 
 def _hint_of_update(job: Job, replicas: tuple[ReplicaView, ...], delay: Reason) -> str:
-    if delay.code == "never_fits":
+    if delay.code == NEVER_FITS.code:
         return f"{delay.hint}; `gpulayer job rollback JOB` rolls back"
     missing = sum(view.state == "waiting" for view in replicas)
     has_old_ones = any(view.state != "waiting" and view.revision != job.revision for view in replicas)
-    if delay.code == "no_capacity" and missing and has_old_ones:
+    if delay.code == NO_CAPACITY.code and missing and has_old_ones:
         return (
             "the update continues when capacity is free; `gpulayer job update JOB --renew --max-unavailable "
             f"{missing + 1}` also lets the next replica stop before its replacement starts"

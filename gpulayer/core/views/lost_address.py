@@ -7,20 +7,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from gpulayer.model.jobs.replica import Reason, ReplicaStatus
+from gpulayer.model.jobs.replica import ReplicaStatus
+from gpulayer.model.reasons.reason import Reason
 
 _STATES_THAT_NEED_THE_ADDRESS = ("starting", "ready", "unready", "backing_off")
-
-
-def address_lost(node: str, address: str) -> Reason:
-    return Reason(
-        code="address_lost",
-        text=f"the host of {node} no longer has its advertised address {address}",
-        hint=(
-            f"check its cable. {node} takes a new one by itself, but on another interface only with --advertise; "
-            "if bind or advertise names the old one, change that and restart it"
-        ),
-    )
 
 
 def at_lost_address(status: ReplicaStatus, why: Reason) -> ReplicaStatus:

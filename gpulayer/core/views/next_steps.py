@@ -1,17 +1,17 @@
-"""Describe what happens to a replica next, without a user's action."""
+"""Describe what happens to a replica next, without a user's action.
+
+Each state has a usual next step. A reason that leads elsewhere declares its own, in model/reasons.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
+from typing import assert_never
 
 from gpulayer.core.replica.reasons import restarts_used
-from gpulayer.core.views.batches import (
-    next_while_waiting,
-)
 from gpulayer.core.views.status_types import (
     ReplicaView,
-    is_setting_up,
 )
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.job import JobSpec
@@ -19,8 +19,10 @@ from gpulayer.model.jobs.replica import (
     Assignment,
     ReplicaStatus,
 )
-from gpulayer.model.nodes.inventory import CONFIRM_SECONDS
 from gpulayer.model.nodes.node_view import NodeState
+from gpulayer.model.reasons.catalog import kind_of
+from gpulayer.model.reasons.checkpoints import SAVING
+from gpulayer.model.reasons.kind import Situation
 from gpulayer.model.state.cluster import Job, Replica
 from gpulayer.model.units import format_duration
 
@@ -32,10 +34,11 @@ def next_step(
     is_recalled = replica.assignment is not None and replica.assignment.recalled is not None
     if is_recalled and view.state == "assigned":
         return f"rescheduled once {view.node} confirms that it has not started it"
-    step = next_while_waiting(replica, view.reason, now_utc) or _next(job.spec_of(view.revision), view, now_utc)
+    spec = job.spec_of(view.revision)
+    step = _step_of_reason(spec, replica, view, now_utc) or _step_of_state(spec, view, now_utc)
     if view.state == "waiting" and (kill_at_utc := _last_kill_at_utc(replica.others, statuses)):
         reasons = (statuses[instance.id].reason for instance in replica.others if instance.id in statuses)
-        doing = "saving its checkpoint" if any(reason and reason.code == "saving" for reason in reasons) else "stopping"
+        doing = "saving its checkpoint" if any(map(SAVING.matches, reasons)) else "stopping"
         return f"its previous instance is {doing}, and is killed {_time_left(kill_at_utc, now_utc)}; {step}"
     return step
 
@@ -58,71 +61,64 @@ def _time_left(until_utc: float, now_utc: float) -> str:
     return f"within {format_duration(math.ceil(until_utc - now_utc))}" if until_utc > now_utc else "now"
 
 
-def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
+def _step_of_reason(spec: JobSpec, replica: Replica, view: ReplicaView, now_utc: float) -> str:
+    if view.reason is None:
+        return ""
+    situation = Situation(
+        node=view.node, stop_signal=spec.stop_signal, retry_at_utc=replica.retry_at_utc, now_utc=now_utc
+    )
+    return kind_of(view.reason.code).next_step(view.state, situation)
+
+
+def _step_of_state(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
     match view.state:
-        case "waiting" if view.reason is not None and view.reason.code == "never_fits":
-            return "starts when a node meets its requirements"
-        case "waiting" if view.reason is not None and view.reason.code == "quota":
-            return "starts when its owner's quota has room"
-        case "waiting" | "unready" if view.reason is not None and view.reason.code in ("awaits_host", "node_drained"):
-            return "starts again with its files when its host is back"
         case "waiting":
             return "starts when capacity is free"
         case "assigned":
             return f"starts on {view.node}"
-        case "starting" if view.reason is not None and view.reason.code == "pulling":
-            return "starts when the image has been pulled"
-        case "starting" if view.reason is not None and view.reason.code == "fetching":
-            return "starts when its files have arrived"
-        case "starting" if view.reason is not None and view.reason.code == "restoring":
-            return "starts when its checkpoint has arrived"
-        case "starting" if view.reason is not None and view.reason.code == "waiting_for_ranks":
-            return "starts with the other ranks"
-        case "starting" if is_setting_up(view):
-            return "starts its command when the setup has succeeded"
-        case "starting" if spec.kind == "batch":
+        case "starting" | "ready" if spec.kind == "batch":
             return "runs to completion"
-        case "starting" if spec.kind == "service" and (spec.port or spec.check is not None) and not view.rank:
-            limit = spec.start_timeout_seconds
-            until = f"; fails as never_ready after {format_duration(limit)}" if limit is not None else ""
-            condition = "it listens on $HOST:$PORT" if spec.check is None else "its health check passes"
-            return f"ready when {condition}{until}"
         case "starting":
-            return "ready after running for 1 s"
-        case "unready" if view.reason is not None and view.reason.code == "node_shut_down":
-            return f"starts again with its files when {view.node} is back"
-        case "unready" if view.reason is not None and view.reason.code == "held":
-            return "starts again when it is released"
-        case "unready" if view.reason is not None and view.reason.code == "waiting_for_ranks":
-            return "listed when every rank of its group runs"
-        case "unready" if view.check is not None and view.check.restart_due:
-            return "restarts when no other replica is recovering from a restart"
-        case "unready" if spec.check is not None:
-            restart = f"; restarts after {spec.check.restart_after} failures" if spec.check.restart_after else ""
-            return f"listed again when its health check passes{restart}"
+            return _when_ready(spec, view)
         case "unready":
-            return "listed again when it accepts a connection"
+            return _when_listed_again(spec, view)
         case "backing_off":
             delay = (view.next_start_at_utc or now_utc) - now_utc
             when = f"in {math.ceil(delay)} s" if delay > 0 else "now"
             return f"restarts {when}{restarts_used(view.restarts, spec.max_restarts)}"
-        case "stopping" if view.reason is not None and view.reason.code == "syncing":
-            return "ends when its files are on disk"
-        case "stopping" if view.reason is not None and view.reason.code == "devices_not_clear":
-            return f"continues when its GPUs are confirmed free, within {format_duration(CONFIRM_SECONDS)}"
-        case "stopping" if view.reason is not None and view.reason.code == "draining":
-            return f"gets SIG{spec.stop_signal} when its connections have closed, or at the drain timeout"
-        case "stopping" if view.kill_at_utc is not None:
-            return f"killed {_time_left(view.kill_at_utc, now_utc)} if still running"
-        case "stopping" if spec.pre_stop is not None:
-            most = format_duration(spec.pre_stop_timeout_seconds)
-            grace = format_duration(spec.stop_grace_seconds)
-            return f"gets SIG{spec.stop_signal} after its pre-stop command (at most {most}), and SIGKILL {grace} later"
         case "stopping":
-            return f"killed if still running {format_duration(spec.stop_grace_seconds)} after SIG{spec.stop_signal}"
-        case "ready" if view.reason is not None and view.reason.code == "background_work":
-            return "ends when those processes have exited, or have been idle for a minute"
-        case "ready" if spec.kind == "batch":
-            return "runs to completion"
-        case _:
+            return _when_killed(spec, view, now_utc)
+        case "ready" | "ended":
             return ""
+        case _:
+            assert_never(view.state)
+
+
+def _when_ready(spec: JobSpec, view: ReplicaView) -> str:
+    # In a group, only the head is checked.
+    is_checked = (spec.port or spec.check is not None) and not view.rank
+    if not is_checked:
+        return "ready after running for 1 s"
+    condition = "it listens on $HOST:$PORT" if spec.check is None else "its health check passes"
+    if spec.start_timeout_seconds is None:
+        return f"ready when {condition}"
+    return f"ready when {condition}; fails as never_ready after {format_duration(spec.start_timeout_seconds)}"
+
+
+def _when_listed_again(spec: JobSpec, view: ReplicaView) -> str:
+    if view.check is not None and view.check.restart_due:
+        return "restarts when no other replica is recovering from a restart"
+    if spec.check is None:
+        return "listed again when it accepts a connection"
+    restart = f"; restarts after {spec.check.restart_after} failures" if spec.check.restart_after else ""
+    return f"listed again when its health check passes{restart}"
+
+
+def _when_killed(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
+    if view.kill_at_utc is not None:
+        return f"killed {_time_left(view.kill_at_utc, now_utc)} if still running"
+    grace = format_duration(spec.stop_grace_seconds)
+    if spec.pre_stop is None:
+        return f"killed if still running {grace} after SIG{spec.stop_signal}"
+    most = format_duration(spec.pre_stop_timeout_seconds)
+    return f"gets SIG{spec.stop_signal} after its pre-stop command (at most {most}), and SIGKILL {grace} later"

@@ -12,7 +12,7 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from gpulayer.core.views.lost_address import address_lost, at_lost_address
+from gpulayer.core.views.lost_address import at_lost_address
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.nodes.disk import FULL_OF_KEPT
 from gpulayer.model.nodes.member import (
@@ -28,6 +28,7 @@ from gpulayer.model.nodes.member import (
 from gpulayer.model.nodes.node import Shutdown
 from gpulayer.model.nodes.node_view import NodeState, NodeView, Table
 from gpulayer.model.nodes.record import NodeFacts, NodeRecord, ReplicaRecord
+from gpulayer.model.reasons.nodes import address_lost
 from gpulayer.model.units import format_duration
 
 _CONDITIONS = (

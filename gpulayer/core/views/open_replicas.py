@@ -21,12 +21,13 @@ from gpulayer.model.access.closed_services import (
     step_before_loopback,
 )
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Assignment, Endpoint, Reason
+from gpulayer.model.jobs.replica import Assignment, Endpoint
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.nodes.node_view import Table
 from gpulayer.model.nodes.record import ReplicaRecord
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.services import OPEN_PORT
 from gpulayer.model.state.cluster import ClusterState, Job
-from gpulayer.model.state.problem import OPEN_PORT
 
 CLOSING_COMMAND = "gpulayer policy set --gateway-only"
 
@@ -70,7 +71,7 @@ def open_port(state: ClusterState, table: Table, job: Job) -> Reason | None:
     if needs_key(job.spec) and job.spec.expose_port is not None and _has_network(state):
         text = f"{job.name} is open to other machines at port {job.spec.expose_port} of every node, without a key"
         hint = f"close it with gpulayer job update {job.name} --unset expose-port, or confirm it with --public"
-        return Reason(code=OPEN_PORT, text=text, hint=hint)
+        return OPEN_PORT.reason(text, hint=hint)
     found = [each for each in _open_replicas_of(state, table, job) if each.open_to == "other machines"]
     if not found:
         return None
@@ -81,7 +82,7 @@ def open_port(state: ClusterState, table: Table, job: Job) -> Reason | None:
         place = str(Endpoint(address=first.address, port=first.port))
     more = f" and {len(found) - 1} more" if len(found) > 1 else ""
     text = f"{job.name} is open to other machines at {place}{more}, without a key"
-    return Reason(code=OPEN_PORT, text=text, hint=first.hint)
+    return OPEN_PORT.reason(text, hint=first.hint)
 
 
 def port_warning(state: ClusterState, table: Table, job: Job) -> Reason | None:
@@ -92,7 +93,7 @@ def port_warning(state: ClusterState, table: Table, job: Job) -> Reason | None:
     if not is_left_open or not _has_network(state) or any(_listening(table, job)):
         return None
     text = f"once {job.name} runs, its own port is open to other machines, without a key"
-    return Reason(code=OPEN_PORT, text=text, hint=_step_to_cover(state, job))
+    return OPEN_PORT.reason(text, hint=_step_to_cover(state, job))
 
 
 def is_port_known(state: ClusterState, table: Table, job: Job) -> bool:

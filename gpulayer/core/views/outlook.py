@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from gpulayer.core.placement.reservations import SHORT_SECONDS
 from gpulayer.core.views.status_types import JobView, ReplicaView
 from gpulayer.model.ids import JobId
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.queue import NO_CAPACITY, QUOTA
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.outlook import Outlook
 from gpulayer.model.units import format_duration
 
@@ -77,22 +78,22 @@ def with_outlook(view: JobView, outlook: Outlook | None) -> JobView:
 
 def as_never_starting(view: JobView) -> JobView:
     """Make a reason that sounds temporary say that waiting does not help. A list shows only the reason."""
-    if view.reason is None or view.reason.code not in ("no_capacity", "quota"):
+    if view.reason is None or view.reason.code not in (NO_CAPACITY.code, QUOTA.code):
         return view
     reason = replace(view.reason, text=f"never starts as things are: {view.reason.text}")
     return replace(view, reason=reason)
 
 
 def _as_above_limit(replica: ReplicaView) -> ReplicaView:
-    is_above_limit = replica.reason is not None and replica.reason.code == "quota"
+    is_above_limit = QUOTA.matches(replica.reason)
     return replace(replica, next="starts only if its owner's limit is raised") if is_above_limit else replica
 
 
 def _as_blocked(replica: ReplicaView) -> ReplicaView:
-    if replica.reason is None or replica.reason.code != "no_capacity":
+    if not NO_CAPACITY.matches(replica.reason):
         return replica
     return replace(replica, reason=_without_hint(replica.reason), next="starts when the jobs in its way are stopped")
 
 
 def _without_hint(reason: Reason | None) -> Reason | None:
-    return replace(reason, hint="") if reason is not None and reason.code == "no_capacity" else reason
+    return replace(reason, hint="") if NO_CAPACITY.matches(reason) else reason

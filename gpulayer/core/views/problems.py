@@ -14,25 +14,33 @@ from gpulayer.core.views.addresses import gateway_of
 from gpulayer.core.views.open_replicas import open_port
 from gpulayer.core.views.status_types import JobView, ReplicaView
 from gpulayer.model.ids import AttemptId, NodeId
-from gpulayer.model.jobs.replica import CRASH_LOOP_RUNS, HOST_FAULT_REASONS, Reason, ReplicaStatus
+from gpulayer.model.jobs.replica import CRASH_LOOP_RUNS, ReplicaStatus
 from gpulayer.model.nodes.node_view import NodeView, Table
+from gpulayer.model.reasons.checkpoints import CHECKPOINT_UNAVAILABLE
+from gpulayer.model.reasons.files import BUNDLE_UNAVAILABLE
+from gpulayer.model.reasons.kind import codes_of
+from gpulayer.model.reasons.nodes import ADDRESS_LOST, NODE_SHUT_DOWN, NODE_UNREACHABLE
+from gpulayer.model.reasons.queue import BLOCKED, NEVER_FITS, NO_CAPACITY
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.service_files import AWAITS_HOST, FILES_UNAVAILABLE
+from gpulayer.model.reasons.starts import HOST_FAULT_REASONS
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.problem import Problem
 
 # For nodes and for jobs each, so that neither hides the other.
 PROBLEMS_MAX = 50
 _AWAY = ("unsupervised", "silent", "lost")
-_NO_ROOM = ("no_capacity", "never_fits", "blocked")
+_NO_ROOM = codes_of(NO_CAPACITY, NEVER_FITS, BLOCKED)
 # The reasons of a replica for which its program is not to blame.
 _FAULTS = (
     *HOST_FAULT_REASONS,
-    "address_lost",
-    "awaits_host",
-    "bundle_unavailable",
-    "checkpoint_unavailable",
-    "files_unavailable",
-    "node_shut_down",
-    "node_unreachable",
+    ADDRESS_LOST.code,
+    AWAITS_HOST.code,
+    BUNDLE_UNAVAILABLE.code,
+    CHECKPOINT_UNAVAILABLE.code,
+    FILES_UNAVAILABLE.code,
+    NODE_SHUT_DOWN.code,
+    NODE_UNREACHABLE.code,
 )
 _CONDITIONS = {
     "sluggish": "its daemon responds slowly",

@@ -16,7 +16,7 @@ from gpulayer.core.views.batches import (
     reason_not_queued,
     reason_of_stranded,
 )
-from gpulayer.core.views.hints import hint_for, with_hint, with_job_hint
+from gpulayer.core.views.hints import with_hint, with_job_hint
 from gpulayer.core.views.next_steps import next_of_unreached, next_step
 from gpulayer.core.views.status_types import (
     Draining,
@@ -25,37 +25,49 @@ from gpulayer.core.views.status_types import (
 )
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import (
-    CRASH_LOOP_RUNS,
-    HOST_FAULT_REASONS,
-    STEADY_SECONDS,
-    Assignment,
-    Exit,
-    Outcome,
-    Reason,
-    ReplicaState,
-    ReplicaStatus,
-)
+from gpulayer.model.jobs.replica import CRASH_LOOP_RUNS, STEADY_SECONDS, Assignment, Exit, Outcome, ReplicaStatus
+from gpulayer.model.jobs.replica_state import ReplicaState
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.nodes.node_view import NodeState, NodeView
+from gpulayer.model.reasons.batches import GANG_RESTART
+from gpulayer.model.reasons.commands import CANCELLED, RESTART_REQUESTED
+from gpulayer.model.reasons.containers import PULLING
+from gpulayer.model.reasons.engines import BUILD_REPLACED
+from gpulayer.model.reasons.exits import EXIT_NONZERO, EXIT_ZERO, INTERRUPTED, OUT_OF_MEMORY, SIGNAL, SUPERVISOR_KILLED
+from gpulayer.model.reasons.gpus import DEVICE_UNHEALTHY, gpu_shared
+from gpulayer.model.reasons.health import NOT_LISTENING, UNHEALTHY, crash_looping
+from gpulayer.model.reasons.nodes import (
+    NO_CURRENT_ORDERS,
+    NODE_SHUT_DOWN,
+    NODE_SILENT,
+    NODE_SUSPECT,
+    NODE_UNREACHABLE,
+    NODE_UNSUPERVISED,
+    node_shut_down,
+    node_unreachable,
+)
+from gpulayer.model.reasons.queue import NO_CAPACITY, QUEUED
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.service_files import AWAITS_HOST
+from gpulayer.model.reasons.services import DRAINING
+from gpulayer.model.reasons.starts import HOST_FAULT_REASONS, STARTING, last_starts_failed
 from gpulayer.model.scheduling.pool import backoff_ends_utc
-from gpulayer.model.serving.fallback import BUILD_REPLACED
 from gpulayer.model.state.cluster import Job, Replica
 from gpulayer.model.units import MILLI, format_duration, format_size, format_time
 
 _CODE_BY_NODE_STATE: Mapping[NodeState, str] = {
-    "suspect": "node_suspect",
-    "unsupervised": "node_unsupervised",
-    "silent": "node_silent",
+    "suspect": NODE_SUSPECT.code,
+    "unsupervised": NODE_UNSUPERVISED.code,
+    "silent": NODE_SILENT.code,
 }
 # Reasons for an ended or failed run that are caused by the host, the daemon or a user.
-_NOT_THE_PROGRAMS_FAULT = (*HOST_FAULT_REASONS, "interrupted", "restart_requested", "no_current_orders")
+_NOT_THE_PROGRAMS_FAULT = (*HOST_FAULT_REASONS, INTERRUPTED.code, RESTART_REQUESTED.code, NO_CURRENT_ORDERS.code)
 WaitingReasons: TypeAlias = Callable[[int], Reason | None]
 
 
 def _build_replaced(job: Job) -> Reason | None:
     failed = job.past[-1].failed if job.past and job.stopping is None else None
-    return failed if failed is not None and failed.code == BUILD_REPLACED else None
+    return failed if BUILD_REPLACED.matches(failed) else None
 
 
 def as_shown(replica: Replica) -> Replica | None:
@@ -91,9 +103,7 @@ def replica_view(
     if replica.outcome is not None:
         view = _ended(view, job.spec, replica, status)
     elif replica.awaited_instance is not None:
-        why = Reason(
-            code="node_unreachable", text=f"{view.node} is unreachable; the replica may still be running there"
-        )
+        why = node_unreachable(view.node)
         view = replace(view, state="unready", reason=why, warning=why, is_verified=False)
     elif assignment is None:
         why = (
@@ -181,21 +191,13 @@ def _reason_of_shutdown(job: Job, assignment: Assignment, nodes: Mapping[NodeId,
         return None
     if job.spec.stateful:
         return stateful.reason_of_absent_host(job, assignment, node.name, f"was {node.shutdown.text}")
-    limit = format_duration(seconds)
-    return Reason(
-        code="node_shut_down",
-        text=f"waits up to {limit} for {node.name}, which has its files and was {node.shutdown.text}",
-        hint=(
-            f"switch on {node.name}; to start elsewhere without the files, run `gpulayer node drain {node.name}`, "
-            "and uncordon it when it is back"
-        ),
-    )
+    return node_shut_down(node.name, how=node.shutdown.text, wait_seconds=seconds)
 
 
 def _placed(view: ReplicaView, assignment: Assignment, status: ReplicaStatus | None) -> ReplicaView:
     """Set the state and the reason of a replica that is meant to run on its node."""
     if status is None:
-        not_reported = Reason(code="starting", text=f"waiting for the first report from {view.node}")
+        not_reported = STARTING.reason(f"waiting for the first report from {view.node}")
         return replace(view, state="assigned", reason=assignment.recalled or not_reported)
     # To a user, "waiting" means that the replica has no node yet.
     state: ReplicaState = "assigned" if status.state == "waiting" else status.state
@@ -242,7 +244,7 @@ def _with_successor(view: ReplicaView, successor: Successor) -> ReplicaView:
         return replace(view, successor=successor)  # the replica has a next step of its own
     if successor.node:
         progress = f"is {successor.state.replace('_', ' ')} on {successor.node}"
-    elif successor.reason is not None and successor.reason.code == "pulling":
+    elif PULLING.matches(successor.reason):
         progress = "is waiting for its image"
     else:
         progress = "is waiting for placement"
@@ -261,7 +263,7 @@ def _draining(
             reason=with_hint(reason, job.name),
         )
         for instance, status in reported
-        if status is not None and (reason := status.reason) is not None and reason.code == "draining"
+        if status is not None and (reason := status.reason) is not None and reason.code == DRAINING.code
     )
 
 
@@ -271,18 +273,15 @@ def _crash_loop(job: Job, was_moved: bool, status: ReplicaStatus, now_utc: float
     is_steady = status.ready_since_utc is not None and now_utc - status.ready_since_utc >= STEADY_SECONDS
     if runs < (1 if was_moved else CRASH_LOOP_RUNS) or is_steady:
         return None
-    what = "it was moved and failed again" if runs < CRASH_LOOP_RUNS else f"{runs} runs in a row ended early"
-    last = why_restarted(status)
-    text = f"{job.name}.{status.attempt.replica.index} is crash-looping: {what}"
-    return with_hint(Reason(code="crash_loop", text=text if last is None else f"{text} (last: {last.text})"), job.name)
+    name = f"{job.name}.{status.attempt.replica.index}"
+    return with_hint(crash_looping(name, short_runs=runs, last=why_restarted(status)), job.name)
 
 
 def _crash_loop_of_group(job: Job, head: Replica, view: ReplicaView, now_utc: float) -> Reason | None:
     is_steady = view.ready_since_utc is not None and now_utc - view.ready_since_utc >= STEADY_SECONDS
     if head.retries < CRASH_LOOP_RUNS or is_steady or (last := head.last_failure) is None:
         return None
-    text = f"{job.name}.{head.index} is crash-looping: {head.retries} runs in a row ended early (last: {last.text})"
-    return Reason(code="crash_loop", text=text, hint=last.hint)
+    return replace(crash_looping(f"{job.name}.{head.index}", short_runs=head.retries, last=last), hint=last.hint)
 
 
 def _successor(
@@ -300,7 +299,7 @@ def _successor(
     )
     if newer is None:
         if (old := statuses.get(own.id)) is not None and old.next_pull:
-            pulling = with_hint(Reason(code="pulling", text=old.next_pull), job.name)
+            pulling = with_hint(PULLING.reason(old.next_pull), job.name)
             return Successor(revision=job.revision, state="waiting", reason=pulling)
         if own.withdrawn is not None or job.head_of(replica.index) not in job.rollout.moving:
             return None
@@ -326,14 +325,14 @@ def with_node_warning(
     node = seen.get(replica.assignment.node) if replica.assignment is not None else None
     if node is None:
         return view
-    if node.is_shut_down and view.reason is not None and view.reason.code in ("node_shut_down", "awaits_host"):
+    if node.is_shut_down and view.reason is not None and view.reason.code in (NODE_SHUT_DOWN.code, AWAITS_HOST.code):
         return replace(view, is_verified=False)
     code = _CODE_BY_NODE_STATE.get(node.state)
     if code is None:
         return replace(view, is_verified=node.is_verified)
     hint = ""
     if node.state == "silent" and has_default_times(job):
-        hint = hint_for("node_unreachable")
+        hint = NODE_UNREACHABLE.hint
     elif node.state == "silent":
         hint = _hint_without_retries(job.spec, replica, now_utc)
     elif node.state == "unsupervised" and _holds_back_a_retry(job, replica):
@@ -348,12 +347,12 @@ def with_node_warning(
         # Nothing replaces this replica, so its last report would hide the outage for as long as that lasts.
         if absence is not None and view.state == "ready":
             view = replace(view, state="unready", reason=with_hint(absence, job.name), ready_since_utc=None)
-    if view.state == "assigned" and view.reason is not None and view.reason.code == "starting":
+    if view.state == "assigned" and STARTING.matches(view.reason):
         # The node never reported this replica, so "starting" would be a guess.
         view = replace(view, reason=with_hint(warning, job.name))
     if view.state == "stopping" and node.state != "suspect":
         view = replace(view, next=next_of_unreached(job.spec, view.node, node.state))
-        if view.reason is not None and view.reason.code == "cancelled":
+        if CANCELLED.matches(view.reason):
             # The usual hint offers --force, but only the node's daemon can kill the replica.
             wait = f"wait until the daemon on {view.node} responds again; `gpulayer node list` shows its state"
             view = replace(view, reason=replace(view.reason, hint=wait))
@@ -364,9 +363,8 @@ def _with_unknown_state(view: ReplicaView, job: Job) -> ReplicaView:
     """Drop the last report of an attempt that holds back its retry, because that report may stand for a day."""
     if view.state == "stopping":
         return view
-    why = Reason(
-        code="node_unsupervised",
-        text=f"its state is unknown, because the daemon on {view.node} is down",
+    why = NODE_UNSUPERVISED.reason(
+        f"its state is unknown, because the daemon on {view.node} is down",
         hint=_hint_of_held_retry(job, view),
     )
     limit = format_duration(shared_directory_seconds(job))
@@ -451,9 +449,8 @@ def _unhealthy_device(spec: JobSpec, view: ReplicaView, node: Node) -> Reason | 
         remedy = "`gpulayer job restart JOB` moves the replica once another GPU is free"
     else:
         remedy = "if the job is stuck, cancel and resubmit it to get another GPU"
-    return Reason(
-        code="device_unhealthy",
-        text=f"{first.label} is unhealthy{others}: {first.unhealthy}"
+    return DEVICE_UNHEALTHY.reason(
+        f"{first.label} is unhealthy{others}: {first.unhealthy}"
         + ("; the replica stays (--on-gpu-fault keep)" if stays else ""),
         hint=f"{remedy}; run `gpulayer resources detect` on {node.name} to diagnose the GPU",
     )
@@ -467,8 +464,7 @@ def _shared_device(view: ReplicaView, node: Node) -> Reason | None:
     for device in node.capabilities.accelerators:
         # A smaller foreign share is one that another daemon has properly locked.
         if device.uuid in held and device.foreign_milli == MILLI:
-            text = f"{device.label} is shared with a process outside this job: {device.foreign}"
-            return Reason(code="gpu_shared", text=text)
+            return gpu_shared(device.label, device.foreign)
     return None
 
 
@@ -479,33 +475,33 @@ def _started_at_utc(exit: Exit | None) -> float | None:
 
 def reason_of_outcome(spec: JobSpec, outcome: Outcome) -> Reason | None:
     """Return the outcome's reason, or None for a batch that succeeded without leaving processes behind."""
-    is_as_wished = spec.kind == "batch" and outcome.result == "succeeded" and outcome.reason.code == "exit_zero"
+    is_as_wished = spec.kind == "batch" and outcome.result == "succeeded" and outcome.reason.code == EXIT_ZERO.code
     return None if is_as_wished else outcome.reason
 
 
 def _reason_to_wait(job: Job, replica: Replica, reasons: WaitingReasons, node_names: Mapping[NodeId, str]) -> Reason:
     found = reason_not_queued(job, replica) or reasons(replica.index)
-    if found is not None and found.code == "no_capacity" and replica.preempted_by and replica.assignment is None:
+    if NO_CAPACITY.matches(found) and replica.preempted_by and replica.assignment is None:
         return replace(found, text=f"{found.text}; last preempted by {replica.preempted_by}")
-    if found is not None and found.code == "no_capacity" and job.is_waking:
+    if NO_CAPACITY.matches(found) and job.is_waking:
         return _reason_of_waking(job, found)
     if found is not None:
         return found
     left = job.blocking_instance(replica)
     if left is None and job.tasks is not None:
-        return Reason(code="queued", text="waiting for its turn in the array", hint="see `gpulayer job status JOB`")
+        return QUEUED.reason("waiting for its turn in the array", hint="see `gpulayer job status JOB`")
     if left is None:
-        return Reason(code="queued", text="queued for placement")
+        return QUEUED.reason("queued for placement")
     node = node_names.get(left.node, left.node)
     index = left.replica.index
     why = f"the replicas of {job.name} start together" if job.starts_together else "only one instance may run at a time"
     why = "the ranks of a group start together" if job.spec.has_groups else why
     what = f"attempt {left.attempt}" if index == replica.index else f"replica {index}"
     gone = f"{what} has stopped on {node}" if left.withdrawn is not None else f"{what} has moved to {node}"
-    if job.spec.has_groups and left.withdrawn is not None and left.withdrawn.code == "gang_restart":
-        return Reason(code="queued", text=f"waiting until {gone}; {left.withdrawn.text}", hint=left.withdrawn.hint)
+    if job.spec.has_groups and GANG_RESTART.matches(left.withdrawn):
+        return QUEUED.reason(f"waiting until {gone}; {left.withdrawn.text}", hint=left.withdrawn.hint)
     text = f"waiting until {gone}: {why}"
-    return Reason(code="queued", text=text, hint=f"if this persists, check {node}")
+    return QUEUED.reason(text, hint=f"if this persists, check {node}")
 
 
 def _reason_of_waking(job: Job, lack: Reason) -> Reason:
@@ -522,18 +518,18 @@ def _reason_of(view: ReplicaView, status: ReplicaStatus) -> Reason | None:
         return status.reason
     match status.state:
         case "stopping":
-            return Reason(code="cancelled", text="stopping")
+            return CANCELLED.reason("stopping")
         case "backing_off" if status.last_exit is not None:
             return _reason_of_exit(status.last_exit)
         case "ended" if status.last_exit is not None:
             return _reason_of_exit(status.last_exit)
         case "unready":
-            return Reason(code="not_listening", text=_not_listening(status))
+            return NOT_LISTENING.reason(_not_listening(status))
         case "starting" if status.run:
             pid = f", pid {status.pid}" if status.pid is not None else ""
-            return Reason(code="starting", text=f"run {status.run} started on {view.node}{pid}")
+            return STARTING.reason(f"run {status.run} started on {view.node}{pid}")
         case _:
-            return Reason(code="starting", text=f"about to start on {view.node}")
+            return STARTING.reason(f"about to start on {view.node}")
 
 
 def _not_listening(status: ReplicaStatus) -> str:
@@ -543,12 +539,12 @@ def _not_listening(status: ReplicaStatus) -> str:
 def _reason_of_exit(exit: Exit) -> Reason:
     if exit.oom_peak_mib is not None and not exit.succeeded:
         peak = f" (peak {format_size(exit.oom_peak_mib)})" if exit.oom_peak_mib else ""
-        return Reason(code="out_of_memory", text=f"out of memory{peak}")
+        return OUT_OF_MEMORY.reason(f"out of memory{peak}")
     if exit.code is not None:
-        return Reason(code="exit_zero" if exit.code == 0 else "exit_nonzero", text=f"exit code {exit.code}")
+        return Reason(code=EXIT_ZERO.code if exit.code == 0 else EXIT_NONZERO.code, text=f"exit code {exit.code}")
     if exit.signal is not None:
-        return Reason(code="signal", text=f"killed by signal {exit.signal_text}")
-    return Reason(code="supervisor_killed", text="exit status unknown")
+        return SIGNAL.reason(f"killed by signal {exit.signal_text}")
+    return SUPERVISOR_KILLED.reason("exit status unknown")
 
 
 def why_restarted(status: ReplicaStatus) -> Reason | None:
@@ -558,13 +554,11 @@ def why_restarted(status: ReplicaStatus) -> Reason | None:
     if status.last_exit is None or not status.restarts or not status.last_exit.is_own_fault:
         return None
     if status.last_exit.ended_by == "stop:unhealthy":
-        return Reason(code="unhealthy", text="the health check kept failing")
+        return UNHEALTHY.reason("the health check kept failing")
     return _reason_of_exit(status.last_exit)
 
 
 def reason_of_failed_start(job: Job) -> Reason | None:
     if (failed := job.failed_start) is None or job.stopping is not None:
         return None
-    what = "its last start" if failed.count == 1 else f"its last {failed.count} starts"
-    hint = f"see `gpulayer job logs {job.name}`, and fix it with `gpulayer job update {job.name}`"
-    return Reason(code="start_failed", text=f"{what} failed: {failed.reason.text or failed.reason.code}", hint=hint)
+    return last_starts_failed(job.name, count=failed.count, last=failed.reason)

@@ -2,28 +2,31 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 
 from gpulayer.core.cluster.nodes.shutdowns import stateful_wait_seconds
 from gpulayer.core.cluster.services.left_files import restore_command
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.directories import missing_files_texts
-from gpulayer.model.jobs.replica import Assignment, Reason
+from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.nodes.node import Node
+from gpulayer.model.reasons.nodes import awaits_end_of_maintenance
+from gpulayer.model.reasons.queue import NO_CAPACITY
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.service_files import FILES_KEPT, awaits_host, back_in_earlier_directory, in_new_directory
+from gpulayer.model.reasons.services import IDLE_TIMEOUT, MOVED, PARKED
 from gpulayer.model.serving.notebooks import is_notebook
 from gpulayer.model.state.cluster import Job, Replica
-from gpulayer.model.units import format_duration
 
 
 def reason_of_parked(job: Job) -> Reason:
     """Return who has parked a service: a user, the idle timeout of a stateful one, or its owner's departure."""
     hint = "its owner resumes it with `gpulayer notebook`" if is_notebook(job) else ""
     causes = [replica.outcome.reason for replica in job.replicas if replica.outcome is not None]
-    if {cause.code for cause in causes} not in ({"idle_timeout"}, {"parked"}):
-        return Reason(code="parked", text="scaled to zero by a user", hint=hint)
+    if {cause.code for cause in causes} not in ({IDLE_TIMEOUT.code}, {PARKED.code}):
+        return PARKED.reason("scaled to zero by a user", hint=hint)
     hint = hint or f"resume it with `gpulayer job scale JOB {job.spec.replicas}`"
-    return Reason(code="parked", text=f"stopped because {causes[0].text}; its files are kept", hint=hint)
+    return PARKED.reason(f"stopped because {causes[0].text}; its files are kept", hint=hint)
 
 
 def reason_to_await_host(job: Job, replica: Replica, nodes: Mapping[NodeId, Node]) -> Reason | None:
@@ -36,15 +39,11 @@ def reason_to_await_host(job: Job, replica: Replica, nodes: Mapping[NodeId, Node
     name = f"{job.name}.{replica.index}"
     if host.shutdown is not None or host.lost_at_utc is not None:
         how = "is unreachable" if host.shutdown is None else f"was {host.shutdown.text}"
-        text = f"waits for {host.name}, which has its files and {how}"
-        return Reason(code="awaits_host", text=text, hint=hint_for_absent_host(name, host.name))
+        return awaits_host(name, host.name, how=how)
     if not host.marks:
         return None
-    return Reason(
-        code="node_drained",
-        text=f"waits for the end of the maintenance of {host.name}, which has its files",
-        hint=f"`gpulayer node uncordon {host.name}` starts it again; `gpulayer job move {name} NODE` moves it",
-    )
+    hint = f"`gpulayer node uncordon {host.name}` starts it again; `gpulayer job move {name} NODE` moves it"
+    return awaits_end_of_maintenance(host.name, hint=hint)
 
 
 def reason_of_absent_host(job: Job, instance: Assignment, host: str, how: str) -> Reason | None:
@@ -52,13 +51,7 @@ def reason_of_absent_host(job: Job, instance: Assignment, host: str, how: str) -
     seconds = stateful_wait_seconds(job.spec, instance) if job.spec.stateful else 0.0
     if not seconds:
         return None
-    limit = "" if math.isinf(seconds) else f" up to {format_duration(seconds)}"
-    hint = hint_for_absent_host(f"{job.name}.{instance.replica.index}", host)
-    return Reason(code="awaits_host", text=f"waits{limit} for {host}, which has its files and {how}", hint=hint)
-
-
-def hint_for_absent_host(replica: str, host: str) -> str:
-    return f"bring {host} back; to start elsewhere without the files, run `gpulayer job move {replica} --empty`"
+    return awaits_host(f"{job.name}.{instance.replica.index}", host, how=how, limit_seconds=seconds)
 
 
 def reason_to_delay_update(job: Job, replica: Replica, nodes: Mapping[NodeId, Node]) -> Reason | None:
@@ -69,13 +62,12 @@ def reason_to_delay_update(job: Job, replica: Replica, nodes: Mapping[NodeId, No
     host = nodes.get(own.node)
     is_staying = host is not None and job.spec.may_run_on(host.name)
     if host is not None and is_staying and host.marks:
-        text = f"waits for the end of the maintenance of {host.name}, which has its files"
-        return Reason(code="node_drained", text=text, hint=f"run `gpulayer node uncordon {host.name}`")
+        return awaits_end_of_maintenance(host.name, hint=f"run `gpulayer node uncordon {host.name}`")
     if is_staying and job.spec.requirements == job.spec_of(own.revision).requirements:
         return None
     where = f"on {host.name}, which has its files" if host is not None and is_staying else "on a node that it may use"
     hint = f"`gpulayer job rollback {job.name}` calls the update off"
-    return Reason(code="no_capacity", text=f"waits until the new revision fits {where}", hint=hint)
+    return NO_CAPACITY.reason(f"waits until the new revision fits {where}", hint=hint)
 
 
 def warning_of_move(job: Job, replica: Replica, nodes: Mapping[NodeId, Node], lack: Reason | None) -> Reason | None:
@@ -86,7 +78,7 @@ def warning_of_move(job: Job, replica: Replica, nodes: Mapping[NodeId, Node], la
         return None
     text = f"moves to {nodes[target].name} when it fits there, and runs here until then"
     hint = f"`gpulayer job move {job.name}.{replica.index} {nodes[own.node].name}` cancels the move"
-    return Reason(code="moved", text=text if lack is None else f"{text}: {lack.text}", hint=hint)
+    return MOVED.reason(text if lack is None else f"{text}: {lack.text}", hint=hint)
 
 
 def warning_of_kept_files(job: Job, instance: Assignment) -> Reason | None:
@@ -98,7 +90,7 @@ def warning_of_kept_files(job: Job, instance: Assignment) -> Reason | None:
         hint = (
             f"to use the bundle's version, run `gpulayer job cp FILE {name}:FILE`; this warning stays until an update"
         )
-    return Reason(code="files_kept", text="; ".join(texts), hint=hint)
+    return FILES_KEPT.reason("; ".join(texts), hint=hint)
 
 
 def warning_of_trial(job: Job, replica: Replica, instance: Assignment, *, is_ready: bool) -> Reason | None:
@@ -109,13 +101,10 @@ def warning_of_trial(job: Job, replica: Replica, instance: Assignment, *, is_rea
     name = f"{job.name}.{replica.index}"
     earlier = trial.earlier.attempt
     if trial.stage == "new" and instance.directory_attempt == trial.attempt:
-        text = f"it could not start in the directory of attempt {earlier}, so it has a new one, without those files"
-        hint = f"see `gpulayer job logs {name} --previous` for the cause"
-        if replica.left_files(earlier) is not None:
-            hint += f"; `{restore_command(job, replica.index, earlier)}` puts the files back"
-        return Reason(code="new_directory", text=text, hint=hint)
+        can_restore = replica.left_files(earlier) is not None
+        restore = restore_command(job, replica.index, earlier) if can_restore else None
+        return in_new_directory(name, earlier_attempt=earlier, restore_command=restore)
     has_returned = trial.stage == "returned" and instance.attempt == trial.attempt
     if has_returned and instance.directory_attempt == earlier and not is_ready:
-        text = f"it could not start in a new directory either, so it is back in that of attempt {earlier}"
-        return Reason(code="new_directory", text=text, hint=f"`gpulayer job stop {name}` tries a new directory again")
+        return back_in_earlier_directory(name, earlier_attempt=earlier)
     return None

@@ -15,18 +15,14 @@ from gpulayer.core.views.directories import DirectoryView
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.check import CheckStatus
 from gpulayer.model.jobs.pending_weights import MissingUpdate
-from gpulayer.model.jobs.replica import (
-    DeviceShare,
-    Endpoint,
-    Exit,
-    Reason,
-    ReplicaState,
-    SetAside,
-)
+from gpulayer.model.jobs.replica import DeviceShare, Endpoint, Exit, SetAside
+from gpulayer.model.jobs.replica_state import ReplicaState
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
 from gpulayer.model.jobs.warnings import JobWarning
 from gpulayer.model.jobs.weight_sources import GotRevision, WeightSource
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import SETTING_UP
 from gpulayer.model.scheduling.gpu_time import LowBudget
 from gpulayer.model.state.cluster import Interruption, Overlap, Reservation, Rollout
 
@@ -204,4 +200,4 @@ def has_started(view: ReplicaView) -> bool:
 
 
 def is_setting_up(view: ReplicaView) -> bool:
-    return view.reason is not None and view.reason.code == "setting_up"
+    return SETTING_UP.matches(view.reason)

@@ -17,8 +17,10 @@ from gpulayer.model import ranges
 from gpulayer.model.access.principal import Principal, submitter_of
 from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused
 from gpulayer.model.jobs.job import JobSpec, git_state_of
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.weight_sources import NOTE_LENGTH_MAX, NOTES_MAX, WeightSource
+from gpulayer.model.reasons.batches import DEPENDENCY, DEPENDENCY_FAILED
+from gpulayer.model.reasons.queue import NEVER_FITS, QUOTA
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.pool import measured_start
 from gpulayer.model.serving.model_names import parse_model_name
 from gpulayer.model.serving.plan_record import waiting_request
@@ -118,7 +120,7 @@ def obstacle_to_weights(state: ClusterState, job: Job) -> Reason | None:
     for path in job_paths_in(job.pending.spec.requirements.weights):
         source = state.jobs.get(path.job)
         if source is None:
-            return Reason(code="dependency_failed", text=f"the job {path.job} has been removed", hint="submit it again")
+            return DEPENDENCY_FAILED.reason(f"the job {path.job} has been removed", hint="submit it again")
         if outcome_for(source, path) is None:
             running.append(source)
         elif (failure := _failure_of(source, path)) is not None:
@@ -136,12 +138,12 @@ def _cannot_start(user: Job, model: Job) -> bool:
     """Return whether a job waits for a change of its model, so that it and an update would wait for each other."""
     has_never_worked = model.failed_start is not None and measured_start(model) is None
     waits = user.models_wait
-    is_too_large = not user.use_stage and waits is not None and waits.code in ("never_fits", "quota")
+    is_too_large = not user.use_stage and waits is not None and waits.code in (NEVER_FITS.code, QUOTA.code)
     return not user.attempts and (model.is_parked or has_never_worked or is_too_large)
 
 
 def _waiting(job: Job, what: str) -> Reason:
-    return Reason(code="dependency", text=f"waiting for {job.name} {what}", hint=f"see `gpulayer job status {job.id}`")
+    return DEPENDENCY.reason(f"waiting for {job.name} {what}", hint=f"see `gpulayer job status {job.id}`")
 
 
 def _failure_of(source: Job, path: JobPath) -> Reason | None:
@@ -151,7 +153,7 @@ def _failure_of(source: Job, path: JobPath) -> Reason | None:
     task = "" if outcome is source.outcome else f".{path.replica}"
     how = "failed" if outcome.result == "failed" else f"was {outcome.result}"
     text = f"{source.name}{task} {how}: {describe_outcome(outcome):.300}"
-    return Reason(code="dependency_failed", text=text, hint=f"see `gpulayer job logs {source.id}{task}`")
+    return DEPENDENCY_FAILED.reason(text, hint=f"see `gpulayer job logs {source.id}{task}`")
 
 
 def source_of(

@@ -13,8 +13,9 @@ from typing import NamedTuple
 
 from gpulayer.core.weights.wants import Want
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.meter import progress_text
+from gpulayer.model.reasons.files import FETCHING, WEIGHTS_UNAVAILABLE
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.trees.weights import parse_reference
 from gpulayer.model.units import NEVER, Instant, format_bytes
 
@@ -182,11 +183,11 @@ class Transfers:
         if (failure := progress.failure) is not None and not is_named:
             # The failure's text and hint may quote the hub, or name a file.
             text = f"cannot fetch {what} to {where} ({failure.code})"
-            return Reason(code="weights_unavailable", text=text, hint="`gpulayer job status JOB` shows its owner why")
+            return WEIGHTS_UNAVAILABLE.reason(text, hint="`gpulayer job status JOB` shows its owner why")
         if failure is not None:
             text = f"cannot fetch {what} to {where}: {failure.text}"
-            return Reason(code="weights_unavailable", text=text, hint=f"{failure.hint}; it is retried automatically")
+            return WEIGHTS_UNAVAILABLE.reason(text, hint=f"{failure.hint}; it is retried automatically")
         if reference.startswith("env://"):
             so_far = f": {format_bytes(progress.done_bytes)} so far" if progress.done_bytes else ""
-            return Reason(code="fetching", text=f"installing {what} on {where}{so_far}")
-        return Reason(code="fetching", text=f"fetching {what} to {where}: {progress}")
+            return FETCHING.reason(f"installing {what} on {where}{so_far}")
+        return FETCHING.reason(f"fetching {what} to {where}: {progress}")

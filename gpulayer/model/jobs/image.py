@@ -20,8 +20,6 @@ REFERENCE_PATTERN = (
 # Engines read variables from a file, in which other names could be comments or patterns.
 VARIABLE_PATTERN = r"[A-Za-z_][A-Za-z0-9_.-]*"
 READ_ONLY = ":ro"
-# A replica that its node refuses for one of these reasons gives up its resources (core/cluster/jobs/images.py).
-IMAGE_FAILURES = ("image_unavailable", "pull_failed", "engine_failed", "disk_full")
 
 
 class ImagePin(Struct, frozen=True, kw_only=True):

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.trees.job_paths import job_paths_in
 
 

@@ -1,4 +1,4 @@
-"""A placed replica: its assignment, status, endpoint and outcome, and the reasons that users see."""
+"""A placed replica: its assignment, status, endpoint and outcome."""
 
 from __future__ import annotations
 
@@ -11,142 +11,16 @@ from gpulayer.model.access.created_accounts import AccountOffer
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.check import CheckStatus
 from gpulayer.model.jobs.directories import Directory
+from gpulayer.model.jobs.replica_state import ReplicaState
 from gpulayer.model.jobs.signals import SIGNAL_NAMES
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.services import DRAIN_REASONS, YIELDED
 
-REASON_CODES: tuple[str, ...] = (
-    "queued",
-    "no_capacity",
-    "never_fits",
-    "blocked",
-    "quota",
-    "no_account",
-    "starting",
-    "setting_up",
-    "setup_failed",
-    "bad_command",
-    "bad_workdir",
-    "bundle_unavailable",
-    "inputs_unavailable",
-    "secret_unavailable",
-    "fetching",
-    "weights_unavailable",
-    "pulling",
-    "image_unavailable",
-    "pull_failed",
-    "engine_failed",
-    "spawn_failed",
-    "disk_full",
-    "exit_nonzero",
-    "exit_zero",
-    "signal",
-    "out_of_memory",
-    "sandbox_full",
-    "filling_disk",
-    "never_ready",
-    "check_pending",
-    "check_failed",
-    "check_rejected",
-    "unhealthy",
-    "crash_loop",
-    "start_failures",
-    "listens_elsewhere",
-    "port_taken",
-    "not_listening",
-    "too_busy",
-    "only_shell_left",
-    "timeout",
-    "interrupted",
-    "supervisor_killed",
-    "unkillable",
-    "devices_not_clear",
-    "device_unavailable",
-    "address_lost",
-    "device_unhealthy",
-    "device_lost",
-    "no_gpu_index",
-    "gpu_uuid_rejected",
-    "gpu_not_held",
-    "cancelled",
-    "replica_ended",
-    "restart_requested",
-    "held",
-    "left_background_processes",
-    "cgroup_unavailable",
-    "not_accepted",
-    "no_current_orders",
-    "node_suspect",
-    "node_unsupervised",
-    "node_shut_down",
-    "node_silent",
-    "node_lost",
-    "node_drained",
-    "moved",
-    "replaced",
-    "scaled_down",
-    "parked",
-    "idle",
-    "updating",
-    "draining",
-    "retrying",
-    "tasks_failed",
-    "gang_restart",
-    "dependency",
-    "deferred",
-    "gpu_hours_spent",
-    "dependency_failed",
-    "preempted",
-    "preempting",
-    "yielded",
-    "start_failed",
-    "idle_timeout",
-    "restoring",
-    "checkpoint_unavailable",
-    "checkpoint_lost",
-    "waiting_for_ranks",
-    "requeued",
-    "node_unreachable",
-    "not_synced",
-    "gpu_broken",
-    "gpu_unused",
-    "driver_too_old",
-    "gpu_shared",
-    "slow_cpu_build",
-    "build_failed",
-    "build_replaced",
-    "silent_start",
-    "shutdown",
-    "syncing",
-    "saving",
-    "awaits_host",
-    "awaits_restore",
-    "files_unavailable",
-    "files_kept",
-    "move_failed",
-    "new_directory",
-    "superseded",
-    "background_work",
-)
-# The reasons for a planned withdrawal, in which a replica may finish its requests (core/replica/drain.py).
-DRAIN_REASONS = ("replaced", "scaled_down", "moved", "yielded")
-
-
-# The warnings of a replica that cannot be stopped or killed, because its node's daemon does not respond.
-NODE_AWAY_REASONS = ("node_unsupervised", "node_silent")
-# The reasons for a failed start in which the host is at fault and the job never ran.
-HOST_FAULT_REASONS = ("spawn_failed", "disk_full")
 # A replica is crash-looping after this many short runs in a row, until a run has been ready for STEADY_SECONDS.
 CRASH_LOOP_RUNS = 3
 STEADY_SECONDS = 60.0
 BY_SHUTDOWN = "stop:shutdown"
 LOOPBACK = "127.0.0.1"
-
-
-class Reason(Struct, frozen=True, kw_only=True):
-    """An explanation of a state: a stable code, a description, and a hint."""
-
-    code: str
-    text: str = ""
-    hint: str = ""
 
 
 class SetAside(Struct, frozen=True, kw_only=True):
@@ -393,7 +267,7 @@ class Assignment(Struct, frozen=True, kw_only=True):
 
     @property
     def has_yielded(self) -> bool:
-        return self.withdrawn is not None and self.withdrawn.code == "yielded"
+        return YIELDED.matches(self.withdrawn)
 
     @property
     def may_drain(self) -> bool:
@@ -469,6 +343,3 @@ class ReplicaStatus(Struct, frozen=True, kw_only=True):
 Filtered: TypeAlias = Literal["nothing", "machines", "machines and accounts"]
 """What a node's packet filter keeps away from a replica's ports."""
 SandboxState: TypeAlias = Literal["fresh", "reused"]
-ReplicaState: TypeAlias = Literal[
-    "waiting", "assigned", "starting", "ready", "unready", "backing_off", "stopping", "ended"
-]

@@ -7,14 +7,14 @@ from typing import Literal, TypeAlias
 from msgspec import Struct
 
 from gpulayer.model.ids import JobId, NodeId
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.batches import DEPENDENCY
 
 USED_MODELS_MAX = 8
 KEY_VARIABLE = "OPENAI_API_KEY"
 # LangChain and LlamaIndex read the second one, and would send the job's key to an inherited address.
 URL_VARIABLES = ("OPENAI_BASE_URL", "OPENAI_API_BASE")
 MODEL_VARIABLES = (KEY_VARIABLE, *URL_VARIABLES)
-NOT_LOADED = Reason(code="dependency", text="waiting for its models")
+NOT_LOADED = DEPENDENCY.reason("waiting for its models")
 
 UseStage: TypeAlias = Literal["", "charged", "pinned"]
 """A job's models first count against its owner's limits. They are pinned once the owner is within those."""

@@ -7,7 +7,7 @@ from typing import Literal, TypeAlias
 from msgspec import Struct
 
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 
 Cause: TypeAlias = Literal["request", "load", "unneeded", "range", "yielded"]
 

@@ -15,8 +15,6 @@ from msgspec.structs import replace
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.serving.plan_record import VARIABLE, Builds, OtherBuild, WithoutGpus, record_in
 
-BUILD_FAILED = "build_failed"
-BUILD_REPLACED = "build_replaced"
 # A planned command is `sh -c SCRIPT ENGINE ARGUMENT…`.
 _ENGINE = 3
 _FIRST_ARGUMENT = 4

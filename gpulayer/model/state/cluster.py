@@ -24,12 +24,12 @@ from gpulayer.model.access.trust import Authority, CaRotation, JoinToken, KeyRin
 from gpulayer.model.ids import JobId, NodeId, ReplicaId, TokenId
 from gpulayer.model.jobs.batch import PARALLELISM_MAX
 from gpulayer.model.jobs.directories import Directory, DirectoryTrial, NextStart
-from gpulayer.model.jobs.image import IMAGE_FAILURES, WantedImage
+from gpulayer.model.jobs.image import WantedImage
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.left_files import LeftFiles
 from gpulayer.model.jobs.limits import TOGETHER_MAX
 from gpulayer.model.jobs.pending_weights import MissingUpdate, PendingWeights
-from gpulayer.model.jobs.replica import Assignment, DeviceShare, Outcome, Reason, Saved, SetAside
+from gpulayer.model.jobs.replica import Assignment, DeviceShare, Outcome, Saved, SetAside
 from gpulayer.model.jobs.reported import StoredResults
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.restores import Restore, RestoredReplica
@@ -40,6 +40,11 @@ from gpulayer.model.jobs.used_models import ModelPin, UseStage
 from gpulayer.model.jobs.warnings import JobWarning
 from gpulayer.model.jobs.weight_sources import GotRevision, WeightSource, sources_at
 from gpulayer.model.nodes.node import Node
+from gpulayer.model.reasons.batches import TASKS_FAILED
+from gpulayer.model.reasons.commands import CANCELLED
+from gpulayer.model.reasons.containers import IMAGE_FAILURES
+from gpulayer.model.reasons.exits import EXIT_ZERO
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.autoscaling import Autoscaling, StartFailure
 from gpulayer.model.scheduling.gpu_time import GpuTime, LowBudget
 from gpulayer.model.scheduling.policy import ClusterPolicy, PastUse
@@ -226,9 +231,9 @@ class Tasks(Struct, frozen=True, kw_only=True):
 
 
 _WITHOUT_RECORD = (
-    Outcome(result="succeeded", reason=Reason(code="exit_zero", text="exit code 0")),
-    Outcome(result="failed", reason=Reason(code="tasks_failed", text="failed; the details are no longer kept")),
-    Outcome(result="cancelled", reason=Reason(code="cancelled", text="cancelled")),
+    Outcome(result="succeeded", reason=EXIT_ZERO.reason("exit code 0")),
+    Outcome(result="failed", reason=TASKS_FAILED.reason("failed; the details are no longer kept")),
+    Outcome(result="cancelled", reason=CANCELLED.reason("cancelled")),
 )
 
 

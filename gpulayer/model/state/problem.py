@@ -9,7 +9,6 @@ from msgspec import Struct
 from gpulayer.model.state.cluster import Job
 
 Severity: TypeAlias = Literal["error", "warning"]
-OPEN_PORT = "open_port"
 
 
 class Problem(Struct, frozen=True, kw_only=True):

@@ -11,8 +11,9 @@ import trio
 from gpulayer.api.components.changes import Changes
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.member import DISK_LOW
+from gpulayer.model.reasons.nodes import NO_CURRENT_ORDERS
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import counted
 from gpulayer.node.components.cluster import RaftCluster
 from gpulayer.node.components.peers import MeshPeers
@@ -132,7 +133,7 @@ class NodeLifecycle:
         if stopped := self.host.agent.stopped_services():
             text = f"the last boot has ended {counted(len(stopped), 'service replica')}, which no leader has restarted"
             hint = "unless one was cancelled or a key was revoked meanwhile, run gpulayer node start-services"
-            found.append(Reason(code="no_current_orders", text=text, hint=hint))
+            found.append(NO_CURRENT_ORDERS.reason(text, hint=hint))
         return found
 
     @property

@@ -32,9 +32,10 @@ from gpulayer.model.access.keys import UseUpdate
 from gpulayer.model.access.trust import KeyRing
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.jobs.limits import PORTS_MAX
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.node_view import Table
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import SPAWN_FAILED
 from gpulayer.model.serving.gateway import Catalog, GatewayFacts, GatewayKey
 from gpulayer.model.serving.request_record import RequestRecord
 from gpulayer.model.state.features import level_of
@@ -233,7 +234,7 @@ class Gateway:
         text = f"the gateway of {self._config.name} did not accept the job's key within {KEY_SECONDS_MAX:g}s"
         if cause := self._job_access.problem or "; ".join(self._facts.problems):
             text += f": {cause}"
-        return Reason(code="spawn_failed", text=text, hint="see `gpulayer status`")
+        return SPAWN_FAILED.reason(text, hint="see `gpulayer status`")
 
     def _accepts_key_of(self, job: JobId) -> bool:
         access = self._job_access.current

@@ -23,17 +23,14 @@ from gpulayer.core.serving.llama_conda import conda_build_in
 from gpulayer.core.serving.probe import Probe, probe_for, probes_like
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
-from gpulayer.model.jobs.image import IMAGE_FAILURES
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.commands import CANCELLED
+from gpulayer.model.reasons.containers import IMAGE_FAILURES
+from gpulayer.model.reasons.engines import BUILD_FAILED, BUILD_REPLACED
+from gpulayer.model.reasons.exits import EXIT_NONZERO
+from gpulayer.model.reasons.files import FETCHING
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.pool import measured_start
-from gpulayer.model.serving.fallback import (
-    BUILD_FAILED,
-    BUILD_REPLACED,
-    BuildFault,
-    builds_in,
-    fallback_for,
-    install_fault,
-)
+from gpulayer.model.serving.fallback import BuildFault, builds_in, fallback_for, install_fault
 from gpulayer.model.serving.plan_record import Builds
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.features import level_of
@@ -116,7 +113,7 @@ class EngineTrials:
         free = {id: room for id, room in index.free.items() if not (closed.get(id) or state.nodes[id].closed)}
         if not job.attempts and (probe := probe_for(state, job, builds, free)):
             text = f"testing {builds.title} on {probe.node.name} before the download"
-            self._directory.probing[job.id, job.revision] = Reason(code="fetching", text=text)
+            self._directory.probing[job.id, job.revision] = FETCHING.reason(text)
             self._start(nursery, trial, partial(self._probe, trial, probe))
         return trial
 
@@ -221,7 +218,7 @@ class EngineTrials:
             if fault := build_fault(None, last_failure):
                 await self._fall_back(trial, probe.node.name, fault)
             return
-        if ended.outcome.reason.code != "exit_nonzero":
+        if ended.outcome.reason.code != EXIT_NONZERO.code:
             return
         attempt = AttemptId(ReplicaId(ended.id, 0), ended.replicas[0].attempts)
         cause = (await self._error_of(attempt, probe.node.id, 0)).cause
@@ -230,9 +227,8 @@ class EngineTrials:
         # The probe uses no backend, so another one would not help.
         has_fallen_back = await self._fall_back(trial, probe.node.name, BuildFault(cause.fault.text))
         if not has_fallen_back and probe.covers_all_nodes:
-            reason = Reason(
-                code=BUILD_FAILED,
-                text=f"{trial.builds.title} failed on {probe.node.name}: {cause.fault.text}",
+            reason = BUILD_FAILED.reason(
+                f"{trial.builds.title} failed on {probe.node.name}: {cause.fault.text}",
                 hint=f"{cause.step}; see `gpulayer job logs {ended.name}`",
             )
             await self._node.cluster.propose(
@@ -255,7 +251,7 @@ class EngineTrials:
                 if self._is_under_way(job, probe.node.id):
                     stalled.deadline = trio.current_time() + QUEUE_SECONDS_MAX
                 await trio.sleep(POLL_SECONDS)
-        await cluster.propose(StopJob(job=id, reason=Reason(code="cancelled", text="the model does not wait for it")))
+        await cluster.propose(StopJob(job=id, reason=CANCELLED.reason("the model does not wait for it")))
         return cluster.state.jobs.get(id)
 
     def _is_under_way(self, probe: Job, node: NodeId) -> bool:
@@ -279,7 +275,7 @@ class EngineTrials:
         # An owner can edit the record, so new weights are checked like those of an update.
         spec = await with_pinned_weights(self._node, fallback.spec, job.owner, job.spec.requirements.weights)
         text = f"{trial.builds.title} failed on {node_name}: {fault.text}; switched to {fallback.title}"
-        reason = Reason(code=BUILD_REPLACED, text=text, hint=fallback.hint)
+        reason = BUILD_REPLACED.reason(text, hint=fallback.hint)
         await self._node.cluster.propose(ReplaceEngine(job=job.id, revision=job.revision, reason=reason, spec=spec))
         return True
 

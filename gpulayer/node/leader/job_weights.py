@@ -24,8 +24,10 @@ from gpulayer.model.errors import GpulayerError, Refused, Unreachable
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.weight_sources import WeightSource
+from gpulayer.model.reasons.batches import DEPENDENCY_FAILED
+from gpulayer.model.reasons.files import FETCHING, WEIGHTS_UNAVAILABLE
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.serving.plan_record import waiting_request
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.features import level_of
@@ -44,7 +46,7 @@ RETRY_SECONDS_MAX = 120.0
 # For a node that is down, a full disk or the hub. A batch waits as long for its own node.
 WAIT_SECONDS_MAX = 86400.0
 _AUDIENCES = frozenset({"public", "shared", "private"})
-_TAKING = Reason(code="fetching", text="storing the other job's files as weights")
+_TAKING = FETCHING.reason("storing the other job's files as weights")
 
 
 class JobWeights:
@@ -107,8 +109,8 @@ class _Settlement:
         deadline = trio.current_time() + WAIT_SECONDS_MAX
         pause_seconds = RETRY_SECONDS_MIN
         while isinstance(result := await self._try(), Reason):
-            if result.code == "dependency_failed" or trio.current_time() > deadline:
-                await self._propose(replace(result, code="dependency_failed"))
+            if result.code == DEPENDENCY_FAILED.code or trio.current_time() > deadline:
+                await self._propose(replace(result, code=DEPENDENCY_FAILED.code))
                 return
             with suppress(Unreachable):
                 await self._propose(result)
@@ -144,12 +146,12 @@ class _Settlement:
             if error.code == "weights_unavailable":
                 self._imported.clear()
             may_pass = isinstance(error, Unreachable) or error.code in (*OUTAGES, "weights_unavailable", "job_stopping")
-            code = "weights_unavailable" if may_pass else "dependency_failed"
-            return Reason(code=code, text=error.message[:1000], hint=error.hint[:1000])
+            kind = WEIGHTS_UNAVAILABLE if may_pass else DEPENDENCY_FAILED
+            return kind.reason(error.message[:1000], hint=error.hint[:1000])
         except Exception:
             # An owner can edit the recorded request, and no value in it may end the leader.
             log.exception("weights.not_settled", job=self._job.id)
-            return Reason(code="dependency_failed", text="its request is unusable", hint="see the leader's log")
+            return DEPENDENCY_FAILED.reason("its request is unusable", hint="see the leader's log")
 
     async def _real_spec(self) -> JobSpec:
         job = self._job

@@ -25,9 +25,9 @@ from gpulayer.core.membership.joining import renewal_names
 from gpulayer.core.orders.messages import OrderStamp
 from gpulayer.model.errors import GpulayerError, Refused, Unreachable
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.node import Capabilities
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.node.config import Config
 from gpulayer.node.node_context import NodeContext

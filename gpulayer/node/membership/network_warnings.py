@@ -12,10 +12,10 @@ from gpulayer.core.gossip.core import Gossip
 from gpulayer.core.gossip.messages import Warned
 from gpulayer.core.membership.access_control import AccessControl
 from gpulayer.core.membership.removal import RemovalReports
-from gpulayer.core.views.lost_address import address_lost
 from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.member import ADDRESS_LOST, DUPLICATE, IMPAIRED
+from gpulayer.model.reasons.nodes import address_lost
 from gpulayer.model.units import format_duration
 from gpulayer.node.active_warnings import LASTS_SECONDS, WARNINGS_MAX, ActiveWarnings
 from gpulayer.node.membership.peer_directory import PeerDirectory

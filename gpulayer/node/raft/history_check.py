@@ -18,8 +18,8 @@ from gpulayer.core.consensus.messages import Message
 from gpulayer.core.consensus.shared_entry import ROLLED_BACK, SharedEntry, shared_entry
 from gpulayer.files.atomic import atomic_write
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.member import Run
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.runtime.storage.data_dir import skip_epochs
 

@@ -19,9 +19,9 @@ from msgspec import Struct
 from gpulayer.api.components.replicas import AuditReport, Difference
 from gpulayer.core.agent.gpu_health import GpuProcess
 from gpulayer.core.replica.messages import Order
-from gpulayer.core.replica.reasons import gpus_not_held
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.replica import Endpoint, ReplicaStatus
+from gpulayer.model.reasons.gpus import gpus_not_held
 from gpulayer.runtime.checks.listening_port import ListeningSocket, accepting, inodes_of, listening, owner_of
 from gpulayer.runtime.checks.probes import CHECK_VARIABLE
 from gpulayer.runtime.process.abandoned_shims import abandoned_shims

@@ -18,8 +18,8 @@ import trio
 from gpulayer.core.diagnosis.outage import clocks_disagree, is_notifier, may_serve_alone, why_no_leader
 from gpulayer.core.replica.messages import AgentEvent, ServeAlone
 from gpulayer.files.atomic import atomic_write
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.node_view import Table
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.notification import TEXT_MAX, Destination, Notice, Outbox
 from gpulayer.node.config import Config

@@ -20,7 +20,7 @@ from gpulayer.core.cluster.nodes.feature_levels import level_to_pin
 from gpulayer.core.disk.report import Report, rounded
 from gpulayer.core.gateway.gpu_load import SAMPLE_SECONDS, GpuLoadMeter
 from gpulayer.core.leader.nodes.node_loss import HostsClassified
-from gpulayer.core.views.lost_address import address_lost, at_lost_address
+from gpulayer.core.views.lost_address import at_lost_address
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.image import Containers
@@ -31,6 +31,7 @@ from gpulayer.model.nodes.disk import FULL_OF_KEPT, DiskUse
 from gpulayer.model.nodes.node import Capabilities, Shutdown
 from gpulayer.model.nodes.record import Load, MarkedNode, NodeFacts, NodeRecord, ReplicaRecord
 from gpulayer.model.nodes.software import software_of_node
+from gpulayer.model.reasons.nodes import address_lost
 from gpulayer.model.serving.gateway import GatewayFacts
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from gpulayer.node.config import Config

@@ -31,9 +31,11 @@ from gpulayer.core.agent.gpu_health import (
 )
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId
-from gpulayer.model.jobs.replica import DeviceShare, Reason
+from gpulayer.model.jobs.replica import DeviceShare
 from gpulayer.model.nodes.inventory import CONFIRM_SECONDS, Reading, ReadingFailed
 from gpulayer.model.nodes.node import Accelerator, GpuDetect, without_desktops
+from gpulayer.model.reasons.gpus import DEVICE_UNAVAILABLE
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import MILLI, Instant, format_gpus
 from gpulayer.runtime.accelerators.device_files import create_uvm, lacks_uvm
 from gpulayer.runtime.accelerators.device_locks import DeviceLocks, Held, Hold
@@ -510,9 +512,8 @@ class Devices:
     def _failure(self, shares: Sequence[DeviceShare], why: str) -> AcquireFailure:
         observed = [self.inventory.device(share.uuid) for share in shares]
         wanted = format_gpus(sum(share.milli for share in shares))
-        reason = Reason(
-            code="device_unavailable",
-            text=f"cannot acquire the assigned {wanted} GPU: {why}",
+        reason = DEVICE_UNAVAILABLE.reason(
+            f"cannot acquire the assigned {wanted} GPU: {why}",
             hint="the replica is queued again; run `gpulayer status` to see what holds the GPUs",
         )
         self._publish_changes()

@@ -12,14 +12,16 @@ from pathlib import PurePosixPath
 
 import trio
 
-from gpulayer.core.cluster.checkpoints.checkpoints import LOST, UNAVAILABLE
 from gpulayer.core.disk.items import Cost
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry, for_rank
 from gpulayer.core.replica.messages import Order
 from gpulayer.core.replica.unfinished_saves import Settled
 from gpulayer.model.ids import NodeId, ReplicaId
-from gpulayer.model.jobs.replica import Reason, Saved, SetAside
+from gpulayer.model.jobs.replica import Saved, SetAside
 from gpulayer.model.meter import Meter
+from gpulayer.model.reasons.checkpoints import CHECKPOINT_LOST, CHECKPOINT_UNAVAILABLE
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import BAD_WORKDIR
 from gpulayer.model.units import counted, format_bytes, format_duration
 from gpulayer.runtime.checkpoints import transfer
 from gpulayer.runtime.checkpoints.sources import Sources, Unusable
@@ -128,13 +130,13 @@ class Restorer:
             await trio.to_thread.run_sync(self.store.install, own.id, path, owner, tree)
             await trio.to_thread.run_sync(self.store.mark_restored, own.id, path, {each.path for each in added}, tree)
         except Unusable as error:
-            return Reason(code=UNAVAILABLE, text=f"cannot get the checkpoint of rank 0: {error}")
+            return CHECKPOINT_UNAVAILABLE.reason(f"cannot get the checkpoint of rank 0: {error}")
         except (OSError, Changed) as error:
             why = error.strerror if isinstance(error, OSError) else transfer.BUSY
-            code = UNAVAILABLE if own.checkpoints else "bad_workdir"
+            kind = CHECKPOINT_UNAVAILABLE if own.checkpoints else BAD_WORKDIR
             text = f"cannot store the checkpoint {path} on {self.name_of(self.node)}: {why}"
             hint = "the bundle has a link or a file in its place; list that in .gpulayerignore"
-            return Reason(code=code, text=text, hint=hint if isinstance(error, NotADirectoryError) else "")
+            return kind.reason(text, hint=hint if isinstance(error, NotADirectoryError) else "")
         finally:
             if tree is not None:
                 with trio.CancelScope(shield=True):
@@ -198,8 +200,8 @@ class _Choice:
                 report.lines += [f"checkpoint: could not use the one on {each}" for each in problems]
                 return entries
         if is_permanent:
-            return Reason(code=LOST, text=f"its checkpoint is gone ({'; '.join(problems)})")
-        return Reason(code=UNAVAILABLE, text=f"cannot get its checkpoint from {'; '.join(problems)}")
+            return CHECKPOINT_LOST.reason(f"its checkpoint is gone ({'; '.join(problems)})")
+        return CHECKPOINT_UNAVAILABLE.reason(f"cannot get its checkpoint from {'; '.join(problems)}")
 
     async def _from(
         self,

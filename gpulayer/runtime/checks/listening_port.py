@@ -27,7 +27,17 @@ from gpulayer.core.replica import command_lint
 from gpulayer.core.replica.messages import AttemptEvent, ListenerFound, ListenerMissing
 from gpulayer.core.replica.polling import poll_seconds
 from gpulayer.model.ids import AttemptId
-from gpulayer.model.jobs.replica import LOOPBACK, Endpoint, Listener, Reason
+from gpulayer.model.jobs.replica import LOOPBACK, Endpoint, Listener
+from gpulayer.model.reasons.health import (
+    NOT_LISTENING,
+    ONLY_SHELL_LEFT,
+    TOO_BUSY,
+    listens_on_former_address,
+    listens_on_other_address,
+    listens_on_other_port,
+)
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import port_held_by
 from gpulayer.runtime.checks import sock_diag
 from gpulayer.runtime.failpoints import failpoint
 from gpulayer.runtime.process.orphans import variable
@@ -427,7 +437,7 @@ class ListenerChecks:
                 return None
             is_busy = any(each.queued for each in ours)
             return Reason(
-                code="too_busy" if is_busy else "not_listening",
+                code=TOO_BUSY.code if is_busy else NOT_LISTENING.code,
                 text=f"pid {owned[ours[0].inode]} listens on {ours[0]}, but a connection to "
                 f"{self._endpoint(watched)} failed: {refused}",
                 hint="its listen queue is full: wait, or restart the replica if it hangs"
@@ -446,14 +456,7 @@ class ListenerChecks:
             who = f"pid {pids[0]} ({stat.comm if stat else 'gone'})"
         else:
             who = f"a process of uid {holder.uid} that the daemon cannot inspect"
-        return Reason(
-            code="port_taken",
-            text=f"port {watched.port} is held by {who}, which is not part of this replica",
-            hint=(
-                "stop that process, or keep other programs out of the service port range; the replica itself must "
-                f"listen on $PORT ({watched.port}), not through another program"
-            ),
-        )
+        return port_held_by(who, watched.port)
 
     def _elsewhere(self, watched: _Watched, table: list[ListeningSocket], owned: dict[int, int]) -> Reason:
         """Explain why nothing accepts on the run's endpoint, checking whether the run listens elsewhere."""
@@ -463,19 +466,8 @@ class ListenerChecks:
             where = ", ".join(sorted({each.address for each in on_port}))
             host = variable(owned[on_port[0].inode], b"HOST=")
             if host == where != watched.host:
-                return Reason(
-                    code="listens_elsewhere",
-                    text=(
-                        f"listens on {where}, the node's address when the replica started, instead of "
-                        f"{self._endpoint(watched)}"
-                    ),
-                    hint="run `gpulayer job restart JOB` to use the node's current address",
-                )
-            return Reason(
-                code="listens_elsewhere",
-                text=f"listens only on {where}, not on {self._endpoint(watched)}",
-                hint=f"make the service listen on $HOST ({watched.host}) or 0.0.0.0",
-            )
+                return listens_on_former_address(where, self._endpoint(watched))
+            return listens_on_other_address(where, self._endpoint(watched))
         if others:
             where = ", ".join(sorted({str(each) for each in others})[:4])
             if command_lint.mentions_port(
@@ -484,15 +476,7 @@ class ListenerChecks:
                 # A model server opens internal ports while it loads, and the one that it was given last.
                 return self._nowhere(watched)
             trap = command_lint.fixed_port(_arguments(owned[others[0].inode]), others[0].port)
-            return Reason(
-                code="listens_elsewhere",
-                text=f"listens on {where}, but not on $PORT {watched.port}",
-                hint=str(
-                    trap
-                    or "wait if it is still starting; otherwise make it listen on $PORT (such as --port $PORT in a "
-                    "shell command)"
-                ),
-            )
+            return listens_on_other_port(where, watched.port, hint=str(trap or ""))
         return self._nowhere(watched)
 
     def _nowhere(self, watched: _Watched) -> Reason:
@@ -500,19 +484,17 @@ class ListenerChecks:
         left = _only_shell(watched)
         ended = _ended(watched.listener)
         if left is not None and (ended or left.has_background):
-            return Reason(
-                code="only_shell_left",
-                text=f"nothing listens on {endpoint}{ended}; remaining processes: {left.names}",
+            return ONLY_SHELL_LEFT.reason(
+                f"nothing listens on {endpoint}{ended}; remaining processes: {left.names}",
                 hint=(
                     "the program exited but its shell is waiting for something else: start the program last, with "
                     "exec and without &"
                 ),
             )
         if ended:
-            return Reason(code="not_listening", text=f"nothing listens on {endpoint} any more{ended}")
-        return Reason(
-            code="not_listening",
-            text=f"nothing listens on {endpoint} yet" + (f"; running processes: {left.names}" if left else ""),
+            return NOT_LISTENING.reason(f"nothing listens on {endpoint} any more{ended}")
+        return NOT_LISTENING.reason(
+            f"nothing listens on {endpoint} yet" + (f"; running processes: {left.names}" if left else ""),
         )
 
     def _endpoint(self, watched: _Watched) -> Endpoint:

@@ -12,7 +12,9 @@ from msgspec.structs import replace
 
 from gpulayer.core.replica.engine_output import PullProgress, pull_failure
 from gpulayer.model.jobs.image import Containers, ImagePin, WantedImage, image_key, is_reference, repository_of
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.containers import ENGINE_FAILED, IMAGE_UNAVAILABLE, PULL_FAILED
+from gpulayer.model.reasons.files import DISK_FULL
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.containers.choice import should_work, working_client
 from gpulayer.runtime.containers.client import EngineClient, EngineFailed, LocalImage, find_engine
 from gpulayer.runtime.containers.commands import Engine
@@ -225,7 +227,7 @@ class Images:
             try:
                 found = await self._pulled(reference, reference, report)
             except NoImage as error:
-                if found is None or image.pull == "always" or error.reason.code == "disk_full":
+                if found is None or image.pull == "always" or error.reason.code == DISK_FULL.code:
                     raise
                 warning = f"using the node's copy of the image: {error.reason.text}"
         digest = reference if "@" in reference else await self._portable_digest(reference, found)
@@ -253,22 +255,20 @@ class Images:
             try:
                 return self._remember(reference, pin, await self._pulled(pin.digest, reference, report))
             except NoImage as error:
-                if error.reason.code != "image_unavailable" or pin.digest == reference:
+                if error.reason.code != IMAGE_UNAVAILABLE.code or pin.digest == reference:
                     raise
         # podman gives an image that it has built another digest than the registry does.
         if (found := await self._pulled(reference, reference, report)).id == pin.id or found.content == pin.content:
             return self._remember(reference, pin, found)
         text = f"{reference} has changed, and {self._node_name} cannot pull {pin}, which the other replicas run"
-        raise NoImage(
-            Reason(code="image_unavailable", text=text, hint="`gpulayer job update JOB --renew` follows the tag")
-        )
+        raise NoImage(IMAGE_UNAVAILABLE.reason(text, hint="`gpulayer job update JOB --renew` follows the tag"))
 
     def _remember(self, reference: str, pin: ImagePin, image: LocalImage) -> LocalImage:
         """Accept an image for a pin. Raises NoImage if it is for another architecture, which engines only warn of."""
         if image.arch != ARCH and {image.arch, ARCH} <= _ARCHITECTURES:
             text = f"{reference} is built for {image.arch}, but {self._node_name} is {ARCH}"
             hint = f"add --label arch={image.arch}, or use an image that has both architectures"
-            raise NoImage(Reason(code="pull_failed", text=text, hint=hint))
+            raise NoImage(PULL_FAILED.reason(text, hint=hint))
         self._local_ids.pop(pin.id, None)
         self._local_ids = dict([*self._local_ids.items(), (pin.id, image.id)][-PINS_MAX:])
         if self.state is None or image_key(pin.id) not in self.state.images:
@@ -284,13 +284,13 @@ class Images:
         except EngineFailed as error:
             self._poll_due.set()
             text = f"the container engine on {self._node_name} failed: {error}"
-            raise NoImage(Reason(code="engine_failed", text=text)) from None
+            raise NoImage(ENGINE_FAILED.reason(text)) from None
 
     async def _pulled(self, name: str, shown: str, report: Callable[[str], None]) -> LocalImage:
         assert self._nursery is not None
         if _is_local(name):
             hint = "build or load the image on the node, or push it to a registry"
-            raise NoImage(Reason(code="image_unavailable", text=f"{self._node_name} has no image {shown}", hint=hint))
+            raise NoImage(IMAGE_UNAVAILABLE.reason(f"{self._node_name} has no image {shown}", hint=hint))
         if (pull := self._pulls.get(name)) is None or pull.scope.cancel_called:
             pull = self._pulls[name] = _Pull()
             self._nursery.start_soon(self._pull, name, pull)

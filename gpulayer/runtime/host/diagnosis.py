@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from gpulayer.core.diagnosis.network import LOCKED_BYTES_MIN
-from gpulayer.core.views.lost_address import address_lost
 from gpulayer.model.nodes.finding import NAMES_MAX, Finding, some_names
+from gpulayer.model.reasons.nodes import address_lost
 from gpulayer.model.units import counted, format_duration, format_size
 from gpulayer.runtime.accelerators import device_files, nvml
 from gpulayer.runtime.accelerators.survey import Survey

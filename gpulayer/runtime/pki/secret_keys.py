@@ -23,8 +23,9 @@ from msgspec.structs import replace
 
 from gpulayer.model.access.trust import Authority, GossipKey, KeyRing
 from gpulayer.model.errors import InvalidRequest, Refused
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.secret import CLUSTER_KEY_ID, AssignedSecret, Sealed, name_of, variable_of
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import SECRET_UNAVAILABLE
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.model.state.cluster import ClusterState
 
@@ -171,7 +172,7 @@ class SecretKeys:
         else:
             text = f"{node} cannot decrypt secret {name}, because it lacks key {value.key_id}"
             hint = f"give {node} the same secrets_key_file as the other nodes, and restart its daemon"
-        return Reason(code="secret_unavailable", text=text, hint=hint)
+        return SECRET_UNAVAILABLE.reason(text, hint=hint)
 
 
 def with_secrets_key(new: Authority, old: Authority) -> Authority:

@@ -19,7 +19,12 @@ from msgspec import Struct
 from gpulayer.core.replica.messages import FoundRun, Order
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.limits import PORTS_MAX
-from gpulayer.model.jobs.replica import DeviceShare, Exit, Reason
+from gpulayer.model.jobs.replica import DeviceShare, Exit
+from gpulayer.model.reasons.exits import TIMEOUT
+from gpulayer.model.reasons.files import DISK_FULL
+from gpulayer.model.reasons.nodes import NO_CURRENT_ORDERS
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import BAD_COMMAND, BAD_WORKDIR, SPAWN_FAILED
 from gpulayer.model.units import MILLI
 from gpulayer.runtime.process.orphans import Leftovers
 from gpulayer.runtime.process.sandbox.replica_logs import newest_end
@@ -33,16 +38,16 @@ TAIL_BYTES = 256 * 1024
 
 # The hint for each start failure code; a template for `str.format`.
 START_HINTS = {
-    "bad_command": (
+    BAD_COMMAND.code: (
         "check the command after -- and that the program exists on {node}; a name without / is looked up in the "
         "daemon's PATH unless you set --env PATH, and a relative path starts in the job's directory: "
         "--workdir, or the files of --bundle, which excludes virtual environments (use --setup)"
     ),
-    "bad_workdir": "check that the --workdir directory exists on {node}, or omit it to run in the sandbox",
-    "disk_full": "free up space on the disk that holds the data directory",
-    "timeout": "raise --timeout if the job needs more time",
-    "no_current_orders": "the replica starts when its node reaches the leader again; run `gpulayer node list`",
-    "spawn_failed": "check the disk and the resource limits (processes, memory, open files) on {node}",
+    BAD_WORKDIR.code: "check that the --workdir directory exists on {node}, or omit it to run in the sandbox",
+    DISK_FULL.code: "free up space on the disk that holds the data directory",
+    TIMEOUT.code: "raise --timeout if the job needs more time",
+    NO_CURRENT_ORDERS.code: "the replica starts when its node reaches the leader again; run `gpulayer node list`",
+    SPAWN_FAILED.code: "check the disk and the resource limits (processes, memory, open files) on {node}",
 }
 
 
@@ -136,7 +141,7 @@ def not_executed(note: Mapping[str, Any]) -> Reason | None:
     if note.get("ended_by") != "spawn_failed":
         return None
     code = str(note.get("error"))
-    code = code if code in START_HINTS else "spawn_failed"
+    code = code if code in START_HINTS else SPAWN_FAILED.code
     text = str(note.get("message") or "the command could not be executed")
     return Reason(code=code, text=text, hint=START_HINTS[code].format(node="the node"))
 

@@ -10,8 +10,10 @@ import trio
 
 from gpulayer.core.replica.messages import Order, ReplicaEvent, StartDelayed
 from gpulayer.model.ids import AttemptId
-from gpulayer.model.jobs.replica import DeviceShare, Reason
+from gpulayer.model.jobs.replica import DeviceShare
 from gpulayer.model.meter import Meter, MeterReader
+from gpulayer.model.reasons.commands import CANCELLED
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.trees.weights import key_of
 from gpulayer.runtime.process.run_account import RunAccount
 from gpulayer.runtime.process.services import Services
@@ -54,7 +56,7 @@ class AttemptContext:
 
     async def until_stopped(self, run: int, step: Callable[[], Awaitable[Reason | None]], what: str) -> Reason | None:
         """Return the result of a step that prepares a run, or a cancellation. `what` completes `while …`."""
-        result: Reason | None = Reason(code="cancelled", text=f"it was stopped while {what}")
+        result: Reason | None = CANCELLED.reason(f"it was stopped while {what}")
 
         async def work() -> None:
             nonlocal result

@@ -13,7 +13,7 @@ import trio
 
 from gpulayer.core.replica.messages import RunWarning
 from gpulayer.core.replica.old_driver import kept_text, old_driver_warning
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.end.ended import Ended, Finding
 from gpulayer.runtime.process.sandbox.replica_logs import Cursor, LogReader

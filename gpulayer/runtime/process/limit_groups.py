@@ -12,8 +12,9 @@ from collections.abc import Container, Mapping
 
 from msgspec import Struct
 
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.requirements import Requirements
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import CGROUP_UNAVAILABLE
 from gpulayer.model.units import MILLI
 from gpulayer.runtime.process.cgroups import CgroupBase, CgroupMode, find_mount
 from gpulayer.shim import limits, tree
@@ -42,9 +43,7 @@ class LimitGroups(Struct, frozen=True):
     def obstacle(self, needs: Requirements, node_name: str) -> Reason | None:
         """Return why a job's limits cannot be enforced. The leader may have placed it before a daemon restart."""
         why = next((why for controller, why in self.unenforced if controller in needs.limits), None)
-        return (
-            None if why is None else Reason(code="cgroup_unavailable", text=f"{node_name} cannot enforce limits: {why}")
-        )
+        return None if why is None else CGROUP_UNAVAILABLE.reason(f"{node_name} cannot enforce limits: {why}")
 
     def of(self, attempt: str, needs: Requirements) -> list[Group]:
         """Return an attempt's groups. A container has none, because its engine enforces the limits."""

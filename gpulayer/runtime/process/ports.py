@@ -20,7 +20,8 @@ from random import Random
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import AttemptId, ReplicaId
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import PORT_TAKEN
 from gpulayer.runtime.checks.listening_port import listening
 from gpulayer.runtime.process.adoption import wants_port
 
@@ -78,7 +79,7 @@ class Ports:
                 f"{len(self._ports) - len(others)} held by replicas on this node, {taken} used by other programs"
             )
         hint = "widen supervision.service_ports in the node's configuration, or stop the programs that hold the ports"
-        raise NoPort(Reason(code="port_taken", text=text, hint=hint))
+        raise NoPort(PORT_TAKEN.reason(text, hint=hint))
 
     def _candidates(self, count: int, last_use: Mapping[int, int]) -> Iterator[tuple[int, bool]]:
         """Yield block starts in order of preference, each with whether TIME_WAIT is acceptable."""

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from gpulayer.model.access.created_accounts import CREATE_HINT, AccountOffer
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import NO_ACCOUNT, SPAWN_FAILED
 from gpulayer.runtime.process.account_lookup import NoAccount
 from gpulayer.runtime.process.node_accounts import NodeAccounts
 from gpulayer.runtime.process.shim_link import Json
 from gpulayer.shim.account import Account, parse_account
-
-NO_ACCOUNT = "no_account"
 
 
 class RunAccount:
@@ -53,7 +52,7 @@ class RunAccount:
         except NoAccount as error:
             if user is None:
                 hint = f"fix supervision.run_as on {node}; gpulayer doctor checks it"
-                return Reason(code="spawn_failed", text=f"cannot switch to run_as on {node}: {error}", hint=hint)
+                return SPAWN_FAILED.reason(f"cannot switch to run_as on {node}: {error}", hint=hint)
             hint = f"ask an administrator for a Unix account on {node}, or to run `{CREATE_HINT}`"
-            return Reason(code=NO_ACCOUNT, text=f"cannot run jobs of {user} on {node}: {error}", hint=hint)
+            return NO_ACCOUNT.reason(f"cannot run jobs of {user} on {node}: {error}", hint=hint)
         return None

@@ -16,10 +16,15 @@ import trio
 
 from gpulayer.core.cluster.commands import ReplicaReleased
 from gpulayer.core.replica import messages
-from gpulayer.core.replica.gpu_ids import UUID_REJECTED, GpuNames, rejects_uuid
+from gpulayer.core.replica.gpu_ids import GpuNames, rejects_uuid
 from gpulayer.core.replica.reasons import STOPPED_BEFORE
 from gpulayer.core.replica.start_errors import LINE_CHARS_MAX, has_driver_error
-from gpulayer.model.jobs.replica import Exit, Reason
+from gpulayer.model.jobs.replica import Exit
+from gpulayer.model.reasons.exits import INTERRUPTED, TIMEOUT
+from gpulayer.model.reasons.gpus import GPU_BROKEN, UUID_REJECTED
+from gpulayer.model.reasons.nodes import NO_CURRENT_ORDERS
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import CGROUP_UNAVAILABLE, SPAWN_FAILED
 from gpulayer.runtime.process import adoption, orphans
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.driver_watch import watch_driver
@@ -87,7 +92,7 @@ class RunTracker:
             self._add_note(f"warning: {warning.text}")
         elif reply.get("cgroup_error"):
             text = f"runs without its own cgroup: {reply['cgroup_error']}"
-            warning = Reason(code="cgroup_unavailable", text=text, hint="with systemd, set Delegate=yes")
+            warning = CGROUP_UNAVAILABLE.reason(text, hint="with systemd, set Delegate=yes")
         self._log.debug("run.started", run=run.number, pid=run.pid, port=run.port)
         pid = run.pid or 0
         self._emit(messages.RunStarted(run=run.number, pid=pid, port=run.port, at_utc=time.time(), warning=warning))
@@ -136,10 +141,10 @@ class RunTracker:
             return
         if code in ("busy", "stale_run"):
             # The shim may have executed the command, so the code must not invite a retry on another node (P4).
-            reason = Reason(code="interrupted", text=text)
+            reason = INTERRUPTED.reason(text)
         else:
-            code = {"timed_out": "timeout", "lease_expired": "no_current_orders"}.get(code, code)
-            code = code if code in adoption.START_HINTS else "spawn_failed"
+            code = {"timed_out": TIMEOUT.code, "lease_expired": NO_CURRENT_ORDERS.code}.get(code, code)
+            code = code if code in adoption.START_HINTS else SPAWN_FAILED.code
             reason = Reason(code=code, text=text, hint=adoption.START_HINTS[code].format(node=node))
         self.release_port(run)
         self.fail_start(run.number, reason)
@@ -263,7 +268,7 @@ class RunTracker:
         output = "\n".join(line.text[-LINE_CHARS_MAX:] for line in lines)
         if test is not None and (broken := await test(self._context.shares, has_driver_error(output))):
             text = f"{broken.label} on {self._context.node.name}: {broken.unhealthy}"
-            self._emit(messages.RunWarning(run=exit.run, warning=Reason(code="gpu_broken", text=text)))
+            self._emit(messages.RunWarning(run=exit.run, warning=GPU_BROKEN.reason(text)))
         if is_batch:
             self._emit(messages.RunExited(exit=exit))
         tested.set()

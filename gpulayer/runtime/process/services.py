@@ -17,8 +17,8 @@ from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.declarations import GpuIds
 from gpulayer.model.jobs.inputs import InputNotes, WantedInputs
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.meter import Meter
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.checkpoints.restore import Restorer
 from gpulayer.runtime.checks.listening_port import ListenerChecks

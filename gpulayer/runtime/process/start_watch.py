@@ -13,9 +13,10 @@ from gpulayer.core.replica.start_errors import SEARCHED_LINES
 from gpulayer.core.serving.cpu_builds import slow_build
 from gpulayer.core.serving.llama_conda import conda_build_in
 from gpulayer.core.serving.remedies import step_to_next_build
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.engines import running_on_cpu
+from gpulayer.model.reasons.health import silent_for
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.trees.weights import key_of
-from gpulayer.model.units import format_duration
 from gpulayer.runtime.host.software import cpuinfo
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.sandbox.replica_logs import LogLine, last_lines
@@ -75,14 +76,11 @@ async def _record_conda_build(context: AttemptContext) -> None:
 def _gpu_unused(context: AttemptContext) -> Reason:
     order = context.cluster.order(context.id)
     hint = "" if order is None else step_to_next_build(order.spec)
-    return Reason(code="gpu_unused", text="llama.cpp has found no usable GPU, and runs on the CPU", hint=hint)
+    return running_on_cpu(hint=hint)
 
 
 def _silence(context: AttemptContext) -> Reason:
     order = context.cluster.order(context.id)
     has_several_gpus = len(context.shares) > 1 or (order is not None and order.spec.ranks > 1)
-    return Reason(
-        code="silent_start",
-        text=f"it is not ready, and has printed nothing for {format_duration(SILENT_SECONDS)}",
-        hint=causes.SILENT_START_OF_SEVERAL_GPUS if has_several_gpus else causes.SILENT_START,
-    )
+    hint = causes.SILENT_START_OF_SEVERAL_GPUS if has_several_gpus else causes.SILENT_START
+    return silent_for(SILENT_SECONDS, hint=hint)

@@ -7,8 +7,9 @@ from gpulayer.files.snapshots.outputs import NOTHING_TAKEN, Taken
 from gpulayer.files.snapshots.task_directories import TaskDirectory, fill, remove_unchanged
 from gpulayer.model.errors import escaped
 from gpulayer.model.jobs.code import Code
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.snapshot_paths import frozen_directory
+from gpulayer.model.reasons.files import FETCHING, INPUTS_UNAVAILABLE
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.end.ended import Ended, Finding
 from gpulayer.runtime.process.job_account import call_as_job
@@ -18,13 +19,13 @@ async def fill_task_directory(context: AttemptContext, order: Order, run: int) -
     """Return why the run cannot start, or what the task has received from its predecessors."""
     if (task := _directory_of(order)) is None:
         return NOTHING_TAKEN
-    context.emit(StartDelayed(run=run, reason=Reason(code="fetching", text="copying the snapshot for this task")))
+    context.emit(StartDelayed(run=run, reason=FETCHING.reason("copying the snapshot for this task")))
     try:
         return await call_as_job(fill, task, context.directory, has_account=context.runs_as.account is not None)
     except OSError as error:
         where = f" ({error.filename})" if error.filename else ""
         text = escaped(f"cannot copy the snapshot for this task: {error.strerror}{where}")
-        return Reason(code="inputs_unavailable", text=text, hint="correct that, and run `RERUN`")
+        return INPUTS_UNAVAILABLE.reason(text, hint="correct that, and run `RERUN`")
     finally:
         context.emit(StartDelayed(run=run, reason=None))
 

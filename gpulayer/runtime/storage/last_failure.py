@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from gpulayer.files.atomic import atomic_write
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 
 FILE_NAME = "last-failure.json"
 _BYTES_MAX = 64 * 1024

@@ -21,7 +21,8 @@ from gpulayer.core.serving.environments import ENVIRONMENTS, Environment
 from gpulayer.core.serving.llama_releases import Release, release_in
 from gpulayer.model.errors import GpulayerError, Refused, StorageFailed, Unreachable
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.files import DISK_FULL
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.trees.weights import File, Manifest, Pack, key_of, parse_reference
 from gpulayer.runtime.net.blob_links import BlobLink, BlobLinks, LinkBroken
 from gpulayer.runtime.storage.removal import remove_tree
@@ -141,7 +142,7 @@ class WeightFetcher:
             if spare is None:
                 return
             text = "too little disk space: a job needs the room for other weights"
-            spare.failure = Reason(code="disk_full", text=text, hint=_FREE_SPACE)
+            spare.failure = DISK_FULL.reason(text, hint=_FREE_SPACE)
             spare.scope.cancel()
             await spare.ended.wait()
 

@@ -16,7 +16,8 @@ from gpulayer.files.serving.model_files import describe
 from gpulayer.files.weights.pack_stream import pack_pieces
 from gpulayer.files.weights.weight_scan import hashed, opened, sizes_in
 from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused, StorageFailed, Unreachable
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.files import WEIGHTS_UNAVAILABLE
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.serving.model_facts import ModelFacts
 from gpulayer.model.trees.job_paths import parse_job_path
 from gpulayer.model.trees.packs import is_worth_packing, packed
@@ -74,7 +75,7 @@ class WeightImports:
             except Exception:
                 # Nothing that a job writes may end the daemon.
                 log.exception("weights.not_imported", weights=order.reference)
-                failure = Reason(code="weights_unavailable", text="the files are unusable", hint="see the daemon's log")
+                failure = WEIGHTS_UNAVAILABLE.reason("the files are unusable", hint="see the daemon's log")
                 running.report = ImportReport(failure=failure)
             running.ended.set()
             await trio.sleep_forever()

@@ -3,7 +3,8 @@
 from collections.abc import Iterable
 from typing import Annotated, Literal, TypedDict
 
-from gpulayer.model.state.problem import OPEN_PORT, Problem
+from gpulayer.model.reasons.services import OPEN_PORT
+from gpulayer.model.state.problem import Problem
 from gpulayer.wire.api.schema import doc
 
 
@@ -35,7 +36,7 @@ def problem_to_json(problem: Problem) -> CurrentProblemJson:
 def problems_for_user(problems: Iterable[CurrentProblemJson], user: str) -> list[CurrentProblemJson]:
     """Replace the hints that a caller with the role `user` cannot follow, or may not read."""
     # Nobody is shown the way around another owner's keys.
-    shown = (problem for problem in problems if problem["code"] != OPEN_PORT or problem["user"] == user)
+    shown = (problem for problem in problems if problem["code"] != OPEN_PORT.code or problem["user"] == user)
     return [{**problem, "hint": _hint_for_user(problem, user)} for problem in shown]
 
 

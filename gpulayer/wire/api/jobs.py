@@ -2,7 +2,7 @@
 
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Annotated, Any, Literal, NotRequired, TypeAlias, TypedDict, cast
+from typing import Annotated, Any, Literal, NotRequired, TypeAlias, TypedDict, cast, overload
 
 from msgspec import Meta
 
@@ -13,12 +13,16 @@ from gpulayer.model.jobs.check import CheckStage, status_to_json
 from gpulayer.model.jobs.code import Basis, Code
 from gpulayer.model.jobs.job import JobSpec, git_state_of
 from gpulayer.model.jobs.pending_weights import MissingUpdate
-from gpulayer.model.jobs.replica import DeviceShare, Exit, Reason, ReplicaState, SandboxState
+from gpulayer.model.jobs.replica import DeviceShare, Exit, SandboxState
+from gpulayer.model.jobs.replica_state import ReplicaState
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
 from gpulayer.model.jobs.used_models import UsedModel
 from gpulayer.model.jobs.warnings import WarningCode
 from gpulayer.model.jobs.weight_sources import WeightSource
+from gpulayer.model.reasons.catalog import kind_of
+from gpulayer.model.reasons.health import CHECK_FAILED, CHECK_PENDING
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.autoscaling import (
     Autoscaling,
     Cause,
@@ -49,7 +53,7 @@ Failure: TypeAlias = Annotated[
 ]
 _COMMAND_CHARS_MAX = 200
 # The reason that a replica has while its check is in this stage.
-_REASON_OF_STAGE: Mapping[CheckStage, str] = {"starting": "check_pending", "unhealthy": "check_failed"}
+_REASON_OF_STAGE: Mapping[CheckStage, str] = {"starting": CHECK_PENDING.code, "unhealthy": CHECK_FAILED.code}
 
 
 class Named(TypedDict):
@@ -59,6 +63,7 @@ class Named(TypedDict):
 
 class ReasonJson(TypedDict):
     code: Annotated[str, doc("Stable, for programs.")]
+    headline: Annotated[str, doc("A few plain words for the code, such as Waiting for a free GPU.")]
     text: str
     hint: str
 
@@ -437,8 +442,18 @@ class JobStatusJson(JobFields):
     replicas: Annotated[list[ReplicaJson], doc("For an array: the tasks in progress, and the latest that failed.")]
 
 
-def reason_to_json(reason: Reason | None) -> ReasonJson | None:
-    return None if reason is None else {"code": reason.code, "text": reason.text, "hint": reason.hint}
+@overload
+def reason_to_json(reason: Reason, spec: JobSpec | None = None) -> ReasonJson: ...
+@overload
+def reason_to_json(reason: Reason | None, spec: JobSpec | None = None) -> ReasonJson | None: ...
+def reason_to_json(reason: Reason | None, spec: JobSpec | None = None) -> ReasonJson | None:
+    """With the job's `spec`, the headline may say that the job waits for a GPU."""
+    if reason is None:
+        return None
+    kind = kind_of(reason.code)
+    has_gpus = spec is not None and spec.requirements.gpus_milli > 0
+    headline = (has_gpus and kind.headline_with_gpus) or kind.headline
+    return {"code": reason.code, "headline": headline, "text": reason.text, "hint": reason.hint}
 
 
 def exit_to_json(exit: Exit | None) -> ExitJson | None:
@@ -529,7 +544,7 @@ def _job_fields(view: JobView, spec: JobSpec) -> JobFields:
         "user_job": spec.requirements.user is not None,
         "kind": view.kind,
         "state": view.state,
-        "reason": reason_to_json(view.reason),
+        "reason": reason_to_json(view.reason, spec),
         "warning": reason_to_json(view.warning),
         "warning_codes": sorted({each.code for each in view.warnings if each.code != "conda_build"}),
         "crash_looping": view.crash_loop is not None,
@@ -690,6 +705,7 @@ def full_status(
         "replicas": [
             replica_status(
                 replica,
+                spec,
                 sandboxes.get(replica.index),
                 last_lines.get(replica.index, ()),
                 (sandbox_states or {}).get(replica.index),
@@ -821,12 +837,16 @@ def gateway_to_json(spec: JobSpec) -> JobGateway | None:
 
 
 def replica_status(
-    view: ReplicaView, sandbox: str | None, last_lines: Sequence[str], sandbox_state: SandboxState | None = None
+    view: ReplicaView,
+    spec: JobSpec,
+    sandbox: str | None,
+    last_lines: Sequence[str],
+    sandbox_state: SandboxState | None = None,
 ) -> ReplicaJson:
     return {
         "index": view.index,
         "state": view.state,
-        "reason": reason_to_json(view.reason),
+        "reason": reason_to_json(view.reason, spec),
         "next": view.next or None,
         "node": view.node or None,
         "endpoint": str(view.endpoint) if view.endpoint is not None else None,

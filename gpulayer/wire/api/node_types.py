@@ -2,7 +2,7 @@
 
 from typing import Annotated, TypeAlias, TypedDict
 
-from gpulayer.model.jobs.replica import ReplicaState
+from gpulayer.model.jobs.replica_state import ReplicaState
 from gpulayer.model.nodes.node import ACCELERATOR_KINDS, GpuDetect
 from gpulayer.model.nodes.node_view import NODE_STATES
 from gpulayer.wire.api.jobs import HeldDevice, Named, ReasonJson

@@ -1,7 +1,8 @@
 """A cluster state with arrays and gangs."""
 
 from gpulayer.core.cluster import commands as cmd
-from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.jobs.replica import Outcome
+from gpulayer.model.reasons.reason import Reason
 from tests.core.cluster.states import CANCELLED, Cluster, admit, batch, ended, gpu, submit, succeeded
 
 STOPPED = Outcome(result="cancelled", reason=CANCELLED)

@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import ImagePulled, RaiseFeatureLevel, UpdateJob
 from gpulayer.model.jobs.image import Containers, ImagePin, image_key
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from tests.core.cluster.states import Cluster, admit, gpu, refused
 
 A, B = (ImagePin(id=f"sha256:{digit * 64}", digest=f"example.org/app@sha256:{digit * 64}") for digit in "ab")

@@ -32,8 +32,9 @@ from gpulayer.core.cluster.nodes.registry import DEVICES_LISTED_MAX
 from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.placement.plan import plan
 from gpulayer.model.ids import JobId, NodeId, TokenId
-from gpulayer.model.jobs.replica import DeviceShare, Outcome, Reason
+from gpulayer.model.jobs.replica import DeviceShare, Outcome
 from gpulayer.model.nodes.node import Accelerator
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import Replica
 from tests.core.cluster.states import (
     CANCELLED,

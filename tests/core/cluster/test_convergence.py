@@ -41,7 +41,8 @@ from gpulayer.core.placement.plan import Planner, plan
 from gpulayer.core.placement.what_if import WhatIf
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.jobs.replica import Outcome
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import Instant
 from tests.core.cluster.states import CANCELLED, Cluster, admit, batch, failed, gpu, refused, service, submit

@@ -8,9 +8,10 @@ from gpulayer.core.cluster.gateway.exposure import OLD_MODELS_MAX, catalog_overf
 from gpulayer.core.gateway.catalog import catalog_of, routes_of, withdrawn_instances
 from gpulayer.core.orders.messages import OrderStamp
 from gpulayer.model.access.keys import LIMIT_MAX, KeyRules, Limits
-from gpulayer.model.jobs.replica import Endpoint, Reason
+from gpulayer.model.jobs.replica import Endpoint
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.record import NodeFacts
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.serving import gateway
 from gpulayer.model.serving.gateway import Catalog, ExposedService, GatewayFacts
 from gpulayer.model.serving.plan_record import VARIABLE, PlanRecord

@@ -34,9 +34,9 @@ from gpulayer.core.leader.scheduling.planning import REFUSED_DELAY, RETRY_DELAY
 from gpulayer.core.placement.plan import Planner, plan
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.node import Accelerator
 from gpulayer.model.nodes.record import NodeFacts
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import NEVER, Instant
 from tests.core.cluster.states import (

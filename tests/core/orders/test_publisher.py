@@ -37,7 +37,7 @@ from gpulayer.core.orders.publisher import (
     whose_report,
 )
 from gpulayer.model.ids import JobId, NodeId
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import NEVER, Instant
 from tests.core.cluster.states import CANCELLED, Cluster, admit, batch, ended, gpu, service, submit, succeeded
 from tests.core.orders.reference import orders_of

@@ -4,7 +4,8 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import ReplicaEnded, ReplicaReleased
 from gpulayer.core.orders.reports import merged
-from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.jobs.replica import Outcome
+from gpulayer.model.reasons.reason import Reason
 
 
 def test_a_release_is_folded_only_into_the_end_of_its_own_attempt():

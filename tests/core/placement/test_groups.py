@@ -21,7 +21,8 @@ from gpulayer.core.placement.explainer import waiting_reasons
 from gpulayer.core.placement.plan import obstacle, plan
 from gpulayer.core.views.groups import as_listed
 from gpulayer.model.ids import AttemptId, ReplicaId
-from gpulayer.model.jobs.replica import Endpoint, Outcome, Reason, ReplicaStatus
+from gpulayer.model.jobs.replica import Endpoint, Outcome, ReplicaStatus
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import Claim
 from gpulayer.model.state.features import features_needed
 from tests.core.cluster.states import admit, batch, gpu, service, succeeded

@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.model_rooms import MODEL_ROOMS_LEVEL, ModelRooms
 from gpulayer.model.jobs.origin import Origin
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.used_models import ModelPin
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import PastRevision, Rollout
 from gpulayer.model.trees.weights import key_of
 from tests.core.cluster.states import batch, gpu, service

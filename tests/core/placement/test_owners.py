@@ -19,7 +19,7 @@ from gpulayer.core.placement.draft import Draft
 from gpulayer.core.placement.explainer import Explainer
 from gpulayer.core.placement.needs import PATIENCE_SECONDS
 from gpulayer.core.placement.plan import Planner, plan
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from tests.core.cluster.states import CANCELLED, batch, service, shuffled
 from tests.core.placement.shared_cluster import Shared, array, run_leader
 

@@ -20,8 +20,8 @@ from gpulayer.core.placement.refusal_text import explain, summary
 from gpulayer.core.placement.score import describe_score
 from gpulayer.core.placement.waiting_reason import waiting_reason
 from gpulayer.model.ids import JobId, NodeId
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.node import excluded_by
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from tests.core.cluster.states import (
     CANCELLED,

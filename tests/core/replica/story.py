@@ -20,7 +20,8 @@ from gpulayer.core.replica.messages import (
 )
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Assignment, Exit, Reason, ReplicaStatus
+from gpulayer.model.jobs.replica import Assignment, Exit, ReplicaStatus
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import Instant
 
 EPOCH_UTC = 1_700_000_000.0

@@ -15,7 +15,7 @@ from gpulayer.core.replica.messages import (
     WatchConnections,
     Withdrawn,
 )
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.serving.gateway import DRAIN_SECONDS
 from tests.core.replica.story import CANCELLED, Story, found_run, order, service
 from tests.wording import pin

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.replica import lifecycle
 from gpulayer.core.replica.messages import FoundAttempt, HostStopping, LimitSave, StopRun, Withdrawn
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.shim.pre_stop import URGENT_REASONS
 from tests.core.replica.story import CANCELLED, Story, found_run, order, service
 

@@ -54,7 +54,9 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs import backoff
 from gpulayer.model.jobs.image import WantedImage
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import REASON_CODES, Assignment, Exit, Outcome, Reason
+from gpulayer.model.jobs.replica import Assignment, Exit, Outcome
+from gpulayer.model.reasons.catalog import KINDS
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import Instant
 from tests.suite import sized
 
@@ -675,7 +677,7 @@ class World(RuleBasedStateMachine):
     @invariant()
     def every_state_has_a_reason(self) -> None:
         for status in self.agent.statuses().values():
-            assert status.state == "ready" or (status.reason is not None and status.reason.code in REASON_CODES), "P9"
+            assert status.state == "ready" or (status.reason is not None and status.reason.code in KINDS), "P9"
 
     @invariant()
     def nothing_is_said_to_be_in_the_way_when_nothing_is_left(self) -> None:

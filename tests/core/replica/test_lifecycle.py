@@ -34,8 +34,10 @@ from gpulayer.core.replica.messages import (
     Withdrawn,
 )
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import REASON_CODES, Endpoint, Exit, Reason
+from gpulayer.model.jobs.replica import Endpoint, Exit
 from gpulayer.model.nodes.node import Accelerator
+from gpulayer.model.reasons.catalog import KINDS
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import NEVER, Instant
 from tests.core.replica.story import CANCELLED, EPOCH_UTC, Story, batch, found_run, order, service
 from tests.wording import pin
@@ -305,7 +307,7 @@ def test_every_kind_of_failure_has_a_reason_of_its_own() -> None:
         assert report.outcome.reason.text
         seen.add(report.outcome.reason.code)
     assert seen == {"exit_nonzero", "signal", "timeout", "interrupted", "supervisor_killed"}
-    assert seen <= set(REASON_CODES)
+    assert seen <= set(KINDS)
 
 
 def test_the_timeout_ends_a_service_for_good_whatever_its_policy() -> None:
@@ -798,7 +800,7 @@ def test_a_status_has_a_reason_wherever_a_replica_is_not_ready() -> None:
     assert [status.state for status in seen] == ["starting", "starting", "backing_off", "backing_off", "ended"]
     for status in seen:
         assert status.reason is not None
-        assert status.reason.code in REASON_CODES
+        assert status.reason.code in KINDS
     assert replace(seen[-1]).reason == CANCELLED
 
 
@@ -915,7 +917,7 @@ def test_a_start_that_is_refused_is_reported_as_such_and_is_no_failure_whatever_
     pin(note.text)
     assert (story.status.state, story.status.reason) == ("waiting", IN_USE)
     assert (story.status.pid, story.status.port, story.status.endpoint) == (None, None, None)
-    assert IN_USE.code in REASON_CODES
+    assert IN_USE.code in KINDS
     assert life_status.is_over(story.life)
     assert lifecycle.deadline(story.life) == NEVER
 
@@ -1047,7 +1049,7 @@ def test_a_cancelled_run_is_stopping_until_its_devices_are_clear_and_says_what_i
     assert reason is not None
     assert (story.status.state, reason.code) == ("stopping", "devices_not_clear")
     pin(reason.text)
-    assert reason.code in REASON_CODES
+    assert reason.code in KINDS
     assert reason.hint
     assert story.wait(60.0) == []
     story.gone()

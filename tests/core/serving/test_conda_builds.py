@@ -9,7 +9,7 @@ from gpulayer.core.serving.conda_settings import settings_in, without_credential
 from gpulayer.core.serving.host_findings import check_engines
 from gpulayer.core.serving.llama_conda import FOR_ALL_CARDS, NEWEST_FOR_ALL_CARDS, STANDARD, CondaBuild, conda_build_in
 from gpulayer.model.errors import Refused
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.serving.conda_title import title_of_installed
 from gpulayer.model.serving.fallback import digest_of
 from gpulayer.model.serving.plan_record import VARIABLE, PlanRecord

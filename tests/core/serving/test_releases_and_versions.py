@@ -9,8 +9,8 @@ from gpulayer.core.replica.start_errors import build_fault, start_error
 from gpulayer.core.serving.builds import parse_engine
 from gpulayer.core.serving.llama_releases import PINS, release_in
 from gpulayer.model.errors import InvalidRequest, Refused
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.disk import DiskPart, DiskUse
+from gpulayer.model.reasons.reason import Reason
 from tests.core.serving.hosts import Host, plan
 
 USUAL = "x64 libgomp libssl3 vulkan vulkan-nvidia"

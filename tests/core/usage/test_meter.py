@@ -10,7 +10,7 @@ from hypothesis import given
 from gpulayer.core.cluster.commands import MarkLost, Reconcile
 from gpulayer.core.usage.meter import Meter, hold_changes
 from gpulayer.core.usage.spans import to_ms
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from tests.core.cluster.histories import History
 from tests.core.cluster.states import Cluster, admit, ended, gpu, histories, service, submit, succeeded

@@ -10,8 +10,9 @@ from gpulayer.core.leader.monitoring.standstills import Standstills, may_announc
 from gpulayer.core.placement.explainer import waiting_reasons
 from gpulayer.core.views.job_status import job_view
 from gpulayer.core.views.problems import PROBLEMS_MAX, job_problems, node_problems
-from gpulayer.model.jobs.replica import Reason, ReplicaStatus, Saved, Streaks
+from gpulayer.model.jobs.replica import ReplicaStatus, Saved, Streaks
 from gpulayer.model.nodes.node_view import NodeView, Table
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from gpulayer.model.state.notification import Destination
 from gpulayer.wire.api.current_problems import problem_to_json, problems_for_user

@@ -12,13 +12,16 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import DrainNode, MarkLost, ReplaceReplicas, StopDrained, StopJob, UpdateJob
 from gpulayer.core.placement.explainer import waiting_reasons
-from gpulayer.core.views.hints import HINTS, NEEDS_NO_ACTION, hint_for, with_hint
+from gpulayer.core.views.hints import with_hint
 from gpulayer.core.views.job_status import job_view
 from gpulayer.core.views.status_types import JOB_STATES, JobView
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import REASON_CODES, Endpoint, Exit, Outcome, Reason, ReplicaStatus
+from gpulayer.model.jobs.replica import Endpoint, Exit, Outcome, ReplicaStatus
 from gpulayer.model.nodes.node_view import NodeState, NodeView
+from gpulayer.model.reasons.catalog import KINDS
+from gpulayer.model.reasons.kind import NO_ACTION
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from tests.core.cluster.states import (
     CANCELLED,
@@ -59,12 +62,6 @@ def view(cluster: Cluster, *statuses: ReplicaStatus, now_utc: float = 100.0) -> 
         nodes=state.nodes,
         now_utc=now_utc,
     )
-
-
-def test_every_reason_code_has_a_remedy() -> None:
-    assert sorted([*HINTS, *NEEDS_NO_ACTION]) == sorted(REASON_CODES)
-    assert all(hint_for(code) for code in [*HINTS, "of_a_newer_node"])
-    assert not any(with_hint(Reason(code=code), "web").hint for code in NEEDS_NO_ACTION)
 
 
 def test_a_job_that_nothing_can_run_waits_and_says_why() -> None:
@@ -286,7 +283,7 @@ def test_a_hint_names_the_job_that_it_is_about() -> None:
     seen = job_view(cluster.job("j-second"), {}, waiting_reasons(cluster.state, {}), node_names={}, now_utc=0.0)
     assert seen.reason is not None
     assert "`gpulayer job explain second`" in seen.reason.hint
-    for code in HINTS:
+    for code in KINDS:
         assert "JOB" not in with_hint(Reason(code=code), "first").hint
 
 
@@ -342,8 +339,8 @@ def test_every_state_but_a_good_one_has_a_reason_with_a_remedy(state: ClusterSta
             is_as_wished = job.spec.kind == "batch" and one.reason is None and one.state in ("succeeded", "ended")
             if one.state not in ("running", "ready") and not is_as_wished:
                 assert one.reason is not None, one
-                assert one.reason.code in REASON_CODES
-                assert one.reason.hint or one.reason.code in NEEDS_NO_ACTION
+                assert one.reason.code in KINDS
+                assert one.reason.hint or KINDS[one.reason.code].hint == NO_ACTION
 
 
 def seen_as(state: NodeState, *, is_stale: bool = False) -> dict[NodeId, NodeView]:
@@ -373,9 +370,9 @@ def test_a_replica_says_for_how_long_its_node_is_away(state: NodeState, code: st
     assert replica.is_verified == is_verified
     assert found.warning == replica.warning
     assert replica.warning is not None
-    assert (replica.warning.code, code in REASON_CODES) == (code, True)
+    assert (replica.warning.code, code in KINDS) == (code, True)
     pin(replica.warning.text)
-    assert bool(replica.warning.hint) == (code not in NEEDS_NO_ACTION)
+    assert bool(replica.warning.hint) == (KINDS[code].hint != NO_ACTION)
 
 
 def test_a_replica_of_which_nothing_was_ever_heard_waits_for_its_silent_node() -> None:

@@ -7,7 +7,7 @@ from gpulayer.core.cluster.jobs.dependencies import pending_for
 from gpulayer.core.weights.job_sources import obstacle_to_weights, resolve_model, resolve_sources
 from gpulayer.model.access.principal import Principal
 from gpulayer.model.errors import GpulayerError
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.autoscaling import Autoscaling, Measurements, StartFailure
 from tests.core.cluster.states import batch, failed, service
 from tests.core.sketch import ENDED, job, model, state, user

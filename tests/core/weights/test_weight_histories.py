@@ -12,7 +12,7 @@ from gpulayer.core.placement.plan import Planner
 from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
 from gpulayer.core.weights.transfers import PER_NODE_MAX, Transfers
 from gpulayer.core.weights.wants import Wants
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.trees.weights import key_of
 from tests.core.cluster.batches import Batches
 from tests.core.cluster.states import batch, service

@@ -7,7 +7,7 @@ from gpulayer.core.views.hints import TEXT_CHARS_MAX, with_hint
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import name_from_command
 from gpulayer.model.jobs.job import JobSpec, Requirements
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.wire import codec
 from gpulayer.wire.api.job_spec import spec_from_json
 

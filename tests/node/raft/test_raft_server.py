@@ -17,8 +17,8 @@ from gpulayer.core.consensus.settings import Profile
 from gpulayer.model.errors import InvalidRequest, Refused, StorageFailed
 from gpulayer.model.ids import NodeId, TokenId, job_id
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.node import Capabilities
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.event import Event
 from gpulayer.node.raft.proposals import OutcomeUnknown

@@ -21,8 +21,9 @@ from gpulayer.api.services import endpoints
 from gpulayer.core.cluster.commands import RevokeToken, StopJob
 from gpulayer.model.errors import Unreachable
 from gpulayer.model.ids import AttemptId, ReplicaId
-from gpulayer.model.jobs.replica import Endpoint, Reason, ReplicaStatus
+from gpulayer.model.jobs.replica import Endpoint, ReplicaStatus
 from gpulayer.model.nodes.member import Run
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.node.rpc import peer_http
 from gpulayer.node.rpc.peer_http import BulkRequests
 from gpulayer.runtime.net.frame_stream import FrameStream

@@ -16,7 +16,7 @@ from gpulayer.core.orders.messages import FollowOrders, LeaderToNode, NodeToLead
 from gpulayer.core.placement.plan import plan
 from gpulayer.model.errors import Refused, Unreachable
 from gpulayer.model.ids import JobId, NodeId
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.node.worker.orders import BEAT_SECONDS, AssignmentPublisher, AssignmentSubscriber
 from gpulayer.runtime import failpoints

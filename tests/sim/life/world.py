@@ -17,8 +17,9 @@ from gpulayer.core.leader.core import ClosedNodesChanged
 from gpulayer.core.leader.jobs.timetable import Timetable
 from gpulayer.core.leader.nodes.node_reports import node_report
 from gpulayer.core.placement.explainer import Explainer
-from gpulayer.model.jobs.replica import Outcome, Reason, Saved
+from gpulayer.model.jobs.replica import Outcome, Saved
 from gpulayer.model.jobs.schedule import Schedule
+from gpulayer.model.reasons.reason import Reason
 from tests.sim.pool import EPOCH_UTC, World
 
 # From a placement until the node reports that the attempt is prepared.

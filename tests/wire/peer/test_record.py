@@ -8,10 +8,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
-from gpulayer.model.jobs.replica import DeviceShare, Endpoint, Exit, Reason, ReplicaStatus
+from gpulayer.model.jobs.replica import DeviceShare, Endpoint, Exit, ReplicaStatus
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.node import Accelerator, Capabilities
 from gpulayer.model.nodes.record import Load, NodeFacts, NodeRecord, ReplicaRecord
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.wire.codec import encode
 from gpulayer.wire.peer.record import ReadRecord, changes, entries_of, key_of, read
 

@@ -14,8 +14,8 @@ from gpulayer.core.cluster.jobs.job_control import stop_jobs
 from gpulayer.model.access.agents import AGENTS_MAX, END_TEXTS, PER_OWNER_MAX, Agent
 from gpulayer.model.access.logins import expiry_of
 from gpulayer.model.ids import TokenId
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.save_time import SAVE_SECONDS_MAX
+from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.state.cluster import ClusterState, Job, Replica, Token
 
 # A cancellation has up to three events, and an entry keeps 1,000.
@@ -121,7 +121,7 @@ def end_agent(state: ClusterState, command: cmd.EndAgent) -> Applied:
     agent = replace(agent, end=cause, has_ended=len(jobs) <= JOBS_PER_ENTRY)
     tokens = {key: token for key, token in state.tokens.items() if token.agent != id}
     state = replace(state, tokens=tokens, agents={**state.agents, id: agent})
-    stopped = stop_jobs(state, cmd.StopJobs(jobs=jobs[:JOBS_PER_ENTRY], reason=Reason(code="cancelled", text=text)))
+    stopped = stop_jobs(state, cmd.StopJobs(jobs=jobs[:JOBS_PER_ENTRY], reason=CANCELLED.reason(text)))
     return replace(stopped, state=_with_stop_limits(stopped.state, id), events=(*events, *stopped.events))
 
 

@@ -12,7 +12,7 @@ from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Applied, Rejected
 from gpulayer.core.cluster.services.scaling import park_with_reason
 from gpulayer.model.access.standing import record_of
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.services import PARKED
 from gpulayer.model.serving.notebooks import notebook_to_park
 from gpulayer.model.state.cluster import ClusterState
 
@@ -33,5 +33,5 @@ def followed(before: ClusterState, command: cmd.Command, applied: Applied) -> Ap
 def _with_parked(applied: Applied, owner: str, why: str) -> Applied:
     if (job := notebook_to_park(applied.state, owner)) is None:
         return applied
-    parked = park_with_reason(applied.state, job, Reason(code="parked", text=why))
+    parked = park_with_reason(applied.state, job, PARKED.reason(why))
     return replace(applied, state=parked.state, events=(*applied.events, *parked.events))

@@ -16,13 +16,16 @@ from gpulayer.core.cluster.commands import CheckpointCopied
 from gpulayer.core.cluster.instances import failed_on, with_instance, with_replica
 from gpulayer.core.cluster.jobs.termination import by_policy, finish
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.replica import Assignment, Outcome, Reason, Saved
+from gpulayer.model.jobs.replica import Assignment, Outcome, Saved
 from gpulayer.model.nodes.node import Node
+from gpulayer.model.reasons.checkpoints import CHECKPOINT_LOST, CHECKPOINT_UNAVAILABLE
+from gpulayer.model.reasons.kind import codes_of
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
 
-UNAVAILABLE, LOST = REFUSALS = ("checkpoint_unavailable", "checkpoint_lost")
+REFUSALS = codes_of(CHECKPOINT_UNAVAILABLE, CHECKPOINT_LOST)
 # By the number of recent failures. The first is short, because another node may have the disk space.
 RETRY_SECONDS = (1.0, 5.0, 15.0, 60.0)
 
@@ -81,13 +84,18 @@ def after_refusal(state: ClusterState, job: Job, instance: Assignment, reason: R
     if job.stopping is not None or instance.withdrawn is not None or replica.outcome is not None or replica.assignment:
         return job, ()
     if replica.checkpoints and not any(each.node in state.nodes for each in replica.checkpoints):
-        reason = Reason(code=LOST, text="the only node that had its checkpoint has been removed from the cluster")
-    if reason.code == LOST and replica.checkpoints in (instance.checkpoints, instance.checkpoints[::-1]):
+        reason = CHECKPOINT_LOST.reason("the only node that had its checkpoint has been removed from the cluster")
+    if reason.code == CHECKPOINT_LOST.code and replica.checkpoints in (
+        instance.checkpoints,
+        instance.checkpoints[::-1],
+    ):
         outcome = Outcome(result="failed", reason=reason)
         job = with_replica(job, replace(replica, outcome=outcome, retries=job.spec.retries))
         return by_policy(state, job, replica.index, outcome)
     delay = RETRY_SECONDS[min(len(replica.failed_nodes(state.time_utc)), len(RETRY_SECONDS) - 1)]
-    waiting = replace(replica, retry_at_utc=state.time_utc + delay, last_failure=replace(reason, code=UNAVAILABLE))
+    waiting = replace(
+        replica, retry_at_utc=state.time_utc + delay, last_failure=replace(reason, code=CHECKPOINT_UNAVAILABLE.code)
+    )
     return with_replica(job, failed_on(waiting, instance.node, state.time_utc)), ()
 
 

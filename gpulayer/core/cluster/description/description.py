@@ -19,8 +19,8 @@ from gpulayer.core.cluster.gateway.model_routes import names_in, redirected_by
 from gpulayer.core.cluster.gateway.route_bindings import bound
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.schedule import Schedule
+from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.scheduling.autoscaling import within_range
 from gpulayer.model.scheduling.owner_limits import EVERYONE, LIMITS
 from gpulayer.model.scheduling.policy import ClusterPolicy
@@ -289,9 +289,7 @@ def _commands(state: ClusterState, wanted: Wanted) -> list[cmd.Command]:
         case "services", None if wanted.is_replaced:
             return [cmd.ChangeServices(replaced=(JobId(id),))]
         case "services", None:
-            return [
-                cmd.StopJob(job=JobId(id), reason=Reason(code="cancelled", text="removed by gpulayer apply --prune"))
-            ]
+            return [cmd.StopJob(job=JobId(id), reason=CANCELLED.reason("removed by gpulayer apply --prune"))]
         case _, Schedule():
             return [cmd.SetSchedule(schedule=replace(value, next_utc=wanted.next_utc), replaces=True)]
         case "schedules", None:

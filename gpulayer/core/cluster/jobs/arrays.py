@@ -11,7 +11,10 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.instances import describe_outcome, withdraw_all
 from gpulayer.model import ranges
-from gpulayer.model.jobs.replica import Outcome, Reason, Saved
+from gpulayer.model.jobs.replica import Outcome, Saved
+from gpulayer.model.reasons.batches import TASKS_FAILED
+from gpulayer.model.reasons.commands import CANCELLED
+from gpulayer.model.reasons.exits import EXIT_ZERO
 from gpulayer.model.state.cluster import TASK_CHECKPOINTS_MAX, ClusterState, Job, Replica, Tasks
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
@@ -34,7 +37,7 @@ def settled(state: ClusterState, job: Job) -> tuple[Job, tuple[Event, ...]]:
     if limit is None or (failed := ranges.count(tasks.failed)) < limit:
         return job, ()
     text = f"stopped after {counted(failed, 'task')} failed (--max-failures {limit})"
-    job, events = withdraw_all(state, job, _failure(tasks, text), Reason(code="tasks_failed", text=text))
+    job, events = withdraw_all(state, job, _failure(tasks, text), TASKS_FAILED.reason(text))
     return _recorded(state, job), events
 
 
@@ -86,17 +89,16 @@ def _overall(tasks: Tasks, size: int) -> Outcome:
         return _failure(tasks, f"{ranges.count(tasks.failed)} of {counted(size, 'task')} failed")
     if tasks.cancelled:
         text = f"{ranges.count(tasks.cancelled)} of {counted(size, 'task')} cancelled by a user; none failed"
-        return Outcome(result="cancelled", reason=Reason(code="cancelled", text=text))
-    return Outcome(result="succeeded", reason=Reason(code="exit_zero", text=f"{counted(size, 'task')} succeeded"))
+        return Outcome(result="cancelled", reason=CANCELLED.reason(text))
+    return Outcome(result="succeeded", reason=EXIT_ZERO.reason(f"{counted(size, 'task')} succeeded"))
 
 
 def _failure(tasks: Tasks, text: str) -> Outcome:
     """Return the outcome of a failed array, with the exit of one failed task as an example."""
     example = min(filter(_has_failed, tasks.records), key=lambda replica: replica.index)
     assert example.outcome is not None
-    reason = Reason(
-        code="tasks_failed",
-        text=f"{text}; task {example.index}: {describe_outcome(example.outcome)}",
+    reason = TASKS_FAILED.reason(
+        f"{text}; task {example.index}: {describe_outcome(example.outcome)}",
         hint=f"see `gpulayer job logs JOB.{example.index}`; `gpulayer job rerun JOB --failed` runs the rest again",
     )
     return Outcome(result="failed", reason=reason, exit=example.outcome.exit)

@@ -11,7 +11,9 @@ from gpulayer.model import ranges
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.pending_weights import PendingWeights, sources_of
-from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.jobs.replica import Outcome
+from gpulayer.model.reasons.batches import DEPENDENCY, DEPENDENCY_FAILED, TASKS_FAILED
+from gpulayer.model.reasons.exits import EXIT_ZERO
 from gpulayer.model.state.cluster import AwaitedTasks, ClusterState, Job, Replica, Tasks
 
 
@@ -30,11 +32,11 @@ def outcome_for(spec: JobSpec, other: Job) -> Outcome | None:
         return other.outcome
     missing = [task for task in awaited if not ranges.contains(other.tasks.succeeded, task)]
     if not missing:
-        return Outcome(result="succeeded", reason=Reason(code="exit_zero", text="the awaited tasks succeeded"))
+        return Outcome(result="succeeded", reason=EXIT_ZERO.reason("the awaited tasks succeeded"))
     unsuccessful = ranges.joined((other.tasks.failed, other.tasks.cancelled))
     for task in missing:
         if ranges.contains(unsuccessful, task):
-            return Outcome(result="failed", reason=Reason(code="tasks_failed", text=f"task {task} did not succeed"))
+            return Outcome(result="failed", reason=TASKS_FAILED.reason(f"task {task} did not succeed"))
     return other.outcome
 
 
@@ -91,9 +93,7 @@ def _never_started(tasks: Tasks, indices: ranges.Ranges, awaited: AwaitedTasks) 
     """Fail pending tasks. They may be very many, so the array keeps a record only of the first."""
     records = tasks.records
     if not tasks.failed:
-        why = Reason(
-            code="dependency_failed", text=f"never started, because the same task of {awaited.name} did not succeed"
-        )
+        why = DEPENDENCY_FAILED.reason(f"never started, because the same task of {awaited.name} did not succeed")
         records = (*records, Replica(index=indices[0], outcome=Outcome(result="failed", reason=why)))
     failed = ranges.joined((tasks.failed, indices))
     return replace(tasks, pending=ranges.without(tasks.pending, indices), failed=failed, records=records)
@@ -101,7 +101,7 @@ def _never_started(tasks: Tasks, indices: ranges.Ranges, awaited: AwaitedTasks) 
 
 def pending_for(state: ClusterState, spec: JobSpec, revision: int) -> PendingWeights:
     names = ", ".join(state.jobs[id].name for id in sources_of(spec) if id in state.jobs)
-    reason = Reason(code="dependency", text=f"waiting for the weights from {names}")
+    reason = DEPENDENCY.reason(f"waiting for the weights from {names}")
     return PendingWeights(spec=spec, revision=revision, asked_at_index=state.index, reason=reason)
 
 

@@ -21,7 +21,10 @@ from gpulayer.core.cluster.instances import (
     without_drain,
 )
 from gpulayer.model.jobs.batch import MASTER_PORTS
-from gpulayer.model.jobs.replica import DRAIN_REASONS, Assignment, Gang, Outcome, Reason, Saved
+from gpulayer.model.jobs.replica import Assignment, Gang, Outcome, Saved
+from gpulayer.model.reasons.batches import GANG_RESTART, REPLICA_ENDED
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.services import DRAIN_REASONS
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 
 
@@ -74,7 +77,7 @@ def _stopped_as_one(job: Job, ranks: Sequence[Replica]) -> list[Replica]:
             instance.withdrawn for instance in instances if instance is not None and instance.withdrawn is not None
         ]
         if None in instances and (instances[0] is not None or not reasons):
-            reasons.append(Reason(code="gang_restart", text=f"rank {instances.index(None)} of its group is gone"))
+            reasons.append(GANG_RESTART.reason(f"rank {instances.index(None)} of its group is gone"))
         if why := min(reasons, key=lambda each: each.code in DRAIN_REASONS, default=None):
             ranks = [_withdrawn(job, each, attempt, why) for each in ranks]
     last = max(ranks, key=lambda each: each.retry_at_utc)
@@ -94,7 +97,7 @@ def _ended_as_one(ranks: Sequence[Replica]) -> Sequence[Replica]:
     if (ended := next((each for each in ranks if each.outcome is not None), None)) is None or ended.retired:
         return ranks
     assert ended.outcome is not None
-    why = Reason(code="replica_ended", text=f"replica {ended.index} ended: {describe_outcome(ended.outcome)}")
+    why = REPLICA_ENDED.reason(f"replica {ended.index} ended: {describe_outcome(ended.outcome)}")
     outcome = Outcome(result=ended.outcome.result, reason=why)
     return [
         replace(
@@ -115,7 +118,7 @@ def _requeued_as_one(job: Job) -> Job:
         return job
     first = max(waiting, key=lambda replica: (replica.retries, replica.losses, _awaits_checkpoint(replica)))
     cause = first.last_failure.text if first.retry_at_utc and first.last_failure else "it returned to the queue"
-    why = Reason(code="gang_restart", text=f"the gang starts again because of replica {first.index}: {cause}")
+    why = GANG_RESTART.reason(f"the gang starts again because of replica {first.index}: {cause}")
     # Every rank avoids the nodes on which any has failed.
     failed = {each for replica in job.replicas for each in replica.failed_placements}
     failed_placements = tuple(sorted(failed, key=lambda each: (each.at_utc, each.node))[-MOVES_MAX:])

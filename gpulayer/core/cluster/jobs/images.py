@@ -14,8 +14,9 @@ from gpulayer.core.cluster.instances import MOVES_MAX, failed_on, with_replica, 
 from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.core.cluster.services.updates import failure_of_update, rolled_back
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.image import IMAGE_FAILURES
-from gpulayer.model.jobs.replica import Assignment, Outcome, Reason
+from gpulayer.model.jobs.replica import Assignment, Outcome
+from gpulayer.model.reasons.containers import IMAGE_FAILURES, IMAGE_UNAVAILABLE
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
 
@@ -75,7 +76,7 @@ def after_refusal(state: ClusterState, job: Job, instance: Assignment, reason: R
     is_new = job.revision == 1 and job.spec.image_pin is None
     tried = replica.failed_nodes(state.time_utc)
     if (
-        reason.code == "image_unavailable"
+        reason.code == IMAGE_UNAVAILABLE.code
         and is_new
         and not _may_be_elsewhere(_holders(state, job), instance.node, tried)
     ):

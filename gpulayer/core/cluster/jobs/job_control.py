@@ -19,7 +19,9 @@ from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.core.cluster.nodes import outages, registry
 from gpulayer.core.cluster.services import scaling
 from gpulayer.model.ids import JobId
-from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.jobs.replica import Outcome
+from gpulayer.model.reasons.commands import CANCELLED, RESTART_REQUESTED
+from gpulayer.model.reasons.services import REPLACED
 from gpulayer.model.shared_map import shared
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
@@ -49,10 +51,8 @@ def stop_replaced(state: ClusterState, id: JobId) -> Applied:
     if isinstance(job, Rejected):
         return Applied(state=state, result=job)
     text = "removed by gpulayer apply --prune"
-    outcome = Outcome(result="cancelled", reason=Reason(code="cancelled", text=text))
-    return finish(
-        state, *withdraw_all(state, replace(job, is_replaced=True), outcome, Reason(code="replaced", text=text))
-    )
+    outcome = Outcome(result="cancelled", reason=CANCELLED.reason(text))
+    return finish(state, *withdraw_all(state, replace(job, is_replaced=True), outcome, REPLACED.reason(text)))
 
 
 def stop_job(state: ClusterState, command: cmd.StopJob) -> Applied:
@@ -128,7 +128,7 @@ def restart_replicas(state: ClusterState, command: cmd.RestartReplicas) -> Appli
 
 def _stopped_to_restart(rank: Replica) -> Replica:
     assert rank.assignment is not None
-    return stopped_there(rank, rank.assignment, Reason(code="restart_requested", text="a user restarted its group"))
+    return stopped_there(rank, rank.assignment, RESTART_REQUESTED.reason("a user restarted its group"))
 
 
 def _with_new_serial(replica: Replica) -> Replica:

@@ -22,20 +22,26 @@ from gpulayer.core.cluster.instances import (
     without_instance,
 )
 from gpulayer.core.cluster.jobs.termination import finish
-from gpulayer.model.jobs.replica import Assignment, Outcome, Reason, Saved
+from gpulayer.model.jobs.replica import Assignment, Outcome, Saved
+from gpulayer.model.reasons.files import BUNDLE_UNAVAILABLE, DISK_FULL
+from gpulayer.model.reasons.gpus import NO_GPU_INDEX
+from gpulayer.model.reasons.health import UNHEALTHY
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.services import MOVED
+from gpulayer.model.reasons.starts import BAD_COMMAND, BAD_WORKDIR, SECRET_UNAVAILABLE, SPAWN_FAILED
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
 
 # A start that fails with one of these codes has executed nothing.
 _NEVER_EXECUTED = (
-    "bad_command",
-    "bad_workdir",
-    "bundle_unavailable",
-    "spawn_failed",
-    "disk_full",
-    "no_gpu_index",
-    "secret_unavailable",
+    BAD_COMMAND.code,
+    BAD_WORKDIR.code,
+    BUNDLE_UNAVAILABLE.code,
+    SPAWN_FAILED.code,
+    DISK_FULL.code,
+    NO_GPU_INDEX.code,
+    SECRET_UNAVAILABLE.code,
 )
 
 
@@ -75,10 +81,10 @@ def move_replica(state: ClusterState, command: MoveReplica) -> Applied:
     if found is None or not may_move_after_failures(state, found[0], found[2], command.restarts - 1):
         return rejected(state, "refused", f"instance {command.attempt} cannot be moved")
     job, replica, instance = found
-    why = Reason(code="moved", text=f"{command.reason.text} on {node_name(state, instance.node)}")
+    why = MOVED.reason(f"{command.reason.text} on {node_name(state, instance.node)}")
     replica = failed_on(stopped_there(replica, instance, why), instance.node, state.time_utc)
     replica = replace(replica, carried_restarts=command.restarts)
-    if command.reason.code == "unhealthy":
+    if command.reason.code == UNHEALTHY.code:
         job = replace(job, recovering=replica.index)
     target = "node"
     if command.keeps_files:

@@ -25,8 +25,11 @@ from gpulayer.core.cluster.nodes import node_blocks, registry
 from gpulayer.core.cluster.scheduling.claims import inheriting
 from gpulayer.core.cluster.services import failed_moves, groups, updates
 from gpulayer.model.ids import JobId, NodeId
-from gpulayer.model.jobs.replica import Assignment, Outcome, Reason
+from gpulayer.model.jobs.replica import Assignment, Outcome
 from gpulayer.model.nodes.node import Accelerator
+from gpulayer.model.reasons.batches import REPLICA_ENDED, REQUEUED, RETRYING, SUPERSEDED
+from gpulayer.model.reasons.gpus import DEVICE_UNAVAILABLE
+from gpulayer.model.reasons.services import MOVED
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
@@ -63,7 +66,7 @@ def replica_ended(state: ClusterState, command: cmd.ReplicaEnded) -> Applied:
     # 3. The report may be about another instance, repeated, or out of date.
     other = next((each for each in replica.others if each.attempt == command.attempt), None)
     if instance is not None and _is_standing_success(state, job, replica, instance, command.outcome):
-        why = Reason(code="replica_ended", text=f"attempt {instance.attempt} has succeeded")
+        why = REPLICA_ENDED.reason(f"attempt {instance.attempt} has succeeded")
         replica = rival_attempts.with_only(job, replica, instance, why)
     elif other is not None:
         if not _is_outcome_of_the_replica(job, replica, other, command.outcome):
@@ -134,7 +137,7 @@ def _is_standing_success(
 
 def _is_settled(instance: Assignment) -> bool:
     """Return whether its outcome has been counted, or the replica starts again whatever that is."""
-    return instance.withdrawn is not None and instance.withdrawn.code in ("retrying", "requeued", "superseded")
+    return instance.withdrawn is not None and instance.withdrawn.code in (RETRYING.code, REQUEUED.code, SUPERSEDED.code)
 
 
 def _other_instance_ended(
@@ -231,7 +234,7 @@ def replica_refused(state: ClusterState, command: cmd.ReplicaRefused) -> Applied
         if job.stopping is not None:
             freed = replace(freed, outcome=Outcome(result="cancelled", reason=assignment.withdrawn or command.reason))
     job, more = images.after_refusal(state, with_replica(job, freed), assignment, command.reason)
-    if command.reason.code == "device_unavailable":  # such as memory that the previous instance has not yet freed
+    if command.reason.code == DEVICE_UNAVAILABLE.code:  # such as memory that the previous instance has not yet freed
         job = inheriting(state, job)
     if command.reason.code in checkpoints.REFUSALS:
         job, more = checkpoints.after_refusal(state, job, assignment, command.reason)
@@ -285,7 +288,7 @@ def replica_accepted(state: ClusterState, command: cmd.ReplicaAccepted) -> Appli
         is_decided = [each.attempt for each in kept.instances if each.withdrawn is None] == [command.attempt]
         return finish(state, with_replica(job, kept), (event,) if is_decided else ())
     if job.spec.kind == "batch":
-        kept = with_others_stopped(kept, Reason(code="moved", text=f"attempt {command.attempt} is running on {name}"))
+        kept = with_others_stopped(kept, MOVED.reason(f"attempt {command.attempt} is running on {name}"))
     return finish(state, with_replica(job, kept), (event,))
 
 

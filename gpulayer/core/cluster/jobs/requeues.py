@@ -13,11 +13,12 @@ from gpulayer.core.cluster.commands import RequeueAttempts
 from gpulayer.core.cluster.instances import node_name, stopped_there, with_instance, with_replica
 from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.replica import Assignment, Reason, Saved
+from gpulayer.model.jobs.replica import Assignment, Saved
+from gpulayer.model.reasons.batches import REQUEUED
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
 
-REQUEUED = Reason(code="requeued", text="requeued on request")
+_ON_REQUEST = REQUEUED.reason("requeued on request")
 # By the number of earlier requeues: the least time from one placement to the next. It slows a script that always fails.
 INTERVAL_SECONDS = (0.0, 1.0, 2.0, 5.0, 15.0, 30.0, 60.0)
 
@@ -34,11 +35,11 @@ def requeue(state: ClusterState, command: RequeueAttempts) -> Applied:
             continue
         has_found = True
         has_successor = attempt != (replica.last_attempt or replica.attempts)
-        if has_successor or (instance.withdrawn is not None and instance.withdrawn.code == REQUEUED.code):
+        if has_successor or REQUEUED.matches(instance.withdrawn):
             continue  # it has a successor, or this request is a repetition
         for rank in job.gang_of(index):
             job = with_replica(job, _requeued(state, rank, attempt))
-        text = f"{job.name}.{index} {REQUEUED.text}"
+        text = f"{job.name}.{index} {_ON_REQUEST.text}"
         node = node_name(state, instance.node)
         data = (("attempt", str(attempt)),)
         events += (event_of(state, "replica.requeued", text, job=job.id, replica=index, node=node, data=data),)
@@ -60,13 +61,13 @@ def _requeued(state: ClusterState, replica: Replica, attempt: int) -> Replica:
 
 def _withdrawn(replica: Replica, instance: Assignment) -> Replica:
     if instance.withdrawn is None:
-        return stopped_there(replica, instance, REQUEUED)
-    return with_instance(replica, replace(instance, withdrawn=REQUEUED))  # a script's answer to a preemption
+        return stopped_there(replica, instance, _ON_REQUEST)
+    return with_instance(replica, replace(instance, withdrawn=_ON_REQUEST))  # a script's answer to a preemption
 
 
 def _delayed(state: ClusterState, replica: Replica, instance: Assignment) -> Replica:
     due_utc = instance.placed_at_utc + INTERVAL_SECONDS[min(replica.requeues, len(INTERVAL_SECONDS) - 1)]
-    return replace(replica, retry_at_utc=due_utc, last_failure=REQUEUED) if due_utc > state.time_utc else replica
+    return replace(replica, retry_at_utc=due_utc, last_failure=_ON_REQUEST) if due_utc > state.time_utc else replica
 
 
 def directories_for(job: Job, replica: Replica, node: NodeId) -> tuple[tuple[int, Saved], ...]:

@@ -11,7 +11,9 @@ from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import EndBackoff
 from gpulayer.core.cluster.instances import describe_outcome, failed_on, reset_replica, with_job, with_replica
 from gpulayer.model.jobs import backoff
-from gpulayer.model.jobs.replica import Assignment, Reason
+from gpulayer.model.jobs.replica import Assignment
+from gpulayer.model.reasons.batches import RETRYING
+from gpulayer.model.reasons.nodes import NODE_LOST
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
 from gpulayer.model.units import format_duration
@@ -32,7 +34,7 @@ def retried(state: ClusterState, job: Job) -> tuple[Job, tuple[Event, ...]]:
         again = replica
         if replica.assignment is not None:
             # This code tells a repeated report of the attempt from a new outcome, so it replaces any earlier reason.
-            counted = replace(replica.assignment, withdrawn=Reason(code="retrying", text=cause), recalled=None)
+            counted = replace(replica.assignment, withdrawn=RETRYING.reason(cause), recalled=None)
             again = replace(replica, assignment=counted)
         again = replace(
             reset_replica(again),
@@ -59,7 +61,7 @@ def refunded(state: ClusterState, job: Job, replica: Replica, returned: Assignme
     if state.feature_level < _REFUND_LEVEL or job.spec.kind != "batch":
         return replica
     # Losses use --retry-max-attempts first. After one loss has used a retry, every later loss therefore does.
-    has_used_a_retry = replica.last_failure is not None and replica.last_failure.code == "node_lost"
+    has_used_a_retry = NODE_LOST.matches(replica.last_failure)
     was_replaced = returned.attempt != replica.attempts
     if was_replaced or not has_used_a_retry:
         return replica

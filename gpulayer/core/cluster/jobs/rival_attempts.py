@@ -12,7 +12,9 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.commands import ReplicaAccepted
 from gpulayer.core.cluster.instances import node_name, stopped, with_instance, with_primary
 from gpulayer.core.cluster.jobs import shared_directory
-from gpulayer.model.jobs.replica import Assignment, Reason, Saved
+from gpulayer.model.jobs.replica import Assignment, Saved
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.services import MOVED
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.features import level_of
 
@@ -28,7 +30,7 @@ def keeps_the_work(state: ClusterState, job: Job) -> bool:
 
 def recalled(replica: Replica, returned: Assignment) -> Replica:
     """Ask the node of `returned`, which is among the replica's instances, whether that attempt still runs."""
-    asked = Reason(code="moved", text=f"attempt {replica.attempts} was placed while its node was away")
+    asked = MOVED.reason(f"attempt {replica.attempts} was placed while its node was away")
     # Once set, `last_attempt` follows the primary instance.
     replica = replace(replica, last_attempt=replica.current_attempt)
     return with_instance(replica, replace(returned, recalled=asked))
@@ -47,7 +49,7 @@ def after_answer(state: ClusterState, job: Job, replica: Replica, answer: Replic
     must_stop = drained_by_utc is not None and drained_by_utc <= state.time_utc
     if must_stop or (answer.has_no_work and answer.attempt == kept.attempt):
         kept = rivals[-1]
-    why = Reason(code="moved", text=f"attempt {kept.attempt} is running on {node_name(state, kept.node)}")
+    why = MOVED.reason(f"attempt {kept.attempt} is running on {node_name(state, kept.node)}")
     return with_only(job, replica, kept, why)
 
 

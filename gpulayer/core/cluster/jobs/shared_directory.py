@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.instances import node_name, with_instance, with_replica, without_instance
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Assignment, Reason
+from gpulayer.model.jobs.replica import Assignment
+from gpulayer.model.reasons.batches import RETRYING, superseded_by
 from gpulayer.model.state.cluster import ClusterState, Job, Overlap, Replica
 from gpulayer.model.state.features import level_of
 
@@ -38,7 +39,7 @@ def may_meet_a_retry(state: ClusterState, job: Job, replica: Replica, instance: 
     if not is_shared(spec) or job.stopping is not None or replica.outcome is not None:
         return False
 
-    was_reported = instance.withdrawn is not None and instance.withdrawn.code == "retrying"
+    was_reported = RETRYING.matches(instance.withdrawn)
     was_shut_down = state.nodes[instance.node].shutdown is not None
     stops_itself = spec.stop_after_seconds is not None
     if instance.gate != "open" or was_reported or was_shut_down or stops_itself:
@@ -71,7 +72,7 @@ def without_superseded(state: ClusterState, job: Job, replica: Replica) -> Repli
         if not writers:
             continue
         # This replaces any earlier reason, because the code tells that the instance's outcome does not count.
-        why = Reason(code="superseded", text=f"attempt {writers[-1]} has started in the same directory")
+        why = superseded_by(writers[-1])
         superseded = replace(instance, withdrawn=why, recalled=None)
         if instance is replica.assignment:
             replica = without_instance(replica, instance.attempt)

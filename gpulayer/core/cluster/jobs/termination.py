@@ -14,8 +14,10 @@ from gpulayer.core.cluster.jobs.gangs import regrouped
 from gpulayer.core.cluster.jobs.retries import retried
 from gpulayer.core.cluster.scheduling.claims import inheriting, trimmed
 from gpulayer.model.ids import JobId, NodeId
-from gpulayer.model.jobs.replica import Assignment, Outcome, Reason
+from gpulayer.model.jobs.replica import Assignment, Outcome
 from gpulayer.model.jobs.retention import PROTECTED_DAYS
+from gpulayer.model.reasons.batches import DEPENDENCY_FAILED, REPLICA_ENDED
+from gpulayer.model.reasons.exits import EXIT_ZERO
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
 
@@ -59,7 +61,7 @@ def _by_on_replica_end(state: ClusterState, job: Job, index: int, outcome: Outco
             return replace(job, stopping=whole), ()  # nothing is left to stop
         is_gang = job.spec.kind == "batch" and job.spec.nodes is not None
         hint = "check the replica that ended first; --retries starts a failed gang again" if is_gang else ""
-        return withdraw_all(state, job, whole, Reason(code="replica_ended", text=summary, hint=hint))
+        return withdraw_all(state, job, whole, REPLICA_ENDED.reason(summary, hint=hint))
     if all(replica.outcome is not None for replica in job.replicas):
         return replace(job, stopping=overall(job)), ()
     return job, ()
@@ -80,7 +82,7 @@ def overall(job: Job) -> Outcome:
                 return replace(outcome, reason=replace(outcome.reason, text=_describe_end(index, outcome)))
     if len(outcomes) == 1:
         return outcomes[0][1]
-    reason = Reason(code="exit_zero", text=f"all {len(outcomes)} replicas exited with code 0")
+    reason = EXIT_ZERO.reason(f"all {len(outcomes)} replicas exited with code 0")
     return Outcome(result="succeeded", reason=reason)
 
 
@@ -142,9 +144,9 @@ def after_end_of(state: ClusterState, ended: Job, dependent: Job) -> tuple[Job, 
         return replace(dependent, awaited=tuple(each for each in dependent.awaited if each[0] != ended.id)), ()
     how = "failed" if outcome.result == "failed" else f"was {outcome.result}"
     # Quoting each link of a chain would make the text grow with it.
-    is_chain = outcome.reason.code == "dependency_failed"
+    is_chain = outcome.reason.code == DEPENDENCY_FAILED.code
     cause = "a job that it waited for did not succeed" if is_chain else describe_outcome(outcome)
-    why = Reason(code="dependency_failed", text=f"never started, because {ended.name} {how}: {cause}")
+    why = DEPENDENCY_FAILED.reason(f"never started, because {ended.name} {how}: {cause}")
     return withdraw_all(state, dependent, Outcome(result="failed", reason=why), why)
 
 

@@ -24,8 +24,10 @@ from gpulayer.core.cluster.instances import (
 from gpulayer.core.cluster.jobs.gangs import regrouped
 from gpulayer.core.cluster.jobs.termination import by_policy, finish, with_instances_on
 from gpulayer.model.ids import AttemptId, NodeId, ReplicaId
-from gpulayer.model.jobs.replica import Assignment, Outcome, Reason
+from gpulayer.model.jobs.replica import Assignment, Outcome
 from gpulayer.model.nodes.node import Block, Node
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.services import MOVED
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 
 
@@ -89,7 +91,7 @@ def _reason_to_stop_first(job: Job, instance: Assignment, node: Node) -> Reason:
         text = f"stopped for revision {job.revision}, which keeps its directory"
     else:
         text = f"stopped because of a fault on {node.name}; it starts again there, in its directory"
-    return Reason(code="moved", text=text)
+    return MOVED.reason(text)
 
 
 def block_over(node: Node, instance: Assignment) -> Block | None:

@@ -24,7 +24,9 @@ from gpulayer.core.cluster.jobs.gangs import regrouped
 from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.core.cluster.services.updates import failure_of_update
 from gpulayer.model.ids import AttemptId, ReplicaId
-from gpulayer.model.jobs.replica import BY_SHUTDOWN, Assignment, Reason
+from gpulayer.model.jobs.replica import BY_SHUTDOWN, Assignment
+from gpulayer.model.reasons.batches import RETRYING
+from gpulayer.model.reasons.gpus import GPU_BROKEN
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
@@ -40,7 +42,7 @@ def requeued(state: ClusterState, command: ReplicaEnded) -> Applied | None:
     exit = command.outcome.exit
     filled_disk = command.filled_disk and state.feature_level >= _DISK_LEVEL
     host_went_down = exit is not None and exit.is_by_host and state.feature_level >= _REBOOT_LEVEL
-    gpu_broke = command.outcome.reason.code == "gpu_broken" and state.feature_level >= _REBOOT_LEVEL
+    gpu_broke = command.outcome.reason.code == GPU_BROKEN.code and state.feature_level >= _REBOOT_LEVEL
     if not filled_disk and not host_went_down and not gpu_broke:
         return None
     found = running(state, AttemptId(ReplicaId(command.job, command.replica), command.attempt))
@@ -58,7 +60,7 @@ def requeued(state: ClusterState, command: ReplicaEnded) -> Applied | None:
     node = node_name(state, instance.node)
     cause = command.outcome.reason
     # This code tells a repeated report of the attempt from a new outcome.
-    replica = stopped_there(replica, instance, Reason(code="retrying", text=f"{cause.text} ({node})"))
+    replica = stopped_there(replica, instance, RETRYING.reason(f"{cause.text} ({node})"))
     if not is_free_retry and not _expects_interruptions(job):
         replica = replace(replica, losses=replica.losses + 1)
     if filled_disk:

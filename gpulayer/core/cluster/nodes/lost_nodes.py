@@ -27,8 +27,11 @@ from gpulayer.core.cluster.nodes import outages
 from gpulayer.core.cluster.nodes.eviction import is_leaving
 from gpulayer.core.cluster.services import directories, returned_copies
 from gpulayer.model.ids import AttemptId, JobId
-from gpulayer.model.jobs.replica import Assignment, Outcome, Reason
+from gpulayer.model.jobs.replica import Assignment, Outcome
 from gpulayer.model.nodes.node import Node
+from gpulayer.model.reasons.batches import REPLICA_ENDED
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.services import MOVED, REPLACED
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
 from gpulayer.model.units import counted
@@ -121,9 +124,9 @@ def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], c
         job = with_replica(job, replica)
     if is_moved and job.starts_together and job.stopping is None:
         text = f"rescheduling all replicas of {job.name}: {reason.text}"
-        job = _placed_again_as_one(job, Reason(code="moved", text=text))
+        job = _placed_again_as_one(job, MOVED.reason(text))
         # The remaining replicas cannot finish a request without the lost one.
-        job = without_drains(job, Reason(code="replica_ended", text=text))
+        job = without_drains(job, REPLICA_ENDED.reason(text))
     for index, outcome in ended:
         job, more = by_policy(state, job, index, outcome)
         events += more
@@ -219,22 +222,18 @@ def _with_returned(state: ClusterState, job: Job, replica: Replica, instance: As
     competes with it.
     """
     if replica.outcome is not None or job.stopping is not None:
-        why = (
-            job.stopping.reason
-            if job.stopping is not None
-            else Reason(code="replica_ended", text="the replica has ended")
-        )
+        why = job.stopping.reason if job.stopping is not None else REPLICA_ENDED.reason("the replica has ended")
         return replace(replica, others=(*replica.others, stopped(instance, why)))
     if job.spec.stateful:
         return returned_copies.with_stateful_original(job, replica, instance)
     own = replica.assignment
     if job.spec.kind == "service" and job.spec.is_at_most_once and (replica.instances or instance.leaving):
-        why = Reason(code="moved", text="rescheduled elsewhere, and only one instance may run at a time")
+        why = MOVED.reason("rescheduled elsewhere, and only one instance may run at a time")
         return replace(replica, others=(*replica.others, stopped(replace(instance, leaving=False), why)))
     keeps_the_work = returned_copies.keeps_the_work(state, job)
     had_replacement = instance.attempt != replica.attempts
     if had_replacement and keeps_the_work and instance.gate != "open":
-        why = Reason(code="moved", text="it was replaced before its command began")
+        why = MOVED.reason("it was replaced before its command began")
         return replace(replica, others=(*replica.others, stopped(instance, why)))
     if own is None and had_replacement and keeps_the_work and job.spec.kind == "batch":
         return returned_copies.compared(job, with_primary(replica, instance), instance)
@@ -242,10 +241,10 @@ def _with_returned(state: ClusterState, job: Job, replica: Replica, instance: As
         return with_primary(retries.refunded(state, job, replica, instance), instance)
     back = next((other for other in replica.others if other.withdrawn is None), None)
     if job.spec.kind == "batch" and back is not None:
-        why = Reason(code="moved", text=f"attempt {back.attempt} is also still running, and returned first")
+        why = MOVED.reason(f"attempt {back.attempt} is also still running, and returned first")
         return replace(replica, others=(*replica.others, stopped(instance, why)))
     if job.spec.kind == "batch" and own.recalled is None:
-        asked = Reason(code="moved", text=f"attempt {instance.attempt} is still running on a node that has returned")
+        asked = MOVED.reason(f"attempt {instance.attempt} is still running on a node that has returned")
         replica = replace(replica, assignment=replace(own, recalled=asked))
     replica = replace(replica, others=(*replica.others, instance))
     return returned_copies.compared(job, replica, instance) if keeps_the_work else replica
@@ -259,7 +258,7 @@ def keep_instance(state: ClusterState, command: KeepInstance) -> Applied:
     if instance is None or instance.withdrawn is not None or replica.outcome is not None or job.stopping is not None:
         return rejected(state, "refused", f"attempt {command.attempt} of {job.name}.{command.replica} is being stopped")
     node = state.nodes[instance.node].name
-    why = Reason(code="replaced", text=f"{job.name}.{replica.index} is ready on {node}")
+    why = REPLACED.reason(f"{job.name}.{replica.index} is ready on {node}")
     files_left = returned_copies.events_of_files_left(state, job, replica, instance)
     own = replica.assignment
     if own is not None and own is not instance:

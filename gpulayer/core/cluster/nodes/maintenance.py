@@ -17,8 +17,9 @@ from gpulayer.core.cluster.instances import stopped_there, with_grace_limit, wit
 from gpulayer.core.cluster.jobs.termination import with_instances_on
 from gpulayer.core.cluster.nodes.eviction import with_leaving
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.replica import Assignment, Reason
+from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.nodes.node import Node
+from gpulayer.model.reasons.nodes import NODE_DRAINED
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
@@ -55,7 +56,7 @@ def drain(state: ClusterState, command: DrainNode) -> Applied:
     saving = [
         instance for instance in _live_instances(state, (node.id,)) if state.jobs[instance.replica.job].spec.can_resume
     ]
-    why = Reason(code="node_drained", text=f"node {node.name} is draining")
+    why = NODE_DRAINED.reason(f"node {node.name} is draining")
     state = with_instances_on(
         state,
         (node.id,),
@@ -74,7 +75,7 @@ def stop_drained(state: ClusterState, command: StopDrained) -> Applied:
     if command.by_utc not in (None, node.drained_by_utc):
         return rejected(state, "refused", f"the drain deadline of node {node.name} has changed")
     going_on = _live_instances(state, (node.id,))
-    why = Reason(code="node_drained", text=f"the drain deadline of node {node.name} has passed")
+    why = NODE_DRAINED.reason(f"the drain deadline of node {node.name} has passed")
     requeued = tuple(
         _drained_event(state, instance, node)
         for instance in going_on

@@ -22,8 +22,10 @@ from gpulayer.core.cluster.jobs.termination import by_policy, finish
 from gpulayer.core.cluster.monitoring.troubles import schedule_of
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.declarations import LOST_AFTER_SECONDS
-from gpulayer.model.jobs.replica import Assignment, Outcome, Reason
+from gpulayer.model.jobs.replica import Assignment, Outcome
 from gpulayer.model.jobs.save_time import extra_seconds
+from gpulayer.model.reasons.nodes import NODE_LOST
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
@@ -111,7 +113,7 @@ def end_waits(state: ClusterState, job: Job, is_over: Callable[[Replica], bool],
         if (instance := replica.awaited_instance) is None or not is_over(replica):
             continue
         node = node_name(state, instance.node)
-        outcome = Outcome(result="lost", reason=Reason(code="node_lost", text=f"{node} {how}"))
+        outcome = Outcome(result="lost", reason=NODE_LOST.reason(f"{node} {how}"))
         job = with_replica(job, replace(replica, outcome=outcome, outage=None, retry_at_utc=0.0))
         text = f"{job.name}.{index} ended (lost): {outcome.reason.text}"
         data = (("attempt", str(instance.attempt)),)

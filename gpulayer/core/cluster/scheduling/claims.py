@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from gpulayer.model.reasons.commands import RESTART_REQUESTED
 from gpulayer.model.state.cluster import Claim, ClusterState, Job, Replica
 from gpulayer.model.state.features import level_of
 
@@ -39,5 +40,5 @@ def inheriting(state: ClusterState, job: Job) -> Job:
 
 def _restarts(job: Job, replica: Replica) -> bool:
     """Return whether a rank was stopped where an ordinary replica would restart in place."""
-    is_requested = any(each.withdrawn and each.withdrawn.code == "restart_requested" for each in replica.others)
+    is_requested = any(each.withdrawn and each.withdrawn.code == RESTART_REQUESTED.code for each in replica.others)
     return job.spec.has_groups and (is_requested or replica.retry_at_utc > 0)

@@ -7,7 +7,8 @@ from gpulayer.core.cluster.commands import ReportIdleGpus
 from gpulayer.core.cluster.instances import running, withdraw_all
 from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.core.cluster.services.scaling import cancel_task, park_with_reason
-from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.jobs.replica import Outcome
+from gpulayer.model.reasons.services import cancelled_as_idle, stopped_as_idle
 from gpulayer.model.scheduling.pool import idle_timeout_seconds
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import format_duration
@@ -31,12 +32,12 @@ def report(state: ClusterState, command: ReportIdleGpus) -> Applied:
         return rejected(state, "refused", f"the idle timeout of {job.name} was raised")
     if job.spec.stateful:
         return _park(state, job, limit)
-    why = Reason(code="idle_timeout", text=f"cancelled because its GPUs were unused for {format_duration(limit)}")
+    why = cancelled_as_idle(limit)
     if job.tasks is not None:
         return cancel_task(state, job, index, why)
     return finish(state, *withdraw_all(state, job, Outcome(result="cancelled", reason=why), why))
 
 
 def _park(state: ClusterState, job: Job, limit_seconds: float) -> Applied:
-    why = Reason(code="idle_timeout", text=f"its GPUs were unused for {format_duration(limit_seconds)}")
+    why = stopped_as_idle(limit_seconds)
     return park_with_reason(state, job, why)

@@ -18,7 +18,9 @@ from gpulayer.core.cluster.jobs.gangs import regrouped
 from gpulayer.core.cluster.scheduling.claims import with_claims
 from gpulayer.core.cluster.services.scaling import without_replicas
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
-from gpulayer.model.jobs.replica import Assignment, Reason
+from gpulayer.model.jobs.replica import Assignment
+from gpulayer.model.reasons.queue import PREEMPTED
+from gpulayer.model.reasons.services import YIELDED
 from gpulayer.model.scheduling.autoscaling import Autoscaling, Decision
 from gpulayer.model.scheduling.pool import is_settled, may_preempt, may_yield, preempted_together, start_seconds
 from gpulayer.model.scheduling.quota import held_by_owner, is_exempt, limits_of, milli_of, stopping_by_owner
@@ -151,7 +153,7 @@ def preempted(state: ClusterState, instance: Assignment, by: JobId, text: str) -
     index = instance.replica.index
     job = cut_for_preemption(job, instance, other, state.time_utc)
     instance = job.replica(index).instance(instance.attempt) or instance
-    replica = stopped_there(job.replica(index), instance, Reason(code="preempted", text=text))
+    replica = stopped_there(job.replica(index), instance, PREEMPTED.reason(text))
     replica = replace(replica, preemptions=replica.preemptions + 1, preempted_by=other.name)
     name = f"{job.name}.{index}"
     node = node_name(state, instance.node)
@@ -193,7 +195,7 @@ def _yielded(
     decision = Decision(was=job.size, replicas=job.size - 1, cause="yielded", detail=text)
     record = replace(job.autoscaling or Autoscaling(), decision=decision, decided_at_utc=state.time_utc)
     state = with_job(state, displacing(other, name))
-    state = without_replicas(state, replace(job, autoscaling=record), [index], Reason(code="yielded", text=text)).state
+    state = without_replicas(state, replace(job, autoscaling=record), [index], YIELDED.reason(text)).state
     data = (("attempt", str(instance.attempt)), ("to", other.id), ("cause", cause))
     taking = f"{other.name} takes the room of {name} on {node}"
     return state, [

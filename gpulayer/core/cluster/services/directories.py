@@ -25,7 +25,9 @@ from gpulayer.core.cluster.services import restores
 from gpulayer.core.cluster.services.scaling import changeable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.directories import Directory, DirectoryTrial, NextStart
-from gpulayer.model.jobs.replica import Assignment, Reason
+from gpulayer.model.jobs.replica import Assignment
+from gpulayer.model.reasons.files import FILLING_DISK, SANDBOX_FULL
+from gpulayer.model.reasons.services import MOVED
 from gpulayer.model.shared_map import differences
 from gpulayer.model.state.cluster import Claim, ClusterState, Job, Replica
 from gpulayer.model.state.features import level_of
@@ -94,7 +96,7 @@ def _with_directories(job: Job) -> Job:
 
 def _gives_up_directory(replica: Replica) -> bool:
     """Return whether the replica's directory is left behind, although no other has taken its place."""
-    is_too_large = replica.outcome is not None and replica.outcome.reason.code in ("sandbox_full", "filling_disk")
+    is_too_large = replica.outcome is not None and replica.outcome.reason.code in (SANDBOX_FULL.code, FILLING_DISK.code)
     return replica.retired or is_too_large
 
 
@@ -169,7 +171,7 @@ def restart_with_files(state: ClusterState, command: RestartWithFiles) -> Applie
             chosen = DirectoryTrial(stage="chosen", attempt=job.next_attempt(replica), earlier=source)
             replica = replace(replica, directory_trial=chosen)
     for instance in replica.instances:
-        replica = stopped_there(replica, instance, Reason(code="moved", text=text))
+        replica = stopped_there(replica, instance, MOVED.reason(text))
     # An instance that returns with its node must not overrule the user.
     replica = replace(replica, lost=(), next_start=NextStart(node=command.node, source=source, load=command.load))
     event = event_of(state, "replica.move_requested", text, job=job.id, replica=replica.index)
@@ -189,4 +191,4 @@ def _move_when_it_fits(state: ClusterState, job: Job, replica: Replica, start: N
 
 def stopped_for_move(replica: Replica, old: Assignment) -> Replica:
     """Stop the instance whose directory has just been placed on another node. Only then can it be copied."""
-    return stopped_there(replica, old, Reason(code="moved", text="stopped, so that its files can move"))
+    return stopped_there(replica, old, MOVED.reason("stopped, so that its files can move"))

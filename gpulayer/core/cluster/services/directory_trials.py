@@ -22,7 +22,9 @@ from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.core.cluster.scheduling.claims import inheriting
 from gpulayer.model.jobs.directories import DirectoryTrial
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Assignment, Reason, ReplicaStatus
+from gpulayer.model.jobs.replica import Assignment, ReplicaStatus
+from gpulayer.model.reasons.services import MOVED
+from gpulayer.model.reasons.starts import START_FAILURES
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
 
@@ -83,11 +85,11 @@ def try_other_directory(state: ClusterState, command: TryOtherDirectory) -> Appl
     else:
         text = f"{name} also fails in a new directory, and goes back to that of attempt {trial.earlier.attempt}"
         directory = trial.earlier
-    replica = stopped_there(replica, instance, Reason(code="moved", text=text))
+    replica = stopped_there(replica, instance, MOVED.reason(text))
     replica = replace(replica, directory=directory, directory_trial=trial)
 
     kind = "replica.stop_requested" if command.is_requested else "replica.relocated"
-    data = (("attempt", str(instance.attempt)), ("reason", "start_failures"))
+    data = (("attempt", str(instance.attempt)), ("reason", START_FAILURES.code))
     event = event_of(state, kind, text, job=job.id, replica=replica.index, data=data)
     finished = finish(state, inheriting(state, with_replica(job, replica)), (event,))
     return replace(finished, result=Accepted(job=job.id, name=job.name, replicas=(replica.index,)))

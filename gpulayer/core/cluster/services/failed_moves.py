@@ -13,7 +13,9 @@ from gpulayer.core.cluster.applied import Applied, Rejected
 from gpulayer.core.cluster.commands import RestartWithFiles
 from gpulayer.core.cluster.instances import node_name, with_instance, with_job, with_replica
 from gpulayer.core.cluster.scheduling.claims import trimmed, with_claims
-from gpulayer.model.jobs.replica import Assignment, Reason
+from gpulayer.model.jobs.replica import Assignment
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.service_files import FILES_UNAVAILABLE, move_failed
 from gpulayer.model.shared_map import differences
 from gpulayer.model.state.cluster import Claim, ClusterState, Job, Replica
 from gpulayer.model.state.features import level_of
@@ -74,17 +76,13 @@ def _with_claim_kept(state: ClusterState, old: Job, job: Job, replica: Replica) 
 def after_refusal(state: ClusterState, job: Job, replica: Replica, refused: Assignment, why: Reason) -> Replica:
     """Call the move off if the new node has refused the instance because it cannot get the files."""
     is_still_wanted = refused.withdrawn is None and refused.awaits_copy
-    if not (refused.may_return and is_still_wanted and why.code == "files_unavailable"):
+    if not (refused.may_return and is_still_wanted and why.code == FILES_UNAVAILABLE.code):
         return replica
     assert refused.inherits is not None
     name = f"{job.name}.{replica.index}"
     source = node_name(state, refused.inherits.node)
     target = node_name(state, refused.node)
-    failure = Reason(
-        code="move_failed",
-        text=f"the move to {target} has failed, so it stays on {source}: {why.text}",
-        hint=f"fix that and move it again; `gpulayer job move {name} {source}` clears this warning",
-    )
+    failure = move_failed(name, source=source, target=target, cause=why)
     return replace(replica, next_start=None, failed_move=failure)
 
 

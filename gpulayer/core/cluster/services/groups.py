@@ -22,7 +22,11 @@ from gpulayer.core.cluster.instances import (
 )
 from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.model.jobs import backoff
-from gpulayer.model.jobs.replica import CRASH_LOOP_RUNS, Assignment, Reason
+from gpulayer.model.jobs.replica import CRASH_LOOP_RUNS, Assignment
+from gpulayer.model.reasons.batches import GANG_RESTART
+from gpulayer.model.reasons.health import NEVER_READY
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.services import MOVED
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
 from gpulayer.model.units import format_duration
@@ -42,7 +46,7 @@ def rank_ended(state: ClusterState, job: Job, instance: Assignment, command: Rep
     failures = backoff.failures_after(head.retries, 0.0 if outcome.exit is None else outcome.exit.uptime_seconds)
     delay = backoff.delay(failures)
     first = _first_to_fail(state, job, instance, command)
-    why = Reason(code="gang_restart", text=f"the group starts again: {first.text}", hint=first.hint)
+    why = GANG_RESTART.reason(f"the group starts again: {first.text}", hint=first.hint)
     for peer in job.peers(instance):
         rank = stopped_there(job.replica(peer.replica.index), peer, why)
         rank = replace(rank, retries=failures, retry_at_utc=state.time_utc + delay, last_failure=first)
@@ -71,7 +75,7 @@ def for_the_group(state: ClusterState, job: Job, instance: Assignment, command: 
 
 
 def _late_peer(job: Job, instance: Assignment, command: ReplicaEnded) -> Assignment | None:
-    has_waited = instance.gate == "prepared" and command.outcome.reason.code == "never_ready"
+    has_waited = instance.gate == "prepared" and command.outcome.reason.code == NEVER_READY.code
     return next((each for each in job.peers(instance) if has_waited and each.gate == "closed"), None)
 
 
@@ -97,7 +101,7 @@ def stop_group(state: ClusterState, command: StopGroup) -> Applied:
     if found is None or not found[1].is_to_move:
         return rejected(state, "refused", f"instance {command.head} does not have to move")
     job, head, instance = found
-    why = Reason(code="moved", text="stopped first, because there is no room for a second instance of the group")
+    why = MOVED.reason("stopped first, because there is no room for a second instance of the group")
     event = event_of(
         state, "replica.stop_requested", f"{job.name}.{head.index}: {why.text}", job=job.id, replica=head.index
     )

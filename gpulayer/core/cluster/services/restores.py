@@ -24,8 +24,9 @@ from gpulayer.core.cluster.instances import node_name, with_instance, with_job, 
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.left_files import LeftFiles
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.restores import FOUND_MAX, FoundDirectory, Restore, RestoredReplica, UnknownServices
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.service_files import AWAITS_RESTORE
 from gpulayer.model.shared_map import differences
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
@@ -204,7 +205,7 @@ def reason_to_choose(state: ClusterState, job: Job, replica: Replica) -> Reason 
     else:
         newer = f"to use that directory, run `gpulayer job files {name} --restore {latest.attempt}`"
     hint = f"{newer}; to go on without it, run `{_command_to_go_on(job, replica)}`"
-    return Reason(code="awaits_restore", text=text, hint=hint)
+    return AWAITS_RESTORE.reason(text, hint=hint)
 
 
 def _reason_to_await_members(state: ClusterState, job: Job, replica: Replica) -> Reason | None:
@@ -212,7 +213,7 @@ def _reason_to_await_members(state: ClusterState, job: Job, replica: Replica) ->
         return None
     text = f"waits for {named_nodes(state, members)}, which may have newer files than the restored backup knows of"
     hint = f"start gpulayer there; to start without waiting, run `{_command_to_go_on(job, replica)}`"
-    return Reason(code="awaits_restore", text=text, hint=hint)
+    return AWAITS_RESTORE.reason(text, hint=hint)
 
 
 def _command_to_go_on(job: Job, replica: Replica) -> str:

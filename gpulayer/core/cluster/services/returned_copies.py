@@ -30,7 +30,8 @@ from gpulayer.core.cluster.jobs import rival_attempts
 from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.core.cluster.services.directories import directory_of
 from gpulayer.model.ids import AttemptId, ReplicaId
-from gpulayer.model.jobs.replica import Assignment, Reason
+from gpulayer.model.jobs.replica import Assignment
+from gpulayer.model.reasons.services import MOVED
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
@@ -69,9 +70,9 @@ def with_stateful_original(job: Job, replica: Replica, original: Assignment) -> 
     """Merge a returned instance into a stateful replica, which keeps only one of the two."""
     has_replacement = replica.directory is not None
     if original.gate != "open" or (has_replacement and not original.has_returned_soon):
-        why = Reason(code="moved", text="it was replaced while its node was away")
+        why = MOVED.reason("it was replaced while its node was away")
         return replace(replica, others=(*replica.others, stopped(original, why)))
-    why = Reason(code="moved", text=f"attempt {original.attempt} has returned with its files")
+    why = MOVED.reason(f"attempt {original.attempt} has returned with its files")
     may_overlap = job.spec.stop_after_seconds is not None and bool(replica.instances)
     for instance in replica.instances:
         replica = stopped_there(replica, instance, why)

@@ -28,7 +28,10 @@ from gpulayer.core.cluster.jobs.termination import finish, overall
 from gpulayer.core.cluster.scheduling.claims import inheriting
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.limits import REPLICAS_MAX, TOGETHER_MAX
-from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.jobs.replica import Outcome
+from gpulayer.model.reasons.commands import CANCELLED
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.services import MOVED, scaled_down
 from gpulayer.model.scheduling.autoscaling import replica_range
 from gpulayer.model.scheduling.pool import keeps_proven_revision
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
@@ -109,7 +112,7 @@ def _outside_range(job: Job, replicas: int) -> Rejected | None:
 
 def stop_replica(state: ClusterState, command: StopReplica) -> Applied:
     if (array := state.jobs.get(command.job)) is not None and array.tasks is not None:
-        return cancel_task(state, array, command.replica, Reason(code="cancelled", text="cancelled by a user"))
+        return cancel_task(state, array, command.replica, CANCELLED.reason("cancelled by a user"))
     job = changeable(state, command.job)
     if isinstance(job, Rejected):
         return Applied(state=state, result=job)
@@ -193,7 +196,7 @@ def _first_to_go(job: Job, not_ready: Collection[int]) -> list[int]:
 
 def without_replicas(state: ClusterState, job: Job, indexes: Collection[int], why: Reason | None = None) -> Applied:
     most = job.size - len(indexes)
-    why = why or Reason(code="scaled_down", text=f"{job.name} was scaled down to {counted(most, 'replica')}")
+    why = why or scaled_down(job.name, most)
     replicas = [_retired(each, why) if job.head_of(each.index) in indexes else each for each in job.replicas]
     if not most:
         if job.rollout is not None and job.rollout.other_revisions and keeps_proven_revision(state, job):
@@ -261,7 +264,7 @@ def _scaled(state: ClusterState, before: Job, job: Job, changed: Collection[int]
 def _placed_again(state: ClusterState, job: Job, replica: Replica) -> Applied:
     assert replica.assignment is not None
     node = node_name(state, replica.assignment.node)
-    why = Reason(code="moved", text=f"{job.name}.{replica.index} was stopped by a user, and is being replaced")
+    why = MOVED.reason(f"{job.name}.{replica.index} was stopped by a user, and is being replaced")
     outdated = replica.assignment.revision != job.revision
     if outdated and any(other.revision == job.revision and other.withdrawn is None for other in replica.others):
         replaced = stopped_there(replica, replica.assignment, why)  # its replacement is already starting

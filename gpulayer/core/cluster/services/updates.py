@@ -52,8 +52,11 @@ from gpulayer.model.access.closed_services import closes_by_access
 from gpulayer.model.jobs.access_options import declared_after
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Assignment, Outcome, Reason
+from gpulayer.model.jobs.replica import Assignment, Outcome
 from gpulayer.model.jobs.spec_rules import STATEFUL_CONFLICTS
+from gpulayer.model.reasons.health import CHECK_REJECTED
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.services import MOVED
 from gpulayer.model.scheduling.autoscaling import within_range
 from gpulayer.model.scheduling.pool import keeps_proven_revision, may_postpone
 from gpulayer.model.state.cluster import ClusterState, Job, PastRevision, Replica, Rollout
@@ -184,7 +187,7 @@ def replace_replicas(state: ClusterState, command: ReplaceReplicas) -> Applied:
             continue
         how = "the new instance takes over when ready"
         if command.stops_first:
-            why = Reason(code="moved", text=f"stopped to make room for revision {job.revision} of {job.name}")
+            why = MOVED.reason(f"stopped to make room for revision {job.revision} of {job.name}")
             job = with_replica(job, stopped_there(replica, own, why))
             how = "the old instance stops first to make room"
         events += (
@@ -294,7 +297,7 @@ def replace_engine(state: ClusterState, command: ReplaceEngine) -> Applied:
         return Applied(state=state, result=spec)
     for replica in job.replicas:
         if replica.assignment is not None:
-            job = with_replica(job, stopped_there(replica, replica.assignment, replace(reason, code="moved")))
+            job = with_replica(job, stopped_there(replica, replica.assignment, replace(reason, code=MOVED.code)))
     event = event_of(
         state,
         "job.updated",
@@ -433,7 +436,7 @@ def _rollout_to_pause(state: ClusterState, job: Job, rollout: Rollout | None, al
 def _revisions_that_run_alike(job: Job) -> set[int]:
     """Return the past revisions whose instances the current one can adopt."""
     # A rejected check does not count against the processes that it was tried on.
-    sound = [past for past in job.past if past.failed is None or past.failed.code == "check_rejected"]
+    sound = [past for past in job.past if past.failed is None or past.failed.code == CHECK_REJECTED.code]
     own = [past for past in sound if job.owner_of(past.number) == job.owner]
     return {past.number for past in own if runs_alike(past.spec, job.spec)}
 
@@ -471,7 +474,7 @@ def _with_revision(replica: Replica, job: Job, alike: Collection[int], proven_up
 
     An ended replica is requeued, unless the new revision would run it unchanged.
     """
-    why = Reason(code="moved", text=f"superseded by revision {job.revision} of {job.name}")
+    why = MOVED.reason(f"superseded by revision {job.revision} of {job.name}")
 
     def judge(instance: Assignment) -> Assignment:
         if instance.withdrawn is None and instance.revision in alike:

@@ -9,8 +9,9 @@ from gpulayer.model.access.principal import Precedence, Principal
 from gpulayer.model.access.standing import readmits, signed_in_person
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.used_models import UsedModel
+from gpulayer.model.reasons.batches import DEPENDENCY_FAILED
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
 
@@ -84,7 +85,7 @@ def _failure_of_placeholder(state: ClusterState, name: str, asker: Principal) ->
     )
     if latest is None or latest.stopping is None or not latest.is_placeholder:
         return None
-    return latest.stopping.reason if latest.stopping.reason.code == "dependency_failed" else None
+    return latest.stopping.reason if latest.stopping.reason.code == DEPENDENCY_FAILED.code else None
 
 
 def old_weights_warning(state: ClusterState, owner: str, spec: JobSpec) -> Reason | None:

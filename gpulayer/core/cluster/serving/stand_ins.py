@@ -9,7 +9,10 @@ from gpulayer.core.cluster.commands import EndStandIn, StartStandIn, SubmitJob
 from gpulayer.core.cluster.instances import with_job, withdraw_all
 from gpulayer.core.cluster.jobs.submission import submit_job
 from gpulayer.core.cluster.jobs.termination import finish
-from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.jobs.replica import Outcome
+from gpulayer.model.reasons.commands import CANCELLED
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.services import REPLACED
 from gpulayer.model.serving.stand_in import StandIn
 from gpulayer.model.state.cluster import ClusterState, Job
 
@@ -43,9 +46,9 @@ def end_stand_in(state: ClusterState, command: EndStandIn) -> Applied:
     job = None if command.job is None else state.jobs.get(command.job)
     if job is None or job.stopping is not None:
         return applied
-    outcome = Outcome(result="cancelled", reason=Reason(code="cancelled", text=command.text))
+    outcome = Outcome(result="cancelled", reason=CANCELLED.reason(command.text))
     # A replaced instance finishes its requests first.
-    why = Reason(code="cancelled" if command.is_problem else "replaced", text=command.text)
+    why = Reason(code=CANCELLED.code if command.is_problem else REPLACED.code, text=command.text)
     job, events = withdraw_all(applied.state, job, outcome, why)
     return finish(applied.state, job, (*applied.events, *events))
 

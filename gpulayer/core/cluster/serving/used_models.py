@@ -12,7 +12,10 @@ from gpulayer.core.cluster.commands import KeepModels, ModelKept, ModelUser
 from gpulayer.core.cluster.instances import with_job, withdraw_all
 from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.core.cluster.services.scaling import without_replicas
-from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.jobs.replica import Outcome
+from gpulayer.model.reasons.batches import DEPENDENCY_FAILED
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.services import YIELDED
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
 
@@ -41,7 +44,7 @@ def keep_models(state: ClusterState, command: KeepModels) -> Applied:
 
 
 def _with_user(state: ClusterState, job: Job, user: ModelUser) -> Applied:
-    if user.waits is not None and user.waits.code == "dependency_failed":
+    if DEPENDENCY_FAILED.matches(user.waits):
         return fail_user(state, job, user.waits)
     job = replace(job, use_stage=user.stage, models_wait=user.waits)
     if user.waits is not None:  # its models may need that room
@@ -60,9 +63,9 @@ def _with_model(state: ClusterState, model: Job, kept: ModelKept) -> Applied:
     )
     state = with_job(state, model)
     if kept.drops_spare and model.spare and not kept.starts_again:
-        why = Reason(code="yielded", text=f"it was idle, and the limits of {model.owner} are needed for a job's models")
+        why = YIELDED.reason(f"it was idle, and the limits of {model.owner} are needed for a job's models")
         return without_replicas(state, model, [model.head_of(model.wanted[-1].index)], why)
     if not kept.starts_again or model.stopping is not None or model.spec.min_replicas != 0 or not model.size:
         return Applied(state=state, result=Accepted())
-    why = Reason(code="yielded", text="it starts again elsewhere, so that a job which uses it fits beside it")
+    why = YIELDED.reason("it starts again elsewhere, so that a job which uses it fits beside it")
     return without_replicas(state, model, [each.index for each in model.wanted], why)

@@ -29,13 +29,15 @@ from gpulayer.model.jobs.access_options import declared_after
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.pending_weights import MissingUpdate, sources_of
-from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.jobs.replica import Outcome
 from gpulayer.model.jobs.weight_sources import WeightSource
+from gpulayer.model.reasons.batches import DEPENDENCY_FAILED
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.autoscaling import within_range
 from gpulayer.model.serving.plan_record import waiting_request
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 
-_SUPERSEDED = Reason(code="dependency_failed", text="a later update has replaced it")
+_SUPERSEDED = DEPENDENCY_FAILED.reason("a later update has replaced it")
 
 
 def update_job(state: ClusterState, command: UpdateJob) -> Applied:
@@ -116,7 +118,7 @@ def settle_weights(state: ClusterState, command: SettleWeights) -> Applied:
         return rejected(state, "refused", f"{job.name} has been updated meanwhile")
     if command.spec is not None:
         return _with_sources(_arrive(state, job, command.spec), job.id, command.sources)
-    if command.reason.code == "dependency_failed":
+    if command.reason.code == DEPENDENCY_FAILED.code:
         return _fail(state, job, command.reason)
     return finish(state, replace(job, pending=replace(job.pending, reason=command.reason)), ())
 
@@ -138,11 +140,9 @@ def _arrive(state: ClusterState, job: Job, spec: JobSpec) -> Applied:
     )
     applied = _give_spec(state, released, command)
     if isinstance(applied.result, Rejected):
-        return _fail(
-            state, job, Reason(code="dependency_failed", text=applied.result.message, hint=applied.result.hint)
-        )
+        return _fail(state, job, DEPENDENCY_FAILED.reason(applied.result.message, hint=applied.result.hint))
     if _uploads_of(job.spec) != _uploads_of(spec):
-        why = Reason(code="dependency_failed", text=f"its model {job.name} got other weights before it could start")
+        why = DEPENDENCY_FAILED.reason(f"its model {job.name} got other weights before it could start")
         applied = _fail_users(applied, [user for user in earlier_users(state, job) if not user.attempts], why)
     job = applied.state.jobs[job.id]
     # The same weights and options make no new revision.

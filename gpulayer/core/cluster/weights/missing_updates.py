@@ -21,8 +21,10 @@ from gpulayer.core.cluster.weights.source_jobs import failed_sources, may_renew
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.pending_weights import MissingUpdate
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.warnings import TEXT_LENGTH_MAX, JobWarning
+from gpulayer.model.reasons.batches import DEPENDENCY_FAILED
+from gpulayer.model.reasons.exits import TIMEOUT
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
 
@@ -50,7 +52,7 @@ def after_rollback(state: ClusterState, model: Job, restored: JobSpec, why: Reas
         return model.missing_update
     text = f"revision {model.revision}, with the weights from {lost[0].name}, failed: {why.text or why.code:.300}"
     again = f"see `gpulayer job logs {model.id}`, and then repeat your `gpulayer serve` command"
-    reason = Reason(code="dependency_failed", text=text, hint=f"{again}; {_way_to_old_weights(model)}")
+    reason = DEPENDENCY_FAILED.reason(text, hint=f"{again}; {_way_to_old_weights(model)}")
     return MissingUpdate(reason=reason, refuses_until_utc=state.time_utc + REFUSAL_SECONDS)
 
 
@@ -82,7 +84,7 @@ def _way_to_new_weights(state: ClusterState, model: Job) -> str:
         return "for new weights, correct that, and repeat your `gpulayer serve` command"
     source = failed[0]
     option = " --failed" if source.tasks is not None else ""
-    if source.spec.can_resume and source.outcome is not None and source.outcome.reason.code == "timeout":
+    if source.spec.can_resume and source.outcome is not None and source.outcome.reason.code == TIMEOUT.code:
         option = " --resume"
     rerun = f"for new weights, run `gpulayer job rerun {source.id}{option}`"
     if source.spec.bundle is not None:

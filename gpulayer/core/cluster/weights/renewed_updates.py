@@ -16,6 +16,7 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.pending_weights import PendingWeights
 from gpulayer.model.jobs.warnings import JobWarning
 from gpulayer.model.jobs.weight_sources import WeightSource
+from gpulayer.model.reasons.batches import DEPENDENCY_FAILED
 from gpulayer.model.serving.plan_record import VARIABLE
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
@@ -66,7 +67,7 @@ def placeholders_to_submit(state: ClusterState, rerun: Job) -> list[tuple[Job, J
     latest = {model.name: model for model in _services_of(state, rerun.owner)}
     found = []
     for model in latest.values():
-        has_never_started = model.outcome is not None and model.outcome.reason.code == "dependency_failed"
+        has_never_started = model.outcome is not None and model.outcome.reason.code == DEPENDENCY_FAILED.code
         if not (has_never_started and model.is_placeholder and may_renew(rerun, model)):
             continue
         if (spec := _with_rerun(state, model.spec, rerun, may_have_succeeded=True)) is not None:

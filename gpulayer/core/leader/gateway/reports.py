@@ -6,6 +6,7 @@ from msgspec import Struct
 
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.replica import ReplicaStatus
+from gpulayer.model.reasons.health import TOO_BUSY
 from gpulayer.model.serving.gateway import ServiceLoad
 
 # Gateways report every second. One that has not reported for this long is silent.
@@ -24,4 +25,4 @@ class LoadObserved(Struct, frozen=True, kw_only=True):
 
 
 def is_serving(status: ReplicaStatus) -> bool:
-    return status.state == "ready" or (status.reason is not None and status.reason.code == "too_busy")
+    return status.state == "ready" or (TOO_BUSY.matches(status.reason))

@@ -11,7 +11,9 @@ from gpulayer.core.cluster.commands import Announce
 from gpulayer.core.cluster.monitoring.troubles import crash_loop_of
 from gpulayer.core.views.hints import with_hint
 from gpulayer.model.ids import AttemptId, JobId, NodeId
-from gpulayer.model.jobs.replica import CRASH_LOOP_RUNS, STEADY_SECONDS, Reason, ReplicaStatus
+from gpulayer.model.jobs.replica import CRASH_LOOP_RUNS, STEADY_SECONDS, ReplicaStatus
+from gpulayer.model.reasons.health import SILENT_START
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
 from gpulayer.model.units import Instant
@@ -95,7 +97,7 @@ def _newly_silent(
     for id, status in after.items():
         is_new = id not in before or before[id].warning != status.warning
         # A start that is silent each time is announced for its first run only.
-        if status.warning is not None and status.warning.code == "silent_start" and is_new and not status.restarts:
+        if SILENT_START.matches(status.warning) and is_new and not status.restarts:
             yield id.replica.job, status.warning
 
 

@@ -11,6 +11,8 @@ from gpulayer.core.cluster.commands import Announce
 from gpulayer.core.cluster.monitoring.troubles import crash_loop_of, is_announced, standstill_of
 from gpulayer.core.views.status_types import JobView
 from gpulayer.model.ids import JobId
+from gpulayer.model.reasons.nodes import NODE_SHUT_DOWN, NODE_UNREACHABLE
+from gpulayer.model.reasons.service_files import AWAITS_HOST
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
 from gpulayer.model.state.problem import Problem
@@ -40,7 +42,7 @@ class Standstills:
         self._announced.intersection_update(stalled)
         found = []
         for id, problem in stalled.items():
-            seconds = REBOOT_SECONDS if problem.code in ("node_shut_down", "awaits_host") else LASTING_SECONDS
+            seconds = REBOOT_SECONDS if problem.code in (NODE_SHUT_DOWN.code, AWAITS_HOST.code) else LASTING_SECONDS
             if now - self._since[id] >= seconds and not self._is_known(state, id, problem):
                 self._announced.add(id)
                 found.append(Announce(kind="job.stalled", text=f"{problem.text}; {problem.hint}", job=id))
@@ -50,7 +52,7 @@ class Standstills:
         return found
 
     def _is_known(self, state: ClusterState, id: JobId, problem: Problem) -> bool:
-        if problem.code == "node_unreachable":
+        if problem.code == NODE_UNREACHABLE.code:
             return True  # job.unreachable is sent when that wait begins
         return id in self._announced or is_announced(state, standstill_of(id)) or is_announced(state, crash_loop_of(id))
 

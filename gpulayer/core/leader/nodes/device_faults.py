@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from gpulayer.core.cluster.commands import DeviceFailed
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.replica import Assignment, Reason
+from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.nodes.node import Accelerator
+from gpulayer.model.reasons.gpus import device_lost
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import NEVER, Duration, Instant
 
@@ -72,7 +74,7 @@ class DeviceFaults:
             is_due = device.uuid in held and failed.get(device.uuid, NEVER) + GRACE_SECONDS <= now
             if is_due and _cannot_stay(job, device):
                 name = state.nodes[instance.node].name
-                return Reason(code="device_lost", text=f"{device.label} on {name} failed: {device.unhealthy}")
+                return device_lost(device.label, node=name, fault=device.unhealthy)
         return None
 
 

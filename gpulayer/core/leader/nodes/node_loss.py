@@ -39,10 +39,12 @@ from gpulayer.core.leader.core import ProposalFailed, Propose, StateAdvanced
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.declarations import LOST_AFTER_SECONDS
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Assignment, Outcome, Reason
+from gpulayer.model.jobs.replica import Assignment, Outcome
 from gpulayer.model.nodes.member import ADDRESS_LOST, TCP_IMPAIRED, Member, MemberState
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.nodes.record import NodeRecord, ReplicaRecord
+from gpulayer.model.reasons.nodes import NODE_LOST
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.units import NEVER, Duration, Instant, counted, format_duration
 
@@ -518,9 +520,9 @@ class LossDetector:
             what = "the host is down, or a firewall blocks it"
         elif self._state_of(node) != "dead":
             what = "it sends gossip, but cannot be connected to; check its firewall"
-        why = Reason(code="node_lost", text=f"{known.name} unreachable for {quiet} ({what})")
+        why = NODE_LOST.reason(f"{known.name} unreachable for {quiet} ({what})")
         if known.shutdown is not None:
-            why = Reason(code="node_lost", text=f"{known.name} was {known.shutdown.text}")
+            why = NODE_LOST.reason(f"{known.name} was {known.shutdown.text}")
         reports, command = loss_commands(known, due, outcomes, why)
         self._in_flight[node] = command
         return [*(Propose(command=report) for report in reports), Propose(command=command)]

@@ -9,8 +9,10 @@ from msgspec import Struct
 from gpulayer.core.views.replica_status import why_restarted
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.check import CheckStatus
-from gpulayer.model.jobs.replica import Reason, ReplicaStatus
+from gpulayer.model.jobs.replica import ReplicaStatus
 from gpulayer.model.nodes.record import Load, NodeFacts
+from gpulayer.model.reasons.health import TOO_BUSY
+from gpulayer.model.reasons.reason import Reason
 
 
 class NodeReported(Struct, frozen=True, kw_only=True):
@@ -57,7 +59,7 @@ def node_report(
         busy=frozenset(
             attempt
             for attempt, status in replicas.items()
-            if status.state == "unready" and status.reason is not None and status.reason.code == "too_busy"
+            if status.state == "unready" and TOO_BUSY.matches(status.reason)
         ),
         start_failed={attempt: code for attempt, status in replicas.items() if (code := status.start_failed)},
         failed={attempt: why for attempt, status in replicas.items() if (why := why_restarted(status)) is not None},

@@ -35,7 +35,9 @@ from gpulayer.core.leader.nodes.node_reports import NodeReported
 from gpulayer.core.leader.services.load_estimate import LoadEstimate, Sample
 from gpulayer.core.views.replica_status import why_restarted
 from gpulayer.model.ids import AttemptId, JobId, NodeId
-from gpulayer.model.jobs.replica import Reason, ReplicaStatus
+from gpulayer.model.jobs.replica import ReplicaStatus
+from gpulayer.model.reasons.health import NEVER_READY
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.autoscaling import (
     START_SECONDS,
     Autoscaling,
@@ -317,7 +319,7 @@ class Autoscaler:
                         found.starting += 1
                     if seconds >= (limit := stuck_seconds(service.job) - 2 * TICK_SECONDS):  # before it must yield
                         text = f"not ready after {format_duration(round(limit))}"
-                        found.failure = found.failure or Reason(code="never_ready", text=text)
+                        found.failure = found.failure or NEVER_READY.reason(text)
         return found
 
     # --- decisions ------------------------------------------------------------------------------------------------

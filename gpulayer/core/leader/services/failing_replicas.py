@@ -15,7 +15,10 @@ from gpulayer.core.cluster.jobs.relocation import may_move_after_failures
 from gpulayer.core.cluster.services.directory_trials import has_only_failed, next_trial
 from gpulayer.core.placement.fit import Choice, fit, left_of
 from gpulayer.model.ids import AttemptId, JobId, NodeId
-from gpulayer.model.jobs.replica import Assignment, Reason, ReplicaStatus
+from gpulayer.model.jobs.replica import Assignment, ReplicaStatus
+from gpulayer.model.reasons.health import UNHEALTHY
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import start_failures
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
 from gpulayer.model.units import MILLI, NEVER, Duration, Instant
@@ -136,7 +139,7 @@ def _cannot_start(status: ReplicaStatus) -> bool:
 
 def _reason_to_move(status: ReplicaStatus) -> Reason | None:
     if _cannot_start(status):
-        return Reason(code="start_failures", text=f"{status.streaks.failed_starts} starts in a row failed")
+        return start_failures(status.streaks.failed_starts)
     if status.is_restart_due and status.streaks.unhealthy >= MOVE_AFTER_CHECK_RESTARTS:
-        return Reason(code="unhealthy", text=f"the health check failed again after {status.streaks.unhealthy} restarts")
+        return UNHEALTHY.reason(f"the health check failed again after {status.streaks.unhealthy} restarts")
     return None

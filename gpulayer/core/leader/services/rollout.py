@@ -32,7 +32,10 @@ from gpulayer.core.cluster.services.updates import interim_spec
 from gpulayer.core.leader.services.readiness import Readiness
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.check import CheckStatus
-from gpulayer.model.jobs.replica import Assignment, Outcome, Reason
+from gpulayer.model.jobs.replica import Assignment, Outcome
+from gpulayer.model.reasons.health import CHECK_FAILED, CHECK_REJECTED
+from gpulayer.model.reasons.queue import QUOTA
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.pool import may_postpone, measured_start
 from gpulayer.model.scheduling.quota import amount_of, limits_of
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
@@ -418,14 +421,12 @@ class Rollouts:
         is_current = instance.revision == job.revision
         if status.last is not None and status.failures >= check.unready_after:
             if status.stage == "trial":
-                return Reason(
-                    code="check_rejected", text=f"the new health check fails: {check.label}: {status.last.summary}"
-                )
+                return CHECK_REJECTED.reason(f"the new health check fails: {check.label}: {status.last.summary}")
             if is_current and not instance.was_adopted:
-                return Reason(code="check_failed", text=f"{check.label} is failing: {status.last.summary}")
+                return CHECK_FAILED.reason(f"{check.label} is failing: {status.last.summary}")
         is_new_check = is_current and instance.was_adopted and job.has_changed_check
         if is_new_check and status.start_timed_out and not self._has_passed_anywhere(job):
-            return Reason(code="check_rejected", text=f"{check.label} did not pass within the start timeout")
+            return CHECK_REJECTED.reason(f"{check.label} did not pass within the start timeout")
         return None
 
     def _is_settled(self, job: Job, instance: Assignment, now: Instant) -> bool:
@@ -517,7 +518,7 @@ def _within_quota(state: ClusterState, job: Job) -> Job:
     if not unplaced or job.starts_together or (allowed := min(_allowed(state, job), default=None)) is None:
         return job
     surplus = set(unplaced[max(0, max(1, allowed) - (len(live) - len(unplaced))) :])
-    over = Outcome(result="cancelled", reason=Reason(code="quota"))
+    over = Outcome(result="cancelled", reason=QUOTA.reason())
     return replace(
         job, replicas=tuple(replace(each, outcome=over) if each.index in surplus else each for each in job.replicas)
     )

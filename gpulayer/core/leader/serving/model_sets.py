@@ -16,7 +16,9 @@ from gpulayer.core.cluster.serving.model_access import open_models
 from gpulayer.core.placement.side_by_side import Arrangement, amount_for_one, as_intended, obstacle_to_use
 from gpulayer.model.access.principal import Precedence
 from gpulayer.model.ids import JobId, NodeId
-from gpulayer.model.jobs.replica import Assignment, Reason
+from gpulayer.model.jobs.replica import Assignment
+from gpulayer.model.reasons.batches import DEPENDENCY
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling import pool
 from gpulayer.model.scheduling.quota import amount_of, limits_of
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -222,7 +224,7 @@ class ModelSets:
 
 
 def _waiting(what: str) -> Reason:
-    return Reason(code="dependency", text=f"waiting {what}")
+    return DEPENDENCY.reason(f"waiting {what}")
 
 
 def _takes_turns_with(job: Job, other: Job) -> bool:

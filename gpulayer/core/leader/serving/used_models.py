@@ -19,11 +19,13 @@ from gpulayer.core.leader.scheduling.planning import Planning
 from gpulayer.core.leader.services.readiness import Readiness
 from gpulayer.core.leader.serving.model_sets import ModelSets
 from gpulayer.model.ids import JobId
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.used_models import NOT_LOADED, ModelPin, UsedModel
+from gpulayer.model.reasons.batches import DEPENDENCY, DEPENDENCY_FAILED
+from gpulayer.model.reasons.engines import BUILD_REPLACED
+from gpulayer.model.reasons.queue import QUOTA
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling import pool
 from gpulayer.model.scheduling.quota import limits_of
-from gpulayer.model.serving.fallback import BUILD_REPLACED
 from gpulayer.model.shared_map import differences
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import NEVER, Instant
@@ -102,7 +104,7 @@ class UsedModels:
             elif job.use_stage == "pinned" or is_affordable:
                 users.append(ModelUser(job=job.id, stage="pinned", waits=self._unready(state, job, sets)))
             else:
-                why = Reason(code="quota", text=f"waiting until the limits of {job.owner} have room for its models")
+                why = QUOTA.reason(f"waiting until the limits of {job.owner} have room for its models")
                 users.append(ModelUser(job=job.id, stage="charged", waits=why))
         return users
 
@@ -174,9 +176,9 @@ def _obstacle(state: ClusterState, job: Job, now_utc: float) -> Reason | None:
     for used in job.spec.used_models:
         if why := _failure(state.jobs.get(used.job), used):
             hint = _way_on(state.jobs.get(used.job), job)
-            return Reason(code="dependency_failed", text=f"its model {used.name} {why}", hint=hint)
+            return DEPENDENCY_FAILED.reason(f"its model {used.name} {why}", hint=hint)
         if not may_call(state, job.owner, job.spec, state.jobs[used.job]):
-            return Reason(code="dependency_failed", text=f"its model {used.name} is no longer open to {job.owner}")
+            return DEPENDENCY_FAILED.reason(f"its model {used.name} is no longer open to {job.owner}")
     if job.is_kept_out or not job.unplaced:
         return NOT_LOADED
     for used in job.spec.used_models:
@@ -196,7 +198,7 @@ def _failure(model: Job | None, used: UsedModel) -> str:
     if model.stopping is not None:
         return f"has ended: {model.stopping.reason.text or model.stopping.result}"
     since = [each for each in model.past if each.number >= used.revision]
-    if not since or (failed := since[-1].failed) is None or failed.code == BUILD_REPLACED:
+    if not since or (failed := since[-1].failed) is None or failed.code == BUILD_REPLACED.code:
         return ""
     has_worked = since[0].was_complete and since[0].failed is None
     return "" if has_worked else f"was rolled back: {failed.text}"
@@ -213,8 +215,7 @@ def _way_on(model: Job | None, job: Job) -> str:
 
 
 def _waiting_for(used: UsedModel, what: str) -> Reason:
-    return Reason(
-        code="dependency",
-        text=f"waiting for its model {used.name} {what}",
+    return DEPENDENCY.reason(
+        f"waiting for its model {used.name} {what}",
         hint=f"see `gpulayer job status {used.job}`",
     )

@@ -12,7 +12,11 @@ from gpulayer.core.replica.transitions.readiness import assess
 from gpulayer.core.replica.transitions.starting import starting_phase
 from gpulayer.core.replica.transitions.stopping import begin_drain
 from gpulayer.model.jobs.check import CheckStatus
-from gpulayer.model.jobs.replica import Exit, Reason
+from gpulayer.model.jobs.replica import Exit
+from gpulayer.model.reasons.commands import HELD, RESTART_REQUESTED
+from gpulayer.model.reasons.exits import INTERRUPTED
+from gpulayer.model.reasons.health import NEVER_READY, NOT_LISTENING, UNHEALTHY
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import NEVER, Instant
 
 
@@ -89,7 +93,7 @@ def take_over(life: Lifecycle, last: msg.FoundRun, now: Instant) -> Step:
     if life.serial_wanted > life.run_serial:
         return preceded_by([announce], begin_stop(life, process, restart_reason(life), cancelled=False))
     if isinstance(life.phase, Starting) and life.has_port:
-        reason = Reason(code="not_listening", text=f"adopted after a daemon restart; checking port {last.port}")
+        reason = NOT_LISTENING.reason(f"adopted after a daemon restart; checking port {last.port}")
         life = replace(life, phase=replace(life.phase, reason=reason, is_adopted=True))
     if life.spec.check is not None and isinstance(life.phase, Starting):
         # The saved stage says whether it is past its start. A run that was loading is checked as a new one is.
@@ -103,16 +107,16 @@ def take_over(life: Lifecycle, last: msg.FoundRun, now: Instant) -> Step:
 
 def _reason_to_stop(life: Lifecycle, why: str) -> Reason:
     match why:
-        case "never_ready":
+        case NEVER_READY.code:
             return reasons.never_ready(life.spec, None)
         case "timeout":
             return reasons.timed_out(life.spec)
-        case "unhealthy":
-            return Reason(code="unhealthy", text="the health check kept failing")
-        case "restart_requested" | "held":
+        case UNHEALTHY.code:
+            return UNHEALTHY.reason("the health check kept failing")
+        case RESTART_REQUESTED.code | HELD.code:
             return restart_reason(life)
         case _:
-            return Reason(code="interrupted", text=f"stopped by the previous daemon ({why})")
+            return INTERRUPTED.reason(f"stopped by the previous daemon ({why})")
 
 
 def found_text(last: msg.FoundRun) -> str:

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from gpulayer.core.replica import messages as msg
 from gpulayer.core.replica import reasons, streaks
 from gpulayer.core.replica.life_state import (
-    RESTART_REQUESTED,
     BackingOff,
     Ended,
     Launching,
@@ -32,7 +31,21 @@ from gpulayer.core.replica.transitions.phases import (
 )
 from gpulayer.core.replica.transitions.stopping import on_withdrawn
 from gpulayer.model.jobs import backoff
-from gpulayer.model.jobs.replica import Exit, Reason, Streaks
+from gpulayer.model.jobs.replica import Exit, Streaks
+from gpulayer.model.reasons.commands import RESTART_BY_USER
+from gpulayer.model.reasons.exits import (
+    EXIT_NONZERO,
+    EXIT_ZERO,
+    INTERRUPTED,
+    OUT_OF_MEMORY,
+    SIGNAL,
+    SUPERVISOR_KILLED,
+    TIMEOUT,
+)
+from gpulayer.model.reasons.health import NEVER_READY, UNHEALTHY
+from gpulayer.model.reasons.nodes import NO_CURRENT_ORDERS
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import SETTING_UP
 from gpulayer.model.units import NEVER, Instant
 
 # Caps the backoff at a few seconds while the node has no current assignments.
@@ -59,7 +72,7 @@ def on_start_failed(life: Lifecycle, event: msg.StartFailed, now: Instant, *, en
     match life.phase:
         case Launching(cancelled=None):
             # Neither the job nor the host is at fault. Retry soon: it can start once the leader is reachable.
-            has_no_orders = event.reason.code == "no_current_orders"
+            has_no_orders = event.reason.code == NO_CURRENT_ORDERS.code
             failures = min(life.failures, ORDERLESS_FAILURES) if has_no_orders else life.failures
             life = replace(life, exit_warning=None, failures=failures)
             text = event.reason.text or event.reason.code
@@ -76,7 +89,7 @@ def on_start_failed(life: Lifecycle, event: msg.StartFailed, now: Instant, *, en
                 gone=True,
             )
             announce = announcement(life, "replica.start_failed", end.description, reason=event.reason.code)
-            if event.reason.code == "timeout":  # the shim's clock ran slightly ahead of ours
+            if event.reason.code == TIMEOUT.code:  # the shim's clock ran slightly ahead of ours
                 return preceded_by(
                     [announce], end_attempt(life, "failed", reasons.timed_out(life.spec), life.last_exit, gone=True)
                 )
@@ -151,7 +164,7 @@ def on_exited(life: Lifecycle, process: Process, exit: Exit, now: Instant) -> St
     )
     stopped_for = phase.reason if isinstance(phase, Stopping) and not phase.cancelled else None
     end = _run_end(life, process, exit, stopped_for, now)
-    kind = "replica.supervisor_killed" if end.reason.code == "supervisor_killed" else "replica.exited"
+    kind = "replica.supervisor_killed" if end.reason.code == SUPERVISOR_KILLED.code else "replica.exited"
     announce = announcement(life, kind, f"run {life.run}: {end.description}", **_exit_data(exit))
     if isinstance(phase, Stopping) and phase.cancelled:
         if life.spec.kind == "batch" and exit.ended_by in ("itself", "timeout"):
@@ -177,7 +190,7 @@ def _setup_succeeded(life: Lifecycle, process: Process, exit: Exit, now: Instant
         next_start_at_utc=None,
         gone=process.tree_gone,
         counts=False,
-        reason=Reason(code="setting_up", text=text),
+        reason=SETTING_UP.reason(text),
         cause="setup succeeded",
     )
     life = replace(life, phase=waiting, needs_setup=False, last_exit=None)
@@ -190,9 +203,9 @@ def _setup_succeeded(life: Lifecycle, process: Process, exit: Exit, now: Instant
 def _run_end(life: Lifecycle, process: Process, exit: Exit, stopped_for: Reason | None, now: Instant) -> _RunEnd:
     task = "" if life.spec.completions is None else f".{life.order.assignment.replica.index}"
     reason = reasons.reason_for_exit(exit, life.spec, life.order.job_name + task, life.run_warning)
-    if life.is_setup and reason.code in ("exit_nonzero", "signal", "out_of_memory"):
+    if life.is_setup and reason.code in (EXIT_NONZERO.code, SIGNAL.code, OUT_OF_MEMORY.code):
         reason = reasons.setup_failed(exit, reason)
-    is_explained = stopped_for is not None and stopped_for.code in ("never_ready", "unhealthy", "interrupted")
+    is_explained = stopped_for is not None and stopped_for.code in (NEVER_READY.code, UNHEALTHY.code, INTERRUPTED.code)
     if stopped_for is not None and is_explained and exit.ended_by != "timeout":
         reason = stopped_for
     uptime = exit.uptime_seconds
@@ -200,7 +213,7 @@ def _run_end(life: Lifecycle, process: Process, exit: Exit, stopped_for: Reason 
         reason=reason,
         description=reasons.describe_exit(exit, reason),
         # Many programs exit with 0 when they are stopped, so only a voluntary exit counts as success.
-        failed=not exit.succeeded or exit.ended_by != "itself" or reason.code != "exit_zero",
+        failed=not exit.succeeded or exit.ended_by != "itself" or reason.code != EXIT_ZERO.code,
         is_host_fault=exit.is_by_host or exit.ended_by == "stop:lease_expired",
         # A reboot needs no backoff. A terminated shim does, in case something kills shims in a loop.
         waits=exit.ended_by != "interrupted",
@@ -262,8 +275,8 @@ def renew(life: Lifecycle, now: Instant, *, gone: bool) -> Step:
         next_start_at_utc=None,
         gone=gone,
         counts=False,
-        reason=RESTART_REQUESTED,
-        cause=RESTART_REQUESTED.text,
+        reason=RESTART_BY_USER,
+        cause=RESTART_BY_USER.text,
     )
     notes: list[msg.ReplicaEffect] = [] if life.is_held else [msg.Note(text="restarting on request")]
     return preceded_by(notes, proceed(replace(life, phase=waiting, failures=0, streaks=Streaks()), now))

@@ -23,8 +23,11 @@ from gpulayer.core.replica.life_state import (
     endpoint_of,
 )
 from gpulayer.model.jobs.check import CheckStatus
-from gpulayer.model.jobs.replica import Exit, Outcome, Reason
+from gpulayer.model.jobs.replica import Exit, Outcome
 from gpulayer.model.nodes.node import Accelerator
+from gpulayer.model.reasons.files import FILLING_DISK, SANDBOX_FULL
+from gpulayer.model.reasons.nodes import NODE_LOST
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import NEVER, Instant, counted, format_duration
 
 # Without a port there is nothing to probe. A process that survives one second has at least loaded its libraries.
@@ -148,9 +151,9 @@ def end_declined(life: Lifecycle, reason: Reason, observed: tuple[Accelerator, .
 
 
 def end_cancelled(life: Lifecycle, reason: Reason, exit: Exit | None, *, gone: bool) -> Step:
-    if reason.code in ("sandbox_full", "filling_disk"):  # another run would find the same sandbox
+    if reason.code in (SANDBOX_FULL.code, FILLING_DISK.code):  # another run would find the same sandbox
         return end_attempt(life, "failed", reason, exit, gone=gone)
-    return end_attempt(life, "lost" if reason.code == "node_lost" else "cancelled", reason, exit, gone=gone)
+    return end_attempt(life, "lost" if reason.code == NODE_LOST.code else "cancelled", reason, exit, gone=gone)
 
 
 def end_attempt(

@@ -22,7 +22,8 @@ from gpulayer.core.replica.life_state import (
 from gpulayer.core.replica.transitions.phases import announcement, become_ready, become_unready, begin_stop, preceded_by
 from gpulayer.core.replica.transitions.starting import with_time
 from gpulayer.model.jobs.check import CheckStatus
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.health import NOT_LISTENING, TOO_BUSY
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import NEVER, Instant
 
 
@@ -48,10 +49,10 @@ def on_listener_missing(life: Lifecycle, reason: Reason) -> Step:
             return on_listener_missing(replace(life, is_listening=False), reason)
         case Unready() if life.health.stage == "unhealthy":
             return life, []  # the failing check is the more useful reason
-        case Starting(reason=before) as phase if not (phase.is_adopted and reason.code == "too_busy"):
+        case Starting(reason=before) as phase if not (phase.is_adopted and reason.code == TOO_BUSY.code):
             life = replace(life, phase=replace(phase, reason=reason))
             # Normal loading needs no event. A wrong address or a taken port does, or the user would wait forever.
-            if reason.code == before.code or reason.code == "not_listening":
+            if reason.code == before.code or reason.code == NOT_LISTENING.code:
                 return life, []
             return life, [announcement(life, "replica.port_trouble", reason.text or reason.code, reason=reason.code)]
         # An adopted run with a full listen queue is past its start, so the start timeout must not end it (P8).

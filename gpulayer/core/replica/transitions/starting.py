@@ -23,7 +23,8 @@ from gpulayer.core.replica.life_state import (
 )
 from gpulayer.core.replica.transitions.phases import READY_WITHOUT_PORT_AFTER, begin_stop
 from gpulayer.model.jobs.check import CheckStatus
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.health import NOT_LISTENING
+from gpulayer.model.reasons.starts import SETTING_UP, STARTING
 from gpulayer.model.units import NEVER, Instant
 
 
@@ -52,7 +53,7 @@ def with_time(life: Lifecycle, first_started: Instant) -> Lifecycle:
 
 def starting_phase(life: Lifecycle, process: Process, counted_from: Instant) -> Starting:
     if life.is_setup:
-        return Starting(process=process, reason=Reason(code="setting_up", text="running the setup command"))
+        return Starting(process=process, reason=SETTING_UP.reason("running the setup command"))
     limit = life.spec.start_timeout_seconds
     start_deadline = Instant(counted_from + limit) if limit is not None else NEVER
     if not life.has_port and life.spec.check is not None:
@@ -62,14 +63,13 @@ def starting_phase(life: Lifecycle, process: Process, counted_from: Instant) -> 
     if not life.has_port:
         return Starting(
             process=process,
-            reason=Reason(code="starting", text="started less than a second ago"),
+            reason=STARTING.reason("started less than a second ago"),
             ready_at=Instant(process.started + READY_WITHOUT_PORT_AFTER),
         )
     return Starting(
         process=process,
-        reason=Reason(
-            code="not_listening",
-            text=f"not listening on port {process.port} yet",
+        reason=NOT_LISTENING.reason(
+            f"not listening on port {process.port} yet",
             hint="wait if the model is still loading; the server must listen on $HOST:$PORT",
         ),
         start_deadline=start_deadline,

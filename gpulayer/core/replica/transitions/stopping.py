@@ -6,12 +6,10 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
-from gpulayer.core.replica import drain, reasons
+from gpulayer.core.replica import drain
 from gpulayer.core.replica import messages as msg
 from gpulayer.core.replica.drain import UNLISTED_SECONDS, Drain
 from gpulayer.core.replica.life_state import (
-    RELEASED,
-    RESTART_REQUESTED,
     BackingOff,
     Ended,
     Launching,
@@ -34,11 +32,18 @@ from gpulayer.core.replica.transitions.phases import (
     proceed,
 )
 from gpulayer.model.jobs.check import CheckStatus
-from gpulayer.model.jobs.replica import Exit, Reason, Streaks
+from gpulayer.model.jobs.replica import Exit, Streaks
+from gpulayer.model.reasons.commands import RELEASED, RESTART_BY_USER
+from gpulayer.model.reasons.exits import unkillable
+from gpulayer.model.reasons.gpus import devices_not_clear
+from gpulayer.model.reasons.kind import codes_of
+from gpulayer.model.reasons.nodes import SHUTDOWN
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.services import MOVED, REPLACED, SCALED_DOWN, YIELDED
 from gpulayer.model.units import NEVER, Instant, format_duration
 
 # Stop reasons which imply that other instances are serving.
-OTHERS_SERVE = ("replaced", "scaled_down")
+OTHERS_SERVE = codes_of(REPLACED, SCALED_DOWN)
 
 
 def with_hold(life: Lifecycle, effects: list[msg.ReplicaEffect]) -> Step:
@@ -124,7 +129,7 @@ def on_host_stopping(life: Lifecycle) -> Step:
     """Stop the run as usual. A save keeps its time, because only the service manager knows when that is over."""
     match life.phase:
         case Starting(process=process) | Ready(process=process) | Unready(process=process):
-            return begin_stop(life, process, Reason(code="shutdown", text="the host is shutting down"), cancelled=False)
+            return begin_stop(life, process, SHUTDOWN.reason("the host is shutting down"), cancelled=False)
         case Stopping(process=process, reason=reason, stop_at=stop_at) if stop_at != NEVER:
             return begin_stop(life, process, reason, cancelled=True)
         case _:
@@ -135,7 +140,7 @@ def on_drained(life: Lifecycle, reason: Reason, seconds: float, now: Instant) ->
     """Withdraw a run that may finish its requests. A run that was never listed has none."""
     match life.phase:
         case Ready(process=process) | Unready(process=process) | Starting(process=process, is_adopted=True):
-            draining = drain.begin(seconds, now, is_yield=reason.code == "yielded")
+            draining = drain.begin(seconds, now, is_yield=reason.code == YIELDED.code)
             draining = draining.confirmed(now) if life.is_unlisted else draining
             return begin_drain(life, process, reason, draining, now)
         case Stopping(drain=Drain() as draining) as phase:
@@ -175,7 +180,7 @@ def _with_drain(life: Lifecycle, phase: Stopping, draining: Drain, now: Instant)
 
 def _others_serve(life: Lifecycle, reason: Reason) -> bool:
     """Return whether clients can turn to another instance, also when this one stops first to make room."""
-    return reason.code in OTHERS_SERVE or (reason.code == "moved" and life.spec.replicas > 1)
+    return reason.code in OTHERS_SERVE or (reason.code == MOVED.code and life.spec.replicas > 1)
 
 
 def on_restart_requested(life: Lifecycle, serial: int, now: Instant) -> Step:
@@ -192,8 +197,8 @@ def on_restart_requested(life: Lifecycle, serial: int, now: Instant) -> Step:
                 until=now,
                 next_start_at_utc=None,
                 counts=False,
-                reason=RESTART_REQUESTED,
-                cause=RESTART_REQUESTED.text,
+                reason=RESTART_BY_USER,
+                cause=RESTART_BY_USER.text,
             )
             return proceed(replace(life, phase=waiting, failures=0, streaks=Streaks()), now)
         case Launching() | Stopping() | Ended():
@@ -206,7 +211,7 @@ def on_unkillable(life: Lifecycle, pids: tuple[int, ...]) -> Step:
     if pids == life.unkillable or not pids or is_gone(life.phase):
         return life, []
     life = replace(life, unkillable=pids)
-    return life, [announcement(life, "replica.unkillable", reasons.unkillable(pids).text)]
+    return life, [announcement(life, "replica.unkillable", unkillable(pids).text)]
 
 
 def on_warning(life: Lifecycle, warning: Reason | None) -> Step:
@@ -224,4 +229,4 @@ def on_not_clear(life: Lifecycle, text: str) -> Step:
         return life, []
     # All processes have exited, so none is unkillable.
     life = replace(life, not_clear=text, unkillable=())
-    return life, [announcement(life, "replica.devices_not_clear", reasons.devices_not_clear(text).text)]
+    return life, [announcement(life, "replica.devices_not_clear", devices_not_clear(text).text)]

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from gpulayer.core.replica.messages import Order, StartRefused
 from gpulayer.model.access.created_accounts import AccountOffer, account_name
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import NO_ACCOUNT
 from gpulayer.runtime.process.attempt_context import AttemptContext
-from gpulayer.runtime.process.run_account import NO_ACCOUNT
 from gpulayer.runtime.process.start.container import check_volumes
 from gpulayer.runtime.process.start.directory import holder_for
 from gpulayer.shim.account import parse_account
@@ -26,11 +26,11 @@ class AccountChoice:
     async def require(self, run: int, order: Order) -> Reason | StartRefused | None:
         """Choose the account for a run. A node that lacks the account refuses the run, because another may have it."""
         if failure := await self.choose(run, order):
-            return StartRefused(run=run, reason=failure) if failure.code == NO_ACCOUNT else failure
+            return StartRefused(run=run, reason=failure) if failure.code == NO_ACCOUNT.code else failure
         if order.spec.needs_account and self._context.runs_as.account is None:
             node = self._context.node.name
             text = f"{node} would run it as its daemon, but the job that submitted it has a less privileged account"
-            return Reason(code=NO_ACCOUNT, text=text, hint="set supervision.run_as on every node")
+            return NO_ACCOUNT.reason(text, hint="set supervision.run_as on every node")
         return None
 
     async def choose(self, run: int, order: Order) -> Reason | None:

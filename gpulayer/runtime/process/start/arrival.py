@@ -8,7 +8,8 @@ import trio
 
 from gpulayer.core.cluster.commands import FilesArrived
 from gpulayer.core.replica.messages import Order
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.checkpoints import RESTORING
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.start.gate import POLL_SECONDS, REPORT_AGAIN_SECONDS
 from gpulayer.runtime.process.start.inputs import fetch_inputs
@@ -28,7 +29,7 @@ async def _fetch(context: AttemptContext, order: Order, run: int) -> Reason | No
     own = order.assignment
     if own.checkpoints and context.sources.checkpoints is not None:
         fetch = partial(context.sources.checkpoints.fetch, own.replica, own.checkpoints, own.first_rank_source)
-        await context.with_progress(run, Reason(code="restoring", text="fetching its checkpoint"), fetch)
+        await context.with_progress(run, RESTORING.reason("fetching its checkpoint"), fetch)
     pause = POLL_SECONDS[0]
     report_at = 0.0
     while (latest := context.cluster.order(id)) is None or latest.assignment.awaits_files:

@@ -11,7 +11,9 @@ import trio
 
 from gpulayer.core.replica.messages import StartDelayed
 from gpulayer.model.errors import GpulayerError, StorageFailed, Unreachable
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.files import BUNDLE_UNAVAILABLE, DISK_FULL
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import SPAWN_FAILED
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.sandbox.inherited_directories import holder_of
 from gpulayer.runtime.process.sandbox.placed_files import KEPT, is_placed, mark_placed, placed_version, save_names
@@ -104,10 +106,10 @@ class RunBundle:
                     self._context.emit(StartDelayed(run=run, reason=None))
                 break
             except StorageFailed as error:
-                code = "disk_full" if error.code == "disk_full" else "spawn_failed"
-                return Reason(code=code, text=error.message, hint=error.hint)
+                kind = DISK_FULL if error.code == "disk_full" else SPAWN_FAILED
+                return kind.reason(error.message, hint=error.hint)
             except GpulayerError as error:
-                reason = Reason(code="bundle_unavailable", text=error.message, hint=error.hint)
+                reason = BUNDLE_UNAVAILABLE.reason(error.message, hint=error.hint)
                 if not retries_left or not isinstance(error, Unreachable):
                     return reason
                 self._context.emit(StartDelayed(run=run, reason=reason))

@@ -21,7 +21,8 @@ from gpulayer.files.snapshots.manifest import PYTHON_DIRECTORY
 from gpulayer.files.snapshots.outputs import Taken
 from gpulayer.model.errors import escaped
 from gpulayer.model.jobs.code import Code, changed_text
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.files import FETCHING, INPUTS_UNAVAILABLE
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.child_env import without_users_modules
 from gpulayer.runtime.process.start.job_warnings import record_warning
@@ -63,13 +64,13 @@ async def _prepare(
     context: AttemptContext, order: Order, code: Code, shell: ShellState, run: int, notes: list[str]
 ) -> Reason | None:
     if code.snapshot is not None and (code.snapshot.after or code.snapshot.project_outputs_since_utc is not None):
-        context.emit(StartDelayed(run=run, reason=Reason(code="fetching", text="copying the outputs of earlier jobs")))
+        context.emit(StartDelayed(run=run, reason=FETCHING.reason("copying the outputs of earlier jobs")))
         request = {"action": "outputs", "awaited_end_utc": order.awaited_end_utc}
         result = await _ask_child(context, code, shell, request)
         context.emit(StartDelayed(run=run, reason=None))
         if problem := result.get("problem"):
             text = escaped(f"cannot copy the outputs of an earlier job: {problem}")
-            return Reason(code="inputs_unavailable", text=text, hint="correct that, and run `RERUN`")
+            return INPUTS_UNAVAILABLE.reason(text, hint="correct that, and run `RERUN`")
         await _report_outputs(context, order, Taken(**result), notes)
     filled = await fill_task_directory(context, order, run)
     if isinstance(filled, Reason):

@@ -14,8 +14,8 @@ from gpulayer.files.records.start_check import Awaited, StartRequest, StartVerdi
 from gpulayer.files.records.task_files import LinkedAtStart, unpacked
 from gpulayer.model.errors import escaped
 from gpulayer.model.jobs.code import Code, Snapshot
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.snapshot_paths import frozen_directory
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.job_account import call_as_job
 from gpulayer.runtime.process.local_end import record_in

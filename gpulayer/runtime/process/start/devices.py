@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from gpulayer.core.replica.gpu_ids import GpuNames, gpu_names, gpu_names_in_container, gpu_names_when_isolated
 from gpulayer.core.replica.messages import Order, StartRefused
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.inventory import DeviceReading
+from gpulayer.model.reasons.commands import CANCELLED
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.shim_locks import ShimLocks
 
@@ -23,7 +24,7 @@ async def lock_devices(
         context.log.warning("run.refused", run=run, text=refused.reason.text)
         return StartRefused(run=run, reason=refused.reason, observed=refused.observed)
     if context.cluster.is_withdrawn(context.id):  # while the devices were being locked
-        return Reason(code="cancelled", text="the assignment was withdrawn before the start")
+        return CANCELLED.reason("the assignment was withdrawn before the start")
     return None
 
 

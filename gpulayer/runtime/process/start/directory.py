@@ -16,8 +16,11 @@ import trio
 from gpulayer.core.replica.messages import Order, StartDelayed, StartRefused
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.directories import Directory
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.setup_cache import is_cached
+from gpulayer.model.reasons.files import FETCHING
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.service_files import FILES_UNAVAILABLE
+from gpulayer.model.reasons.starts import STARTING
 from gpulayer.runtime.checkpoints.directories import copy_directory
 from gpulayer.runtime.checkpoints.restore import Restorer
 from gpulayer.runtime.checkpoints.sources import Unusable
@@ -52,7 +55,7 @@ async def await_directory(context: AttemptContext, order: Order, run: int) -> Re
             await trio.to_thread.run_sync(require_setup, context.host.sandboxes.path(holder))
 
     async def wait() -> None:
-        why = Reason(code="starting", text="waiting until the earlier attempt in its directory has stopped")
+        why = STARTING.reason("waiting until the earlier attempt in its directory has stopped")
         context.emit(StartDelayed(run=run, reason=why))
         while await _is_in_use(context, holder):  # noqa: ASYNC110
             await trio.sleep(POLL_SECONDS)
@@ -105,7 +108,7 @@ async def place_copied_directory(
     await trio.to_thread.run_sync(note_first_ready, context.directory)
     copy = partial(_copy, context, order, restorer, source, run, notes)
     if failure := await context.until_stopped(run, copy, "its files were being copied"):
-        goes_back = order.assignment.may_return and failure.code == "files_unavailable"
+        goes_back = order.assignment.may_return and failure.code == FILES_UNAVAILABLE.code
         return StartRefused(run=run, reason=failure) if goes_back else failure
     await trio.to_thread.run_sync(_mark_copied, context, source)
     return None
@@ -118,7 +121,7 @@ async def _copy(
     account = context.runs_as.account
     owner = None if account is None else (account.uid, account.gid)
     copy = partial(copy_directory, restorer.sources(), context.id.replica, source, context.directory / "work", owner)
-    copying = Reason(code="fetching", text=f"copying its files from {node}")
+    copying = FETCHING.reason(f"copying its files from {node}")
     while True:
         try:
             skipped = await context.with_progress(run, copying, copy)
@@ -130,9 +133,9 @@ async def _copy(
             if error.is_permanent:
                 return why
             if str(error) == BUSY:
-                why = Reason(code="fetching", text=f"waiting until its earlier instance on {node} has stopped")
+                why = FETCHING.reason(f"waiting until its earlier instance on {node} has stopped")
         context.emit(StartDelayed(run=run, reason=why))
-        await trio.sleep(POLL_SECONDS if why.code == "fetching" else RETRY_SECONDS)
+        await trio.sleep(POLL_SECONDS if why.code == FETCHING.code else RETRY_SECONDS)
     notes.append(f"starting with the files of attempt {source.attempt}, copied from {node}")
     await trio.to_thread.run_sync(save_names, context.directory, UNCOPIED, list(map(os.fsdecode, skipped)))
     return None
@@ -150,4 +153,4 @@ def _unavailable(order: Order, text: str) -> Reason:
     hint = f"see `gpulayer job files {name}`, whose --restore chooses another directory"
     if order.spec.stateful:
         hint += f"; to start without any files, run `gpulayer job move {name} --empty`"
-    return Reason(code="files_unavailable", text=text, hint=hint)
+    return FILES_UNAVAILABLE.reason(text, hint=hint)

@@ -9,7 +9,7 @@ import trio
 from gpulayer.core.agent.shared_memory import sharing_notes
 from gpulayer.core.cluster.checkpoints.checkpoints import REFUSALS
 from gpulayer.core.replica.messages import Order, StartRefused, StartRun
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.checkpoints.work_path import MOUNTED
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.run_notes import RunNotes

@@ -12,7 +12,10 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.commands import ReplicaPrepared
 from gpulayer.core.replica.messages import Order, StartDelayed
 from gpulayer.model.jobs.directories import missing_files_texts
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.batches import WAITING_FOR_RANKS
+from gpulayer.model.reasons.checkpoints import RESTORING
+from gpulayer.model.reasons.health import NEVER_READY
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.checkpoints.restore import Report
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.sandbox.placed_files import KEPT, UNCOPIED, saved_names
@@ -34,7 +37,7 @@ async def _pass(context: AttemptContext, order: Order, run: int, notes: list[str
     account = context.runs_as.account
     restored = Report(notes)
     if order.spec.checkpoint is not None and context.sources.checkpoints is not None:
-        restoring = Reason(code="restoring", text="restoring its checkpoint")
+        restoring = RESTORING.reason("restoring its checkpoint")
         if order.assignment.checkpoints:
             context.emit(StartDelayed(run=run, reason=restoring))
             await context.sources.checkpoints.wait_for_first_rank(order)
@@ -44,7 +47,7 @@ async def _pass(context: AttemptContext, order: Order, run: int, notes: list[str
         if failure := await context.with_progress(run, restoring, restore):
             return failure
     if order.assignment.gang is not None:
-        waiting = Reason(code="waiting_for_ranks", text="prepared; waiting for the other ranks")
+        waiting = WAITING_FOR_RANKS.reason("prepared; waiting for the other ranks")
         context.emit(StartDelayed(run=run, reason=waiting))
     prepared = ReplicaPrepared(
         job=id.replica.job, replica=id.replica.index, attempt=id.attempt, set_aside=restored.set_aside
@@ -60,7 +63,7 @@ async def _pass(context: AttemptContext, order: Order, run: int, notes: list[str
             context.cluster.report(prepared)
             report_at = trio.current_time() + REPORT_AGAIN_SECONDS
         if trio.current_time() >= deadline:
-            return Reason(code="never_ready", text="another rank did not start within the start timeout")
+            return NEVER_READY.reason("another rank did not start within the start timeout")
         await trio.sleep(pause)
         pause = min(pause * 1.3, POLL_SECONDS[1])
     if context.sources.checkpoints is not None:

@@ -13,8 +13,9 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.commands import ImagePulled
 from gpulayer.core.replica.engine_output import start_failure
 from gpulayer.core.replica.messages import Order, PullProgressed, StartRefused
-from gpulayer.model.jobs.image import IMAGE_FAILURES, ImagePin, WantedImage
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.jobs.image import ImagePin, WantedImage
+from gpulayer.model.reasons.containers import IMAGE_FAILURES
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.containers.client import LocalImage
 from gpulayer.runtime.containers.images import NoImage
 from gpulayer.runtime.process.attempt_context import AttemptContext

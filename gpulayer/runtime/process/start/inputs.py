@@ -10,8 +10,9 @@ import trio
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.jobs.inputs import INPUTS_DIRECTORY
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.meter import Meter
+from gpulayer.model.reasons.files import FETCHING, INPUTS_UNAVAILABLE
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.sandbox.placed_files import is_placed, mark_placed
 from gpulayer.runtime.process.sandbox.sandbox_account import give_tree
@@ -41,7 +42,7 @@ async def fetch_inputs(
 ) -> Reason | None:
     """Without `staged`, only bring them to this node."""
     fetch = partial(_fetch, context, spec, staged, notes)
-    return await context.with_progress(run, Reason(code="fetching", text="copying its inputs"), fetch)
+    return await context.with_progress(run, FETCHING.reason("copying its inputs"), fetch)
 
 
 async def _fetch(
@@ -58,7 +59,7 @@ async def _fetch(
                 most_bytes = meter.done_bytes
                 deadline = trio.current_time() + UNAVAILABLE_SECONDS_MAX
             if not isinstance(error, Unreachable) or trio.current_time() > deadline:
-                return Reason(code="inputs_unavailable", text=error.message, hint=error.hint)
+                return INPUTS_UNAVAILABLE.reason(error.message, hint=error.hint)
         else:
             if skipped:
                 names = ", ".join(map(repr, sorted(skipped)[:_SKIPPED_NAMED_MAX]))

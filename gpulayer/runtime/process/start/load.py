@@ -12,8 +12,9 @@ from pathlib import Path
 import trio
 
 from gpulayer.core.replica.messages import Order
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.meter import Meter
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.service_files import FILES_UNAVAILABLE
 from gpulayer.runtime.archives.staged import FILES, read_staged
 from gpulayer.runtime.checkpoints.directories import replace_work
 from gpulayer.runtime.process.attempt_context import AttemptContext
@@ -65,4 +66,4 @@ def _unavailable(context: AttemptContext, order: Order) -> Reason:
     name = f"{order.job_name}.{order.assignment.replica.index}"
     text = f"the files that were loaded for it are not on {context.node.name}"
     hint = f"repeat `gpulayer job files {name} --load`, or choose another directory with its --restore"
-    return Reason(code="files_unavailable", text=text, hint=hint)
+    return FILES_UNAVAILABLE.reason(text, hint=hint)

@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from functools import partial
 
 from gpulayer.core.replica.messages import Order
-from gpulayer.model.jobs.replica import LOOPBACK, Reason
+from gpulayer.model.jobs.replica import LOOPBACK
 from gpulayer.model.jobs.used_models import KEY_VARIABLE, URL_VARIABLES
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
 
 _PROXY_VARIABLES = ("http_proxy", "all_proxy")

@@ -7,7 +7,8 @@ import os
 from msgspec.structs import asdict
 
 from gpulayer.core.replica.messages import Order
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import SECRET_UNAVAILABLE
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.shim_link import Json
 from gpulayer.runtime.storage.origin_store import ShellState
@@ -24,7 +25,7 @@ class RunOrigin:
         if order.spec.origin is None or self.shell(order) is not None:
             return None
         text = f"{self._context.node.name} no longer has the shell's variables for the job's account"
-        return Reason(code="secret_unavailable", text=text, hint="run `RERUN` in a shell that has them")
+        return SECRET_UNAVAILABLE.reason(text, hint="run `RERUN` in a shell that has them")
 
     def variables(self, order: Order) -> dict[str, str]:
         if (state := self.shell(order)) is None:

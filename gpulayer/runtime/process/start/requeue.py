@@ -14,7 +14,9 @@ import trio
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import AttemptId, ReplicaId
-from gpulayer.model.jobs.replica import Assignment, Reason
+from gpulayer.model.jobs.replica import Assignment
+from gpulayer.model.reasons.files import INPUTS_UNAVAILABLE
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.sandbox.placed_files import is_placed, mark_placed
 from gpulayer.runtime.process.sandbox.sandbox_account import give_tree
@@ -78,9 +80,8 @@ async def _fetch(context: AttemptContext, assignment: Assignment, skipped: list[
 
 
 def _unavailable(why: str) -> Reason:
-    return Reason(
-        code="inputs_unavailable",
-        text=f"cannot get the files that the job left when it was requeued: {why}",
+    return INPUTS_UNAVAILABLE.reason(
+        f"cannot get the files that the job left when it was requeued: {why}",
         hint="submit it again; with a shared file system, add --chdir",
     )
 

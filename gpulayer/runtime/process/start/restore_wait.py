@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from gpulayer.core.replica.messages import Order, StartDelayed
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
 
 POLL_SECONDS = 0.2

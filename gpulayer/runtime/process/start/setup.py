@@ -12,8 +12,8 @@ from pathlib import Path
 import trio
 
 from gpulayer.core.replica.messages import Order, StartRun
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.setup_cache import CACHE_VARIABLE, is_cached
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.sandbox.inherited_directories import holder_of
 from gpulayer.runtime.process.sandbox.placed_files import has_been_used

@@ -12,7 +12,9 @@ import trio
 
 from gpulayer.core.replica.messages import Order, StartRefused, StartRun
 from gpulayer.model.errors import GpulayerError
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.files import DISK_FULL
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import BAD_COMMAND, SPAWN_FAILED
 from gpulayer.runtime.process.adoption import START_HINTS, run_id_of
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.job_socket import JobSocket
@@ -61,9 +63,9 @@ class RunStarter:
         """Return once the start has been sent to the shim or has failed, so that a stop cannot overtake it."""
         previous = self._tracker.run
         if order is None:
-            failure: Reason | StartRefused | None = Reason(code="spawn_failed", text="the assignment no longer exists")
+            failure: Reason | StartRefused | None = SPAWN_FAILED.reason("the assignment no longer exists")
         elif previous is not None and not previous.is_gone:
-            failure = Reason(code="spawn_failed", text=f"processes of run {previous.number} are still alive")
+            failure = SPAWN_FAILED.reason(f"processes of run {previous.number} are still alive")
         else:
             failure = (
                 await self._gather(effect.run, order)
@@ -111,11 +113,11 @@ class RunStarter:
         except NoPort as error:
             return Reason(code=error.reason.code, text=f"{error.reason.text} (on {node})", hint=error.reason.hint)
         except (SpawnFailed, ShimGone, ShimSilent) as error:
-            code = "disk_full" if isinstance(error, SpawnFailed) and error.code == "disk_full" else "spawn_failed"
+            code = DISK_FULL.code if isinstance(error, SpawnFailed) and error.code == "disk_full" else SPAWN_FAILED.code
             text = f"cannot start a shim on {node}: {error}"
             return Reason(code=code, text=text, hint=START_HINTS[code].format(node=node))
         except OSError as error:
-            code = "disk_full" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "spawn_failed"
+            code = DISK_FULL.code if error.errno in (errno.ENOSPC, errno.EDQUOT) else SPAWN_FAILED.code
             text = f"cannot prepare the sandbox {self._context.directory} on {node}: {error.strerror or error}"
             return Reason(code=code, text=text, hint=START_HINTS[code].format(node=node))
         run_id = run_id_of(self._context.id, effect.run, self._context.node.boot_id)
@@ -124,7 +126,7 @@ class RunStarter:
             command = self.command.start_request(run, order, link.shim.pid, is_setup=effect.is_setup)
         except GpulayerError as error:
             self._tracker.release_port(run)
-            return Reason(code="bad_command", text=f"{error.message} (on {node})", hint=error.hint)
+            return BAD_COMMAND.reason(f"{error.message} (on {node})", hint=error.hint)
         self._tracker.run = run
         assert self._context.nursery is not None
         await self._context.nursery.start(self._launcher.launch, link, run, effect, order, command)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from gpulayer.core.replica.messages import Order
 from gpulayer.core.serving.environments import JUPYTERLAB
 from gpulayer.model.errors import GpulayerError
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.files import WEIGHTS_UNAVAILABLE
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.trees.weights import key_of, parse_reference
 from gpulayer.runtime.weights.fetcher import WeightFetcher
 from gpulayer.runtime.weights.notebook_script import refresh_notebook_script
@@ -23,7 +24,7 @@ async def check_weights(weights: WeightFetcher | None, node: str, order: Order) 
         except GpulayerError as error:
             problem = error.message
         text = f"{node} no longer has the weights of {parse_reference(reference).name}: {problem}"
-        return Reason(code="weights_unavailable", text=text)
+        return WEIGHTS_UNAVAILABLE.reason(text)
     if weights is not None:
         weights.warmer.want(order.spec.requirements.weights)
     return None

@@ -16,8 +16,8 @@ from gpulayer.core.cluster.commands import (
 )
 from gpulayer.core.orders.changes import all_orders, bytes_of, order_changes
 from gpulayer.model.jobs import secret
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.secret import Sealed
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.features import features_needed
 from gpulayer.wire.codec import decode, encode

@@ -8,7 +8,8 @@ from gpulayer.core.cluster.commands import CheckpointCopied, ReplicaEnded, Repli
 from gpulayer.core.cluster.instances import with_job
 from gpulayer.core.cluster.jobs import arrays
 from gpulayer.model import ranges
-from gpulayer.model.jobs.replica import Outcome, Reason, Saved
+from gpulayer.model.jobs.replica import Outcome, Saved
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.features import features_needed
 from tests.core.cluster.states import CANCELLED, batch, succeeded
 from tests.core.placement.shared_cluster import Shared

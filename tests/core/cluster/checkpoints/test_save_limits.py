@@ -3,7 +3,7 @@
 import pytest
 
 from gpulayer.core.cluster.checkpoints.save_limits import cut_for_claims, cut_for_preemption
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.autoscaling import Autoscaling, Decision
 from tests.core.cluster.states import batch
 from tests.core.sketch import NOW, claim, job, model, reserved, state

@@ -20,7 +20,7 @@ from gpulayer.core.cluster.nodes.maintenance import overdue_drains
 from gpulayer.core.orders.changes import all_orders
 from gpulayer.core.replica.drain import timeout_of
 from gpulayer.model.ids import NodeId, TokenId
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.serving.gateway import DRAIN_SECONDS
 from tests.core.cluster.exposed_services import WEB, running, update
 from tests.core.cluster.states import Cluster, service, submit

@@ -9,7 +9,7 @@ from gpulayer.core.cluster.jobs.arrays import RECORDS_KEPT
 from gpulayer.core.leader.jobs.backoffs import Backoffs
 from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.placement.plan import obstacle, plan
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.wire.codec import encode
 from tests.core.cluster.batches import Batches, gang

@@ -11,7 +11,8 @@ from gpulayer.core.placement.explainer import Explainer
 from gpulayer.core.placement.plan import Planner, plan
 from gpulayer.core.views.job_status import job_view
 from gpulayer.model.jobs.image import REFERENCE_CHARS_MAX, ImagePin
-from gpulayer.model.jobs.replica import Reason, ReplicaStatus
+from gpulayer.model.jobs.replica import ReplicaStatus
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.wire.codec import decode, encode
 from tests.core.cluster.engines import UNKNOWN, UNREACHABLE, A, B, cluster_of, node, pulled, refusal, update

@@ -6,7 +6,8 @@ from gpulayer.core.cluster.commands import DeviceFailed, DrainNode, KeepInstance
 from gpulayer.core.leader.nodes.device_faults import GRACE_SECONDS, DeviceFaults
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.jobs.replica import Outcome
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState, Replica
 from gpulayer.model.units import NEVER, Instant
 from tests.core.cluster.states import Cluster, admit, batch, ended, gpu, service, submit

@@ -7,8 +7,9 @@ from gpulayer.core.cluster.commands import NoteShutdown, ReplicaEnded
 from gpulayer.core.cluster.jobs.interruptions import recorded
 from gpulayer.core.cluster.nodes.host_stops import MOVES_MAX, requeued
 from gpulayer.core.cluster.nodes.shutdowns import has_ended_quorum, note_shutdown
-from gpulayer.model.jobs.replica import BY_SHUTDOWN, Exit, Outcome, Reason
+from gpulayer.model.jobs.replica import BY_SHUTDOWN, Exit, Outcome
 from gpulayer.model.nodes.node import Shutdown
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import FailedPlacement
 from gpulayer.model.state.features import level_of
 from tests.core.cluster.states import batch, service

@@ -17,7 +17,7 @@ from gpulayer.core.cluster.nodes.key_rotation import (
 from gpulayer.core.membership.key_ring import key_ids, may_send
 from gpulayer.core.orders.messages import OrderStamp
 from gpulayer.model.access.trust import Authority, GossipKey
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from tests.core.cluster.states import Cluster, admit
 
 

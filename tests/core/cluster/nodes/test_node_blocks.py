@@ -10,8 +10,9 @@ from gpulayer.core.cluster.commands import BlockNode, CordonNode, CountFailedSta
 from gpulayer.core.cluster.nodes.node_blocks import overdue_blocks
 from gpulayer.core.placement.explainer import waiting_reasons
 from gpulayer.model.ids import JobId, NodeId
-from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.jobs.replica import Outcome
 from gpulayer.model.nodes.node import Block
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import format_time
 from tests.core.cluster.states import Cluster, admit, batch, ended, gpu, service, submit
 from tests.wording import pin

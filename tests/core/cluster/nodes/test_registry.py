@@ -21,7 +21,7 @@ from gpulayer.core.cluster.commands import (
 from gpulayer.core.leader.jobs.forgetting import JOIN_TOKENS_KEPT_SECONDS, LOST_NODES_KEPT_SECONDS, overdue
 from gpulayer.model.access.trust import JoinToken
 from gpulayer.model.ids import JobId, NodeId, TokenId
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.wire.codec import decode, encode
 from tests.core.cluster.founding import SECRET, founded, join, token
 from tests.core.cluster.states import CANCELLED, Cluster, admit, capabilities, ended, gpu, service, submit, succeeded

@@ -19,7 +19,7 @@ from gpulayer.core.placement.plan import obstacle, plan
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.access.principal import Principal
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.owner_limits import EVERYONE, LIFTED, LIMITS
 from gpulayer.model.scheduling.quota import limits_of
 from gpulayer.model.state.features import features_needed

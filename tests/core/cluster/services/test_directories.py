@@ -14,7 +14,8 @@ from gpulayer.core.cluster.services.directories import LEVEL
 from gpulayer.core.cluster.services.returned_copies import SOON_SECONDS, with_the_work
 from gpulayer.core.placement.plan import obstacle
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.jobs.replica import Outcome
+from gpulayer.model.reasons.reason import Reason
 from tests.core.cluster.states import Cluster, admit, batch, ended, failed, gpu, service, submit, succeeded
 
 STOPPED = Outcome(result="cancelled", reason=Reason(code="moved"))

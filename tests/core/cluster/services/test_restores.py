@@ -9,8 +9,8 @@ from gpulayer.core.cluster.services import restores
 from gpulayer.core.views.restore_problems import restore_problems
 from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.left_files import LeftFiles
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.restores import FoundDirectory
+from gpulayer.model.reasons.reason import Reason
 from tests.core.cluster.states import Cluster, admit, gpu, service, submit
 
 WEB = "j-web"

@@ -5,7 +5,8 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.services.failed_moves import LEVEL
-from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.jobs.replica import Outcome
+from gpulayer.model.reasons.reason import Reason
 from tests.core.cluster.states import Cluster, admit, batch, ended, gpu, service, submit
 
 WEB = "j-web"

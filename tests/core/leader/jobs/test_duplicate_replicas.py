@@ -13,7 +13,7 @@ from gpulayer.core.leader.jobs.duplicate_replicas import (
 )
 from gpulayer.core.leader.services.readiness import Readiness
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.units import NEVER, Instant
 from tests.core.cluster.states import Cluster, admit, service, submit

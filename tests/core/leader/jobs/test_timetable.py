@@ -13,8 +13,8 @@ from gpulayer.core.cluster.applied import Rejected
 from gpulayer.core.cluster.commands import RunSchedule, SetOwnerLimits, SetSchedule, StopJob, TimeSchedule
 from gpulayer.core.leader.jobs.timetable import Timetable, next_due
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.schedule import Schedule
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.cron import first_after, portable
 from tests.core.cluster.states import batch, submit
 from tests.core.placement.shared_cluster import Shared

@@ -29,9 +29,9 @@ from gpulayer.core.leader.nodes.node_loss import (
 )
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.declarations import LOST_AFTER_SECONDS, LOST_AFTER_SILENT_SECONDS
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.member import MemberState
 from gpulayer.model.nodes.node import Shutdown
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import Instant
 from tests.core.cluster.states import Cluster, admit, batch, ended, failed, service, submit, succeeded
 from tests.wording import pin

@@ -20,7 +20,7 @@ from gpulayer.core.placement.refusal_text import explain
 from gpulayer.core.placement.score import read
 from gpulayer.core.replicated_state import PlanMade
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.units import Instant
 from gpulayer.wire.codec import decode, encode

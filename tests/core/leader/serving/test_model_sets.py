@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.leader.serving.model_sets import EXAMINED_MAX, ModelSets
-from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.used_models import ModelPin
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import PastRevision, Rollout
 from tests.core.cluster.states import batch, service, succeeded
 from tests.core.sketch import job, model, node, reserved, state, user

@@ -1,0 +1,118 @@
+"""Declare the reasons that come from a service's updates, moves and scaling."""
+
+from __future__ import annotations
+
+from gpulayer.model.reasons.kind import NO_ACTION, ReasonKind, Situation, codes_of
+from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.units import counted, format_duration
+
+TITLE = "Updates and scaling"
+
+
+def _end_of_drain(replica: Situation) -> str:
+    return f"gets SIG{replica.stop_signal} when its connections have closed, or at the drain timeout"
+
+
+UPDATING = ReasonKind(
+    code="updating",
+    headline="Updating",
+    meaning="A rolling update is in progress.",
+    states=("job",),
+    hint=(
+        "the update continues automatically, and rolls back if the new revision fails (one that never gets ready "
+        "fails only with --start-timeout); `gpulayer job rollback JOB` rolls back now"
+    ),
+)
+
+REPLACED = ReasonKind(
+    code="replaced",
+    headline="Replaced by a new instance",
+    meaning="A new instance is ready and takes over.",
+    states=("stopping",),
+    hint=NO_ACTION,
+)
+
+MOVED = ReasonKind(
+    code="moved",
+    headline="Moving to another node",
+    meaning="The replica stops on this node, and starts on another node.",
+    states=("stopping", "warning"),
+    hint=NO_ACTION,
+)
+
+DRAINING = ReasonKind(
+    code="draining",
+    headline="Finishing its requests",
+    meaning="The replica is [finishing its requests](services.md#draining).",
+    states=("stopping",),
+    hint="wait for its requests to end; `gpulayer job update JOB --drain-timeout 0` stops it now",
+    next_steps={"stopping": _end_of_drain},
+)
+
+SCALED_DOWN = ReasonKind(
+    code="scaled_down",
+    headline="Scaled down",
+    meaning="The service was scaled down.",
+    states=("stopping",),
+    hint="`gpulayer job scale JOB N` scales up again",
+)
+
+
+def scaled_down(service: str, replicas: int) -> Reason:
+    return SCALED_DOWN.reason(f"{service} was scaled down to {counted(replicas, 'replica')}")
+
+
+IDLE = ReasonKind(
+    code="idle",
+    headline="Asleep until the next request",
+    meaning="The autoscaler stopped the last replica.",
+    states=("job",),
+    hint=NO_ACTION,
+)
+
+YIELDED = ReasonKind(
+    code="yielded",
+    headline="Giving its GPUs to another job",
+    meaning="The replica [gave its GPUs](pool.md) to another job.",
+    states=("stopping",),
+    hint="a request starts it again; --min-replicas 1 keeps a replica out of such swaps",
+)
+
+IDLE_TIMEOUT = ReasonKind(
+    code="idle_timeout",
+    headline="Stopped because its GPUs were idle",
+    meaning="The replica's GPUs were [unused for too long](pool.md#idle-timeout).",
+    states=("stopping", "ended"),
+    hint="submit it again; a longer --idle-timeout allows longer pauses, and 0 any",
+)
+
+
+def cancelled_as_idle(limit_seconds: float) -> Reason:
+    return IDLE_TIMEOUT.reason(f"cancelled because its GPUs were unused for {format_duration(limit_seconds)}")
+
+
+def stopped_as_idle(limit_seconds: float) -> Reason:
+    return IDLE_TIMEOUT.reason(f"its GPUs were unused for {format_duration(limit_seconds)}")
+
+
+PARKED = ReasonKind(
+    code="parked",
+    headline="Stopped until it is resumed",
+    meaning=(
+        "A user, an [idle timeout](pool.md#idle-timeout) or the [departure of a notebook's "
+        "owner](../operate/users.md#the-notebook-of-a-person-who-has-left) scaled the service to zero."
+    ),
+    states=("stopping", "job"),
+    hint="resume it with `gpulayer job scale JOB 1`",
+)
+
+OPEN_PORT = ReasonKind(
+    code="open_port",
+    headline="Open without a key",
+    meaning="Other machines can reach the service [without a key](closed-ports.md).",
+    states=("job",),
+    hint="see `gpulayer audit`",
+)
+
+# The reasons for a planned withdrawal, in which a replica may finish its requests (core/replica/drain.py).
+DRAIN_REASONS = codes_of(REPLACED, SCALED_DOWN, MOVED, YIELDED)
