@@ -150,7 +150,7 @@ def _job_document(current: ClusterView, job: Job) -> OverviewJobJson:
 
 
 def _waiting_of(job: Job) -> tuple[tuple[JobId, int], ...]:
-    waiting = job.waiting_replicas() if job.is_live else []
+    waiting = job.queueing.waiting_replicas() if job.is_live else []
     return tuple((job.id, index) for index in {*waiting[:1], *waiting[-1:]})
 
 

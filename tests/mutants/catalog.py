@@ -967,7 +967,7 @@ DATA = (
     Mutant(
         name="a-removal-overtakes-a-keep",
         file="core/cluster/jobs/retention.py",
-        old="if job is not None and (job.is_kept or job.is_protected):",
+        old="if job is not None and (job.results.is_kept or job.results.is_protected):",
         new="if False:",
         test="core/cluster/jobs/test_retention.py::test_a_removal_never_overtakes_a_keep",
         fails_at="Rejected",

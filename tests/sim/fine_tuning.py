@@ -122,7 +122,7 @@ class Study(World):
         self.counts["refused"] += isinstance(result, Rejected) and "old weights" in result.message
 
     def roll_back(self):
-        if self.model is None or self.model.is_placeholder:
+        if self.model is None or self.model.serving.is_placeholder:
             return
         number = self.random.choice([self.model.revision, *(past.number for past in self.model.past)])
         spec = self.model.spec_of(number)
@@ -135,7 +135,7 @@ class Study(World):
 
     def patch(self):
         if self.model is not None:
-            spec = replace(self.model.intended_spec, priority=self.random.randrange(49, 51))
+            spec = replace(self.model.revisions.intended_spec, priority=self.random.randrange(49, 51))
             self.do(cmd.UpdateJob(job=self.model.id, spec=spec, revision=self.model.revision, is_patch=True))
 
     def cancel(self):

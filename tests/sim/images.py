@@ -201,7 +201,7 @@ class ImageUsers(People):
         working.run(4.0)  # for the pulls that are about to fail
 
         def obstacle():
-            waiting = [job.name for job in self._jobs() if any(map(job.waits_for_image, job.wanted))]
+            waiting = [job.name for job in self._jobs() if any(map(job.queueing.waits_for_image, job.wanted))]
             return f"{waiting} are in a backoff" if waiting else working.across.unwell()
 
         try:

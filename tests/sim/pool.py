@@ -66,7 +66,13 @@ class Instance:
 
 def _drain_seconds(job, copy):
     """The benchmark of a week also runs this module on release 0.5.0, which has one time for all instances."""
-    return job.drain_seconds_for(copy) if hasattr(job, "drain_seconds_for") else job.spec.drain_seconds
+    revisions = _revisions(job)
+    return revisions.drain_seconds_for(copy) if hasattr(revisions, "drain_seconds_for") else job.spec.drain_seconds
+
+
+def _revisions(job):
+    """A benchmark runs this simulation with a release, whose `Job` has these methods itself."""
+    return getattr(job, "revisions", job)
 
 
 class World:
@@ -242,7 +248,7 @@ class World:
         instance.copy = copy
         if copy.withdrawn is not None and instance.drain is None:
             was_ready = instance.status.state == "ready"
-            timeout = _drain_seconds(job, copy) if job.is_draining(copy) and was_ready else 0.0
+            timeout = _drain_seconds(job, copy) if _revisions(job).is_draining(copy) and was_ready else 0.0
             instance.drain = drain.begin(timeout, self.now, is_yield=copy.has_yielded)
             self._set_status(instance, state="stopping")
             self.after(instance.drain.settled_at - self.now if timeout else 0, self._stop_if_drained, instance)

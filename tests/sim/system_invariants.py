@@ -323,7 +323,7 @@ class Across:
         is_closed = any(node.closed for node in state.nodes.values())
         for job in state.jobs.values():
             is_updated = job.is_live and job.stopping is None and job.rollout is not None
-            if is_updated and not job.waiting_replicas() and not is_closed:
+            if is_updated and not job.queueing.waiting_replicas() and not is_closed:
                 return f"{job.name} is on its way to revision {job.revision} still: {job.rollout}"
             for replica in job.replicas if job.is_live else ():
                 agreed |= {(copy.node, copy.id) for copy in replica.instances}
@@ -337,7 +337,11 @@ class Across:
                     status = said.get(own.id)
                     if status is None or status.state not in ("ready", "backing_off"):
                         return f"{own.id} is {status}"
-        waiting = [(job.name, *job.waiting_replicas()) for job in state.jobs.values() if job.waiting_replicas()]
+        waiting = [
+            (job.name, *job.queueing.waiting_replicas())
+            for job in state.jobs.values()
+            if job.queueing.waiting_replicas()
+        ]
         if waiting and plan(state, {}).placements:
             return f"{waiting} wait, and there is room"
         for machine, run in working.running():

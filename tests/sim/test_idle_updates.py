@@ -61,7 +61,7 @@ def test_callers_get_answers_until_the_new_revision_has_room(is_started, tasks):
     ask(world, 2)
     world.change_leader()
     ask(world, 7)
-    assert (sizes(world)[:2], set(sizes(world)[1:]), world.job("chat").open_rollout) == ([1, 2], {2}, None)
+    assert (sizes(world)[:2], set(sizes(world)[1:]), world.job("chat").revisions.open_rollout) == ([1, 2], {2}, None)
 
 
 def test_a_revision_with_room_starts_directly_and_only_on_request():
@@ -70,7 +70,7 @@ def test_a_revision_with_room_starts_directly_and_only_on_request():
     world.run(60)
     assert not sizes(world)
     ask(world)
-    assert (sizes(world), world.job("chat").revision, world.job("chat").open_rollout) == ([2], 2, None)
+    assert (sizes(world), world.job("chat").revision, world.job("chat").revisions.open_rollout) == ([2], 2, None)
 
 
 def test_a_revision_that_fails_at_its_first_wake_is_rolled_back_but_stays_private():
@@ -103,7 +103,7 @@ def test_an_update_is_remembered_while_neither_revision_has_room(action, gpus):
     world.request("chat")
     world.run(400)
     job = world.job("chat")
-    assert (job.revision, job.intended_spec.requirements.gpus_milli) == (3, 2000)
+    assert (job.revision, job.revisions.intended_spec.requirements.gpus_milli) == (3, 2000)
     if action == "park":
         world.do(ParkJob(job=job.id))
         world.do(ScaleJob(job=job.id, replicas=1))
@@ -111,7 +111,7 @@ def test_an_update_is_remembered_while_neither_revision_has_room(action, gpus):
         world.do(UpdateJob(job=job.id, spec=job.spec, revision=job.revision))
     world.run(400)
     ask(world)
-    assert (sizes(world)[-1], world.job("chat").open_rollout) == (gpus, None)
+    assert (sizes(world)[-1], world.job("chat").revisions.open_rollout) == (gpus, None)
 
 
 @pytest.mark.parametrize(("old", "new", "level"), [(2, 1, 5), (1, 1, 5), (1, 2, 4)])

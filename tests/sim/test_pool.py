@@ -133,7 +133,7 @@ def test_a_start_that_hangs_counts_as_failed_and_gives_way():
     world.run(10)
     held = world.request("good")
     world.run(230)
-    assert (held.result, world.job("hangs").failed_start.reason.code) == ("served", "never_ready")
+    assert (held.result, world.job("hangs").scaling.failed_start.reason.code) == ("served", "never_ready")
     view = job_view(
         world.job("hangs"), {}, Explainer(Planner()).waiting_reasons(world.state, {}), node_names={}, now_utc=0
     )
@@ -184,12 +184,12 @@ def test_a_model_that_always_crashes_evicts_ever_more_rarely_and_says_why():
     world.run(HOUR + 1000)
     assert 3 <= len(starts(world, "bad")) <= 8
     assert max(each.wait for each in world.requests if each.job == "j-good") < 30
-    assert world.job("bad").failed_start.reason.text == "exit code 1"
+    assert world.job("bad").scaling.failed_start.reason.text == "exit code 1"
     world.seconds["j-bad"] = 10.0
     update(world, "bad", argv=("/bin/fixed",))
     request = world.request("bad")
     world.run(20)
-    assert (request.result, world.job("bad").failed_start) == ("served", None)
+    assert (request.result, world.job("bad").scaling.failed_start) == ("served", None)
 
 
 def test_only_a_set_that_makes_a_large_model_fit_is_stopped():
@@ -288,7 +288,7 @@ def test_a_warm_replica_stays_until_any_job_needs_its_room():
     world = registered(World(2), model("a", keep_warm=True), model("b", keep_warm=True))
     world.request("b")
     world.run(HOUR)
-    assert (world.running(), world.job("a").spare) == (["a", "b"], 1)
+    assert (world.running(), world.job("a").scaling.spare) == (["a", "b"], 1)
     world.change_leader()
     world.run(10)
     world.submit(batch("small", gpus=1, priority=0), HOUR)

@@ -161,7 +161,7 @@ def test_a_drain_stops_an_unneeded_warm_replica_that_has_nowhere_to_go():
     world = EventfulWorld(1, 1)
     register(world, model("warm", keep_warm=True, scale_down_after_seconds=60), service("web", gpus=1))
     world.run(120)
-    assert world.job("warm").spare == 1
+    assert world.job("warm").scaling.spare == 1
     world.drain(world.job("warm").replicas[0].assignment.node)
     world.run(30)
     assert world.running() == ["web"]

@@ -44,7 +44,7 @@ def answers_on_cpu(world):
 
 
 def stand_in(world):
-    return world.state.jobs[world.job("chat").stand_in_job]
+    return world.state.jobs[world.job("chat").serving.stand_in_job]
 
 
 @pytest.mark.parametrize(
@@ -139,7 +139,7 @@ def test_a_refused_request_keeps_a_place_only_against_other_work(has_rival):
         world.submit(batch("next", gpus=1), HOUR, "bob")
     world.request("chat")
     world.run(300)
-    assert world.job("chat").is_waking == has_rival
+    assert world.job("chat").scaling.is_waking == has_rival
 
 
 @pytest.mark.parametrize(("used", "context"), [(20, "32768"), (80, "8192")])

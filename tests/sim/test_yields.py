@@ -194,7 +194,7 @@ class Scenario:
             copies = (
                 before.jobs[each.replica.job].replica(each.replica.index).instance(each.attempt) for each in victims
             )
-            assert all(before.jobs[each.replica.job].spare or each.borrowed_from for each in copies), victims
+            assert all(before.jobs[each.replica.job].scaling.spare or each.borrowed_from for each in copies), victims
 
 
 @pytest.mark.full

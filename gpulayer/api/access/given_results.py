@@ -99,7 +99,7 @@ async def give_sandboxes(request: Request, id: JobId) -> Reason | None:
     user = job.spec.requirements.user
     if user is None:  # the other roles may enter any sandbox, as its present account
         return None
-    if not job.is_kept or state.feature_level < level_of("GiveResults"):  # it cannot have just been given
+    if not job.results.is_kept or state.feature_level < level_of("GiveResults"):  # it cannot have just been given
         return None
     wanted = SandboxesWanted(job=job.id, user=user, offer=offer_for(state, job))
     problems: dict[str, str] = {}

@@ -115,7 +115,7 @@ async def _checked_command(request: Request, job: Job, body: GiveBody) -> GiveJo
     if job.spec.inputs or any(id in node.cluster.state.jobs for id in SANDBOX_PATH.findall(paths_of(job))):
         hint = "serve it with --weights JOB:PATH, which makes a copy that stays with the model"
         raise Refused(f"{job.name} reads the files of another job, which stay with their owner", hint=hint)
-    spec = for_user(job.intended_spec, await _user_for(request, job, body))
+    spec = for_user(job.revisions.intended_spec, await _user_for(request, job, body))
     command = GiveJob(
         job=job.id,
         owner=body.owner,

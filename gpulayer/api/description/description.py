@@ -314,7 +314,7 @@ def _awaited(
     serving = {id.replica.job for id, status in node.peers.statuses().items() if status.state == "ready"}
     revisions = {}
     for job in filter(None, (before.jobs.get(JobId(each.id)) for each in described if each.kind == "services")):
-        is_down = job.id not in serving and not job.is_parked and (job.size > 0 or job.failed_start is not None)
+        is_down = job.id not in serving and not job.is_parked and (job.size > 0 or job.scaling.failed_start is not None)
         if is_down or job.rollout is not None:
             revisions[job.id] = job.revision
     for change in (each for each in done if each.wanted.kind == "services"):

@@ -126,7 +126,7 @@ class ClusterView:
         )
         # A running array shows no waiting task. Its owner would see free GPUs, and no reason why they stay unused.
         if job.tasks is not None and view.reason is None and (self._has_models or limits_of(self.state, job.owner)):
-            reason = next(map(self._reason_to_wait(job.id), job.waiting_replicas()), None)
+            reason = next(map(self._reason_to_wait(job.id), job.queueing.waiting_replicas()), None)
             if reason is not None and (reason.code == QUOTA.code or KEEPS_ROOM in reason.text):
                 return replace(view, reason=reason)
         if view.state == "waiting" and self.never_starts(job):
@@ -135,7 +135,7 @@ class ClusterView:
 
     def never_starts(self, job: Job) -> bool:
         """Return whether a job's outlook is `never`. This needs no plan, and equal jobs share the answer."""
-        if job.claims or job.reservation is not None or not job.waiting_replicas():
+        if job.claims or job.reservation is not None or not job.queueing.waiting_replicas():
             return False
         spec = job.spec
         shape = (spec.requirements, spec.node_names, spec.replicas, spec.nodes, spec.same, spec.shares_nodes)
@@ -159,14 +159,14 @@ class ClusterView:
 
     def outlook(self, job: Job, *, may_lag: bool = False) -> Outlook | None:
         """Return the outlook of a job in the queue or of a service at zero. It costs a plan, so lists go without."""
-        is_at_zero = job.is_idle and not job.is_parked and job.stopping is None
-        if not is_at_zero and not job.waiting_replicas():
+        is_at_zero = job.scaling.state == "idle" and job.stopping is None
+        if not is_at_zero and not job.queueing.waiting_replicas():
             return None
         return self._outlooks.of(self.state, job, may_lag=may_lag)
 
     def queue_position(self, job: Job) -> int | None:
         """Return a job's place in the queue, from 1, or None if it is not queued or can never start."""
-        return self._queue_positions.get(job.id) if job.is_live and job.waiting_replicas() else None
+        return self._queue_positions.get(job.id) if job.is_live and job.queueing.waiting_replicas() else None
 
     @cached_property
     def _queue_positions(self) -> Mapping[JobId, int]:

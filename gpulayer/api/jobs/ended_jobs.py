@@ -318,7 +318,7 @@ def _removable(
 
 async def _end_protections(node: NodeFacade, chosen: Sequence[EndedJob]) -> None:
     for each in chosen:
-        if (job := node.cluster.state.jobs.get(each.id)) is not None and job.is_protected:
+        if (job := node.cluster.state.jobs.get(each.id)) is not None and job.results.is_protected:
             await node.cluster.propose(EndProtection(jobs=(job.id,), why="they are being deleted"))
 
 

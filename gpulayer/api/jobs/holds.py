@@ -39,7 +39,7 @@ async def release(request: Request, body: HoldBody) -> HeldJson:
 async def _change(request: Request, index: int | None, *, held: bool) -> HeldJson:
     node = node_of(request)
     job = resolve_job(node.cluster.state, request.path_params["job"])
-    if job.spec.kind == "batch" or (job.is_held_for_owner and not held):
+    if job.spec.kind == "batch" or (job.queueing.hold == "for_owner" and not held):
         await node.cluster.propose(_of_whole_job(job, index, held=held))
         return {"id": job.id, "name": job.name, "replicas": [0], "whole_job": True}
     if index is not None:
@@ -60,6 +60,6 @@ def _of_whole_job(job: Job, index: int | None, *, held: bool) -> HoldJob:
         if job.size > 1:
             hint = f"use gpulayer job {'hold' if held else 'release'} {job.name}"
             raise Refused(f"{job.name} is a batch job, which is held only as a whole", hint=hint)
-    if not held and not job.is_on_hold:
+    if not held and job.queueing.hold == "none":
         raise Refused(f"{job.name} is not held", hint=f"see gpulayer job status {job.name}")
     return HoldJob(job=job.id, held=held)

@@ -562,7 +562,7 @@ async def cancel(request: Request, body: CancelBody) -> CancelledJson:
 
 
 def with_kept_days(state: ClusterState, job: Job, cancelled: CancelledJson) -> CancelledJson:
-    if is_protected_at_end(state, job) and not job.is_kept:
+    if is_protected_at_end(state, job) and not job.results.is_kept:
         return {**cancelled, "files_kept_days": PROTECTED_DAYS}
     return cancelled
 

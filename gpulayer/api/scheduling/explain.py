@@ -136,8 +136,8 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
     """Return where the job would be placed now, without changing anything."""
     state = node.cluster.state
     job = _as_submitted(state, spec, owner)
-    has_to_wait = bool(job.awaited) or (job.tasks is not None and not job.startable_tasks)
-    fetched = without_weights(spec) if job.is_placeholder else spec
+    has_to_wait = bool(job.awaited) or (job.tasks is not None and not job.queueing.startable_tasks)
+    fetched = without_weights(spec) if job.serving.is_placeholder else spec
     independent = replace(_as_submitted(state, replace(fetched, after_each=(), used_models=()), owner), awaited=())
     unloaded = [model.name for model in open_models(state, job).values() if first_instance(model) is None]
     wait_text = _effect_of_dependencies(state, job) if has_to_wait else f"wait for {_first_names(unloaded)} to load"
@@ -228,7 +228,7 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
     """Explain each replica's placement and state, with every node's verdict."""
     current = view_of(request)
     job, index = resolve_job_or_replica(current.state, request.path_params["job"])
-    also = job.waiting_replicas()[:1] if index is None else (index,)
+    also = job.queueing.waiting_replicas()[:1] if index is None else (index,)
     view = current.view_for(caller_of_request(request), job, suggest_explain=False, also=also)
     explained = {
         each.replica: each

@@ -38,7 +38,7 @@ def rollback_report(job: Job, revision: int, wanted: JobSpec, restored: JobSpec)
         "to": revision,
         "kept_access": [OPTIONS[name].json for name in kept_options(restored, wanted)],
         "changes_weights": changes_weights,
-        "weight_sources": [source_to_json(source) for source in job.sources_of(revision)],
+        "weight_sources": [source_to_json(source) for source in job.revisions.sources_of(revision)],
         "notes": notes,
     }
 
@@ -50,7 +50,7 @@ def _first_revision_with(job: Job, spec: JobSpec) -> int:
 
 def _way_to_earlier_weights(job: Job, restored: JobSpec) -> str:
     earlier = with_other_weights(job, job.revision)
-    if earlier is None or job.owner_of(earlier.number) != job.owner:
+    if earlier is None or job.revisions.owner_of(earlier.number) != job.owner:
         return ""
     what = f"those of {_described(job, earlier.number)}"
     command = f"gpulayer job rollback {job.name} --weights"
@@ -63,6 +63,6 @@ def _way_to_earlier_weights(job: Job, restored: JobSpec) -> str:
 
 def _described(job: Job, revision: int) -> str:
     """Name a revision, and the trainings or else the references of its weights."""
-    sources = [source_to_json(source)["text"] for source in job.sources_of(revision)]
+    sources = [source_to_json(source)["text"] for source in job.revisions.sources_of(revision)]
     references = [reference.partition("#")[0] for reference in weights_of(job.spec_of(revision))]
     return f"revision {revision}, from {' and '.join(sources or references)}"

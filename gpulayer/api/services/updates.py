@@ -59,7 +59,7 @@ async def update(request: Request, body: UpdateBody) -> UpdatedJson:
         scales = body.spec.get("replicas") is not None
     else:
         assert body.changes is not None
-        document = merged(spec_to_json(job.intended_spec), body.changes)
+        document = merged(spec_to_json(job.revisions.intended_spec), body.changes)
         scales = "replicas" in body.changes
     if job.spec.kind == "batch" and body.changes and body.changes.keys() <= set(BATCH_UPDATES) and not body.renew:
         spec = for_user(spec_from_json(document), job.spec.requirements.user)
@@ -100,10 +100,10 @@ async def rollback(request: Request, body: RollbackBody) -> UpdatedJson:
     """Update a service to an earlier revision. Access is never widened."""
     job = resolve_job(node_of(request).cluster.state, request.path_params["job"])
     is_plain = body.to is None and not body.weights
-    if job.is_changing_owner and is_plain and caller_of_request(request).role == "admin":
+    if job.revisions.is_changing_owner and is_plain and caller_of_request(request).role == "admin":
         return await _returned(node_of(request), job)
     earlier = _with_earlier_weights(job) if body.weights and body.to is None else _earlier(job, body.to)
-    former_owner = job.owner_of(earlier.number)
+    former_owner = job.revisions.owner_of(earlier.number)
     if body.to is None and former_owner != job.owner:
         raise Refused(
             f"revision {earlier.number} of {job.name} belonged to {former_owner or 'nobody'}",
@@ -140,8 +140,8 @@ def _earlier(job: Job, number: int | None) -> PastRevision:
             is_now = "the current revision" if number == job.revision else "unknown or no longer retained"
             raise NotFound(f"revision {number} of {job.name} is {is_now}", hint=hint)
         return found
-    has_pending_update = job.pending is not None and not job.is_placeholder
-    if has_pending_update or job.postponed_revision is not None:  # it runs as it did before that update
+    has_pending_update = job.pending is not None and not job.serving.is_placeholder
+    if has_pending_update or job.revisions.postponed_revision is not None:  # it runs as it did before that update
         return PastRevision(number=job.revision, spec=job.spec, since_utc=0.0)
     failed = job.past[-1].failed if job.past else None
     if failed is not None and failed.code != BUILD_REPLACED.code:
@@ -235,7 +235,7 @@ def _revision(job: Job, each: PastRevision, before: PastRevision | None) -> List
     if before is not None:
         # Scaling creates no revision, so the replica count is not listed as a change.
         changed = _changed(replace(before.spec, replicas=each.spec.replicas), each.spec)
-        if job.owner_of(before.number) != job.owner_of(each.number):
+        if job.revisions.owner_of(before.number) != job.revisions.owner_of(each.number):
             changed.insert(0, "owner")
     earlier = with_other_weights(job, job.revision)
     return {
@@ -245,7 +245,7 @@ def _revision(job: Job, each: PastRevision, before: PastRevision | None) -> List
         "reason": reason_to_json(each.failed),
         "changed": changed,
         "image_digest": image_digest(each.spec),
-        "weight_sources": [source_to_json(source) for source in job.sources_of(each.number)],
+        "weight_sources": [source_to_json(source) for source in job.revisions.sources_of(each.number)],
         "has_earlier_weights": earlier is not None and earlier.number == each.number,
         "specification": spec_to_json(each.spec) | {"revision": each.number},
     }

@@ -25,7 +25,7 @@ from gpulayer.wire.api.responses.models import ServedModelJson
 def own_models(state: ClusterState, caller: Caller) -> list[Job]:
     """Return the served models that the caller's `serve` may update. For other people's, see `as_owner`."""
     own = (job for job in state.live_jobs() if _is_own(job, caller) and not job.stopping)
-    return [replace(job, spec=job.intended_spec) for job in own if is_served_model(job.spec)]
+    return [replace(job, spec=job.revisions.intended_spec) for job in own if is_served_model(job.spec)]
 
 
 def as_owner(state: ClusterState, caller: Caller, owner: str, name: str | None) -> Caller:

@@ -55,7 +55,7 @@ def combined_request(job: Job, request: Json) -> Json:
 
     # A waiting merge builds on the revision that serves, so that one may have a setting too.
     record = record_in(dict(job.spec.env))
-    serving = settings_of(job.spec, record) if record and waiting["merge"] and not job.is_placeholder else None
+    serving = settings_of(job.spec, record) if record and waiting["merge"] and not job.serving.is_placeholder else None
     of_serving = [item for item in request["unset"] if serving is not None and _has_setting(serving, item)]
     of_waiting = [item for item in request["unset"] if item not in of_serving or _has_setting(waiting, item)]
 

@@ -62,7 +62,7 @@ def placeholder_plan(
     job = service_for(state, caller, spec, is_named=options.get("name") is not None) if request["update"] else None
     if job is not None:
         document |= {"nodes": job.spec.nodes, "on_worker_loss": job.spec.on_worker_loss}
-        if job.is_placeholder:
+        if job.serving.is_placeholder:
             access = kept_access(job.spec, job.declared_access, options)
             document |= access
             request = request | {"options": options | access}

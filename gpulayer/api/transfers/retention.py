@@ -57,7 +57,7 @@ async def keep(request: Request, body: KeepBody) -> KeptJson:
     require_level(node, command, node.cluster.state.feature_level)
     # Also a release asks the nodes, so that they survey their disks again.
     obstacles = await obstacles_to_keep(node, job, agent)
-    if obstacles and body.kept and not job.is_kept:
+    if obstacles and body.kept and not job.results.is_kept:
         hint = "copy them with gpulayer job cp, or ask an admin to raise the limit with gpulayer policy set --max-kept"
         raise Refused(f"the results of {job.name} are too large to keep: {obstacles[0]}", hint=hint)
     await node.cluster.propose(command)

@@ -29,7 +29,7 @@ async def accept_weights(request: Request) -> AcceptedWeightsJson:
         "name": job.name,
         "revision": job.revision,
         "was_missing": job.missing_update is not None or job.dropped_update is not None,
-        "weight_sources": [source_to_json(each) for each in job.sources_of(job.revision)],
+        "weight_sources": [source_to_json(each) for each in job.revisions.sources_of(job.revision)],
     }
 
 

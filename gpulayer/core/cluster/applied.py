@@ -98,7 +98,7 @@ def _namesakes(state: ClusterState, name: str, owner: str) -> Iterator[Job]:
     is_global = state.feature_level < _OWN_NAMES_LEVEL  # as it was up to 0.2.0
     for job in state.live_jobs_named(name):
         # A model that is being given away may yet return.
-        if is_global or share_names(owner, job.owner) or share_names(owner, job.owner_after_rollback):
+        if is_global or share_names(owner, job.owner) or share_names(owner, job.revisions.owner_after_rollback):
             yield job
 
 

@@ -68,7 +68,7 @@ def stopped_there(replica: Replica, instance: Assignment, why: Reason) -> Replic
 
 def without_drain(job: Job, replica: Replica, instance: Assignment, why: Reason) -> Replica:
     """Make a draining instance stop now. `why` must not be one of DRAIN_REASONS."""
-    return with_instance(replica, replace(instance, withdrawn=why)) if job.is_draining(instance) else replica
+    return with_instance(replica, replace(instance, withdrawn=why)) if job.revisions.is_draining(instance) else replica
 
 
 def without_drains(job: Job, why: Reason) -> Job:

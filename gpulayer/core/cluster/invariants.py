@@ -58,7 +58,7 @@ def _check_job(job: Job) -> None:
     if job.spec.nodes is not None and job.stopping is None:
         for first in job.replicas[:: job.spec.nodes]:
             _check_gang(job, first)
-    if job.is_placeholder:
+    if job.serving.is_placeholder:
         assert job.awaited, f"{job.id} is queued without its weights"
     elif job.pending is not None:
         assert job.pending.revision == job.revision + 1, f"{job.id}: its pending revision is not the next"
@@ -161,7 +161,7 @@ def _will_be_replaced(job: Job, replica: Replica) -> bool:
     """Return whether the replica's next instance is placed, is backing off, or is queued."""
     has_replacement = any(not other.leaving for other in _live_others(replica))
     is_backing_off = bool(replica.retry_at_utc)
-    return has_replacement or is_backing_off or replica.index in job.waiting_replicas()
+    return has_replacement or is_backing_off or replica.index in job.queueing.waiting_replicas()
 
 
 def _live_others(replica: Replica) -> list[Assignment]:

@@ -156,7 +156,7 @@ def key_expiry(state: ClusterState, token: Token) -> float | None:
 
 def _exposed(state: ClusterState, job: Job, is_shared: bool) -> ExposedService:
     spec = job.spec
-    failed = job.failed_start
+    failed = job.scaling.failed_start
     running = {
         instance.revision for replica in job.replicas for instance in replica.instances if instance.withdrawn is None
     }
@@ -196,7 +196,7 @@ def _exposed(state: ClusterState, job: Job, is_shared: bool) -> ExposedService:
         is_behind_long_work=_is_behind_long_work(state, job),
         gpu_holders=_shortened(describe_holders(state, job)) if failed is None else "",
         may_use_cpu=_may_use_cpu(state, job),
-        stand_in=job.stand_in_job,
+        stand_in=job.serving.stand_in_job,
         is_closed=is_closed(state, job),
         is_by_operator=spec.requirements.user is None,
     )
@@ -233,7 +233,11 @@ def _awaited(job: Job) -> tuple[tuple[int, int], ...]:
     stopping = [
         instance for replica in job.replicas[:: job.spec.ranks] for instance in replica.others if instance.withdrawn
     ]
-    if stopping and not job.claims and not any(job.replicas[index].is_to_move for index in job.waiting_replicas()):
+    if (
+        stopping
+        and not job.claims
+        and not any(job.replicas[index].is_to_move for index in job.queueing.waiting_replicas())
+    ):
         stopping = [instance for instance in stopping if instance.makes_room_for or instance.has_yielded]
     return tuple((instance.replica.index, instance.attempt) for instance in stopping[:AWAITED_MAX])
 
@@ -337,7 +341,7 @@ def _chooser(job: JobId, choosers: dict[NodeId, Address]) -> Address | None:
 
 
 def _is_behind_long_work(state: ClusterState, job: Job) -> bool:
-    if not job.is_waking or job.reservation is None:
+    if not job.scaling.is_waking or job.reservation is None:
         return False
     # The old revision may answer within seconds.
     return job.reservation.outlasts_hold and not may_postpone(state, job)

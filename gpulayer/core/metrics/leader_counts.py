@@ -82,10 +82,10 @@ class LeaderCounts:
 
 def _is_queued(job: Job) -> bool:
     """Return whether a job has nothing placed and waits for resources, and not for a dependency or a backoff."""
-    if job.outcome is not None or job.is_kept_out or not is_waiting(job):
+    if job.outcome is not None or job.queueing.is_kept_out or not is_waiting(job):
         return False
     if not job.replicas:
-        return bool(job.startable_tasks)
+        return bool(job.queueing.startable_tasks)
     return not all(replica.retry_at_utc for replica in job.replicas)
 
 

@@ -57,9 +57,9 @@ def _orders(state: ClusterState, job: Job, replica: Replica) -> list[Order]:
             spec=_spec_of(job, instance),
             job_name=job.name,
             outcome_known=replica.outcome is not None and not _serves_its_head(job, instance),
-            next_image=job.next_image(instance),
+            next_image=job.revisions.next_image(instance),
             secrets=assigned_secrets(state, job, instance.revision),
-            owner=job.owner_of(instance.revision) if _needs_owner(job.spec_of(instance.revision)) else "",
+            owner=job.revisions.owner_of(instance.revision) if _needs_owner(job.spec_of(instance.revision)) else "",
             job_number=job.number,
             is_of_agent=job.agent is not None,
             awaited_end_utc=_awaited_end_utc(state, job.spec),
@@ -92,7 +92,7 @@ def _serves_its_head(job: Job, instance: Assignment) -> bool:
     if index == job.head_of(index) or not instance.may_drain:
         return False
     head = job.replicas[job.head_of(index)].instance(instance.attempt)
-    return head is not None and job.is_draining(head)
+    return head is not None and job.revisions.is_draining(head)
 
 
 def _spec_of(job: Job, instance: Assignment) -> JobSpec:
@@ -100,7 +100,7 @@ def _spec_of(job: Job, instance: Assignment) -> JobSpec:
     spec = of_task(job.spec_of(instance.revision), instance.replica.index)
     if instance.replica.index % spec.ranks:  # only the head of a group gets requests
         return replace(spec, check=None, drain_timeout_seconds=0.0 if spec.port else None)
-    if instance.may_drain and (seconds := job.drain_seconds_for(instance)) != spec.drain_seconds:
+    if instance.may_drain and (seconds := job.revisions.drain_seconds_for(instance)) != spec.drain_seconds:
         return replace(spec, drain_timeout_seconds=seconds)
     return spec
 

@@ -223,7 +223,7 @@ class Draft:
         failing = [job for job in self.claims.claimants() if yields_between_runs(job)]
         if not failing:
             return
-        woken = [job for job in self._index.queue.services.values() if job.is_waking]
+        woken = [job for job in self._index.queue.services.values() if job.scaling.is_waking]
         woken.sort(key=lambda job: (-job.spec.priority, job.submitted_at_utc, job.id))
         for job in woken:
             if self.claims.of(job) or self._placed_of(job):
@@ -236,7 +236,7 @@ class Draft:
         released = [(each, self.claims.release(each)) for each in failing]
         nodes = {claim.node for _, claims in released for claim in claims}
         first = len(self.placements)
-        waiting = self.owners.admitted(job, job.waiting_replicas(), ())
+        waiting = self.owners.admitted(job, job.queueing.waiting_replicas(), ())
         own = own_replicas(job, self._state)
         if nodes and waiting and first + len(waiting) <= self.placements_max:
             hidden = [node for node in own if self._index.hide(node)]
@@ -263,7 +263,10 @@ class Draft:
         placed = {each.replica: each.node for each in self.placements[first:]}
         self.claims.hold(job, gangs.whole_claims(self._state, job, without_claims(claims, placed.values())))
         if placed:
-            self._paused[job.id] = [each for each in job.waiting_replicas() if each not in placed], [*placed.values()]
+            self._paused[job.id] = (
+                [each for each in job.queueing.waiting_replicas() if each not in placed],
+                [*placed.values()],
+            )
 
     def _place_on_claims(self, job: Job, admitted: list[int], claims: list[Claim]) -> None:
         own = own_replicas(job, self._state)
@@ -279,7 +282,7 @@ class Draft:
                 placed[replica] = claim.node
                 own.update([claim.node] if job.tasks is None else [])
         self.claims.hold(job, without_claims(claims, placed.values()))
-        waiting = [index for index in job.waiting_replicas() if index not in placed]
+        waiting = [index for index in job.queueing.waiting_replicas() if index not in placed]
         self._paused[job.id] = waiting, list(placed.values()) if job.tasks is None else []
 
     def _has_room_on(self, job: Job, node: NodeId) -> bool:
@@ -318,7 +321,9 @@ class Draft:
             self.rooms.look_again_at(job.submitted_at_utc + FETCH_SECONDS)
         own = self._own_nodes(job)
         together = starting_together(job)
-        waiting, earlier_nodes = self._paused.pop(job.id) if job.id in self._paused else (job.waiting_replicas(), [])
+        waiting, earlier_nodes = (
+            self._paused.pop(job.id) if job.id in self._paused else (job.queueing.waiting_replicas(), [])
+        )
         own.update(earlier_nodes)
         waiting.sort(key=together.__contains__)
         if job.spec.stateful:
@@ -448,7 +453,7 @@ class Draft:
     def _keep_unused(self, job: Job, claims: list[Claim], placements: Iterable[Placed]) -> None:
         if claims:
             unused = without_claims(claims, (each.node for each in placements))
-            unused = unused[max(0, len(unused) - job.claims_max + self._placed_of(job)) :]
+            unused = unused[max(0, len(unused) - job.queueing.claims_max + self._placed_of(job)) :]
             self.claims.hold(job, gangs.whole_claims(self._state, job, unused) if job.spec.nodes else unused)
 
     def _make_room(
@@ -626,7 +631,7 @@ class Draft:
 
     def _own_nodes(self, job: Job) -> Counter[NodeId]:
         own = own_replicas(job, self._state)
-        own.update(node for node in job.refusing_nodes if node in self._state.nodes)
+        own.update(node for node in job.queueing.refusing_nodes if node in self._state.nodes)
         return own
 
     def _placed_of(self, job: Job) -> int:

@@ -112,7 +112,7 @@ class Entitlement:
         if need.urgency is not Urgency.DORMANT:
             return True
         is_slow = any(each.how == "ends" or is_borrower(each, need.job.id) for each in place.releases)
-        return need.job.is_waking and (is_slow or self.has_idle_room(need, place))
+        return need.job.scaling.is_waking and (is_slow or self.has_idle_room(need, place))
 
     def has_idle_room(self, need: Need, place: Place) -> bool:
         """Return whether the place includes room that is free now, as opposed to that of the instances in its way."""

@@ -73,7 +73,7 @@ class Explainer:
         elif job.is_idle and job.stopping is None:
             job = as_woken(job, view.at_utc)
             view.demands[job.id] = Demand(job=job.id, cause="requests", since_utc=view.at_utc)
-        if not job.is_live or not job.waiting_replicas():
+        if not job.is_live or not job.queueing.waiting_replicas():
             return None
         if state.jobs.get(job.id) is not job:
             state = replace(state, jobs=state.job_table.with_jobs((job,)))
@@ -107,7 +107,7 @@ class Explainer:
         self._index.follow(state)
         placed: dict[int, Placed] = {}
         refusals: Mapping[ReplicaKey, tuple[Refusal, ...]] = {}
-        if waiting := job.waiting_replicas():
+        if waiting := job.queueing.waiting_replicas():
             # The leader would commit several plans in a row for this many placements.
             most = EXPLAINED_AHEAD_MAX + len(waiting)
             made = self._planner.plan(state, closed_nodes, why_of=(job.id,), placements_max=most)
@@ -212,7 +212,7 @@ class _WaitingReasons(Mapping[ReplicaKey, Reason]):
         if refusals is None:
             job = self._state.jobs[key[0]]
             if job.id not in self._waiting:
-                self._waiting[job.id] = frozenset(job.waiting_replicas())
+                self._waiting[job.id] = frozenset(job.queueing.waiting_replicas())
             if key[1] not in self._waiting[job.id] or not self._is_complete:
                 raise KeyError(key)
             if (alike := class_of(job)) not in self._by_class:
@@ -224,7 +224,7 @@ class _WaitingReasons(Mapping[ReplicaKey, Reason]):
         return self._known[id(refusals)]
 
     def __iter__(self) -> Iterator[ReplicaKey]:
-        keys = ((job.id, index) for job in self._state.jobs.values() for index in job.waiting_replicas())
+        keys = ((job.id, index) for job in self._state.jobs.values() for index in job.queueing.waiting_replicas())
         return (key for key in keys if key in self)
 
     def __len__(self) -> int:

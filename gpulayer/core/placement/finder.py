@@ -61,7 +61,7 @@ class Finder:
         if self.first_stop_utc > self._now_utc and not may_move and not is_anything_going:
             return [], ()
         # Only a woken service is worth stopping something for room that may be taken back.
-        borrows = self._need.job.is_waking
+        borrows = self._need.job.scaling.is_waking
         scope = Scope(self._due, self.first_stop_utc, waits=False, moves=may_move, borrows=borrows, promised_utc=by_utc)
         if may_move and (found := self._now_with_moves(scope, most)) is not None:
             return found

@@ -246,7 +246,7 @@ class ModelRooms:
         is_running = instance in self._index.held_on(instance.node)
         is_surplus = pool.surplus(other, during_updates=True) > 0 if is_running else pool.would_be_surplus(other)
         may_yield = other.spec.min_replicas == 0 or instance.has_yielded or is_surplus
-        if may_yield and (other.spec.priority <= job.spec.priority or other.spare):
+        if may_yield and (other.spec.priority <= job.spec.priority or other.scaling.spare):
             return True
         return pool.may_preempt(job, other, instance, has_requests=True)
 
@@ -316,7 +316,7 @@ def _in_use(index: Index, now_utc: float) -> list[Job]:
 def _revisions_that_may_wake(model: Job) -> Iterator[Job]:
     """Until an update has ended, the old revision keeps its room too."""
     yield model
-    rollout = model.open_rollout
+    rollout = model.revisions.open_rollout
     if rollout is not None and rollout.back_to is not None:
         old = model.spec_of(rollout.back_to)
         if old.requirements != model.spec.requirements:

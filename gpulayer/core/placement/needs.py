@@ -50,13 +50,13 @@ class Need(NamedTuple):
     @property
     def patient_until_utc(self) -> float:
         """Until when it leaves a busy replica alone, and may wait for a cheaper place instead of taking room."""
-        has_requests = self.urgency is Urgency.REQUESTS or self.job.is_waking
+        has_requests = self.urgency is Urgency.REQUESTS or self.job.scaling.is_waking
         return self.since_utc + (max_wait_seconds(self.job) if has_requests else PATIENCE_SECONDS)
 
     @property
     def wait_cost(self) -> float:
         """What one second of its waiting costs, in seconds of one GPU."""
-        if self.job.is_waking:
+        if self.job.scaling.is_waking:
             return GPU_SECONDS_PER_WAIT * HELD_WEIGHT
         return max(1.0, self.job.spec.requirements.gpus_milli * self.ranks / MILLI)
 
@@ -68,9 +68,9 @@ def need_of(state: ClusterState, view: View, job: Job, ranks: int, own_nodes: Co
 
 
 def _urgency(state: ClusterState, view: View, job: Job) -> Urgency:
-    has_lost_its_clients = job.is_waking and state.feature_level >= CLAIMS_LEVEL
+    has_lost_its_clients = job.scaling.is_waking and state.feature_level >= CLAIMS_LEVEL
     keeps_failing = job.spec.min_replicas == 0 and view.at_utc < backoff_ends_utc(job)
-    if has_lost_its_clients or keeps_failing or job.spare:
+    if has_lost_its_clients or keeps_failing or job.scaling.spare:
         return Urgency.DORMANT
     if not replacements(job):
         return Urgency.ORDINARY
@@ -90,9 +90,9 @@ def replacements(job: Job) -> int:
     """Return how many waiting replicas replace an instance that is running, or that has just been stopped."""
     if job.spec.kind != "service" or not (job.is_active or job.claims):
         return 0
-    waiting = job.waiting_replicas()
+    waiting = job.queueing.waiting_replicas()
     # A group that has lost one node would otherwise lose the others too.
-    if job.spec.has_groups and job.claims and job.failed_start is None:
+    if job.spec.has_groups and job.claims and job.scaling.failed_start is None:
         return min(len(waiting), job.spec.ranks)
     moving = () if job.rollout is None else frozenset(job.rollout.moving)
     return sum(index in moving or job.replicas[index].assignment is not None for index in waiting)
@@ -100,7 +100,7 @@ def replacements(job: Job) -> int:
 
 def must_answer(job: Job) -> bool:
     """Return whether a service waits for the replica with which it answers, or keeps answering."""
-    return job.is_waking or replacements(job) > 0
+    return job.scaling.is_waking or replacements(job) > 0
 
 
 def is_preemptible_batch(job: Job) -> bool:
@@ -112,7 +112,7 @@ def starting_together(job: Job) -> frozenset[int]:
     """Return the unplaced replicas of a job whose replicas start together."""
     if not job.starts_together:
         return frozenset()
-    return frozenset(index for index in job.waiting_replicas() if job.replicas[index].assignment is None)
+    return frozenset(index for index in job.queueing.waiting_replicas() if job.replicas[index].assignment is None)
 
 
 def ranks_needed(job: Job) -> int:

@@ -126,7 +126,7 @@ class Owners:
         """Like `admitted`, but other claims cannot take the part of the limits that the job's own instance freed."""
         others = self._claimed
         self._claimed = Counter()
-        found = self.admitted(job, job.waiting_replicas(), together)
+        found = self.admitted(job, job.queueing.waiting_replicas(), together)
         self._claimed = others
         return found
 
@@ -159,7 +159,7 @@ class Owners:
         """What each owner's jobs keep of the models of others."""
         charged = Counter[tuple[str, Limited]]()
         for model in self._index.queue.charged.values():
-            spec = model.intended_spec
+            spec = model.revisions.intended_spec
             for owner, resource in product(model.charged_to, LIMITED):
                 charged[owner, resource] += spec.ranks * getattr(spec.requirements, resource)
         return charged
@@ -183,7 +183,7 @@ class Owners:
         return 0 if any(each.instances for each in model.replicas) else _needed(model, resource)
 
     def _is_exempt(self, job: Job) -> bool:
-        replicas = map(job.replica, job.waiting_replicas()) if job.spec.kind == "service" else ()
+        replicas = map(job.replica, job.queueing.waiting_replicas()) if job.spec.kind == "service" else ()
         return any(is_exempt(self._state, job, replica) for replica in replicas)
 
     def _reservations_on_limits(self, job: Job) -> Collection[PlannedReservation]:

@@ -100,7 +100,7 @@ class Planner:
             explained = queued if why_of is None else (id for id in why_of if id in queued)
             for job in (queued[id] for id in explained if is_complete and draft.result_of(queued[id]) is None):
                 refusals = draft.refusals_of_skipped(job)
-                draft.refusals |= {(job.id, index): refusals for index in job.waiting_replicas()}
+                draft.refusals |= {(job.id, index): refusals for index in job.queueing.waiting_replicas()}
         return Plan(
             based_on=state.index,
             placements=tuple(draft.placements),
@@ -134,7 +134,7 @@ class Planner:
         """Give every job its turn. Return False if the plan became too large for that."""
         draft.place_claimed()
         for job, most, is_ahead in turns(self.index, draft):
-            at_once = len(job.waiting_replicas()) if job.starts_together else job.at_once
+            at_once = len(job.queueing.waiting_replicas()) if job.starts_together else job.at_once
             if len(draft.placements) + at_once > placements_max:
                 return False
             draft.add(job, most=most, is_ahead=is_ahead)

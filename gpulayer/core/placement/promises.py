@@ -88,7 +88,7 @@ class Promises:
         )
 
     def _outlasts_hold(self, job: Job, place: Place) -> bool:
-        if not job.is_waking or self._state.feature_level < MODEL_ROOMS_LEVEL:
+        if not job.scaling.is_waking or self._state.feature_level < MODEL_ROOMS_LEVEL:
             return False
         running = (each for each in place.releases if each.how == "ends" and not each.is_queued)
         return any(self._seconds_left(each) > job.spec.hold_timeout_seconds for each in running)

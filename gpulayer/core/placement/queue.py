@@ -124,7 +124,7 @@ class Queue:
         self._count_running(job, 1)
         if wakes_on_gpus(job):
             self.models[job.id] = job
-        if job.spare:
+        if job.scaling.spare:
             self.warm.add(job.id)
         if job.claims and job.stopping is None:
             self.claimants[job.id] = job
@@ -132,12 +132,12 @@ class Queue:
             self.reserving[job.id] = job
         if job.charged_to:
             self.charged[job.id] = job
-        if job.waiting_replicas():
+        if job.queueing.waiting_replicas():
             self.jobs[job.id] = job
             self._families.setdefault(family_of(job), Family()).change(job, is_added=True)
             if job.spec.kind == "service" and (job.is_active or job.claims or would_be_surplus(job)):
                 self.services[job.id] = job
-        may_be_stopped = job.spare or (_has_victims(job) and job.is_active)
+        may_be_stopped = job.scaling.spare or (_has_victims(job) and job.is_active)
         if may_be_stopped or job.id in self.jobs or job.id in self.claimants:
             self._digested[job.id] = job
 
@@ -192,7 +192,12 @@ class Queue:
                 for each in (job.replicas if _has_victims(job) else ())
                 for instance in each.instances
             ]
-            waiting = job.waiting_replicas(), job.refusing_nodes, job.spare, [(c.node, c.devices) for c in job.claims]
+            waiting = (
+                job.queueing.waiting_replicas(),
+                job.queueing.refusing_nodes,
+                job.scaling.spare,
+                [(c.node, c.devices) for c in job.claims],
+            )
             homes = [(each.index, each.directory, each.next_start) for each in job.replicas if each.directory]
             self._digests[id] = digest_of(id, job.revision, job.spec.priority, waiting, history, victims, homes)
             self._digest ^= self._digests[id]

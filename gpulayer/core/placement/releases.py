@@ -230,7 +230,7 @@ class Releases:
                 yield Release("stopping", other, (instance,), self._now_utc, self._now_utc, UNKNOWN, seconds, seconds)
             return
         stops = [*self._yields(other, replica, instance)] if other.id != job.id else []
-        has_requests = self._has_demand or job.is_waking
+        has_requests = self._has_demand or job.scaling.is_waking
         if pool.may_preempt(job, other, instance, has_requests=has_requests):
             stops.append(self._preempted(other, replica, instance))
         yield from (self._when_allowed(each, replica, instance) for each in stops)
@@ -253,8 +253,8 @@ class Releases:
         first = other.peers(instance)[0]
         # Only a group's head has requests, so nothing is left to drain once it is gone.
         has_head = first.replica.index == other.head_of(first.replica.index)
-        if has_head and other.is_draining(instance) and self._view.offer(other, first).usage == "busy":
-            seconds += other.drain_seconds_for(instance)
+        if has_head and other.revisions.is_draining(instance) and self._view.offer(other, first).usage == "busy":
+            seconds += other.revisions.drain_seconds_for(instance)
         # Without claims, this is what gives each job the room that was made for it.
         is_for_another = bool(replica.preempted_by) and replica.preempted_by != self._need.job.name
         now_utc = self._now_utc
@@ -344,7 +344,7 @@ class Releases:
         head = other.replica(other.head_of(replica.index))
         if head.assignment is None or not pool.may_yield(other, head, during_updates=self._has_reservations):
             return
-        if times is None and not other.spare:
+        if times is None and not other.scaling.spare:
             return
         # A replica that is being updated gives up its replacement too.
         ranks = other.gang_of(head.index)
@@ -353,7 +353,7 @@ class Releases:
         stop_seconds = stop_seconds_max if offer.usage == "busy" else other.spec.stop_seconds
         loss = offer.loss_seconds * GPU_SECONDS_PER_WAIT
         release = Release("yields", other, instances, now_utc, now_utc, now_utc, stop_seconds, stop_seconds_max, loss)
-        if other.spare and pool.is_settled(head) and not self._would_lose_it_again(other):
+        if other.scaling.spare and pool.is_settled(head) and not self._would_lose_it_again(other):
             yield self._spare(release, offer)
         if times is not None:
             yield from self._at_its_time(release, offer, times, is_borrower=is_borrower)
@@ -411,7 +411,7 @@ class Releases:
         overdue_utc = need.patient_until_utc
         if priority > job.spec.priority:
             return None
-        if need.urgency is Urgency.REQUESTS or job.is_waking:
+        if need.urgency is Urgency.REQUESTS or job.scaling.is_waking:
             return _YieldTimes(unused=now_utc, idle=now_utc, busy=overdue_utc)
         if priority < job.spec.priority:
             return _YieldTimes(unused=now_utc, idle=None, busy=overdue_utc)

@@ -57,7 +57,9 @@ class PlannedReservation:
         """The waiting jobs that get its room first."""
 
     def binds(self, job: Job) -> bool:
-        outranks = job.is_waking and is_preemptible_batch(self.job) and job.spec.priority == self.job.spec.priority
+        outranks = (
+            job.scaling.is_waking and is_preemptible_batch(self.job) and job.spec.priority == self.job.spec.priority
+        )
         return job.id != self.job.id and job.id not in self.after and not outranks
 
     def stop_queuing_behind(self, job: JobId) -> None:
@@ -277,7 +279,7 @@ def usable(node: NodeId, free: Free, access: Access, gone: Collection[AttemptId]
         least = least.at_most(later)
     # What a woken model has reserved is a part of the models' room, and does not come on top of it.
     followed = {id.replica.job for id in counted if not id.attempt}
-    woken = (each for each in access.binding if each.job.is_waking and each.job.id not in followed)
+    woken = (each for each in access.binding if each.job.scaling.is_waking and each.job.id not in followed)
     if access.for_models and (reserved := [room for each in woken for room in each.rooms[node]]):
         later = later.exchanged(gone=reserved)
     for room in access.for_models:

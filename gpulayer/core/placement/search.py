@@ -309,7 +309,7 @@ class Search:
         site = self._site
         if release.instances[0] in site.placed.get(release.instances[0].node, ()):
             return service.size
-        most = service.spare if release.is_spare else surplus(service, during_updates=True)
+        most = service.scaling.spare if release.is_spare else surplus(service, during_updates=True)
         if service.size == 1:
             return most
         promised = site.reservations.awaited_by_others(self._need.job)

@@ -96,7 +96,7 @@ class Arrangement:
 
 
 def as_intended(model: Job) -> Job:
-    return model if model.postponed_revision is None else replace(model, spec=model.intended_spec)
+    return model if model.revisions.postponed_revision is None else replace(model, spec=model.revisions.intended_spec)
 
 
 def amount_for_one(job: Job, resource: Limited) -> int:

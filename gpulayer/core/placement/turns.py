@@ -93,7 +93,7 @@ def _ahead(index: Index, draft: Draft, priority: int, level: _Level) -> list[tup
     for job in (job for job in queue.services.values() if job.spec.priority == priority):
         if count := replacements(job):
             ranked.append((2, 0.0, position_of(job), Turn(job, count, is_ahead=True)))
-        elif job.is_waking:
+        elif job.scaling.is_waking:
             ranked.append((3, waiting_since_utc(job), position_of(job), Turn(job, is_ahead=True)))
     has_woken = any(rank == 3 for rank, *_ in ranked)
     ranked.sort(key=lambda each: (has_woken and is_preemptible_batch(each[3].job), *each[:3]))

@@ -76,7 +76,7 @@ def shown_replicas(job: Job, also: Iterable[int] = ()) -> Iterable[Replica]:
         return job.replicas
     indices = {*also, *(each.index for each in tasks.records if ranges.contains(tasks.failed, each.index))}
     if job.stopping is None and not job.replicas:
-        indices.update((job.startable_tasks or tasks.pending)[:1])  # its reason explains why nothing runs
+        indices.update((job.queueing.startable_tasks or tasks.pending)[:1])  # its reason explains why nothing runs
     shown = {index: job.replica(index) for index in indices} | {each.index: each for each in job.replicas}
     if job.stopping is not None:
         never = replace(job.stopping, result="cancelled", exit=None, reason=CANCELLED.reason("not started"))
@@ -112,7 +112,7 @@ def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
         return reason_of_budget(job)
     if job.begin_utc:
         return deferred_until(job.begin_utc)
-    if job.pending is not None and job.is_placeholder:
+    if job.pending is not None and job.serving.is_placeholder:
         return job.pending.reason
     if job.awaited:
         names = ", ".join(_awaited_name(job, id, name) for id, name in job.awaited[:_NAMED_MAX])
@@ -126,7 +126,10 @@ def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
     if job.models_wait is not None:
         return job.models_wait
     if replica.retry_at_utc and replica.last_failure is not None:
-        if job.waits_for_image(replica) or replica.last_failure.code in (CHECKPOINT_UNAVAILABLE.code, REQUEUED.code):
+        if job.queueing.waits_for_image(replica) or replica.last_failure.code in (
+            CHECKPOINT_UNAVAILABLE.code,
+            REQUEUED.code,
+        ):
             return replica.last_failure
         if job.spec.has_groups:
             return replace(replica.last_failure, code=RETRYING.code)

@@ -98,4 +98,4 @@ def _state_of_held(job: Job, replica: Replica, directory: Directory) -> Director
 
 
 def _state_after_end(job: Job) -> DirectoryState:
-    return "kept" if job.is_protected else "released"
+    return "kept" if job.results.is_protected else "released"

@@ -25,7 +25,7 @@ def offered_files(state: ClusterState, name: str, principal: Principal, successo
     last = earlier[0]
     if successor is None:
         return last
-    is_kept = last.is_protected or last.is_kept
+    is_kept = last.results.is_protected or last.results.is_kept
     return last if is_kept and not successor.has_loaded_files else None
 
 
@@ -44,7 +44,7 @@ def notes_on_earlier_files(state: ClusterState, job: Job) -> Iterator[str]:
     else:
         yield f"{start}; to load them: gpulayer job files {job.name} --load {last.id}"
     # The latest may itself have started empty, by the same mistake.
-    if any(each.is_protected or each.is_kept for each in earlier[1:]):
+    if any(each.results.is_protected or each.results.is_kept for each in earlier[1:]):
         yield f"the files of an even earlier {job.name} are kept too; see gpulayer job list --kept"
 
 

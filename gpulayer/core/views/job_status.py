@@ -82,7 +82,7 @@ def job_view(
     def waiting_reason(index: int) -> Reason | None:
         found = waiting_reasons.get((job.id, index)) if isinstance(waiting_reasons, Mapping) else waiting_reasons(index)
         if found is not None and job.stand_in is not None:
-            meanwhile = "answers on a CPU" if job.stand_in_job else f"cannot use a CPU: {job.stand_in.problem}"
+            meanwhile = "answers on a CPU" if job.serving.stand_in_job else f"cannot use a CPU: {job.stand_in.problem}"
             found = replace(found, text=f"{found.text}; meanwhile it {meanwhile}")
         if found is None or found.code not in (NO_CAPACITY.code, NEVER_FITS.code) or not suggest_explain:
             return found
@@ -118,11 +118,11 @@ def job_view(
         ended_at_utc=job.ended_at_utc,
         rollout=job.rollout if job.stopping is None else None,
         rolled_back=_rolled_back(job),
-        is_on_cpu=job.stand_in_job is not None,
+        is_on_cpu=job.serving.stand_in_job is not None,
         pending_weights=job.pending.reason if job.pending and job.stopping is None else None,
         dropped_update=job.dropped_update,
         missing_update=job.missing_update if job.stopping is None else None,
-        weight_sources=job.sources_of(job.revision) if job.weight_sources else (),
+        weight_sources=job.revisions.sources_of(job.revision) if job.weight_sources else (),
         got_revisions=job.got_revisions,
         tasks=tasks_view(job),
         failed_start=reason_of_failed_start(job) if state in ("idle", "waiting") else None,
@@ -137,7 +137,7 @@ def job_view(
         use=job.use,
         agent=job.agent,
         spent_budget=job.spent_budget,
-        reservation=job.reservation if job.reservation is not None and job.waiting_replicas() else None,
+        reservation=job.reservation if job.reservation is not None and job.queueing.waiting_replicas() else None,
     )
 
 
@@ -189,8 +189,8 @@ def _job_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
         return job.outcome.result
     if job.stopping is not None:
         return "stopping"
-    if not job.size:
-        return "parked" if job.is_parked else "idle"
+    if (scale := job.scaling.state) != "sized":
+        return scale
     if job.rollout is not None:
         return "updating"
     if is_waiting(job):
@@ -248,7 +248,7 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
     if (
         len(replicas) == 1
         or job.tasks is not None
-        or (state == "waiting" and (job.is_kept_out or job.models_wait or job.spec.nodes))
+        or (state == "waiting" and (job.queueing.is_kept_out or job.models_wait or job.spec.nodes))
     ):
         return worst.reason
     summary = f"{_ready_of(job, replicas)}; replica {worst.index}: {worst.reason.text or worst.reason.code}"

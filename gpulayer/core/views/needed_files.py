@@ -45,9 +45,9 @@ def needed_files(state: ClusterState) -> Needs:
     """Return the jobs whose files must stay, each with the reasons. The files of all other jobs may go."""
     found = defaultdict[JobId, list[Need]](list)
     for job in state.jobs.values():
-        if job.is_kept:
+        if job.results.is_kept:
             found[job.id].append(Need("kept", job.name))
-        if job.is_protected:
+        if job.results.is_protected:
             found[job.id].append(Need("protected", job.name))
 
     # A thousand jobs may have one input. The first of them stands for all.

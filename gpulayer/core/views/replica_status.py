@@ -483,11 +483,11 @@ def _reason_to_wait(job: Job, replica: Replica, reasons: WaitingReasons, node_na
     found = reason_not_queued(job, replica) or reasons(replica.index)
     if NO_CAPACITY.matches(found) and replica.preempted_by and replica.assignment is None:
         return replace(found, text=f"{found.text}; last preempted by {replica.preempted_by}")
-    if NO_CAPACITY.matches(found) and job.is_waking:
+    if NO_CAPACITY.matches(found) and job.scaling.is_waking:
         return _reason_of_waking(job, found)
     if found is not None:
         return found
-    left = job.blocking_instance(replica)
+    left = job.queueing.blocking_instance(replica)
     if left is None and job.tasks is not None:
         return QUEUED.reason("waiting for its turn in the array", hint="see `gpulayer job status JOB`")
     if left is None:
@@ -559,6 +559,6 @@ def why_restarted(status: ReplicaStatus) -> Reason | None:
 
 
 def reason_of_failed_start(job: Job) -> Reason | None:
-    if (failed := job.failed_start) is None or job.stopping is not None:
+    if (failed := job.scaling.failed_start) is None or job.stopping is not None:
         return None
     return last_starts_failed(job.name, count=failed.count, last=failed.reason)

@@ -23,7 +23,9 @@ def shared_files(state: ClusterState, candidates: Collection[EndedJob]) -> dict[
     by_id: dict[str, str] = {}
     by_reuse_key: dict[str, str] = {}
     pruned = {candidate.id for candidate in candidates}
-    staying = {job.id for job in state.jobs.values() if job.is_kept or job.is_protected or job.id not in pruned}
+    staying = {
+        job.id for job in state.jobs.values() if job.results.is_kept or job.results.is_protected or job.id not in pruned
+    }
     for job in state.jobs.values():
         paths = paths_of(job)
         ids = SANDBOX_PATH.findall(paths)

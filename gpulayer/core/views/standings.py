@@ -20,7 +20,7 @@ def standing_of(state: ClusterState, job: Job, needs: Sequence[Need] = (), node:
     # The tasks of an array end long before the array does.
     has_ended = not job.is_live or job.tasks is not None
     service = _service_files(state, job, node)
-    has_limit = job.is_kept or job.is_protected or service is not None
+    has_limit = job.results.is_kept or job.results.is_protected or service is not None
     return Standing(
         owner=job.owner,
         is_live_service=job.is_live and job.spec.kind == "service",
@@ -32,7 +32,7 @@ def standing_of(state: ClusterState, job: Job, needs: Sequence[Need] = (), node:
         needs=tuple(each.on_node(node) for each in needs),
         service_files=service,
         protected_until_utc=job.retention.protected_until_utc,
-        is_protected_for_agent=job.is_protected and job.agent is not None,
+        is_protected_for_agent=job.results.is_protected and job.agent is not None,
     )
 
 

@@ -136,7 +136,7 @@ def obstacle_to_weights(state: ClusterState, job: Job) -> Reason | None:
 
 def _cannot_start(user: Job, model: Job) -> bool:
     """Return whether a job waits for a change of its model, so that it and an update would wait for each other."""
-    has_never_worked = model.failed_start is not None and measured_start(model) is None
+    has_never_worked = model.scaling.failed_start is not None and measured_start(model) is None
     waits = user.models_wait
     is_too_large = not user.use_stage and waits is not None and waits.code in (NEVER_FITS.code, QUOTA.code)
     return not user.attempts and (model.is_parked or has_never_worked or is_too_large)

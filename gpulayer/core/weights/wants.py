@@ -85,7 +85,7 @@ class Wants:
     def of(self, jobs: Iterable[Job]) -> list[Want]:
         """Return the wants of these live jobs, the most urgent first."""
         jobs = sorted(jobs, key=lambda job: (-job.spec.priority, job.submitted_at_index))
-        self._for_waiting([job for job in jobs if job.spec.requirements.weights and job.waiting_replicas()])
+        self._for_waiting([job for job in jobs if job.spec.requirements.weights and job.queueing.waiting_replicas()])
         for job in jobs:
             self._for_instances(job)
             self._spare_copies(job)
@@ -103,7 +103,7 @@ class Wants:
         placed = {(each.job, each.replica): each.node for each in plan.placements}
         for position, group in enumerate(groups):
             job = group[-1]
-            waiting = [(each.id, index) for each in group for index in each.waiting_replicas()]
+            waiting = [(each.id, index) for each in group for index in each.queueing.waiting_replicas()]
             self._want(job, [placed[each] for each in waiting if each in placed], is_required=True)
             refusals = next(filter(None, map(plan.refusals.get, reversed(waiting))), ())
             unplaced = sum(each not in placed for each in waiting)
@@ -172,7 +172,7 @@ class Wants:
             chosen = self._best(job, nodes, COPIES, [upload])
             is_safe = sum(node in holders for node in chosen) >= COPIES
             self._want(job, chosen if is_safe else [*chosen, *holders], is_required=True, references=[upload])
-        if job.is_placeholder:
+        if job.serving.is_placeholder:
             return
         if job.spec.kind == "service" and not (job.is_parked or job.stopping) and job.spec.requirements.weights:
             count = max(WAKING_COPIES, 2 * (job.spec.max_replicas or 0)) if job.spec.is_autoscaled else COPIES
@@ -245,4 +245,4 @@ def _may_displace(job: Job, other: Job) -> bool:
     theirs = other.spec.priority
     # A service that has requests also takes room at its own priority.
     is_ahead = theirs <= ours if job.spec.kind == "service" else theirs < ours
-    return _may_yield(other) and (is_ahead or bool(other.spare))
+    return _may_yield(other) and (is_ahead or bool(other.scaling.spare))

@@ -55,7 +55,7 @@ def measured_start(job: Job) -> float | None:
 
 def keeps_proven_revision(state: ClusterState, job: Job) -> bool:
     """Return whether a service can return to its old revision when an update finds it without a replica."""
-    if job.is_changing_owner:  # that revision has another account
+    if job.revisions.is_changing_owner:  # that revision has another account
         return False
     return measured_start(job) is not None and state.feature_level >= level_of("Job.paused_rollout")
 
@@ -100,7 +100,7 @@ def with_request(use: Use, at_utc: float) -> Use:
 
 def wakes_on_gpus(job: Job) -> bool:
     """Return whether a service can lose all its GPUs, and a request would then need them back."""
-    has_never_started = job.failed_start is not None and measured_start(job) is None
+    has_never_started = job.scaling.failed_start is not None and measured_start(job) is None
     is_off = job.is_parked or job.stopping is not None or has_never_started or job.awaited or job.begin_utc
     return job.spec.min_replicas == 0 and job.spec.requirements.gpus_milli > 0 and not is_off and job.pin is None
 
@@ -129,7 +129,7 @@ def is_pinned_against(job: Job, model: Job, instance: Assignment) -> bool:
 def lacks_room(job: Job) -> bool:
     """Return whether a service waits for its only replica."""
     is_unplaced = all(replica.assignment is None for replica in job.replicas)
-    return is_unplaced and not job.starts_together and bool(job.waiting_replicas())
+    return is_unplaced and not job.starts_together and bool(job.queueing.waiting_replicas())
 
 
 def jobs_in_the_way(state: ClusterState, job: Job) -> list[Job]:
@@ -215,7 +215,7 @@ def stuck_seconds(job: Job) -> float:
 
 def backoff_ends_utc(job: Job) -> float:
     """Return from when a service whose start has failed may evict again; 0 if it has not failed."""
-    if (failed := job.failed_start) is None:
+    if (failed := job.scaling.failed_start) is None:
         return 0.0
     return failed.at_utc + min(BACKOFF_SECONDS * math.exp2(min(failed.count - 1, 16)), BACKOFF_SECONDS_MAX)
 
@@ -233,7 +233,7 @@ def ready_at_utc(job: Job) -> float | None:
     """Return when a service that has no ready replica should have one; None if that is unknown."""
     start = measured_start(job)
     placed_at_utc = _placed_at_utc(job)
-    if start is None or placed_at_utc is None or not job.size or job.failed_start is not None:
+    if start is None or placed_at_utc is None or not job.size or job.scaling.failed_start is not None:
         return None
     return placed_at_utc + start
 
@@ -243,7 +243,7 @@ def expected_wait_seconds(job: Job, now_utc: float, outlook: Outlook | None = No
 
     The outlook is used if the job has no estimate of its own: at zero, or while its room is being freed.
     """
-    if (start := measured_start(job)) is None or job.is_parked or job.failed_start is not None:
+    if (start := measured_start(job)) is None or job.is_parked or job.scaling.failed_start is not None:
         return None
     if (at_utc := ready_at_utc(job)) is not None:
         return at_utc - now_utc if at_utc > now_utc else None
@@ -310,7 +310,7 @@ def may_preempt(job: Job, victim: Job, instance: Assignment, *, has_requests: bo
 
 def patience_with_saves(job: Job) -> float:
     """Return how long a job can wait for a victim's save. A waking model must still start within its hold."""
-    if not job.is_waking:
+    if not job.scaling.is_waking:
         return math.inf
     hold_seconds = job.spec.hold_timeout_seconds
     return max(0.0, min(hold_seconds / 2, hold_seconds - 2 * start_seconds(job)))

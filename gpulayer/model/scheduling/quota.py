@@ -105,7 +105,7 @@ def is_exempt(state: ClusterState, job: Job, replica: Replica) -> bool:
         return job.spec.has_groups and _is_restarting(state, job, job.gang_of(replica.index))
     if any(other.withdrawn for other in replica.others):
         return False
-    has_new_owner = job.owner_of(own.revision) != job.owner
+    has_new_owner = job.revisions.owner_of(own.revision) != job.owner
     is_forced = has_new_owner or any(
         each.device_fault or each.start_failed or each.makes_room_for or "draining" in state.nodes[each.node].marks
         for each in job.peers(own)

@@ -38,7 +38,7 @@ def _rooms_of(state: ClusterState, job: Job) -> Iterable[Claim]:
     claims = [each for each in job.claims if each.node in state.nodes and not state.nodes[each.node].shown_marks]
     if claims:
         return claims
-    if job.reservation is None or not job.waiting_replicas():
+    if job.reservation is None or not job.queueing.waiting_replicas():
         return ()
     return [each for each in job.reservation.rooms if each.node in state.nodes]
 

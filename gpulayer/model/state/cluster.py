@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import islice
 from operator import attrgetter
 from typing import ClassVar, Literal
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import force_setattr, replace
+from msgspec.structs import force_setattr
 
 from gpulayer.model import ranges
 from gpulayer.model.access.agents import Agent
@@ -22,12 +21,9 @@ from gpulayer.model.access.principal import Principal
 from gpulayer.model.access.token_counts import TokenLedger
 from gpulayer.model.access.trust import Authority, CaRotation, JoinToken, KeyRing
 from gpulayer.model.ids import JobId, NodeId, ReplicaId, TokenId
-from gpulayer.model.jobs.batch import PARALLELISM_MAX
 from gpulayer.model.jobs.directories import Directory, DirectoryTrial, NextStart
-from gpulayer.model.jobs.image import WantedImage
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.left_files import LeftFiles
-from gpulayer.model.jobs.limits import TOGETHER_MAX
 from gpulayer.model.jobs.pending_weights import MissingUpdate, PendingWeights
 from gpulayer.model.jobs.replica import Assignment, DeviceShare, Outcome, Saved, SetAside
 from gpulayer.model.jobs.reported import StoredResults
@@ -38,20 +34,24 @@ from gpulayer.model.jobs.schedule import Schedule
 from gpulayer.model.jobs.secret import Secret
 from gpulayer.model.jobs.used_models import ModelPin, UseStage
 from gpulayer.model.jobs.warnings import JobWarning
-from gpulayer.model.jobs.weight_sources import GotRevision, WeightSource, sources_at
+from gpulayer.model.jobs.weight_sources import GotRevision, WeightSource
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.reasons.batches import TASKS_FAILED
 from gpulayer.model.reasons.commands import CANCELLED
-from gpulayer.model.reasons.containers import IMAGE_FAILURES
 from gpulayer.model.reasons.exits import EXIT_ZERO
 from gpulayer.model.reasons.reason import Reason
-from gpulayer.model.scheduling.autoscaling import Autoscaling, StartFailure
+from gpulayer.model.scheduling.autoscaling import Autoscaling
 from gpulayer.model.scheduling.gpu_time import GpuTime, LowBudget
 from gpulayer.model.scheduling.policy import ClusterPolicy, PastUse
 from gpulayer.model.serving.model_route import ModelRoute
 from gpulayer.model.serving.stand_in import StandIn
 from gpulayer.model.state.applied_set import SetMember
 from gpulayer.model.state.job_table import JobTable
+from gpulayer.model.state.job_views.queueing import Queueing
+from gpulayer.model.state.job_views.results import Results
+from gpulayer.model.state.job_views.revisions import Revisions
+from gpulayer.model.state.job_views.scaling import Scaling
+from gpulayer.model.state.job_views.serving import Serving
 from gpulayer.model.state.notification import Destination, Outbox
 
 Role = Literal["admin", "submit", "read", "user", "invoke", "consumer", "agent"]
@@ -248,7 +248,7 @@ class PastRevision(Struct, frozen=True, kw_only=True):
     was_complete: bool = True
     """Whether all replicas ran it. Otherwise it was replaced in mid-update, and may never have worked."""
     owner: str | None = None
-    """Set once the job has changed its owner. Use `Job.owner_of`."""
+    """Set once the job has changed its owner. Use `Revisions.owner_of`."""
 
 
 class Rollout(Struct, frozen=True, kw_only=True):
@@ -344,6 +344,13 @@ class Overlap(Struct, frozen=True, kw_only=True):
 
 
 class Job(Struct, frozen=True, kw_only=True):
+    """A job as the log stores it.
+
+    Its fields are flat and in the order in which they were released, because that is its format. To read it by
+    subject, begin with job_views/, whose views are the properties `revisions`, `queueing`, `scaling`, `serving` and
+    `results`.
+    """
+
     id: JobId
     name: str
     revision: int
@@ -465,29 +472,29 @@ class Job(Struct, frozen=True, kw_only=True):
     """It was first placed while the cluster created accounts, so it never runs under `fallback_account`."""
 
     @property
+    def revisions(self) -> Revisions:
+        return Revisions(self)
+
+    @property
+    def queueing(self) -> Queueing:
+        return Queueing(self)
+
+    @property
+    def scaling(self) -> Scaling:
+        return Scaling(self)
+
+    @property
+    def serving(self) -> Serving:
+        return Serving(self)
+
+    @property
+    def results(self) -> Results:
+        return Results(self)
+
+    @property
     def principal(self) -> Principal:
         """Who has submitted it, or has been given it since."""
         return Principal(owner=self.owner, user=self.spec.requirements.user, agent=self.agent)
-
-    @property
-    def is_placeholder(self) -> bool:
-        """Whether it has never started, because it waits for its first weights from another job."""
-        return self.spec.requirements.has_job_paths
-
-    @property
-    def stand_in_job(self) -> JobId | None:
-        """The job that answers for it on a CPU, or is starting to."""
-        return None if self.stand_in is None else self.stand_in.job
-
-    @property
-    def is_kept(self) -> bool:
-        """Whether its owner keeps its results. The cluster then keeps the job too."""
-        return self.retention.kept_at_utc is not None
-
-    @property
-    def is_protected(self) -> bool:
-        """Whether it is a stateful service that has ended recently, so that it stays like a kept job."""
-        return self.retention.protected_until_utc is not None
 
     def position(self, index: int) -> int:
         """Return where the replica with this index is, or belongs, in `replicas`."""
@@ -546,151 +553,11 @@ class Job(Struct, frozen=True, kw_only=True):
             is_exclusive=needs.exclusive,
         )
 
-    @property
-    def newest_revision(self) -> int:
-        """The revision that a job with `--uses` waits for."""
-        return self.revision if self.pending is None else self.pending.revision
-
-    @property
-    def open_rollout(self) -> Rollout | None:
-        return self.rollout or self.paused_rollout
-
-    @property
-    def postponed_revision(self) -> int | None:
-        rollout = self.open_rollout
-        return None if rollout is None else rollout.postponed
-
-    @property
-    def intended_spec(self) -> JobSpec:
-        """The specification on which a further change builds: that of a postponed update, or else the current one."""
-        if self.postponed_revision is None:
-            return self.spec
-        return replace(self.spec_of(self.postponed_revision), replicas=self.spec.replicas)
-
-    @property
-    def is_waking(self) -> bool:
-        """Whether it has no placed replica, and needs one for a request or in place of a postponed update."""
-        decision = None if self.autoscaling is None else self.autoscaling.decision
-        is_woken = decision is not None and decision.cause == "request"
-        is_woken = self.spec.min_replicas == 0 and (is_woken or self.postponed_revision is not None)
-        return is_woken and self.size == 1 and all(replica.assignment is None for replica in self.replicas)
-
-    @property
-    def spare(self) -> int:
-        """How many unneeded replicas it keeps warm. Any other job may take their room."""
-        if not self.spec.keep_warm or self.autoscaling is None or self.rollout is not None or self.stopping is not None:
-            return 0
-        least = 1 if self.spec.min_replicas is None else self.spec.min_replicas
-        return max(0, min(self.autoscaling.spare, self.size - max(least, 1 if self.pin else 0)))
-
-    @property
-    def failed_start(self) -> StartFailure | None:
-        """The failed start of the current revision, until a replica has been ready."""
-        failed = self.autoscaling.failed_start if self.autoscaling is not None and self.spec.is_autoscaled else None
-        return failed if failed is not None and failed.revision == self.revision else None
-
-    @property
-    def unplaced(self) -> int:
-        """How many replicas need a placement, including those that are blocked for now."""
-        if self.stopping is not None:
-            return 0
-        live = (each for each in self.replicas if each.outcome is None and each.outage is None)
-        count = sum(each.assignment is None or each.is_to_move for each in live)
-        return count + (0 if self.tasks is None else ranges.count(self.startable_tasks))
-
-    @property
-    def claims_max(self) -> int:
-        """How many claims it can use: one for each placement that it needs, or will need if a move fails."""
-        moving = sum(each.is_moving for each in self.replicas) if self.spec.stateful else 0
-        return self.unplaced + moving
-
-    @property
-    def startable_tasks(self) -> ranges.Ranges:
-        """The pending tasks that wait for no task of another array."""
-        startable = () if self.tasks is None else self.tasks.pending
-        for each in self.awaited_tasks:
-            startable = ranges.without(startable, each.indices)
-        return startable
-
     def spec_of(self, revision: int) -> JobSpec:
         """Return the specification of a revision, or the current one if that revision is not retained."""
         if revision == self.revision:
             return self.spec
         return next((past.spec for past in self.past if past.number == revision), self.spec)
-
-    def owner_of(self, revision: int) -> str:
-        """Return whose secrets and caches a revision's instances use (core/cluster/access/owner_changes.py)."""
-        for past in self.past:
-            if past.number == revision and past.owner is not None:
-                return past.owner
-        return self.owner
-
-    @property
-    def owner_after_rollback(self) -> str:
-        if self.rollout is None or self.rollout.back_to is None:
-            return self.owner
-        return self.owner_of(self.rollout.back_to)
-
-    @property
-    def is_changing_owner(self) -> bool:
-        return self.owner_after_rollback != self.owner
-
-    def sources_of(self, revision: int) -> tuple[WeightSource, ...]:
-        """Return the jobs that have produced the weights of a revision."""
-        return sources_at(self.weight_sources, self.spec_of(revision).requirements.weights, revision)
-
-    def next_image(self, instance: Assignment) -> WantedImage | None:
-        """Return the image that an instance's node pulls before an update may stop the instance.
-
-        An automatic rollback does not wait, because the instances that it stops are failing.
-        """
-        if self.rollout is None or self.rollout.back_to is None or instance.revision == self.revision:
-            return None
-        is_same = self.spec.image_pin is not None and self.spec.image_pin == self.spec_of(instance.revision).image_pin
-        return None if is_same else self.spec.wanted_image(self.revision)
-
-    def waits_for_image(self, replica: Replica) -> bool:
-        """Return whether a replica is in a backoff because a node could not provide its image."""
-        failure = replica.last_failure if replica.retry_at_utc and self.spec.image is not None else None
-        return failure is not None and failure.code in IMAGE_FAILURES
-
-    @property
-    def refusing_nodes(self) -> list[NodeId]:
-        """The nodes that an array avoids during a task's backoff, because they would refuse one task after another."""
-        replicas = self.replicas if self.tasks is not None and self.spec.image is not None else ()
-        return sorted({each.last_node for each in replicas if each.last_node and self.waits_for_image(each)})
-
-    def drain_seconds_of(self, revision: int) -> float:
-        """Return the drain timeout of a revision's instances.
-
-        Gateways also send requests to older revisions, so the current specification has precedence.
-        """
-        own = self.spec_of(revision)
-        is_current_set = self.spec.is_exposed or self.spec.drain_timeout_seconds is not None
-        return (self.spec if is_current_set and own.port else own).drain_seconds
-
-    def drain_seconds_for(self, instance: Assignment) -> float:
-        """Return a withdrawn instance's drain timeout. A yield extends only the default."""
-        if instance.yield_drain_seconds and self.spec.drain_timeout_seconds is None:
-            return instance.yield_drain_seconds
-        return self.drain_seconds_of(instance.revision)
-
-    def is_draining(self, instance: Assignment) -> bool:
-        """Return whether a withdrawn instance is allowed to finish its requests."""
-        return instance.may_drain and self.drain_seconds_of(instance.revision) > 0
-
-    @property
-    def has_changed_check(self) -> bool:
-        """Whether the update in progress brings another check than the revision that it would roll back to."""
-        if self.rollout is None or self.rollout.back_to is None:
-            return False
-        return self.spec.check not in (None, self.spec_of(self.rollout.back_to).check)
-
-    def is_outdated(self, instance: Assignment) -> bool:
-        """Return whether an instance runs an older revision and is due to be replaced."""
-        if instance.revision == self.revision or self.spec.kind == "batch":
-            return False
-        return self.rollout is None or self.head_of(instance.replica.index) in self.rollout.moving
 
     @property
     def wanted(self) -> tuple[Replica, ...]:
@@ -730,72 +597,6 @@ class Job(Struct, frozen=True, kw_only=True):
     def at_once(self) -> int:
         """How many replicas are placed together, at most."""
         return self.spec.nodes or (self.size if self.starts_together else 1)
-
-    def blocking_instance(self, replica: Replica) -> Assignment | None:
-        """Return an instance that must be released before this unplaced replica is placed.
-
-        An at-most-once replica waits for its previous attempt. Replicas that start together wait for all old
-        instances.
-        """
-        if self.starts_together or self.spec.has_groups:
-            together = self.replicas if self.starts_together else self.gang_of(replica.index)
-            return next((other for each in (replica, *together) for other in each.others), None)
-        return replica.others[0] if replica.others and self.spec.is_at_most_once else None
-
-    @property
-    def is_kept_out(self) -> bool:
-        """Whether other jobs, a start time, a hold or its owner's budget keep all of it out of the queue."""
-        awaits_budget = self.spent_budget is not None and (self.tasks is None or not self.replicas)
-        return bool(self.awaited or self.begin_utc or self.is_on_hold or awaits_budget)
-
-    def waiting_replicas(self) -> list[int]:
-        """Return the indexes of the replicas that need a placement and are not blocked."""
-        if self.stopping is not None or self.is_kept_out or self.models_wait:
-            return []
-        if self.spec.has_groups:
-            return self._waiting_ranks()
-        waiting = self._waiting_ungrouped()
-        if self.tasks is not None:
-            return self._waiting_tasks(waiting)
-        return waiting
-
-    def _waiting_ranks(self) -> list[int]:
-        """Return every rank of the groups whose head needs a placement."""
-        waiting: list[int] = []
-        for head in self.wanted:
-            if head.outcome is not None or head.retry_at_utc:
-                continue
-            if head.is_to_move or (head.assignment is None and self.blocking_instance(head) is None):
-                waiting += [rank.index for rank in self.gang_of(head.index)]
-        return waiting
-
-    def _waiting_ungrouped(self) -> list[int]:
-        # `blocking_instance` is not used here, because it may scan all replicas for each of them.
-        are_all_blocked = self.starts_together and any(each.others or each.retry_at_utc for each in self.replicas)
-        waiting = []
-        for replica in self.replicas:
-            if replica.outcome is not None or replica.retry_at_utc:
-                continue
-            if replica.is_to_move:
-                waiting.append(replica.index)
-            elif replica.assignment is None and not are_all_blocked:
-                awaits_previous_attempt = replica.others and self.spec.is_at_most_once
-                if not awaits_previous_attempt:
-                    waiting.append(replica.index)
-        return waiting
-
-    def _waiting_tasks(self, waiting: list[int]) -> list[int]:
-        """Return as many tasks as the array may start: those of its `waiting` replicas, and then new ones."""
-        placed = sum(1 for replica in self.replicas if replica.instances)
-        # One plan could not place more than TOGETHER_MAX tasks.
-        room = min(TOGETHER_MAX, self.spec.tasks_at_once - placed)
-        if room <= 0:
-            return []
-        if self.spent_budget is not None:
-            return waiting[:room]
-        room_for_new = min(room - len(waiting), PARALLELISM_MAX - len(self.replicas))
-        new = islice(ranges.members(self.startable_tasks), max(0, room_for_new))
-        return [*waiting[:room], *new]
 
 
 class Token(Struct, frozen=True, kw_only=True):

@@ -282,6 +282,8 @@ class EngineTrials:
 
 def _is_unproven(job: Job) -> bool:
     """A model that has worked keeps its engine, and a failed update is rolled back instead."""
-    is_wanted = job.spec.kind == "service" and job.stopping is None and not job.is_parked and not job.is_placeholder
+    is_wanted = (
+        job.spec.kind == "service" and job.stopping is None and not job.is_parked and not job.serving.is_placeholder
+    )
     has_worked = job.keeps_engine or measured_start(job) is not None
     return is_wanted and bool(job.spec.requirements.weights) and job.rollout is None and not has_worked

@@ -80,7 +80,7 @@ class NoticeDetails:
         specs = (job.spec, *(past.spec for past in job.past))
         values = {value for spec in specs for name, value in dict(spec.env).items() if looks_secret(name)}
         revisions = (job.revision, *(past.number for past in job.past))
-        pins = {(job.owner_of(each), pin) for each in revisions for pin in job.spec_of(each).secret_pins}
+        pins = {(job.revisions.owner_of(each), pin) for each in revisions for pin in job.spec_of(each).secret_pins}
         for owner, (name, index) in pins:
             secret = state.secrets.get(owner, {}).get(name)
             version = None if secret is None else secret.version_at(index)

@@ -59,8 +59,8 @@ class WaitingModel:
             facts=await self._facts_of(body, with_code=body.with_code),
             lora=tuple([replace(adapter, facts=await self._facts_of(adapter)) for adapter in body.lora]),
             options=options,
-            update=not job.is_placeholder,
-            merge=body.merge and not job.is_placeholder,
+            update=not job.serving.is_placeholder,
+            merge=body.merge and not job.serving.is_placeholder,
             owner=None,
         )
         name = self._placeholder.models[0]

@@ -600,7 +600,7 @@ def autoscaling_to_json(
         "target_concurrency": target_concurrency(job.spec),
         "scale_down_after_seconds": keep_seconds(job.spec, record.measured, is_last=job.size <= 1),
         "keep_warm": job.spec.keep_warm,
-        "spare_replicas": job.spare,
+        "spare_replicas": job.scaling.spare,
         "max_wait_seconds": max_wait_seconds(job),
         "expected_wait_seconds": 0.0 if ready else expected_wait_seconds(job, now_utc, outlook),
         "start_seconds": record.measured.start_seconds,

@@ -152,7 +152,11 @@ class BatchInvariants:
     def _check_victims(self, state, command, old, job):
         running = {copy.id for each in old.replicas for copy in each.instances if copy.withdrawn is None}
         for copy in (copy for each in job.replicas for copy in each.instances if copy.id in running):
-            if copy.withdrawn is None or not isinstance(command, CommitPlan) or (old.spare and copy.has_yielded):
+            if (
+                copy.withdrawn is None
+                or not isinstance(command, CommitPlan)
+                or (old.scaling.spare and copy.has_yielded)
+            ):
                 continue
             by = [state.jobs[each.job] for each in command.preemptions if each.victim.replica.job == job.id]
             cleared = [each for each in command.clearings if _is_stopped_by(each, job)]

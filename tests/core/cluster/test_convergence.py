@@ -214,4 +214,6 @@ def _come_to_rest(cluster: Cluster, *, is_begun: bool) -> None:
         for replica in job.replicas if job.is_live else ():
             assert not replica.others, f"of {job.id}.{replica.index} several copies go on: {replica}"
             waits = replica.assignment is None and replica.outcome is None
-            assert not waits or replica.index in job.waiting_replicas(), f"nobody places {job.id}.{replica.index}"
+            assert not waits or replica.index in job.queueing.waiting_replicas(), (
+                f"nobody places {job.id}.{replica.index}"
+            )

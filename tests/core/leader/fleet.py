@@ -82,7 +82,7 @@ class Fleet:
             began = self.since.setdefault(copy.id, self.now)
             program = self.programs[self.job.spec_of(copy.revision).argv[0]]
             if copy.withdrawn is not None:
-                drains_for = self.job.drain_seconds_of(copy.revision)
+                drains_for = self.job.revisions.drain_seconds_of(copy.revision)
                 if self.now < self.withdrawn_at.setdefault(copy.id, self.now) + drains_for:
                     continue
                 if copy.id not in self.broken:

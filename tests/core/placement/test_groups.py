@@ -213,7 +213,7 @@ def test_a_group_that_has_given_up_its_room_does_not_return_above_the_quota():
 
 
 def test_the_restarts_of_a_group_count_as_one_failed_start_until_it_may_evict_again():
-    assert with_failing_group(1, 1).job("bad").failed_start.count == 2  # after 7 attempts in 100 s
+    assert with_failing_group(1, 1).job("bad").scaling.failed_start.count == 2  # after 7 attempts in 100 s
 
 
 def test_a_group_that_has_lost_a_rank_keeps_its_other_node_from_its_owners_backlog():

@@ -35,7 +35,7 @@ def test_work_above_the_quota_waits_with_the_numbers(spec, held):
     cluster.start("ann", spec, batch("cpu"))
     assert cluster.held == {"ann": held}
     assert cluster.job("j-cpu").attempts == 1
-    reason = cluster.reason("a", cluster.job("j-a").waiting_replicas()[0])
+    reason = cluster.reason("a", cluster.job("j-a").queueing.waiting_replicas()[0])
     needed = spec.requirements.gpus_milli / 1000
     assert reason.code == "quota"
     assert reason.text == f"the GPU quota of ann is 2.5: {held} in use, {needed:g} more needed"
@@ -277,7 +277,9 @@ def test_plans_are_deterministic_within_the_quotas_and_can_be_checked_by_their_p
             assert is_gang or any(each.node == placed.node and each.score for each in verdicts)
         reasons = Explainer(warm).waiting_reasons(cluster.state, {})
         assert all(
-            (job.id, index) in reasons for job in cluster.state.jobs.values() for index in job.waiting_replicas()
+            (job.id, index) in reasons
+            for job in cluster.state.jobs.values()
+            for index in job.queueing.waiting_replicas()
         )
         assert not cluster.do(as_command(made)).result.dropped
         assert all(cluster.held.get(owner, 0) <= quota for owner, quota in quotas.items())

@@ -63,7 +63,7 @@ def test_a_pinned_service_does_not_leave_a_drained_node() -> None:
     reason = waiting_reasons(cluster.state, {})[WEB]
     pin(f"{reason.text}; {reason.hint}")
     cluster.do(UncordonNode(node=NodeId("n-n1")))
-    assert cluster.job().waiting_replicas() == []
+    assert cluster.job().queueing.waiting_replicas() == []
 
 
 def test_a_pin_to_an_absent_or_unsuitable_node_never_fits() -> None:

@@ -449,7 +449,7 @@ def test_a_plan_is_a_function_keeps_every_bound_and_answers_everyone(
     applied = apply(state, entry)
     check(applied.state)
     assert applied.result == Accepted(dropped=())
-    waiting = {(job.id, index) for job in state.jobs.values() for index in job.waiting_replicas()}
+    waiting = {(job.id, index) for job in state.jobs.values() for index in job.queueing.waiting_replicas()}
     placed = {(placed.job, placed.replica) for placed in made.placements}
     assert placed | set(made.refusals) == waiting
     assert not placed & set(made.refusals)

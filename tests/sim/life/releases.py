@@ -29,7 +29,7 @@ class Horizon(IntEnum):
 
 def is_woken(job):
     """Return whether a service has no replica, and is only waiting because of a request."""
-    return job.spec.kind == "service" and job.spec.min_replicas == 0 and not _has_replica(job) and job.is_waking
+    return job.spec.kind == "service" and job.spec.min_replicas == 0 and not _has_replica(job) and job.scaling.is_waking
 
 
 def _has_replica(job):
@@ -60,7 +60,7 @@ def kept_rooms(job):
     """Return the rooms that the state keeps for a job: () if only room in its owner's limits, None if nothing."""
     if job.claims:
         return job.claims
-    return job.reservation.rooms if job.reservation is not None and job.waiting_replicas() else None
+    return job.reservation.rooms if job.reservation is not None and job.queueing.waiting_replicas() else None
 
 
 class Scene:
@@ -69,7 +69,7 @@ class Scene:
     def __init__(self, state):
         self.state = state
         self.instances = state.instances()
-        self.needs = [job for job in state.live_jobs() if job.waiting_replicas()]
+        self.needs = [job for job in state.live_jobs() if job.queueing.waiting_replicas()]
         self._running = [job for job in state.job_table.active.values() if any(each.instances for each in job.replicas)]
         self._answers = {}
 
@@ -212,4 +212,4 @@ def _yielding(job, replicas, need, horizon):
             return above_minimum
     borrowed = sum(replica[0].borrowed_from == need.id for replica in replicas)
     # A spare replica may be needed again at any moment, so nothing is promised for it.
-    return min(above_minimum, borrowed + (job.spare if horizon == Horizon.ALLOWED else 0))
+    return min(above_minimum, borrowed + (job.scaling.spare if horizon == Horizon.ALLOWED else 0))

@@ -60,12 +60,12 @@ def _job(job):
         "checkpoint": spec.checkpoint,
         "movable": spec.movable,
         "replicas": spec.is_autoscaled and f"{job.size} of {spec.min_replicas}-{spec.max_replicas}",
-        "spare": job.spare,
+        "spare": job.scaling.spare,
         "updating": job.rollout is not None,
-        "woken": job.is_waking,
+        "woken": job.scaling.is_waking,
     }
     words += (name if value is True else f"{name} {value}" for name, value in options.items() if value)
-    if job.waiting_replicas():
+    if job.queueing.waiting_replicas():
         words.append(f"WAITS (submitted at {job.submitted_at_utc - EPOCH_UTC:.0f})")
     if job.claims:
         words.append(f"claims {_rooms(job.claims)}")

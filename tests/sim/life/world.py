@@ -152,7 +152,7 @@ class EventfulWorld(World):
         super()._follow(job, copy)
         instance = self.instances[copy.id]
         is_head = copy.replica.index == job.head_of(copy.replica.index)
-        if copy.withdrawn is not None and not (is_head and job.is_draining(copy)):
+        if copy.withdrawn is not None and not (is_head and job.revisions.is_draining(copy)):
             self.after(0, self._stop, instance)  # also if it had begun to drain
         if is_new and copy.gate == "closed":
             self.after(PREPARE_SECONDS, self._prepared, instance)
@@ -208,7 +208,7 @@ class EventfulWorld(World):
         copy = instance.copy
         job = self.state.jobs[copy.replica.job]
         head = job.replica(job.head_of(copy.replica.index)).instance(copy.attempt)
-        serves_its_head = head is not None and head.id != copy.id and copy.may_drain and job.is_draining(head)
+        serves_its_head = head is not None and head.id != copy.id and copy.may_drain and job.revisions.is_draining(head)
         if not serves_its_head:
             super()._stop(instance)
 

@@ -1,8 +1,8 @@
 """Give a model to another owner, by a rolling update.
 
 For example, an admin gives alice's `llm` to bob. Revision 2 is bob's, and so is the job from then on. The instances of
-revision 1 keep alice's account and secrets until they are replaced (`Job.owner_of`). If revision 2 fails, the rollback
-returns the job to alice. Keys and routes follow the job in both directions, within the same log entry.
+revision 1 keep alice's account and secrets until they are replaced (`Revisions.owner_of`). If revision 2 fails, the
+rollback returns the job to alice. Keys and routes follow the job in both directions, within the same log entry.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def obstacle_to_giving(state: ClusterState, job: Job, owner: str) -> Rejected | 
 
 
 def _obstacle_in_job(state: ClusterState, job: Job) -> Rejected | None:
-    spec = job.intended_spec
+    spec = job.revisions.intended_spec
     name = job.name
     if not spec.models or job.stands_in_for is not None:
         return _refused(f"{name} is not a served model", "its results can be given once it has ended")
@@ -118,7 +118,7 @@ def _over_quota(state: ClusterState, job: Job, owner: str) -> Rejected | None:
     others = [each for each in state.job_table.active.values() if each.owner == owner] if job.size else []
     instances = [instance for other in others for replica in other.replicas for instance in replica.instances]
     for resource, most in limits_of(state, owner).items():
-        needed = getattr(job.intended_spec.requirements, resource) * max(1, job.size) * job.spec.ranks
+        needed = getattr(job.revisions.intended_spec.requirements, resource) * max(1, job.size) * job.spec.ranks
         total = needed + sum(amount_of(each, resource) for each in instances)
         if needed and total > most:
             hint = f"first run {command_to_allow(owner, resource, total)}"

@@ -176,7 +176,7 @@ def with_holds(state: ClusterState, name: str) -> ClusterState:
     released = [
         replace(job, is_on_hold=False, is_held_for_owner=False, turn_at_utc=state.time_utc)
         for job in jobs
-        if job.is_held_for_owner
+        if job.queueing.hold == "for_owner"
     ]
     return replace(state, jobs=state.job_table.with_jobs(released))
 
@@ -192,7 +192,7 @@ def _with_held(state: ClusterState, jobs: Iterable[Job]) -> ClusterState:
     held = [
         replace(job, is_on_hold=True, is_held_for_owner=True, claims=(), reservation=None)
         for job in jobs
-        if _waits_for_owner(job) and not job.is_on_hold
+        if _waits_for_owner(job) and job.queueing.hold == "none"
     ]
     return replace(state, jobs=state.job_table.with_jobs(held))
 

@@ -99,9 +99,9 @@ def uses(state: ClusterState, owner: str) -> dict[str, list[tuple[Job, int]]]:
             job.revision,
             *(instance.revision for each in job.replicas for instance in (*each.instances, *each.lost)),
         }
-        if job.open_rollout is not None:
-            revisions.update(job.open_rollout.other_revisions)
-        revisions = {each for each in revisions if job.owner_of(each) == owner}
+        if job.revisions.open_rollout is not None:
+            revisions.update(job.revisions.open_rollout.other_revisions)
+        revisions = {each for each in revisions if job.revisions.owner_of(each) == owner}
         pins = sorted({pin for revision in revisions for pin in job.spec_of(revision).secret_pins}, reverse=True)
         for name, index in dict(pins).items():
             found.setdefault(name, []).append((job, index))
@@ -135,7 +135,7 @@ def assigned_secrets(state: ClusterState, job: Job, revision: int) -> tuple[Assi
     """Return the values for the instances of one of the job's revisions."""
     found = []
     for name, index in job.spec_of(revision).secret_pins:
-        secret = state.secrets.get(job.owner_of(revision), {}).get(name)
+        secret = state.secrets.get(job.revisions.owner_of(revision), {}).get(name)
         if secret is not None and (version := secret.version_at(index)) is not None:
             found.append(AssignedSecret(name=name, value=version.value))
     return tuple(found)

@@ -109,7 +109,7 @@ def with_pending(state: ClusterState, job: Job, pending: PendingWeights | None) 
     """Replace a job's pending weights. A placeholder awaits their sources until it has the files."""
     earlier = job.pending.sources if job.pending else ()
     job = replace(job, pending=pending, dropped_update=None, missing_update=None)
-    if not job.is_placeholder:
+    if not job.serving.is_placeholder:
         return job
     live = {id for id in (*job.spec.after, *job.spec.after_any) if id in state.jobs and state.jobs[JobId(id)].is_live}
     awaited = {id: name for id, name in job.awaited if id not in earlier or id in live}
@@ -120,7 +120,7 @@ def with_pending(state: ClusterState, job: Job, pending: PendingWeights | None) 
 
 def keep_pending_ahead(state: ClusterState, job: Job) -> tuple[ClusterState, Job]:
     """Give a pending revision the next number, if another revision has taken its own."""
-    if job.pending is None or job.is_placeholder or job.pending.revision > job.revision:
+    if job.pending is None or job.serving.is_placeholder or job.pending.revision > job.revision:
         return state, job
     state = renumber_users(state, job.id, job.pending.revision, job.revision + 1)
     return state, replace(job, pending=replace(job.pending, revision=job.revision + 1))
@@ -137,7 +137,9 @@ def users_of(state: ClusterState, model: Job) -> Iterator[tuple[Job, int]]:
 def earlier_users(state: ClusterState, model: Job) -> list[Job]:
     """Return the jobs of a model's owner that were submitted before its pending revision."""
     users = users_of(state, model)
-    return [user for user, revision in users if user.owner == model.owner and revision < model.newest_revision]
+    return [
+        user for user, revision in users if user.owner == model.owner and revision < model.revisions.newest_revision
+    ]
 
 
 def renumber_users(state: ClusterState, model: JobId, old: int, new: int) -> ClusterState:

@@ -24,7 +24,7 @@ def hold_job(state: ClusterState, command: HoldJob) -> Applied:
     if job.outcome is not None or job.stopping is not None:
         return rejected(state, "refused", f"job {job.name} {'is stopping' if job.is_live else 'has ended'}", see_status)
     accepted = Accepted(job=job.id, name=job.name)
-    if job.is_on_hold == command.held and not job.is_held_for_owner:
+    if job.queueing.hold == ("by_user" if command.held else "none"):
         return Applied(state=state, result=accepted, events=())
     if not command.held:
         # The time on hold is no wait that would let it go ahead of other owners.

@@ -34,7 +34,12 @@ def image_pulled(state: ClusterState, command: ImagePulled) -> Applied:
     is_current = command.revision == job.revision
     replica = job.find_replica(command.replica)
     instance = None if replica is None else replica.instance(command.attempt)
-    if command.failure is not None and is_current and instance is not None and job.next_image(instance) is not None:
+    if (
+        command.failure is not None
+        and is_current
+        and instance is not None
+        and job.revisions.next_image(instance) is not None
+    ):
         return finish(state, *_pull_failed(state, job, instance.node, command.failure))
     is_retained = is_current or any(past.number == command.revision for past in job.past)
     if command.pin is None or not is_retained or spec.image is None or spec.image_pin is not None:

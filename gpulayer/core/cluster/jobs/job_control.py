@@ -73,7 +73,7 @@ def stop_job(state: ClusterState, command: cmd.StopJob) -> Applied:
         event = event_of(state, "job.killed", f"{job.name}: killing its processes: {command.reason.text}", job=job.id)
         return finish(state, killed(job), (*events, event))
     if job.stopping is not None and any(
-        job.is_draining(instance) for each in job.replicas for instance in each.instances
+        job.revisions.is_draining(instance) for each in job.replicas for instance in each.instances
     ):
         return finish(state, without_drains(job, command.reason), ())
     if job.stopping is not None and all(replica.outcome is not None for replica in job.replicas):
@@ -160,7 +160,7 @@ def obstacle_to_restart(job: Job, index: int) -> str:
 def forget_jobs(state: ClusterState, command: cmd.ForgetJobs) -> Applied:
     """Garbage-collect the named items that have ended or expired. A live job (P1) or a kept or protected one stays."""
     named = (state.jobs[id] for id in command.jobs if id in state.jobs)
-    gone = {job.id for job in named if not (job.is_live or job.is_kept or job.is_protected)}
+    gone = {job.id for job in named if not (job.is_live or job.results.is_kept or job.results.is_protected)}
     answers = {key for key in command.answers if key in state.answers}
     tokens = {
         id

@@ -47,11 +47,11 @@ def end_protection(state: ClusterState, command: EndProtection) -> Applied:
     events = []
     for id in command.jobs:
         job = state.jobs.get(id)
-        if job is None or not job.is_protected:
+        if job is None or not job.results.is_protected:
             continue
         retention = replace(job.retention, protected_until_utc=None, released_at_utc=state.time_utc)
         state = with_job(state, replace(job, retention=retention))
-        if not job.is_kept:
+        if not job.results.is_kept:
             kind = "results.over_limit" if command.is_over_limit else "results.released"
             text = f"the files of {job.name} ({job.id}) are no longer kept, and stay if there is room: {command.why}"
             events.append(event_of(state, kind, text, job=job.id))
@@ -64,7 +64,7 @@ def due_ends(state: ClusterState) -> Iterator[EndProtection]:
     surplus = list[JobId]()
     # A runaway agent counts by itself, and so cannot push its person's services out.
     counts = Counter[Principal]()
-    jobs = (job for job in state.jobs.values() if job.is_protected)
+    jobs = (job for job in state.jobs.values() if job.results.is_protected)
     for job in sorted(jobs, key=lambda each: (each.ended_at_utc or 0.0, each.id), reverse=True):
         counts[job.principal] += 1
         if (job.retention.protected_until_utc or 0.0) <= state.certain_time_utc:

@@ -26,7 +26,7 @@ _CAUSES: dict[RemovalCause, str] = {
 
 
 def kept_jobs(state: ClusterState, owner: str) -> list[Job]:
-    return [job for job in state.jobs.values() if job.is_kept and job.owner == owner]
+    return [job for job in state.jobs.values() if job.results.is_kept and job.owner == owner]
 
 
 def is_at_limit(state: ClusterState, job: Job, agent: str | None) -> bool:
@@ -43,8 +43,8 @@ def keep_results(state: ClusterState, command: KeepResults) -> Applied:
     accepted = Accepted(job=job.id, name=job.name)
     is_taken_over = command.kept and command.agent is None and job.retention.kept_by_agent is not None
     # A node that releases a kept job decides about its protection separately.
-    ends_protection = job.is_protected and not command.kept and not command.over_limit
-    if job.is_kept == command.kept and not is_taken_over and not ends_protection:
+    ends_protection = job.results.is_protected and not command.kept and not command.over_limit
+    if job.results.is_kept == command.kept and not is_taken_over and not ends_protection:
         return Applied(state=state, result=accepted)
     if command.kept and job.spec.reuse is not None:
         message = f"{job.name} cannot be kept, because --reuse passes its directory on to the next job with that key"
@@ -77,7 +77,7 @@ def remove_results(state: ClusterState, command: RemoveResults) -> Applied:
         return rejected(state, "invalid_request", f"an entry may have {REMOVALS_MAX} removals")
     for removal in command.removals:
         job = None if removal.job is None else state.jobs.get(removal.job)
-        if job is not None and (job.is_kept or job.is_protected):
+        if job is not None and (job.results.is_kept or job.results.is_protected):
             return rejected(state, "refused", f"the results of {job.name} are kept")
 
     node = node_name(state, command.node)

@@ -201,7 +201,7 @@ def new_job(
     for other in (state.jobs[JobId(each)] for each in spec.after_each):
         awaited = AwaitedTasks(job=other.id, name=other.name, indices=indices or spec.task_indices)
         job = following(other, replace(job, awaited_tasks=(*job.awaited_tasks, awaited)))
-    if job.is_placeholder:
+    if job.serving.is_placeholder:
         job = with_pending(state, job, pending_for(state, spec, job.revision))
     return awaiting(job, predecessor_of(state, job))
 

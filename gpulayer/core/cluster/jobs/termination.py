@@ -117,7 +117,7 @@ def _ended(state: ClusterState, job: Job, stopping: Outcome) -> tuple[Job, Event
     text = f"{job.name} {outcome.result}: {describe_outcome(stopping)}"
     if protection.is_protected_at_end(state, job):
         job = protection.protected(state, job)
-        text += "" if job.is_kept else f"; its files are kept for {PROTECTED_DAYS} days"
+        text += "" if job.results.is_kept else f"; its files are kept for {PROTECTED_DAYS} days"
     data = (("result", outcome.result), ("reason", outcome.reason.code))
     event = event_of(state, "job.ended", text, job=job.id, data=data)
     return replace(job, outcome=outcome, ended_at_utc=state.time_utc), event
@@ -138,7 +138,7 @@ def after_end_of(state: ClusterState, ended: Job, dependent: Job) -> tuple[Job, 
     """Stop waiting for a job whose awaited part has ended, or fail the job that needed it to succeed."""
     outcome = outcome_for(dependent.spec, ended)
     assert outcome is not None
-    if dependent.pending is not None and dependent.is_placeholder and ended.id in dependent.pending.sources:
+    if dependent.pending is not None and dependent.serving.is_placeholder and ended.id in dependent.pending.sources:
         return dependent, ()  # SettleWeights ends this wait
     if outcome.result == "succeeded" or ended.id not in dependent.spec.after:
         return replace(dependent, awaited=tuple(each for each in dependent.awaited if each[0] != ended.id)), ()

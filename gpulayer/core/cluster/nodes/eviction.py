@@ -35,7 +35,7 @@ def is_leaving(job: Job, instance: Assignment, node: Node) -> bool:
     """Return whether an instance must move: a drain, a failed GPU, an old revision, a block, or for another job."""
     if job.spec.kind != "service":
         return False
-    if job.is_outdated(instance) or instance.makes_room_for is not None:
+    if job.revisions.is_outdated(instance) or instance.makes_room_for is not None:
         return True
     if _leaves_for_shutdown(job, instance, node):
         return True
@@ -87,7 +87,7 @@ def _reason_to_stop_first(job: Job, instance: Assignment, node: Node) -> Reason:
         text = f"moving off {node.name}; only one instance may run at a time"
     elif "draining" in node.marks:
         text = f"stopped by the drain of {node.name}; it starts again there after the uncordon"
-    elif job.is_outdated(instance):
+    elif job.revisions.is_outdated(instance):
         text = f"stopped for revision {job.revision}, which keeps its directory"
     else:
         text = f"stopped because of a fault on {node.name}; it starts again there, in its directory"

@@ -103,7 +103,7 @@ def _live_instances(state: ClusterState, nodes: Collection[NodeId]) -> list[Assi
         for replica in job.replicas
         for instance in replica.instances
         if instance.node in nodes
-        and (job.is_draining(instance) or (instance.withdrawn is None and replica.outcome is None))
+        and (job.revisions.is_draining(instance) or (instance.withdrawn is None and replica.outcome is None))
     ]
 
 

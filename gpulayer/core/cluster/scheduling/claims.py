@@ -19,9 +19,9 @@ def with_claims(state: ClusterState, job: Job, claims: Iterable[Claim]) -> Job:
 
 def trimmed(job: Job) -> Job:
     """Drop the oldest claims, and the reservation, that no replica needs."""
-    if job.reservation is not None and not job.unplaced:
+    if job.reservation is not None and not job.queueing.unplaced:
         job = replace(job, reservation=None)
-    surplus = len(job.claims) - job.claims_max if job.claims else 0
+    surplus = len(job.claims) - job.queueing.claims_max if job.claims else 0
     return replace(job, claims=job.claims[surplus:]) if surplus > 0 else job
 
 

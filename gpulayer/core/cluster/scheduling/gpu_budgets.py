@@ -83,7 +83,7 @@ def _with_waits(state: ClusterState, jobs: list[Job]) -> ClusterState:
             continue
         # The wait for a budget is no wait that would let a job go ahead of other owners.
         job = replace(job, spent_budget=budget, turn_at_utc=state.time_utc)
-        if budget is not None and not job.waiting_replicas():
+        if budget is not None and not job.queueing.waiting_replicas():
             job = replace(job, claims=(), reservation=None)
         changed.append(job)
     return replace(state, jobs=state.job_table.with_jobs(changed)) if changed else state

@@ -26,7 +26,7 @@ _LEVEL = level_of("CommitPlan.clearings")
 
 def clear(state: ClusterState, command: Clear) -> Applied:
     job = state.jobs.get(command.job)
-    if job is None or not job.waiting_replicas() or job.claims != command.known:
+    if job is None or not job.queueing.waiting_replicas() or job.claims != command.known:
         return rejected(state, "refused", f"job {command.job} no longer needs room")
     is_open = all(each.node in state.nodes and not state.nodes[each.node].closed for each in command.claims)
     stopped = stopped_for(state, job, command)
@@ -64,7 +64,7 @@ def make_room(state: ClusterState, command: MakeRoom) -> Applied:
 
 def defragment(state: ClusterState, command: Defragment) -> Applied:
     job = state.jobs.get(command.job)
-    if job is None or not job.waiting_replicas() or job.claims:
+    if job is None or not job.queueing.waiting_replicas() or job.claims:
         return rejected(state, "refused", f"job {command.job} no longer needs room")
     moved = moved_for(state, job, command.moves)
     if isinstance(moved.result, Rejected):
@@ -99,7 +99,7 @@ def reserve(state: ClusterState, command: Reserve) -> tuple[ClusterState, list[E
     """A reservation holds no resources by itself, so the next plan can correct one that is already outdated."""
     job = state.jobs.get(command.job)
     reservation = command.reservation
-    if job is None or (reservation is not None and not job.unplaced):
+    if job is None or (reservation is not None and not job.queueing.unplaced):
         return state, []
     was_announced = job.reservation is not None and job.reservation.is_announced
     state = cut_for_claims(with_job(state, replace(job, reservation=reservation)), job.id)

@@ -116,7 +116,7 @@ def _placed_replicas(
         node = state.nodes.get(placement.node)
         replicas = changed.get(placement.job, {})
         if job is not None and job.id not in waiting:
-            waiting[job.id] = frozenset(job.waiting_replicas())
+            waiting[job.id] = frozenset(job.queueing.waiting_replicas())
         if job is None or node is None or not _still_holds(placement, job, replicas, node, held, waiting[job.id]):
             dropped.append(placement)
             continue
@@ -207,7 +207,7 @@ def _waits_for_quota(state: ClusterState, id: JobId, held: _Held, plan: cmd.Comm
     if any(each.job == id for each in plan.claims):
         victims = (each.victim for each in plan.preemptions if each.job == id)
         return not has_quota_after(state, job, victims)
-    waiting = job.waiting_replicas()
+    waiting = job.queueing.waiting_replicas()
     milli = min(len(waiting), job.at_once) * job.spec.requirements.gpus_milli
     return not any(_is_within_quota(state, job, job.replica(index), held, milli) for index in waiting)
 

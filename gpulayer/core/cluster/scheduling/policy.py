@@ -62,7 +62,7 @@ def charged(before: ClusterState, after: ClusterState) -> ClusterState:
         by_owner = Counter[str]()
         for each in ended:
             seconds = now_utc - each.placed_at_utc
-            by_owner[old.owner_of(each.revision)] += faded(milli_of(each) * UNITS_PER_MILLI, seconds, policy)
+            by_owner[old.revisions.owner_of(each.revision)] += faded(milli_of(each) * UNITS_PER_MILLI, seconds, policy)
         for owner, units in by_owner.items():
             if units:
                 earlier = uses[owner].at(now_utc, policy) if owner in uses else 0

@@ -46,10 +46,10 @@ def preempt(
     for each in preemptions:
         found = running(state, _unit(state, each.victim))
         other = state.jobs.get(each.job)
-        if found is None or other is None or not other.waiting_replicas():
+        if found is None or other is None or not other.queueing.waiting_replicas():
             continue
         job, replica, instance = found
-        if job.spare and is_settled(replica) and job.id != other.id:
+        if job.scaling.spare and is_settled(replica) and job.id != other.id:
             state, more = _yielded(state, instance, other.id, "warm", "because it was only kept warm")
         elif _is_preemptible(before, instance, by=other):
             state, more = preempted(state, instance, other.id, _why_preempted(other, job))
@@ -82,7 +82,7 @@ def stopped_for(state: ClusterState, job: Job, clear: Clear) -> Applied:
         if (found := running(after, attempt)) is None or found[0].id == job.id:
             return rejected(state, "refused", f"instance {attempt} is not running")
         victim, replica, instance = found
-        is_outranked = victim.spare or victim.spec.priority <= job.spec.priority
+        is_outranked = victim.scaling.spare or victim.spec.priority <= job.spec.priority
         if is_outranked and may_yield(victim, replica, during_updates=_has_reservations(state)):
             after = _extend_drain(after, instance, job, clear)
             after, more = _yielded(after, instance, job.id, clear.cause, why)
@@ -106,7 +106,7 @@ def _extend_drain(state: ClusterState, instance: Assignment, waiting: Job, clear
     # The next start may be slower than the measured one.
     handover_seconds = victim.spec.stop_seconds + 2 * start_seconds(waiting) + _HOLD_MARGIN_SECONDS
     seconds = waiting.spec.hold_timeout_seconds - clear.waited_seconds - handover_seconds
-    if seconds <= victim.drain_seconds_of(instance.revision):
+    if seconds <= victim.revisions.drain_seconds_of(instance.revision):
         return state
     for rank in victim.peers(instance):
         replica = with_instance(victim.replica(rank.replica.index), replace(rank, yield_drain_seconds=seconds))
@@ -136,7 +136,7 @@ def has_quota_after(state: ClusterState, job: Job, victims: Iterable[AttemptId])
     """Return whether the job is within its quota once the victims, and the instances that are stopping, are gone."""
     quota = limits_of(state, job.owner).get("gpus_milli")
     milli = job.spec.requirements.gpus_milli
-    waiting = job.waiting_replicas()
+    waiting = job.queueing.waiting_replicas()
     if quota is None or not milli or any(is_exempt(state, job, job.replica(index)) for index in waiting):
         return True
     found = filter(None, (running(state, each) for each in victims))

@@ -73,7 +73,9 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
     job = changeable(state, command.job)
     if isinstance(job, Rejected):
         return Applied(state=state, result=job)
-    if job.is_changing_owner:  # a rollback would carry some of the new owner's options into the former one's account
+    if (
+        job.revisions.is_changing_owner
+    ):  # a rollback would carry some of the new owner's options into the former one's account
         hint = f"wait for that; an admin can end it with gpulayer job rollback {job.name}"
         return rejected(state, "refused", f"{job.name} is being given to {job.owner}", hint)
     size = _size_after(job, command)
@@ -113,11 +115,11 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
         job = scaled.state.jobs[job.id]
     # Rolling back a --renew in progress keeps the same spec, but must stop the rollout.
     takes_back = job.rollout is not None and command.back_to != 0 and job.rollout.back_to == command.back_to
-    takes_back |= job.postponed_revision is not None
+    takes_back |= job.revisions.postponed_revision is not None
     if spec == job.spec and not command.renews and not takes_back:
         return Applied(state=state, result=Accepted(job=job.id, name=job.name), events=events)
     # A revision that is still rolling out may never have worked, so keep the earlier rollback target.
-    unfinished = job.open_rollout
+    unfinished = job.revisions.open_rollout
     back_to = unfinished.back_to if unfinished is not None and unfinished.back_to is not None else job.revision
     rollout = Rollout(
         since_utc=state.time_utc,
@@ -266,7 +268,7 @@ def interim_spec(job: Job) -> JobSpec:
 def _resume_rollout(state: ClusterState, job: Job, rollout: Rollout) -> Applied:
     resumed = replace(rollout, back_to=job.revision, postponed=None)
     why = f"it continues the update to revision {rollout.postponed}"
-    return _switch_revision(state, replace(job, rollout=None), job.intended_spec, resumed, why)
+    return _switch_revision(state, replace(job, rollout=None), job.revisions.intended_spec, resumed, why)
 
 
 def _switch_revision(state: ClusterState, job: Job, spec: JobSpec, rollout: Rollout, why: str) -> Applied:
@@ -362,7 +364,11 @@ def rolled_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tup
     if state.feature_level >= level_of("Job.claims"):
         # A rollback cannot fail, so a trial period would only keep the failed revision serving, possibly for ever.
         rollout = replace(rollout, min_healthy_seconds=0.0)
-    target = f"{back_to} of {job.owner_after_rollback or 'nobody'}" if job.is_changing_owner else str(back_to)
+    target = (
+        f"{back_to} of {job.revisions.owner_after_rollback or 'nobody'}"
+        if job.revisions.is_changing_owner
+        else str(back_to)
+    )
     event = event_of(
         state,
         "job.rolled_back",
@@ -371,7 +377,7 @@ def rolled_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tup
         data=(("revision", str(number + 1)), ("failed", str(number)), ("reason", failed.code)),
     )
     job = replace(job, missing_update=after_rollback(state, job, spec, failed))
-    return _revised(state, job, spec, rollout, why, owner=job.owner_after_rollback), (event,)
+    return _revised(state, job, spec, rollout, why, owner=job.revisions.owner_after_rollback), (event,)
 
 
 def revised_for_owner(state: ClusterState, job: Job, owner: str, spec: JobSpec, rollout: Rollout | None) -> Job:
@@ -406,13 +412,17 @@ def _revised(
     """Add a revision. `failed` is why the current one failed; `adopts` keeps instances that are unchanged."""
     since_utc = job.submitted_at_utc if job.revised_at_utc is None else job.revised_at_utc
     before = PastRevision(
-        number=job.revision, spec=job.spec, since_utc=since_utc, failed=failed, was_complete=job.open_rollout is None
+        number=job.revision,
+        spec=job.spec,
+        since_utc=since_utc,
+        failed=failed,
+        was_complete=job.revisions.open_rollout is None,
     )
     revised = replace(
         job, revision=job.revision + 1, spec=spec, revised_at_utc=state.time_utc, past=(*job.past, before)
     )
     if owner is not None and owner != job.owner:
-        past = tuple(replace(each, owner=job.owner_of(each.number)) for each in revised.past)
+        past = tuple(replace(each, owner=job.revisions.owner_of(each.number)) for each in revised.past)
         revised = replace(revised, owner=owner, past=past)
     if state.feature_level >= level_of("Job.declared_access"):
         revised = replace(revised, declared_access=declared_after(job.declared_access, job.spec, spec))
@@ -429,7 +439,7 @@ def _rollout_to_pause(state: ClusterState, job: Job, rollout: Rollout | None, al
     """Return the rollout that waits for the next replica, if there is a working revision to return to."""
     if job.size or rollout is None or rollout.back_to in alike or not keeps_proven_revision(state, job):
         return None
-    has_worked = job.is_idle and job.failed_start is None
+    has_worked = job.is_idle and job.scaling.failed_start is None
     return rollout if has_worked or job.paused_rollout is not None else None
 
 
@@ -437,7 +447,7 @@ def _revisions_that_run_alike(job: Job) -> set[int]:
     """Return the past revisions whose instances the current one can adopt."""
     # A rejected check does not count against the processes that it was tried on.
     sound = [past for past in job.past if past.failed is None or past.failed.code == CHECK_REJECTED.code]
-    own = [past for past in sound if job.owner_of(past.number) == job.owner]
+    own = [past for past in sound if job.revisions.owner_of(past.number) == job.owner]
     return {past.number for past in own if runs_alike(past.spec, job.spec)}
 
 
@@ -462,7 +472,7 @@ def _needs_rollout(state: ClusterState, job: Job, revised: Job, alike: set[int],
             return True
     instances = (instance for replica in revised.replicas for instance in replica.instances)
     has_unproven = proven_up_to < job.revision and not all(instance.was_adopted for instance in instances)
-    return has_unproven or revised.has_changed_check
+    return has_unproven or revised.revisions.has_changed_check
 
 
 def _has_revision(replica: Replica, revision: int) -> bool:
@@ -503,7 +513,7 @@ def _with_revision(replica: Replica, job: Job, alike: Collection[int], proven_up
 
 def _remembered(state: ClusterState, job: Job) -> tuple[PastRevision, ...]:
     used = {instance.revision for replica in job.replicas for instance in (*replica.instances, *replica.lost)}
-    may_return_to = [] if job.open_rollout is None else job.open_rollout.other_revisions
+    may_return_to = [] if job.revisions.open_rollout is None else job.revisions.open_rollout.other_revisions
     used.update(may_return_to)
     if state.feature_level >= rollbacks.LEVEL:
         # An update that fails must not cost the restored revision its own earlier weights.

@@ -61,7 +61,7 @@ def _with_present_revisions(state: ClusterState, job: Job) -> Job:
 
 
 def _with_revision(state: ClusterState, job: Job, model: Job, revision: int) -> Job:
-    sources = [replace(source, weights="", notes=()) for source in model.sources_of(revision)]
+    sources = [replace(source, weights="", notes=()) for source in model.revisions.sources_of(revision)]
     if model.owner != job.owner:
         sources = [_without_private(source) for source in sources]
     weights_key = key_of(" ".join(model.spec_of(revision).requirements.weights))

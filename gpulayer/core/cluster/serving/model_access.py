@@ -33,14 +33,14 @@ def with_used_models(state: ClusterState, owner: str, spec: JobSpec, agent: str 
         model = _model_named(state, name, asker, models)
         if model is None:
             return _not_found(state, name, asker, models)
-        used.append(UsedModel(name=name, job=model.id, revision=model.newest_revision))
+        used.append(UsedModel(name=name, job=model.id, revision=model.revisions.newest_revision))
     return replace(spec, used_models=tuple(used))
 
 
 def _newest_names(model: Job) -> tuple[str, ...]:
     """A revision that waits for its weights is not planned yet, so it may keep the present names."""
     coming = () if model.pending is None else model.pending.spec.models
-    return (*model.intended_spec.models, *coming)
+    return (*model.revisions.intended_spec.models, *coming)
 
 
 def precedence_for_models(state: ClusterState, asker: Principal, job: Job) -> Precedence:
@@ -83,7 +83,7 @@ def _failure_of_placeholder(state: ClusterState, name: str, asker: Principal) ->
     latest = max(
         named, key=lambda job: (precedence_for_models(state, asker, job), job.submitted_at_index), default=None
     )
-    if latest is None or latest.stopping is None or not latest.is_placeholder:
+    if latest is None or latest.stopping is None or not latest.serving.is_placeholder:
         return None
     return latest.stopping.reason if latest.stopping.reason.code == DEPENDENCY_FAILED.code else None
 

@@ -62,7 +62,7 @@ def _with_model(state: ClusterState, model: Job, kept: ModelKept) -> Applied:
         model, pin=kept.pin, charged_to=kept.charged_to, has_served_jobs=model.has_served_jobs or bool(kept.pin)
     )
     state = with_job(state, model)
-    if kept.drops_spare and model.spare and not kept.starts_again:
+    if kept.drops_spare and model.scaling.spare and not kept.starts_again:
         why = YIELDED.reason(f"it was idle, and the limits of {model.owner} are needed for a job's models")
         return without_replicas(state, model, [model.head_of(model.wanted[-1].index)], why)
     if not kept.starts_again or model.stopping is not None or model.spec.min_replicas != 0 or not model.size:

@@ -48,7 +48,7 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
     if isinstance(job, Rejected) or isinstance(updated.result, Rejected):
         return updated
     needs = command.spec.requirements
-    keeps_weights = command.is_patch and needs.weights == job.intended_spec.requirements.weights
+    keeps_weights = command.is_patch and needs.weights == job.revisions.intended_spec.requirements.weights
     if job.pending is not None and keeps_weights:
         return _patch(state, job, command, updated)
     if needs.has_job_paths:
@@ -68,7 +68,7 @@ def _patch(state: ClusterState, job: Job, command: UpdateJob, updated: Applied) 
     if any(not OPTIONS[name].in_place for name in changed):
         message = f"{job.name} waits for weights from another job, so only options that need no restart can change"
         return rejected(state, "refused", message, "repeat the command that names those weights, with this option")
-    if job.is_placeholder:
+    if job.serving.is_placeholder:
         updated = _give_spec(state, job, command)
     job = updated.state.jobs[job.id]
     assert job.pending is not None
@@ -77,7 +77,7 @@ def _patch(state: ClusterState, job: Job, command: UpdateJob, updated: Applied) 
 
 
 def _changed_options(job: Job, command: UpdateJob) -> list[str]:
-    before = job.intended_spec
+    before = job.revisions.intended_spec
     return [name for name, option in OPTIONS.items() if option.value_in(before) != option.value_in(command.spec)]
 
 
@@ -97,14 +97,14 @@ def _postpone(state: ClusterState, job: Job, command: UpdateJob) -> Applied:
             return rejected(state, "refused", message, "wait until that job has started, or choose another --name")
         earlier = _drop(state, job, _SUPERSEDED)
     pending = replace(
-        pending_for(state, command.spec, job.revision if job.is_placeholder else job.revision + 1),
+        pending_for(state, command.spec, job.revision if job.serving.is_placeholder else job.revision + 1),
         max_unavailable=command.max_unavailable,
         min_healthy_seconds=command.min_healthy_seconds,
         scales=command.scales,
         unparks=job.is_parked and waiting_request(command.spec) is not None,
     )
     job = with_pending(state, job, pending)
-    if job.is_placeholder:
+    if job.serving.is_placeholder:
         return _after(earlier, _give_spec(earlier.state, job, command))
     text = f"revision {pending.revision} of {job.name} is {pending.reason.text}"
     return _after(earlier, finish(earlier.state, job, (event_of(state, "job.update_pending", text, job=job.id),)))
@@ -160,7 +160,7 @@ def _with_sources(applied: Applied, id: JobId, arrived: tuple[WeightSource, ...]
     new = (replace(source, revision=job.revision) for source in arrived)
     job = replace(job, weight_sources=(*job.weight_sources, *new))
     revisions = (*(past.number for past in job.past), job.revision)
-    needed = {source for revision in revisions for source in job.sources_of(revision)}
+    needed = {source for revision in revisions for source in job.revisions.sources_of(revision)}
     kept = tuple(source for source in dict.fromkeys(reversed(job.weight_sources)) if source in needed)
     return replace(applied, state=with_job(applied.state, replace(job, weight_sources=kept[::-1])))
 
@@ -171,7 +171,7 @@ def _uploads_of(spec: JobSpec) -> set[str]:
 
 def _give_spec(state: ClusterState, job: Job, command: UpdateJob) -> Applied:
     """Update a service. A placeholder has nothing to roll out or back, so it starts over in the same revision."""
-    if not job.is_placeholder:
+    if not job.serving.is_placeholder:
         return updates.update_job(with_job(state, job), command)
     spec = command.spec if command.scales else replace(command.spec, replicas=job.spec.replicas)
     allowed = exposure_conflict(state, job.id, spec) or admitted(state, job.owner, spec, job.spec)
@@ -191,7 +191,7 @@ def _first_size(spec: JobSpec) -> int:
 
 
 def _fail(state: ClusterState, job: Job, why: Reason) -> Applied:
-    if not job.is_placeholder:
+    if not job.serving.is_placeholder:
         missing = after_drop(state, job, why)
         if missing is None:
             return _drop(state, job, why)
@@ -217,7 +217,7 @@ def _fail_users(applied: Applied, users: list[Job], why: Reason) -> Applied:
 
 
 def _waiting_users(state: ClusterState, job: Job) -> list[Job]:
-    return [user for user, revision in users_of(state, job) if revision == job.newest_revision]
+    return [user for user, revision in users_of(state, job) if revision == job.revisions.newest_revision]
 
 
 def _after(first: Applied, second: Applied) -> Applied:

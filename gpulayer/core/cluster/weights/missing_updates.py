@@ -47,7 +47,9 @@ def after_drop(state: ClusterState, model: Job, why: Reason) -> MissingUpdate | 
 
 def after_rollback(state: ClusterState, model: Job, restored: JobSpec, why: Reason) -> MissingUpdate | None:
     """Return the state of a model whose current revision has failed."""
-    lost = [each for each in model.sources_of(model.revision) if each.weights not in restored.requirements.weights]
+    lost = [
+        each for each in model.revisions.sources_of(model.revision) if each.weights not in restored.requirements.weights
+    ]
     if not lost or model.pending is not None:
         return model.missing_update
     text = f"revision {model.revision}, with the weights from {lost[0].name}, failed: {why.text or why.code:.300}"

@@ -28,7 +28,7 @@ def as_rerun(state: ClusterState, job: Job, earlier_id: JobId) -> Job:
     """Return a new job with what it inherits from the job that it repeats."""
     if (earlier := state.jobs.get(earlier_id)) is None:  # it has been pruned meanwhile
         return replace(job, first_run=earlier_id)
-    sources = tuple(replace(source, revision=1) for source in earlier.sources_of(earlier.revision))
+    sources = tuple(replace(source, revision=1) for source in earlier.revisions.sources_of(earlier.revision))
     if job.pending is not None and earlier.pending is not None:
         job = replace(job, pending=replace(job.pending, patched=earlier.pending.patched))
     outdated = [source for source in sources if _has_later_namesake(state, source, earlier)]
@@ -56,7 +56,7 @@ def renewed(state: ClusterState, rerun: Job) -> tuple[ClusterState, tuple[Event,
         spec = _with_rerun(state, earlier.spec, rerun, may_have_succeeded=model.pending is None)
         if spec is not None:
             model = _waiting_again(state, model, earlier, spec)
-            text = f"revision {model.newest_revision} of {model.name} waits for the rerun of {rerun.name}"
+            text = f"revision {model.revisions.newest_revision} of {model.name} waits for the rerun of {rerun.name}"
             events.append(event_of(state, "job.update_pending", text, job=model.id))
             state = with_job(state, model)
     return state, tuple(events)
@@ -68,7 +68,7 @@ def placeholders_to_submit(state: ClusterState, rerun: Job) -> list[tuple[Job, J
     found = []
     for model in latest.values():
         has_never_started = model.outcome is not None and model.outcome.reason.code == DEPENDENCY_FAILED.code
-        if not (has_never_started and model.is_placeholder and may_renew(rerun, model)):
+        if not (has_never_started and model.serving.is_placeholder and may_renew(rerun, model)):
             continue
         if (spec := _with_rerun(state, model.spec, rerun, may_have_succeeded=True)) is not None:
             found.append((model, spec))
@@ -87,7 +87,7 @@ def left_behind(state: ClusterState, rerun: Job) -> list[Job]:
     return [
         model
         for model in settled
-        if any(_is_outdated_by(state, rerun, each) for each in model.sources_of(model.revision))
+        if any(_is_outdated_by(state, rerun, each) for each in model.revisions.sources_of(model.revision))
     ]
 
 
@@ -143,8 +143,8 @@ def _with_reference(spec: JobSpec, path: JobPath, job: JobId) -> JobSpec:
 
 
 def _waiting_again(state: ClusterState, model: Job, earlier: PendingWeights, spec: JobSpec) -> Job:
-    asked = pending_for(state, spec, model.revision if model.is_placeholder else model.revision + 1)
+    asked = pending_for(state, spec, model.revision if model.serving.is_placeholder else model.revision + 1)
     pending = replace(earlier, spec=spec, revision=asked.revision, asked_at_index=state.index, reason=asked.reason)
-    if model.is_placeholder:
+    if model.serving.is_placeholder:
         model = replace(model, spec=replace(model.spec, requirements=spec.requirements, env=spec.env))
     return with_pending(state, model, pending)

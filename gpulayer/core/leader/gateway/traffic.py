@@ -100,7 +100,7 @@ class Traffic:
         for old, new in differences(before.job_table.active, state.job_table.active):
             if new is not None and new.spec.is_exposed and pool.lacks_room(new):
                 self._roomless.add(new.id)
-                if old is not None and not old.size and not new.is_waking:
+                if old is not None and not old.size and not new.scaling.is_waking:
                     self._started_at[new.id] = now
             elif old is not None:
                 self._roomless.discard(old.id)
@@ -214,11 +214,15 @@ class Traffic:
         since = self._traffic[job.id].waiting_since(now) if job.id in self._traffic else None
         if since is not None:
             return Demand(job=job.id, cause="requests", since_utc=now_utc + since - now)
-        if job.stand_in is not None and job.stand_in_job and self.unused_seconds(job.id, now) < pool.REFUSED_SECONDS:
+        if (
+            job.stand_in is not None
+            and job.serving.stand_in_job
+            and self.unused_seconds(job.id, now) < pool.REFUSED_SECONDS
+        ):
             return Demand(job=job.id, cause="requests", since_utc=job.stand_in.since_utc)
         if job.pin is not None and job.spec.min_replicas == 0:
             return Demand(job=job.id, cause="first_start", since_utc=waiting_since_utc(job))
-        if job.spec.min_replicas == 0 and not job.attempts and not job.is_waking:
+        if job.spec.min_replicas == 0 and not job.attempts and not job.scaling.is_waking:
             return Demand(job=job.id, cause="first_start", since_utc=job.submitted_at_utc)
         if job.spec.min_replicas == 0 and job.id in self._started_at:
             return Demand(job=job.id, cause="first_start", since_utc=now_utc + self._started_at[job.id] - now)
@@ -306,7 +310,7 @@ def _usage_of_ready(moment: _Moment, job: Job, instance: Assignment, traffic: _T
 
 
 def _offer_of_starting(moment: _Moment, job: Job, instance: Assignment, traffic: _Traffic, loss: float) -> YieldOffer:
-    failed = job.failed_start
+    failed = job.scaling.failed_start
     id = instance.id
     # Each restart of a group is a new attempt. One for which it has evicted begins after the backoff.
     is_in_backoff = instance.placed_at_utc < pool.backoff_ends_utc(job)

@@ -74,7 +74,7 @@ def _keeps_something(state: ClusterState) -> bool:
 
 def _has_committed(command: ForgetJobs, state: ClusterState) -> bool:
     return not (
-        any(id in state.jobs and not state.jobs[id].is_kept for id in command.jobs)
+        any(id in state.jobs and not state.jobs[id].results.is_kept for id in command.jobs)
         or any(key in state.answers for key in command.answers)
         or any(token in state.join_tokens for token in command.join_tokens)
         or not set(command.nodes).isdisjoint(_long_lost(state))
@@ -112,7 +112,7 @@ def overdue(state: ClusterState) -> ForgetJobs:
 
 def _surplus_jobs(state: ClusterState) -> list[JobId]:
     """Each owner loses the jobs that left no files first, and then the oldest. A job whose files are needed stays."""
-    ended = [job for job in state.jobs.values() if job.ended_at_utc is not None and not job.is_kept]
+    ended = [job for job in state.jobs.values() if job.ended_at_utc is not None and not job.results.is_kept]
     surplus = min(FORGET_BATCH, len(ended) - ENDED_JOBS_MAX)
     if surplus <= 0:
         return []

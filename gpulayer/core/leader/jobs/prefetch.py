@@ -49,7 +49,7 @@ def prefetches(
         promised = checkpoints.promised_nodes(job)
         nodes = list(_suitable(state, job, closed))
         nodes.sort(key=lambda node: (node not in promised, (job.id, node) not in earlier, -ending[node], node))
-        if len(promised) >= job.unplaced:
+        if len(promised) >= job.queueing.unplaced:
             nodes = [node for node in nodes if node in promised]
         for node, prefetch in _of_job(state, job, nodes):
             found.setdefault(node, []).append(prefetch)
@@ -76,7 +76,7 @@ def _suitable(state: ClusterState, job: Job, closed: Mapping[NodeId, str]) -> It
 
 def _of_job(state: ClusterState, job: Job, nodes: list[NodeId]) -> Iterator[tuple[NodeId, Prefetch]]:
     if job.spec.inputs:
-        for node in nodes[: min(NODES_MAX, job.unplaced + 1)]:
+        for node in nodes[: min(NODES_MAX, job.queueing.unplaced + 1)]:
             yield node, Prefetch(job=job.id, inputs=job.spec.wanted_inputs(job.id))
     if job.spec.nodes is not None:
         return  # nobody knows yet which rank gets which node

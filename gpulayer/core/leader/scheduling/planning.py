@@ -138,8 +138,8 @@ class Planning:
     def observe_loads(self, event: LoadObserved, now: Instant) -> None:
         for load in self.traffic.observe_loads(self._state, event, now):
             job = self._state.jobs[load.job]
-            wants_a_replica = load.held or load.refused or job.stand_in_job
-            if wants_a_replica and load.job not in self._demanded and job.unplaced:
+            wants_a_replica = load.held or load.refused or job.serving.stand_in_job
+            if wants_a_replica and load.job not in self._demanded and job.queueing.unplaced:
                 self._again_at = min(self._again_at, now)
             elif self._has_read_traffic and not load.in_flight:
                 self._plan_soon(now)

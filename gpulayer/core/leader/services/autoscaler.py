@@ -232,11 +232,11 @@ class Autoscaler:
             sampled_at=now,
             may_commit_surplus=is_inherited,
             use=record.use,
-            failed_start=job.failed_start,
+            failed_start=job.scaling.failed_start,
             wanted_until=now + ABANDONED_SECONDS,
         )
-        if record.surplus is None or job.spare:
-            service.needs.add(now, job.size - job.spare)
+        if record.surplus is None or job.scaling.spare:
+            service.needs.add(now, job.size - job.scaling.spare)
         else:
             service.needs.add(min(now, record.surplus.since_utc - self._utc_offset), job.size)
             service.needs.add(now, record.surplus.needed)
@@ -357,7 +357,7 @@ class Autoscaler:
             return _scale(service, allowed_size, "range", now, replicas.not_ready)
         if not job.size:
             return self._wake(service, now) or _news(service, None, now)
-        is_woken_without_room = self._has_pool and job.is_waking and not job.claims
+        is_woken_without_room = self._has_pool and job.scaling.is_waking and not job.claims
         if is_woken_without_room:
             if self._is_abandoned(service, now):
                 return _scale(service, 0, "unneeded", now)
@@ -374,13 +374,17 @@ class Autoscaler:
         job = service.job
         if job.pin is not None:
             return False
-        if now < service.wanted_until or job.stand_in_job is not None or job.postponed_revision is not None:
+        if (
+            now < service.wanted_until
+            or job.serving.stand_in_job is not None
+            or job.revisions.postponed_revision is not None
+        ):
             return False
         if job.reservation is None or now >= service.wanted_until + RESERVED_SECONDS:
             return True
         # A client that returns finds the room free, unless other work has taken it.
         collects_gpus = job.spec.requirements.gpus_milli * job.spec.ranks > MILLI
-        has_rival = any(other.unplaced and not other.is_waking for other in self._state.live_jobs())
+        has_rival = any(other.queueing.unplaced and not other.scaling.is_waking for other in self._state.live_jobs())
         return not (collects_gpus or has_rival)
 
     def _shrink_or_keep(
@@ -389,7 +393,7 @@ class Autoscaler:
         """Remove the replicas that were not needed during the scale-down delay, unless they are kept warm."""
         job = service.job
         is_settled = now - self._began >= SETTLE_SECONDS
-        kept = min(job.size, _kept(service, grace_seconds, now)) if is_settled else job.size - job.spare
+        kept = min(job.size, _kept(service, grace_seconds, now)) if is_settled else job.size - job.scaling.spare
         if is_settled and job.has_served_jobs and job.spec.keep_warm and not service.use.sessions:
             kept = min(kept, need)  # its jobs have ended, and no session is going to continue
         size = _size_with_warm(job, replicas, kept)
@@ -415,7 +419,7 @@ def _follow_job(service: _Service, old: Job | None, job: Job, now: Instant) -> N
     if old is not None and old.pin is not None:
         service.unpinned_at = now
     if old is not None and job.size != old.size:
-        service.was_refused, service.spare = False, job.spare
+        service.was_refused, service.spare = False, job.scaling.spare
         service.waking = service.waking if job.size else None
     if service.waking is not None and service.waking.claimed_at is None and job.claims:
         service.waking.claimed_at = now
@@ -437,7 +441,7 @@ def _add_report(service: _Service, worker: tuple[NodeId, int], load: ServiceLoad
     if load.in_flight or load.refused:
         service.was_refused |= load.refused > 0
         service.wanted_until = max(service.wanted_until, now + (REFUSED_SECONDS if load.refused else ABANDONED_SECONDS))
-    has_no_replica = not service.job.size or service.job.is_waking
+    has_no_replica = not service.job.size or service.job.scaling.is_waking
     if has_no_replica and load.arrived > load.completed + load.in_flight:
         # Nobody waits for such a request, so the service gets only free room (traffic.py finds no demand).
         service.was_refused = True

@@ -32,7 +32,7 @@ class GroupMoves:
             known = self._waiting.pop(old.id, {}) if old is not None else {}
             if job is not None and job.spec.has_groups and job.stopping is None:
                 heads = [own for each in job.wanted if each.is_to_move and (own := each.assignment) is not None]
-                if waiting := {own.id: known.get(own.id, now) for own in heads if not job.is_outdated(own)}:
+                if waiting := {own.id: known.get(own.id, now) for own in heads if not job.revisions.is_outdated(own)}:
                     self._waiting[job.id] = waiting
                     self.deadline = min(self.deadline, Instant(now + RETRY_SECONDS))
 

@@ -143,7 +143,7 @@ def room_from(state: ClusterState, pruned: Collection[JobId], new: Collection[Jo
 
 
 def _with_waiting_replicas(state: ClusterState, ids: Collection[JobId]) -> list[Job]:
-    return [state.jobs[id] for id in sorted(ids) if state.jobs[id].unplaced]
+    return [state.jobs[id] for id in sorted(ids) if state.jobs[id].queueing.unplaced]
 
 
 def nodes_of(job: Job) -> set[NodeId]:

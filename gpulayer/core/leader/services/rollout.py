@@ -173,7 +173,7 @@ class Rollouts:
             if job.stopping is not None:
                 continue
             command: _Command | None
-            if job.postponed_revision is not None:
+            if job.revisions.postponed_revision is not None:
                 command = self._resumption(job)
             elif self._must_postpone(state, job, now):
                 command = PostponeRollout(job=job.id, revision=job.revision)
@@ -215,7 +215,7 @@ class Rollouts:
         first = [job.wanted[0].index]
         if self._fits_instead(job, first):
             return None  # another revision would void the plan that places it, and a queued job would take the room
-        return command if self._fits_instead(replace(job, spec=job.intended_spec), first) else None
+        return command if self._fits_instead(replace(job, spec=job.revisions.intended_spec), first) else None
 
     def _next(self, job: Job, pulling: set[int], now: Instant) -> ReplaceReplicas | EndRollout | None:
         """Return the next step of an update or a rollback, or None if it has to wait. The first rule that applies wins.
@@ -378,7 +378,7 @@ class Rollouts:
         found = set()
         for replica in job.wanted if job.spec.image is not None else ():
             own = replica.assignment
-            if own is not None and (image := job.next_image(own)) is not None and self._serves(own, now):
+            if own is not None and (image := job.revisions.next_image(own)) is not None and self._serves(own, now):
                 has = state.nodes[own.node].capabilities.containers
                 if has is not None and not has.error and (image.pin is None or image.key not in has.images):
                     found.add(replica.index)
@@ -424,7 +424,7 @@ class Rollouts:
                 return CHECK_REJECTED.reason(f"the new health check fails: {check.label}: {status.last.summary}")
             if is_current and not instance.was_adopted:
                 return CHECK_FAILED.reason(f"{check.label} is failing: {status.last.summary}")
-        is_new_check = is_current and instance.was_adopted and job.has_changed_check
+        is_new_check = is_current and instance.was_adopted and job.revisions.has_changed_check
         if is_new_check and status.start_timed_out and not self._has_passed_anywhere(job):
             return CHECK_REJECTED.reason(f"{check.label} did not pass within the start timeout")
         return None
@@ -435,12 +435,12 @@ class Rollouts:
         if job.rollout.back_to is None:
             return True
         check = self._check_of(instance)
-        if job.has_changed_check and (check is None or check.stage == "trial"):
+        if job.revisions.has_changed_check and (check is None or check.stage == "trial"):
             return False
         if instance.was_adopted:
             # An instance that was failing before the update must not hold it up, once the check is known to work.
             is_healthy = check is not None and check.stage == "healthy"
-            return not job.has_changed_check or is_healthy or self._has_passed_anywhere(job)
+            return not job.revisions.has_changed_check or is_healthy or self._has_passed_anywhere(job)
         ready_at = self._readiness.since(instance)
         if ready_at is None or (check is not None and check.failures):
             return False
@@ -508,7 +508,7 @@ def _frees_room_soon(job: Job) -> bool:
     settled = (
         replica for replica in job.replicas[:: job.spec.ranks] if replica.assignment is not None or replica.retired
     )
-    return any(job.is_draining(instance) for replica in settled for instance in replica.others)
+    return any(job.revisions.is_draining(instance) for replica in settled for instance in replica.others)
 
 
 def _within_quota(state: ClusterState, job: Job) -> Job:

@@ -66,7 +66,7 @@ class ModelSets:
         self._leaves_room: dict[tuple[Hashable, JobId], bool] = {}
 
     def add(self, job: Job) -> None:
-        if job.unplaced or kind_of(job) not in self._admitted:
+        if job.queueing.unplaced or kind_of(job) not in self._admitted:
             self._admitted[kind_of(job)] = job
         for model in self._models_of(job):
             self.models.setdefault(model.id, model)
@@ -111,7 +111,7 @@ class ModelSets:
         if any(instance.withdrawn for job in own for replica in job.replicas for instance in replica.instances):
             return None  # that may be enough
         limited = limits_of(self._state, owner)
-        warm = (job for job in own if job.spare and (job.size > 1 or job.id not in self.models))
+        warm = (job for job in own if job.scaling.spare and (job.size > 1 or job.id not in self.models))
         counted = (job for job in warm if any(amount_for_one(job, resource) for resource in limited))
         return max(counted, key=lambda job: (amount_for_one(job, "gpus_milli"), job.id), default=None)
 
@@ -158,7 +158,7 @@ class ModelSets:
         further = [model for model in own if model.id not in self.models]
         kept = list(self.models.values())
         # A running job needs no further room, unless it has tasks to come or a model may preempt it.
-        others = (each for each in self._admitted.values() if each.unplaced or each.spec.preemptible)
+        others = (each for each in self._admitted.values() if each.queueing.unplaced or each.spec.preemptible)
         jobs = [job, *(others if further else ())]
         is_allowed = self._are_within_limits([*kept, *further], jobs, job)
         if is_allowed and (self._fits([*kept, *further], jobs) or self._rearrange(kept, further, jobs)):

@@ -118,7 +118,7 @@ class StandIns:
 
     def _start(self, state: ClusterState, model: Job) -> StartStandIn | None:
         nodes = sorted(self._able_nodes(state, model.spec), key=lambda node: (-self._threads_on(node), node.name))
-        if not nodes and not model.is_waking:
+        if not nodes and not model.scaling.is_waking:
             return None  # its weights are still on their way
         id = job_id(sha256(f"{model.id} {state.index}".encode()).digest())
         command = StartStandIn(model=model.id, revision=model.revision, job=id)

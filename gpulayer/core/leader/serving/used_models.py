@@ -118,7 +118,7 @@ class UsedModels:
 
     def _is_ready(self, state: ClusterState, model: Job, used: UsedModel, job: Job) -> bool:
         serving = [each for replica in model.wanted for each in replica.instances if not each.withdrawn]
-        if model.open_rollout is not None and not job.attempts:
+        if model.revisions.open_rollout is not None and not job.attempts:
             return False  # it may still be rolled back
         if not serving or any(each.revision < used.revision for each in serving):
             return False
@@ -179,7 +179,7 @@ def _obstacle(state: ClusterState, job: Job, now_utc: float) -> Reason | None:
             return DEPENDENCY_FAILED.reason(f"its model {used.name} {why}", hint=hint)
         if not may_call(state, job.owner, job.spec, state.jobs[used.job]):
             return DEPENDENCY_FAILED.reason(f"its model {used.name} is no longer open to {job.owner}")
-    if job.is_kept_out or not job.unplaced:
+    if job.queueing.is_kept_out or not job.queueing.unplaced:
         return NOT_LOADED
     for used in job.spec.used_models:
         model = state.jobs[used.job]
@@ -209,7 +209,7 @@ def _way_on(model: Job | None, job: Job) -> str:
     if model is None or model.owner != job.owner:
         return ""
     why = model.missing_update and model.missing_update.reason
-    if model.is_placeholder and model.stopping is not None:
+    if model.serving.is_placeholder and model.stopping is not None:
         why = model.stopping.reason
     return f"{why.hint}; then run `RERUN`" if why and why.hint else ""
 

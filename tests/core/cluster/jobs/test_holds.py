@@ -43,7 +43,7 @@ def test_a_queued_batch_is_placed_only_after_its_release_and_is_then_not_held_ag
     cluster = Cluster(admit("n1"))
     cluster.do(RaiseFeatureLevel(level=6, nodes=frozenset(cluster.state.nodes)), submit(batch("web")))
     assert [event.kind for _ in range(2) for event in cluster.do(hold).events] == ["job.held"]
-    assert cluster.job().waiting_replicas() == []
+    assert cluster.job().queueing.waiting_replicas() == []
     assert [event.kind for _ in range(2) for event in cluster.do(release).events] == ["job.hold_released"]
     cluster.plan()
     assert cluster.job().replicas[0].assignment is not None

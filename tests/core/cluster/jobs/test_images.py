@@ -233,7 +233,7 @@ def test_a_new_leader_ends_the_backoff_of_a_service(commands):
     backoffs.follow(ClusterState(), cluster.state, 100.0)
     assert backoffs.due(100.9) == []
     cluster.do(*backoffs.due(101.0))
-    assert cluster.job().waiting_replicas() == [0]
+    assert cluster.job().queueing.waiting_replicas() == [0]
 
 
 @pytest.mark.parametrize("image", ["app:2", None])
@@ -242,7 +242,7 @@ def test_a_new_revision_does_not_wait_for_the_backoff_of_the_old_image(image, is
     cluster = placed(pin=A)
     commands = [update(cluster.job(), image=image), refusal(own(cluster), UNKNOWN)]
     cluster.do(*(commands[::-1] if is_refused_first else commands))
-    assert (cluster.job().revision, cluster.job().waiting_replicas()) == (2, [0])
+    assert (cluster.job().revision, cluster.job().queueing.waiting_replicas()) == (2, [0])
 
 
 def test_the_status_of_an_update_says_that_it_waits_for_the_pull():
@@ -256,7 +256,7 @@ def test_the_status_of_an_update_says_that_it_waits_for_the_pull():
 def test_a_refusal_for_a_device_has_no_backoff():
     cluster = placed()
     refuse_all(cluster, Reason(code="device_unavailable"))
-    assert cluster.job().waiting_replicas() == [0]
+    assert cluster.job().queueing.waiting_replicas() == [0]
 
 
 def test_after_an_engine_failure_the_nodes_with_the_same_driver_are_avoided_too():

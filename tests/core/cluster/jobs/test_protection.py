@@ -57,7 +57,7 @@ def check_as_leader(cluster):
     forgetting = Forgetting()
     forgetting.follow(cluster.state, 0.0)
     cluster.do(*forgetting.due(cluster.state, 0.0))
-    return sorted(job.name for job in cluster.state.jobs.values() if job.is_protected)
+    return sorted(job.name for job in cluster.state.jobs.values() if job.results.is_protected)
 
 
 @pytest.mark.parametrize("end", ["bulk cancel", "apply --prune", "exit"])
@@ -70,7 +70,7 @@ def test_every_end_protects_the_files(end):
     else:
         cluster.end(*cluster.of("ann"))
     end_stopped(cluster)
-    assert cluster.job("j-db").is_protected
+    assert cluster.job("j-db").results.is_protected
 
 
 def test_nothing_else_is_protected():
@@ -80,7 +80,7 @@ def test_nothing_else_is_protected():
     older = running("db")
     older.state = replace(older.state, feature_level=protection.LEVEL - 1)
     for cluster in (stateless, cancelled("db", cluster=unplaced), cancelled("db", cluster=older)):
-        assert (cluster.job("j-db").is_live, cluster.job("j-db").is_protected) == (False, False)
+        assert (cluster.job("j-db").is_live, cluster.job("j-db").results.is_protected) == (False, False)
 
 
 def test_a_full_disk_and_the_clean_up_spare_it_until_it_is_released():
@@ -114,7 +114,7 @@ def test_the_number_is_bounded_apart_from_the_kept_jobs(monkeypatch):
     monkeypatch.setattr(retention, "KEPT_JOBS_MAX", 1)
     cluster = cancelled("a", "b", "c")
     assert not isinstance(cluster.do(KeepResults(job="j-a", kept=True)).result, Rejected)
-    assert (check_as_leader(cluster), cluster.job("j-a").is_kept) == (["c"], True)
+    assert (check_as_leader(cluster), cluster.job("j-a").results.is_kept) == (["c"], True)
 
 
 def test_it_gets_only_what_a_later_keep_leaves_of_the_limit():

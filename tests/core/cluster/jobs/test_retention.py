@@ -59,7 +59,7 @@ def test_an_owner_keeps_a_bounded_number_of_jobs(monkeypatch):
     cluster.start("bob", batch("c"))
     results = [cluster.do(KeepResults(job=job, kept=True)).result for job in ("j-a", "j-a", "j-b", "j-c")]
     assert [isinstance(each, Rejected) for each in results] == [False, False, True, False]
-    assert not cluster.do(RELEASE).state.jobs["j-a"].is_kept
+    assert not cluster.do(RELEASE).state.jobs["j-a"].results.is_kept
 
 
 def test_what_an_agent_keeps_does_not_use_up_its_persons_number(monkeypatch):

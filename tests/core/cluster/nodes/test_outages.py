@@ -25,7 +25,7 @@ def test_a_batch_waits_for_its_node_and_goes_on(options):
     job = cluster.job(JOB)
     view = job_view(job, {}, {}, node_names={}, now_utc=cluster.state.time_utc)
     assert (view.state, view.warning.code) == ("running", "node_unreachable")
-    assert (held_by_job(job), job.waiting_replicas(), job.unplaced) == (0, [], 0)
+    assert (held_by_job(job), job.queueing.waiting_replicas(), job.queueing.unplaced) == (0, [], 0)
     assert "job.unreachable" in notified(cluster, "all")
 
     come_back(cluster, instance, (instance.id,))
@@ -37,7 +37,7 @@ def test_a_batch_waits_for_its_node_and_goes_on(options):
 def test_a_waiting_task_frees_its_turn_in_the_array():
     cluster = running(completions=3, parallelism=1)
     cut_off(cluster)
-    assert cluster.job(JOB).waiting_replicas() == [1]
+    assert cluster.job(JOB).queueing.waiting_replicas() == [1]
 
 
 @pytest.mark.parametrize("options", [{"retries": 1}, {"retry_max_attempts": 1}])
@@ -137,7 +137,7 @@ def test_a_checkpoint_resumes_after_a_host_was_off_for_hours():
     cluster = running(checkpoint="ck")
     come_back(cluster, cut_off(cluster))
     end_by_host(cluster, "interrupted")
-    assert cluster.job(JOB).waiting_replicas() == [0]
+    assert cluster.job(JOB).queueing.waiting_replicas() == [0]
 
 
 def test_an_attempt_that_only_syncs_gives_up_its_gpus_and_is_charged_for_them():

@@ -66,16 +66,20 @@ def test_a_spent_budget_holds_back_only_what_has_never_started_until_the_month_e
         service("m2", gpus=1, models=("n",), public=True),
     )
     cluster.do(*map(hers, new), cmd.ParkJob(job="j-web"), ended(CANCELLED), cmd.ScaleJob(job="j-web", replicas=1))
-    assert {job.name for job in cluster.state.live_jobs() if job.waiting_replicas()} == {"cpu", "m2", "web"}
+    assert {job.name for job in cluster.state.live_jobs() if job.queueing.waiting_replicas()} == {"cpu", "m2", "web"}
     cluster.do(ended(failed(), job="j-sweep"))
     cluster.do(cmd.EndBackoff(job="j-sweep", until_utc=DAY), seconds_later=600)
     cluster.plan()
     assert cluster.job("j-sweep").replica(0).attempts == 2
     cluster.do(ended(succeeded(), job="j-sweep", attempt=2))
-    assert not cluster.job("j-sweep").waiting_replicas()
+    assert not cluster.job("j-sweep").queueing.waiting_replicas()
 
     wait(cluster, 31 * DAY + HOUR - cluster.state.time_utc)
-    assert {job.name for job in cluster.state.live_jobs() if job.waiting_replicas()} == {"sweep", "train", "new"}
+    assert {job.name for job in cluster.state.live_jobs() if job.queueing.waiting_replicas()} == {
+        "sweep",
+        "train",
+        "new",
+    }
     assert used_hours(cluster.state, "alice", cluster.state.time_utc) == pytest.approx(1)
 
 

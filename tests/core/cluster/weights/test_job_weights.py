@@ -48,7 +48,7 @@ class Site(Cluster):
             name,
             owner,
             agent,
-            used_models=(UsedModel(name="tuned", job="j-tuned", revision=self.tuned.newest_revision),),
+            used_models=(UsedModel(name="tuned", job="j-tuned", revision=self.tuned.revisions.newest_revision),),
         )
 
     def change(self, spec, **more):
@@ -72,13 +72,17 @@ class Site(Cluster):
 
 def test_a_placeholder_keeps_its_revision_and_may_become_a_group():
     site = Site(AWAITED)
-    assert (site.tuned.waiting_replicas(), site.tuned.newest_revision, {*needed_files(site.state)}) == (
+    assert (
+        site.tuned.queueing.waiting_replicas(),
+        site.tuned.revisions.newest_revision,
+        {*needed_files(site.state)},
+    ) == (
         [],
         1,
         {"j-train"},
     )
     site.do(site.settlement(replace(model(NEW), nodes=2)))
-    assert (site.tuned.waiting_replicas(), site.tuned.revision, needed_files(site.state)) == ([0, 1], 1, {})
+    assert (site.tuned.queueing.waiting_replicas(), site.tuned.revision, needed_files(site.state)) == ([0, 1], 1, {})
 
 
 @pytest.mark.parametrize(("weights", "revision"), [(NEW, 3), (OLD, 2)])
@@ -89,7 +93,7 @@ def test_users_follow_a_pending_revision_past_other_updates(weights, revision):
     site.use("late")
     stale = site.settlement(model(weights))
     site.change(replace(site.tuned.spec, private=True), is_patch=True)
-    assert (site.tuned.revision, site.tuned.newest_revision, site.revision_for("late")) == (2, 3, 3)
+    assert (site.tuned.revision, site.tuned.revisions.newest_revision, site.revision_for("late")) == (2, 3, 3)
     assert isinstance(site.do(stale).result, Rejected)
     site.do(site.settlement(replace(model(weights), private=True)))
     assert (site.tuned.revision, site.revision_for("early"), site.revision_for("late")) == (revision, 1, revision)

@@ -134,4 +134,4 @@ def test_where_all_copies_are_to_leave_and_there_is_no_other_place_the_one_that_
     passing.observe(N1, frozenset({OLD}), NOW)
     assert copies.due(cluster.state, later(KNOWN_SECONDS)) == keep(OLD)
     cluster.do(*keep(OLD))
-    assert cluster.job().waiting_replicas() == [0]
+    assert cluster.job().queueing.waiting_replicas() == [0]

@@ -1,0 +1,42 @@
+"""What a job leaves behind: its files, its checkpoints, its score and the record of what has happened to it.
+
+For example, `job keep train` marks the job in `retention`, and the cluster then forgets neither it nor its files.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+if TYPE_CHECKING:
+    from gpulayer.model.state.cluster import Job
+
+FIELDS = (
+    "retention",
+    "has_loaded_files",
+    "set_aside",
+    "resumes",
+    "first_run",
+    "save_seconds_max",
+    "reported",
+    "use",
+    "gpu_time",
+    "warnings",
+    "interruptions",
+    "overlaps",
+)
+
+
+class Results(Struct, frozen=True):
+    job: Job
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether its owner keeps its results. The cluster then keeps the job too."""
+        return self.job.retention.kept_at_utc is not None
+
+    @property
+    def is_protected(self) -> bool:
+        """Whether it is a stateful service that has ended recently, so that it stays like a kept job."""
+        return self.job.retention.protected_until_utc is not None
