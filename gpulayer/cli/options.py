@@ -59,7 +59,7 @@ def _with_dot(text: str) -> str:
 
 def _task_numbered(text: str, connection: Connection) -> tuple[str, int | None]:
     """Only the cluster knows whether a number is that of a task, as `%j` in an array's file names is."""
-    from gpulayer.client.sync import request_json
+    from gpulayer.client.internal import request_json
 
     client = connection.client()
     try:

@@ -22,7 +22,8 @@ from contextlib import suppress
 from http import HTTPStatus
 
 from gpulayer.api.http.request_parser import ParsedRequest, RequestParser
-from gpulayer.client.sync import Client, open_socket
+from gpulayer.client.internal import open_socket
+from gpulayer.client.sync import Client
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.locations import PAGE_PORT
 from gpulayer.system import waiting

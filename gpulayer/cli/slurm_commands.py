@@ -16,7 +16,8 @@ from typing import Any
 from gpulayer.cli import errors
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.sbatch.slurm_path import NAMES
-from gpulayer.client.sync import Client, request_json
+from gpulayer.client.internal import request_json
+from gpulayer.client.sync import Client
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound
 from gpulayer.runners.slurm_job import daemon, version
 from gpulayer.runners.slurm_job.errors import CommandError

@@ -1,4 +1,4 @@
-"""The async client, for trio and asyncio: the methods of sync.py, to be awaited.
+"""The async client, for trio and asyncio: the methods of the blocking client, to be awaited.
 
     async with aio.connect() as client:
         job = await client.submit(service(["python", "serve.py"], replicas=2))
@@ -8,21 +8,21 @@
 
 Streams are async generators. One that is abandoned keeps its connection until it is closed (`contextlib.aclosing`), its
 client is closed (`async with`), or it is garbage-collected.
+
+sync.py is generated from this file: after a change, run `python -m tests.house.regenerate`. Most methods only bind a
+*call*, which is a request as a value (calls.py). Those that upload files or open a session run blocking code through
+aio_base.py, whose twin is sync_base.py. They import that code late, so that a command of the CLI starts quickly.
 """
 
 from __future__ import annotations
 
 import os
-import threading
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
 from contextlib import aclosing
-from functools import wraps
-from types import AsyncGeneratorType
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, cast, overload
-from weakref import WeakSet
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
 import anyio
-import anyio.from_thread
 import anyio.to_thread
 from msgspec.structs import replace
 
@@ -30,7 +30,6 @@ from gpulayer.client import (
     admin_calls,
     calls,
     cluster_calls,
-    hands_on,
     inference_calls,
     job_calls,
     model_calls,
@@ -40,27 +39,24 @@ from gpulayer.client import (
     route_calls,
     waits,
 )
+from gpulayer.client.aio_base import ClientBase
 from gpulayer.client.aio_transport import AsyncTransport
-from gpulayer.client.calls import Call, Feed, job_path
+from gpulayer.client.calls import Call, Feed
 from gpulayer.client.discovery import find_address
 from gpulayer.client.exec_result import ExecResult
 from gpulayer.client.http_common import READY_SECONDS_MAX, given_or_variable
-from gpulayer.client.loaded_directories import load
 from gpulayer.client.model_calls import ModelRequest
-from gpulayer.client.saved_directories import Service, save
-from gpulayer.client.session import Session
-from gpulayer.client.stream import OutageReporter
-from gpulayer.client.transfer import Opener
 from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_most, seconds_to_wait
 from gpulayer.model.errors import Refused, Unreachable, WaitTimeout
 from gpulayer.model.jobs.origin import NEEDS_ORIGIN
-from gpulayer.model.jobs.session import Collected, Copied, CopyProgress, LoadedDirectory, SavedDirectory
 
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from gpulayer.client.bundle_source import UploadProgress
     from gpulayer.client.requests import JobRequest
+    from gpulayer.client.saved_directories import Service
+    from gpulayer.client.transfer import Opener
+    from gpulayer.model.jobs.session import Collected, Copied, CopyProgress, LoadedDirectory, SavedDirectory
     from gpulayer.wire.api.jobs import JobJson, JobStatusJson
     from gpulayer.wire.api.responses.code_diff import CodeDiffJson
     from gpulayer.wire.api.responses.job_actions import CancelledJson, RerunJobJson, SubmittedJson
@@ -109,31 +105,11 @@ def _stream(build: Callable[Concatenate[Any, P], Feed[T]]) -> Callable[Concatena
     return method
 
 
-class Client:
+class Client(ClientBase):
     """A client of one cluster, from `connect()`. Only its streams keep connections open, and tasks may share it."""
-
-    def __init__(self, transport: AsyncTransport) -> None:
-        self._transport = transport
-        self._streams: WeakSet[AsyncGeneratorType[Any, None]] = WeakSet()
-        self.absence: OutageReporter | None = None
-        """Notified when a stream loses its daemon, and when the daemon is back."""
-        self.on_upload: Callable[[UploadProgress], None] | None = None
-        """Called in a worker thread with the progress of a bundle's upload."""
 
     def __repr__(self) -> str:
         return f"<aio.Client {self.url}>"
-
-    async def __aenter__(self) -> Client:
-        return self
-
-    async def __aexit__(self, *exc: object) -> None:
-        await self.aclose()
-
-    async def aclose(self) -> None:
-        """Close abandoned streams, except those that another task is reading. The client remains usable."""
-        for stream in list(self._streams):
-            if not stream.ag_running:
-                await stream.aclose()
 
     @property
     def url(self) -> str:
@@ -316,10 +292,8 @@ class Client:
         """Return a job's `spec` for `apply`, with the digests of its local files. `upload` also stores them."""
         from gpulayer.client.stored_spec import stored_spec
 
-        transport = self._transport.blocking()
-        check = anyio.from_thread.check_cancelled
-        return await anyio.to_thread.run_sync(
-            lambda: stored_spec(request, transport, self.on_upload, check, sends=upload), abandon_on_cancel=True
+        return await self._run_upload(
+            lambda transport, check: stored_spec(request, transport, self.on_upload, check, sends=upload)
         )
 
     async def jobs(
@@ -416,12 +390,11 @@ class Client:
 
     async def ready(self) -> bool:
         """Return whether a daemon is serving. Never raises Unreachable."""
-        call = calls.ready()
         try:
-            async with self._transport.open(call, call.path, READY_SECONDS_MAX):
-                return True
+            await self._probe(calls.ready(), READY_SECONDS_MAX)
         except Unreachable:
             return False
+        return True
 
     async def daemon_pid(self) -> int | None:
         """Return the daemon's pid, or None if it is reached over TCP."""
@@ -431,24 +404,16 @@ class Client:
         return await self._transport.call(await self._uploaded(call))
 
     async def _uploaded(self, call: Call[T]) -> Call[T]:
-        if call.bundle is None and not call.local_weights:
+        """Upload the local weights and the bundle of a call, and return the call that refers to the uploads."""
+        if call.local_weights:
+            from gpulayer.client.weight_upload import with_weights
+
+            call = await self._run_upload(lambda transport, check: with_weights(call, transport, self.on_upload, check))
+        if call.bundle is None:
             return call
         from gpulayer.client.bundle_upload import with_bundle
-        from gpulayer.client.weight_upload import with_weights
 
-        transport = self._transport.blocking()
-        check = anyio.from_thread.check_cancelled
-        upload = with_weights if call.local_weights else with_bundle
-        return await self._uploaded(
-            await anyio.to_thread.run_sync(
-                lambda: upload(call, transport, self.on_upload, check), abandon_on_cancel=True
-            )
-        )
-
-    def _follow(self, feed: Feed[T]) -> AsyncGenerator[T, None]:
-        stream = self._transport.follow(feed, self.absence)
-        self._streams.add(cast("AsyncGeneratorType[Any, None]", stream))
-        return stream
+        return await self._run_upload(lambda transport, check: with_bundle(call, transport, self.on_upload, check))
 
 
 class Job:
@@ -614,7 +579,9 @@ class Job:
         `replica` defaults to the lowest index. Raises Refused if the command cannot be executed or the replica ends
         first, and WaitTimeout after `timeout` seconds, which also stops the command.
         """
-        return await self._in_thread(lambda opener: hands_on.execute(opener, command, replica, input, timeout))
+        from gpulayer.client.hands_on import execute
+
+        return await self._run_sessions(lambda opener: execute(opener, command, replica, input, timeout))
 
     async def copy_from(
         self,
@@ -634,10 +601,10 @@ class Job:
 
         An interrupted copy continues, also in a later call. `on_transfer` gets the progress several times a second.
         """
-        return await self._in_thread(
-            lambda opener: hands_on.copy_from(
-                opener, path, destination, replica, attempt, exclude, overwrite, on_transfer
-            )
+        from gpulayer.client.hands_on import copy_from
+
+        return await self._run_sessions(
+            lambda opener: copy_from(opener, path, destination, replica, attempt, exclude, overwrite, on_transfer)
         )
 
     async def collect(
@@ -655,8 +622,10 @@ class Job:
         Earlier runs of an array count too. Tasks that an earlier call has copied are skipped. Check `missing` in the
         result: it lists the tasks that could not be copied. `on_progress` gets the numbers of done and of all tasks.
         """
-        return await self._in_thread(
-            lambda opener: hands_on.collect(opener, path, destination, exclude, overwrite, on_progress, on_transfer)
+        from gpulayer.client.hands_on import collect
+
+        return await self._run_sessions(
+            lambda opener: collect(opener, path, destination, exclude, overwrite, on_progress, on_transfer)
         )
 
     async def copy_to(
@@ -669,9 +638,9 @@ class Job:
         on_transfer: Callable[[CopyProgress], None] | None = None,
     ) -> Copied:
         """Copy a local file or directory to a replica's working directory. The result is that of `copy_from`."""
-        return await self._in_thread(
-            lambda opener: hands_on.copy_to(opener, source, path, replica, exclude, on_transfer)
-        )
+        from gpulayer.client.hands_on import copy_to
+
+        return await self._run_sessions(lambda opener: copy_to(opener, source, path, replica, exclude, on_transfer))
 
     async def save_directory(
         self,
@@ -686,7 +655,9 @@ class Job:
         A running replica is paused while its node copies the files. Raises Refused if that is not possible. With
         `stop`, the replica is stopped instead, until the archive is complete.
         """
-        return await self._in_thread(lambda opener: save(self._service(opener), file, replica, stop, on_transfer))
+        from gpulayer.client.saved_directories import save
+
+        return await self._run_sessions(lambda opener: save(self._service(opener), file, replica, stop, on_transfer))
 
     async def load_directory(
         self,
@@ -702,24 +673,18 @@ class Job:
         The files are copied and verified before the replica is stopped. This returns once its restart is requested.
         Its present directory is left behind, and the source stays as it is.
         """
-        transport = self._client._transport.blocking()
+        from gpulayer.client.loaded_directories import load
+        from gpulayer.client.session import Session
 
-        def work(opener: Opener) -> LoadedDirectory:
-            service = self._service(opener)
-            return load(
-                service,
-                lambda path, body: Session(transport, path, body),
-                file,
-                from_job,
-                from_replica,
-                replica,
-                on_transfer,
-            )
-
-        return await self._in_thread(work)
+        open_path = partial(Session, self._client._transport.blocking())
+        return await self._run_sessions(
+            lambda opener: load(self._service(opener), open_path, file, from_job, from_replica, replica, on_transfer)
+        )
 
     def _service(self, opener: Opener) -> Service:
-        """Return the blocking ways to this job, for use in a thread."""
+        """Return the blocking ways to this job, for use in `_run_sessions`."""
+        from gpulayer.client.saved_directories import Service
+
         transport = self._client._transport.blocking()
 
         def call(request: Call[T]) -> T:
@@ -728,26 +693,8 @@ class Job:
 
         return Service(self, call, opener)
 
-    async def _in_thread(self, work: Callable[[Opener], T]) -> T:
-        """Run a blocking session in a thread. Cancelling the task closes the session, which ends the thread."""
-        transport = self._client._transport.blocking()
-        opened = list[Session]()
-        cancelled = threading.Event()
-
-        def open_session(kind: str, body: Mapping[str, object], resume_key: str = "") -> Session:
-            if cancelled.is_set():
-                raise InterruptedError  # a copy must not reconnect
-            opened.append(session := Session(transport, f"{job_path(self.id)}/{kind}", body, resume_key))
-            if cancelled.is_set():
-                session.interrupt()
-            return session
-
-        try:
-            return await anyio.to_thread.run_sync(work, open_session, abandon_on_cancel=True)
-        finally:
-            cancelled.set()
-            for session in opened:
-                session.interrupt()
+    async def _run_sessions(self, work: Callable[[Opener], T]) -> T:
+        return await self._client._run_sessions(self.id, work)
 
     async def _watch_until(
         self, until: UntilReady | UntilEnded, result_of: Callable[[JobStatusJson], T | None], seconds: float | None

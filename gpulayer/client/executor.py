@@ -22,8 +22,9 @@ from typing import Any, Literal, ParamSpec, TypeVar
 
 from gpulayer.client.executor_payload import Outcome, Stage, command, pickler
 from gpulayer.client.executor_watcher import Array, TaskFuture, Watcher
+from gpulayer.client.internal import is_on_job_socket
 from gpulayer.client.requests import JobRequest, batch
-from gpulayer.client.sync import Client, connect, is_on_job_socket
+from gpulayer.client.sync import Client, connect
 from gpulayer.client.validation import path
 from gpulayer.model.errors import InvalidRequest, PermissionDenied
 from gpulayer.model.jobs.batch import COMPLETIONS_MAX, PARALLELISM_MAX

@@ -1,3 +1,4 @@
+# Generated from aio.py by `python -m tests.house.regenerate`. Do not edit.
 """The blocking client, which the CLI uses too.
 
     client = connect()
@@ -5,16 +6,14 @@
     job.endpoints(wait=120)
 
 Results are the API's JSON documents (docs/reference/http-api.md), as dicts with the types of `gpulayer.types`. Failures
-raise a subclass of GpulayerError. Methods that send one request are written once, in cluster_calls.py and job_calls.py,
-and shared with aio.py.
+raise a subclass of GpulayerError. Methods that send one request are written in cluster_calls.py and job_calls.py.
 """
 
 from __future__ import annotations
 
 import os
-import socket
 import time
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import closing
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, overload
@@ -34,23 +33,23 @@ from gpulayer.client import (
     route_calls,
     waits,
 )
-from gpulayer.client.calls import Call, Feed, job_path
+from gpulayer.client.calls import Call, Feed
 from gpulayer.client.discovery import find_address
 from gpulayer.client.exec_result import ExecResult
 from gpulayer.client.http_common import READY_SECONDS_MAX, given_or_variable
 from gpulayer.client.model_calls import ModelRequest
-from gpulayer.client.stream import OutageReporter
+from gpulayer.client.sync_base import ClientBase
 from gpulayer.client.transport import Transport
 from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_most, seconds_to_wait
-from gpulayer.model.errors import GpulayerError, Refused, Unreachable, WaitTimeout
+from gpulayer.model.errors import Refused, Unreachable, WaitTimeout
 from gpulayer.model.jobs.origin import NEEDS_ORIGIN
 
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from gpulayer.client.bundle_source import UploadProgress
     from gpulayer.client.requests import JobRequest
-    from gpulayer.client.session import Session
+    from gpulayer.client.saved_directories import Service
+    from gpulayer.client.transfer import Opener
     from gpulayer.model.jobs.session import Collected, Copied, CopyProgress, LoadedDirectory, SavedDirectory
     from gpulayer.wire.api.jobs import JobJson, JobStatusJson
     from gpulayer.wire.api.responses.code_diff import CodeDiffJson
@@ -100,25 +99,11 @@ def _stream(build: Callable[Concatenate[Any, P], Feed[T]]) -> Callable[Concatena
     return method
 
 
-class Client:
+class Client(ClientBase):
     """A client of one cluster, from `connect()`. It keeps no connection open, and threads may share it."""
-
-    def __init__(self, transport: Transport) -> None:
-        self._transport = transport
-        self.absence: OutageReporter | None = None
-        """Notified when a stream loses its daemon, and when the daemon is back."""
-        self.on_upload: Callable[[UploadProgress], None] | None = None
-        """Called with the progress of a bundle's upload."""
 
     def __repr__(self) -> str:
         return f"<Client {self.url}>"
-
-    def __enter__(self) -> Client:
-        """For symmetry with the async client; there is nothing to close."""
-        return self
-
-    def __exit__(self, *exc: object) -> None:
-        pass
 
     @property
     def url(self) -> str:
@@ -283,7 +268,15 @@ class Client:
         from gpulayer.client.origin import run_here
 
         response = run_here(
-            self._transport, request, begin, self.on_upload, snapshot, private_copy, links, outputs, same_code
+            self._transport,
+            request,
+            begin,
+            self.on_upload,
+            snapshot,
+            private_copy,
+            links,
+            outputs,
+            same_code,
         )
         calls.warn_if_blocked(response)
         return Job(self, response["id"], response["name"])
@@ -292,7 +285,9 @@ class Client:
         """Return a job's `spec` for `apply`, with the digests of its local files. `upload` also stores them."""
         from gpulayer.client.stored_spec import stored_spec
 
-        return stored_spec(request, self._transport, self.on_upload, sends=upload)
+        return self._run_upload(
+            lambda transport, check: stored_spec(request, transport, self.on_upload, check, sends=upload)
+        )
 
     def jobs(
         self,
@@ -388,9 +383,8 @@ class Client:
 
     def ready(self) -> bool:
         """Return whether a daemon is serving. Never raises Unreachable."""
-        call = calls.ready()
         try:
-            self._transport.open(call, call.path, READY_SECONDS_MAX).close()
+            self._probe(calls.ready(), READY_SECONDS_MAX)
         except Unreachable:
             return False
         return True
@@ -403,18 +397,16 @@ class Client:
         return self._transport.call(self._uploaded(call))
 
     def _uploaded(self, call: Call[T]) -> Call[T]:
+        """Upload the local weights and the bundle of a call, and return the call that refers to the uploads."""
         if call.local_weights:
             from gpulayer.client.weight_upload import with_weights
 
-            call = with_weights(call, self._transport, self.on_upload)
+            call = self._run_upload(lambda transport, check: with_weights(call, transport, self.on_upload, check))
         if call.bundle is None:
             return call
         from gpulayer.client.bundle_upload import with_bundle
 
-        return with_bundle(call, self._transport, self.on_upload)
-
-    def _follow(self, feed: Feed[T]) -> Generator[T, None, None]:
-        return self._transport.follow(feed, self.absence)
+        return self._run_upload(lambda transport, check: with_bundle(call, transport, self.on_upload, check))
 
 
 class Job:
@@ -554,7 +546,8 @@ class Job:
         from gpulayer.client.run_again import Choices, rerun_with_warnings
 
         choices = Choices(recorded_variables, current_code)
-        return rerun_with_warnings(self._client._transport, call, self.id, choices)
+        transport = self._client._transport
+        return rerun_with_warnings(transport, call, self.id, choices)
 
     def diff(self, other: Job | str | None = None) -> CodeDiffJson:
         """Return the frozen code of this job from `run`, as a `patch` against its commit or the `other` job's code.
@@ -581,7 +574,7 @@ class Job:
         """
         from gpulayer.client.hands_on import execute
 
-        return execute(partial(open_session, self._client, self.id), command, replica, input, timeout)
+        return self._run_sessions(lambda opener: execute(opener, command, replica, input, timeout))
 
     def copy_from(
         self,
@@ -603,15 +596,8 @@ class Job:
         """
         from gpulayer.client.hands_on import copy_from
 
-        return copy_from(
-            partial(open_session, self._client, self.id),
-            path,
-            destination,
-            replica,
-            attempt,
-            exclude,
-            overwrite,
-            on_transfer,
+        return self._run_sessions(
+            lambda opener: copy_from(opener, path, destination, replica, attempt, exclude, overwrite, on_transfer)
         )
 
     def collect(
@@ -631,14 +617,8 @@ class Job:
         """
         from gpulayer.client.hands_on import collect
 
-        return collect(
-            partial(open_session, self._client, self.id),
-            path,
-            destination,
-            exclude,
-            overwrite,
-            on_progress,
-            on_transfer,
+        return self._run_sessions(
+            lambda opener: collect(opener, path, destination, exclude, overwrite, on_progress, on_transfer)
         )
 
     def copy_to(
@@ -653,7 +633,7 @@ class Job:
         """Copy a local file or directory to a replica's working directory. The result is that of `copy_from`."""
         from gpulayer.client.hands_on import copy_to
 
-        return copy_to(partial(open_session, self._client, self.id), source, path, replica, exclude, on_transfer)
+        return self._run_sessions(lambda opener: copy_to(opener, source, path, replica, exclude, on_transfer))
 
     def save_directory(
         self,
@@ -668,10 +648,9 @@ class Job:
         A running replica is paused while its node copies the files. Raises Refused if that is not possible. With
         `stop`, the replica is stopped instead, until the archive is complete.
         """
-        from gpulayer.client.saved_directories import Service, save
+        from gpulayer.client.saved_directories import save
 
-        service = Service(self, self._call, partial(open_session, self._client, self.id))
-        return save(service, file, replica, stop, on_transfer)
+        return self._run_sessions(lambda opener: save(self._service(opener), file, replica, stop, on_transfer))
 
     def load_directory(
         self,
@@ -688,12 +667,27 @@ class Job:
         Its present directory is left behind, and the source stays as it is.
         """
         from gpulayer.client.loaded_directories import load
-        from gpulayer.client.saved_directories import Service
         from gpulayer.client.session import Session
 
-        service = Service(self, self._call, partial(open_session, self._client, self.id))
         open_path = partial(Session, self._client._transport)
-        return load(service, open_path, file, from_job, from_replica, replica, on_transfer)
+        return self._run_sessions(
+            lambda opener: load(self._service(opener), open_path, file, from_job, from_replica, replica, on_transfer)
+        )
+
+    def _service(self, opener: Opener) -> Service:
+        """Return the blocking ways to this job, for use in `_run_sessions`."""
+        from gpulayer.client.saved_directories import Service
+
+        transport = self._client._transport
+
+        def call(request: Call[T]) -> T:
+            calls.refuse_guessed_change(request, self._name_clash)
+            return transport.call(request)
+
+        return Service(self, call, opener)
+
+    def _run_sessions(self, work: Callable[[Opener], T]) -> T:
+        return self._client._run_sessions(self.id, work)
 
     def _watch_until(
         self, until: UntilReady | UntilEnded, result_of: Callable[[JobStatusJson], T | None], seconds: float | None
@@ -713,62 +707,3 @@ class Job:
 
     def _follow(self, feed: Feed[T]) -> Generator[T, None, None]:
         return self._client._follow(feed)
-
-
-def connect_as_account(data_dir: str | os.PathLike[str]) -> Client:
-    """Return a client of a daemon that this command starts or inspects. $GPULAYER_TOKEN is not meant for that."""
-    return Client(Transport(find_address(None, data_dir, os.environ), None))
-
-
-def transport_of(client: Client) -> Transport:
-    return client._transport
-
-
-def send(client: Client, call: Call[T]) -> T:
-    """Send a request that the caller has built, after uploading its files."""
-    return client._call(call)
-
-
-def open_socket(client: Client) -> tuple[socket.socket, Mapping[str, str]]:
-    """Connect to the client's daemon. Also returns the headers that a request needs."""
-    return client._transport.connect()
-
-
-def is_on_job_socket(client: Client) -> bool:
-    """Return whether a client has only the rights of the job that it runs in."""
-    return str(client._transport.address) == f"unix://{os.environ.get('GPULAYER_JOB_SOCKET')}"
-
-
-def request_json(client: Client, method: str, path: str, body: object = None) -> Any:
-    """Send a request that has no method of its own."""
-    return client._call(Call(method=method, path=path, body=body, read=lambda document: document))
-
-
-def open_session(client: Client, job: str, kind: str, body: Mapping[str, object], resume_key: str = "") -> Session:
-    """Open a session with a replica of a job, given by its name or id."""
-    from gpulayer.client.session import Session  # most commands open no session
-
-    return Session(client._transport, f"{job_path(job)}/{kind}", body, resume_key)
-
-
-def new_files(job: Job, replica: int = 0) -> list[str]:
-    """Name some of what a succeeded job or a service has written in its sandbox, or nothing if that is not known."""
-    query = f"?replica={replica}" if replica else ""
-    try:
-        return job._call(
-            Call(path=f"{job_path(job.id)}/new-files{query}", read=lambda response: list(response["names"]))
-        )
-    except GpulayerError:  # an earlier release lacks the operation
-        return []
-
-
-def fetched_fraction(job: Job) -> float | None:
-    """Return how far the furthest download of a job's weights has come, or None if that is not known."""
-    try:
-        references = job.spec().get("weights") or ()
-        wanted = [each for each in job._client.weights() if each["reference"] in references]
-    except GpulayerError:
-        return None
-    downloads = [each for weights in wanted for each in weights["transfers"] if not each["failure"]]
-    furthest = max(downloads, key=lambda each: each["done_bytes"], default=None)
-    return furthest["done_bytes"] / furthest["total_bytes"] if furthest and furthest["total_bytes"] else None

@@ -29,7 +29,7 @@ SLEEP = ["sleep", "300"]
 
 
 def members(kind: type) -> dict[str, Any]:
-    return {name: value for name, value in vars(kind).items() if not name.startswith("_")}
+    return {name: value for each in kind.__mro__ for name, value in vars(each).items() if not name.startswith("_")}
 
 
 @pytest.mark.parametrize(("plain", "awaited"), [(gl.Client, gl.aio.Client), (gl.Job, gl.aio.Job)])

@@ -9,7 +9,7 @@ MODULES = (
     "gpulayer.runtime.observe.lean_structlog",
     "gpulayer.node.startup",
     "gpulayer.gateway.worker",
-    "gpulayer.client.sync",
+    "gpulayer.client.internal",
     "gpulayer.cli.app",
     "cyclopts",
     "httpcore",

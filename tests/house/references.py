@@ -18,7 +18,7 @@ from gpulayer.cli.app import help_page
 from gpulayer.cli.command_tree import COMMANDS, GROUPS
 from gpulayer.model.reasons import catalog
 from gpulayer.wire.api.fields import Json
-from tests.house import python_reference, request_history, typed_lists
+from tests.house import blocking_client, python_reference, request_history, typed_lists
 
 DOCS = Path(__file__).parents[2] / "docs/reference"
 COMMAND = "python -m tests.house.regenerate"
@@ -212,6 +212,7 @@ PAGES = {
     DOCS / "python-reference.md": python_page,
     DOCS / "reasons.md": reasons_page,
     request_history.PATH: request_history.source,
+    blocking_client.PATH: blocking_client.source,
     **typed_lists.SOURCES,
 }
 

@@ -1,4 +1,4 @@
-"""Rewrite every generated file: the typed lists of options, the references, the cluster schema and the format lock."""
+"""Rewrite every generated file: the blocking client, typed lists, references, cluster schema and format lock."""
 
 import subprocess
 import sys
@@ -9,8 +9,8 @@ ROOT = Path(__file__).parents[2]
 
 def main():
     # Each step has its own process, because it imports what the one before has written.
-    for module in ("tests.house.typed_lists", "tests.house.references", "tests.formats.lock"):
-        subprocess.run([sys.executable, "-m", module], cwd=ROOT, check=True)
+    for module in ("house.blocking_client", "house.typed_lists", "house.references", "formats.lock"):
+        subprocess.run([sys.executable, "-m", f"tests.{module}"], cwd=ROOT, check=True)
     schema = subprocess.check_output([sys.executable, "-m", "gpulayer", "apply", "--schema"], cwd=ROOT)
     (ROOT / "docs/cluster.schema.json").write_bytes(schema)
 

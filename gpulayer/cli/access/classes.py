@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, TypeVar
 from urllib.parse import urlencode
 
 from gpulayer.cli.render import note, print_json
-from gpulayer.client.sync import Client, request_json
+from gpulayer.client.internal import request_json
+from gpulayer.client.sync import Client
 from gpulayer.files.people_list import SAME, Listed, is_class, nothing_changed, people_in
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused
 

@@ -205,7 +205,7 @@ def _findings(config: Config, query: DriverQuery, daemon: _Daemon) -> Iterator[F
 def _ask_daemon(config: Config) -> tuple[_Daemon, Finding]:
     """Return the daemon's answers, and the finding that says whether it is running."""
     from gpulayer.cli.doctor.cluster import why_not_running
-    from gpulayer.client.sync import connect_as_account
+    from gpulayer.client.internal import connect_as_account
     from gpulayer.model.nodes.finding import Finding
     from gpulayer.runtime.storage.last_failure import last_failure
 

@@ -19,8 +19,9 @@ from gpulayer.cli.render import note, note_hint, print_json, print_line, reason_
 from gpulayer.cli.run.rerun import rerun_from_here
 from gpulayer.cli.transfers.upload_progress import UploadPrinter
 from gpulayer.client import cluster_calls, job_calls
+from gpulayer.client.internal import send
 from gpulayer.client.pruned_runs import Removal, clean_up, snapshots_of
-from gpulayer.client.sync import Job, send
+from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest, escaped
 from gpulayer.model.jobs.declarations import RERUN_OPTIONS
 from gpulayer.model.jobs.name_patterns import is_pattern

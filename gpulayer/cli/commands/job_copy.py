@@ -16,7 +16,8 @@ from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.progress_bar import ProgressBar
 from gpulayer.cli.render import note, print_json
 from gpulayer.client.earlier_code import status_of_run
-from gpulayer.client.sync import Client, Job, transport_of
+from gpulayer.client.internal import transport_of
+from gpulayer.client.sync import Client, Job
 from gpulayer.files.transfers.tree_copy import is_excluded, name_of
 from gpulayer.files.transfers.tree_stream import is_standard_output
 from gpulayer.model.errors import GpulayerError, InvalidRequest

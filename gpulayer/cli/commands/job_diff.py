@@ -12,7 +12,7 @@ from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import JobOrReplica, Json, job_and_replica
 from gpulayer.cli.render import note, print_json
-from gpulayer.client.sync import transport_of
+from gpulayer.client.internal import transport_of
 from gpulayer.model.errors import escaped
 from gpulayer.model.jobs.code import changed_text
 

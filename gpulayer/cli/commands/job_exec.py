@@ -11,7 +11,7 @@ from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import JobOrReplica, job_and_replica
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.terminal import raw_mode, relay, resizes, size
-from gpulayer.client.sync import open_session
+from gpulayer.client.sync_base import open_session
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.system import console
 

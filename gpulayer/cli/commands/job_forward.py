@@ -15,7 +15,7 @@ from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import JobOrReplica, job_and_replica
 from gpulayer.cli.render import note, print_now
 from gpulayer.client.session import Session
-from gpulayer.client.sync import open_session
+from gpulayer.client.sync_base import open_session
 from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, Kind
 from gpulayer.system import waiting

@@ -18,7 +18,7 @@ from gpulayer.cli.render import note, print_line
 from gpulayer.cli.systemd_unit import own_command
 from gpulayer.cli.terminal import relay, resizes
 from gpulayer.client.logins import logins_directory
-from gpulayer.client.sync import open_session
+from gpulayer.client.sync_base import open_session
 from gpulayer.files.atomic import atomic_write
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.system.files import PRIVATE_DIRECTORY_MODE, with_slashes

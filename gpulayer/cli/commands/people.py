@@ -22,7 +22,8 @@ from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import Json
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, print_json
-from gpulayer.client.sync import Client, request_json
+from gpulayer.client.internal import request_json
+from gpulayer.client.sync import Client
 from gpulayer.files.people_list import is_class
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound
 from gpulayer.model.units import parse_duration

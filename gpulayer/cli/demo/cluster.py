@@ -17,7 +17,7 @@ from types import FrameType
 from typing import TypeVar
 
 from gpulayer.cli.render import print_now
-from gpulayer.client.sync import connect_as_account
+from gpulayer.client.internal import connect_as_account
 from gpulayer.model.errors import GpulayerError
 from gpulayer.runtime.accelerators.host_root import ROOT_VARIABLE
 

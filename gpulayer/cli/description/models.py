@@ -8,9 +8,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from gpulayer.cli.description.files import DescribedObject, Files
+from gpulayer.client.internal import request_json
 from gpulayer.client.model_calls import ModelRequest
 from gpulayer.client.requests import JobRequest
-from gpulayer.client.sync import Client, request_json
+from gpulayer.client.sync import Client
 from gpulayer.model.errors import GpulayerError, NotFound
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.wire.api.fields import BODY_BYTES_MAX, Json

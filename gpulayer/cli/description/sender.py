@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, cast
 
 from gpulayer.cli.description.files import Files
 from gpulayer.cli.description.to_json import Converter
-from gpulayer.client.sync import Client, request_json
+from gpulayer.client.internal import request_json
+from gpulayer.client.sync import Client
 from gpulayer.model.errors import GpulayerError
 from gpulayer.wire.api.fields import Json
 

@@ -6,7 +6,8 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import ago, note, note_hint
-from gpulayer.client.sync import Job, new_files
+from gpulayer.client.internal import new_files
+from gpulayer.client.sync import Job
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.units import counted, format_bytes
 

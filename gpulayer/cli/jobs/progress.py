@@ -12,8 +12,9 @@ from gpulayer.cli.progress_bar import ProgressBar
 from gpulayer.cli.render import note, reason_code, reason_sentence
 from gpulayer.cli.scheduling.outlook import OutlookNews
 from gpulayer.cli.transfers.transfer_news import TransferNews
+from gpulayer.client.internal import fetched_fraction
 from gpulayer.client.logs import LogLine
-from gpulayer.client.sync import Job, fetched_fraction
+from gpulayer.client.sync import Job
 from gpulayer.client.waits import describe_replicas
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.meter import without_transfer

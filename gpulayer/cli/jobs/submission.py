@@ -19,8 +19,9 @@ from gpulayer.cli.jobs.preflight import warn_before_submit
 from gpulayer.cli.render import note, note_hint, pairs, print_json, print_line, refusal_lines
 from gpulayer.cli.transfers.upload_progress import UploadPrinter
 from gpulayer.client.calls import files_of
+from gpulayer.client.internal import is_on_job_socket
 from gpulayer.client.requests import JobRequest
-from gpulayer.client.sync import Client, Job, is_on_job_socket
+from gpulayer.client.sync import Client, Job
 from gpulayer.model import ranges
 from gpulayer.model.access.headers import AGENT_PREFIX
 from gpulayer.model.errors import GpulayerError, InvalidRequest

@@ -15,7 +15,8 @@ from gpulayer.cli.jobs.log_printer import LogPrinter
 from gpulayer.cli.jobs.progress import BatchProgress
 from gpulayer.cli.render import note, reason_code
 from gpulayer.client.session import Session
-from gpulayer.client.sync import Client, Job, open_session
+from gpulayer.client.sync import Client, Job
+from gpulayer.client.sync_base import open_session
 from gpulayer.client.waits import ENDED_STATES, waiting_for
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable, WaitTimeout
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, Kind

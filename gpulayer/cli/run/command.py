@@ -18,9 +18,10 @@ from gpulayer.cli.run.advice import OtherNodes, advise, gpu_notes, waits_in_proj
 from gpulayer.cli.run.options import ONLY_FOR_SUBMIT, only_for_submit
 from gpulayer.cli.transfers.upload_progress import UploadPrinter
 from gpulayer.client import origin
+from gpulayer.client.internal import transport_of
 from gpulayer.client.origin import Run
 from gpulayer.client.programs import NOT_EXECUTABLE, NOT_FOUND
-from gpulayer.client.sync import Client, Job, transport_of
+from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import GpulayerError, InvalidRequest, Unreachable
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.spec_rules import has_one_command

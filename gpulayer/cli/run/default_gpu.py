@@ -7,8 +7,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from gpulayer.client import origin
+from gpulayer.client.internal import transport_of
 from gpulayer.client.origin import Run
-from gpulayer.client.sync import Client, transport_of
+from gpulayer.client.sync import Client
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused
 
 if TYPE_CHECKING:

@@ -18,7 +18,8 @@ from gpulayer.cli.run.onlooker import looking_on
 from gpulayer.cli.run.relay import Ending, Relay, handling
 from gpulayer.cli.run.streams import OutputWriter
 from gpulayer.client.origin import Run
-from gpulayer.client.sync import Client, Job, open_session
+from gpulayer.client.sync import Client, Job
+from gpulayer.client.sync_base import open_session
 from gpulayer.client.waits import ENDED_STATES, forgotten
 from gpulayer.model import ranges
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable, WaitTimeout

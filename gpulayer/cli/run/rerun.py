@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING
 from gpulayer.cli.render import note
 from gpulayer.client import origin
 from gpulayer.client.calls import Call
+from gpulayer.client.internal import send, transport_of
 from gpulayer.client.requests import JobRequest
-from gpulayer.client.sync import Client, Job, send, transport_of
+from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import Refused
 from gpulayer.model.jobs.origin import NEEDS_ORIGIN
 from gpulayer.model.jobs.spec_rules import has_one_command

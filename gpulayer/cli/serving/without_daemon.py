@@ -15,7 +15,8 @@ from gpulayer.cli.render import note
 from gpulayer.cli.serving.model_access import ModelAccess
 from gpulayer.cli.serving.report import print_access
 from gpulayer.cli.serving.start import ModelStart, StartFailed
-from gpulayer.client.sync import Client, Job, connect_as_account
+from gpulayer.client.internal import connect_as_account
+from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.locations import SOCKET_NAME, default_data_dir
 from gpulayer.model.serving.plan_record import PlanRecord, record_in

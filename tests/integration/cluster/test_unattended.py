@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from gpulayer.client.sync import open_session
+from gpulayer.client.sync_base import open_session
 from tests.forking.process import with_constants
 from tests.integration.daemon import Daemon, wait_for
 from tests.integration.terminals import Screen

@@ -6,7 +6,7 @@ import pytest
 
 from gpulayer.cli.connection import Connection
 from gpulayer.cli.run import logout
-from gpulayer.client.sync import connect_as_account
+from gpulayer.client.internal import connect_as_account
 from gpulayer.runtime.host import logind
 
 UID = 4321
