@@ -141,7 +141,8 @@ def _print_reported(found: JobStatusJson) -> None:
 def _print_work_done(found: JobStatusJson) -> None:
     _print_reported(found)
     if results := found.get("results"):  # absent from the responses of earlier releases
-        for line in results_lines(results, found["name"], has_ended=bool(found["ended_at_utc"])):
+        has_ended_a_run = bool(found["ended_at_utc"]) and _has_started(found)
+        for line in results_lines(results, found["name"], has_ended=has_ended_a_run):
             print_line(line)
     if use := found.get("use"):  # absent before 0.5.0
         print_line(f"used: {', '.join(_use_texts(use))}")
@@ -155,6 +156,12 @@ def _print_work_done(found: JobStatusJson) -> None:
         print_line(line)
     for line in (*warning_lines(found), *set_aside_lines(found)):
         print_line(line)
+
+
+def _has_started(found: JobStatusJson) -> bool:
+    # An array lists only some of its tasks, and a service at zero none of its replicas.
+    lists_all = found["kind"] == "batch" and not found.get("tasks")
+    return not lists_all or any(replica.get("attempts", 1) for replica in found["replicas"])  # absent before 0.7.0
 
 
 def _other_attempts_lines(found: JobStatusJson) -> Iterable[str]:

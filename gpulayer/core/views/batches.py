@@ -105,41 +105,63 @@ def reason_of_budget(job: Job) -> Reason | None:
 
 
 def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
-    """Return why an unplaced replica is not in the queue, if it waits for something other than resources."""
-    if job.is_on_hold:
-        return held_for_owner(job.owner) if job.is_held_for_owner else HELD_BY_USER
+    """Return why an unplaced replica is not in the queue, if it waits for something other than resources.
+
+    Several causes may apply at once. Those that need a person come first.
+    """
+    match job.queueing.hold:
+        case "for_owner":
+            return held_for_owner(job.owner)
+        case "by_user":
+            return HELD_BY_USER
     if job.spent_budget is not None and not replica.attempts:
         return reason_of_budget(job)
     if job.begin_utc:
         return deferred_until(job.begin_utc)
     if job.pending is not None and job.serving.is_placeholder:
         return job.pending.reason
+    return (
+        _reason_of_dependency(job, replica)
+        or job.models_wait
+        or _reason_of_backoff(job, replica)
+        or _reason_of_stopping_attempt(job, replica)
+    )
+
+
+def _reason_of_dependency(job: Job, replica: Replica) -> Reason | None:
     if job.awaited:
         names = ", ".join(_awaited_name(job, id, name) for id, name in job.awaited[:_NAMED_MAX])
         more = f" and {len(job.awaited) - _NAMED_MAX} more" if len(job.awaited) > _NAMED_MAX else ""
         hint = f"see `gpulayer job status {job.awaited[0][1]}`"
         verb = "succeed" if all(id in job.spec.after for id, _ in job.awaited) else "end"
         return DEPENDENCY.reason(f"waiting for {names}{more} to {verb}", hint=hint)
-    if each := next((each for each in job.awaited_tasks if ranges.contains(each.indices, replica.index)), None):
-        text = f"waiting for task {replica.index} of {each.name} to succeed"
-        return DEPENDENCY.reason(text, hint=f"see `gpulayer job status {each.name}`")
-    if job.models_wait is not None:
-        return job.models_wait
-    if replica.retry_at_utc and replica.last_failure is not None:
-        if job.queueing.waits_for_image(replica) or replica.last_failure.code in (
-            CHECKPOINT_UNAVAILABLE.code,
-            REQUEUED.code,
-        ):
-            return replica.last_failure
-        if job.spec.has_groups:
-            return replace(replica.last_failure, code=RETRYING.code)
-        text = f"retry {replica.retries} of {job.spec.retries} after: {replica.last_failure.text}"
-        return RETRYING.reason(text)
-    stopping = (instance.withdrawn for instance in replica.others if instance.withdrawn is not None)
-    if job.spec.is_at_most_once and (
-        why := next((each for each in stopping if each.code in (PREEMPTED.code, REQUEUED.code)), None)
-    ):
-        return replace(why, text=f"{why.text}; stopping, and then back in the queue")
+    for array in job.awaited_tasks:
+        if ranges.contains(array.indices, replica.index):
+            text = f"waiting for task {replica.index} of {array.name} to succeed"
+            return DEPENDENCY.reason(text, hint=f"see `gpulayer job status {array.name}`")
+    return None
+
+
+def _reason_of_backoff(job: Job, replica: Replica) -> Reason | None:
+    failure = replica.last_failure
+    if not replica.retry_at_utc or failure is None:
+        return None
+    # These pauses use none of the job's retries, so they keep their own reason.
+    if job.queueing.waits_for_image(replica) or failure.code in (CHECKPOINT_UNAVAILABLE.code, REQUEUED.code):
+        return failure
+    if job.spec.has_groups:
+        return replace(failure, code=RETRYING.code)
+    return RETRYING.reason(f"retry {replica.retries} of {job.spec.retries} after: {failure.text}")
+
+
+def _reason_of_stopping_attempt(job: Job, replica: Replica) -> Reason | None:
+    """An attempt that must not run twice at once returns to the queue only when it has stopped."""
+    if not job.spec.is_at_most_once:
+        return None
+    for instance in replica.others:
+        why = instance.withdrawn
+        if why is not None and why.code in (PREEMPTED.code, REQUEUED.code):
+            return replace(why, text=f"{why.text}; stopping, and then back in the queue")
     return None
 
 

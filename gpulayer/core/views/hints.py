@@ -8,6 +8,7 @@ backticks.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 
 from msgspec.structs import replace
 
@@ -15,7 +16,7 @@ from gpulayer.model.jobs.code import Snapshot
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.reasons.catalog import kind_of
 from gpulayer.model.reasons.commands import CANCELLED
-from gpulayer.model.reasons.exits import EXIT_NONZERO, INTERRUPTED, OUT_OF_MEMORY, SIGNAL
+from gpulayer.model.reasons.exits import EXIT_NONZERO, EXIT_ZERO, INTERRUPTED, OUT_OF_MEMORY, SIGNAL
 from gpulayer.model.reasons.files import SANDBOX_FULL
 from gpulayer.model.reasons.health import LISTENS_ELSEWHERE, NOT_LISTENING
 from gpulayer.model.reasons.kind import codes_of
@@ -46,20 +47,26 @@ def with_hint(reason: Reason, job_name: str, *, task: int | None = None, is_arra
 
 def with_job_hint(reason: Reason, job: Job, index: int | None = None) -> Reason:
     """Like `with_hint`, and fit the hint to the job's state and options. `index` is the replica that it is about."""
-    if job.stopping is not None and job.outcome is None and reason.code == CANCELLED.code:
-        reason = replace(reason, hint="wait for it to exit, or kill it now with `gpulayer job cancel --force JOB`")
-    elif reason.code in (NOT_LISTENING.code, LISTENS_ELSEWHERE.code) and _may_have_no_port(job.spec):
-        hint = f"{hint_of(reason)}; if it needs no port, submit it with --no-port"
-        reason = replace(reason, hint=hint)
-    elif reason.code in _RESUMABLE and job.outcome is not None and job.spec.can_resume:
-        resume = "`gpulayer job rerun JOB --resume` continues from its checkpoint"
-        hint = resume if reason.code == CANCELLED.code else f"{hint_of(reason)}; {resume}"
-        reason = replace(reason, hint=hint)
-    if reason.code == EXIT_NONZERO.code and job.spec.snapshot is not None:
-        hint = f"{hint_of(reason)}; {_missing_file_hint(job.spec.snapshot)}"
-        reason = replace(reason, hint=hint)
+    if reason.code == EXIT_ZERO.code and job.spec.kind == "batch" and not reason.hint:
+        return reason  # the default hint is for a service, which should not have exited
+    fitted = replace(reason, hint="; ".join(filter(None, _clauses_of_hint(reason, job))))
     is_array = job.tasks is not None
-    return with_hint(reason, job.name, task=index if is_array else None, is_array=is_array)
+    return with_hint(fitted, job.name, task=index if is_array else None, is_array=is_array)
+
+
+def _clauses_of_hint(reason: Reason, job: Job) -> Iterator[str]:
+    has_ended = job.outcome is not None
+    can_resume = has_ended and job.spec.can_resume and reason.code in _RESUMABLE
+    if reason.code == CANCELLED.code and job.stopping is not None and not has_ended:
+        yield "wait for it to exit, or kill it now with `gpulayer job cancel --force JOB`"
+    elif not (reason.code == CANCELLED.code and can_resume):  # its usual hint would start it from the beginning
+        yield hint_of(reason)
+    if reason.code in (NOT_LISTENING.code, LISTENS_ELSEWHERE.code) and _may_have_no_port(job.spec):
+        yield "if it needs no port, submit it with --no-port"
+    if can_resume:
+        yield "`gpulayer job rerun JOB --resume` continues from its checkpoint"
+    if reason.code == EXIT_NONZERO.code and job.spec.snapshot is not None:
+        yield _missing_file_hint(job.spec.snapshot)
 
 
 def _missing_file_hint(snapshot: Snapshot) -> str:

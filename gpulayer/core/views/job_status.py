@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.jobs.shared_directory import overlaps_with_retries
 from gpulayer.core.serving.llama_conda import conda_build_in
+from gpulayer.core.views.away_nodes import with_node_warning
 from gpulayer.core.views.batches import (
     reason_of_budget,
     shown_replicas,
@@ -29,7 +30,6 @@ from gpulayer.core.views.replica_status import (
     reason_of_failed_start,
     reason_of_outcome,
     replica_view,
-    with_node_warning,
 )
 from gpulayer.core.views.stateful import reason_of_parked
 from gpulayer.core.views.status_types import (
@@ -197,6 +197,11 @@ def _job_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
         return "waiting"
     if job.spec.kind == "batch":
         return _batch_state(job, replicas)
+    return _service_state(job, replicas)
+
+
+def _service_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
+    """Return the state of a service that has replicas. It is `starting` only while nothing has gone wrong."""
     has_ended = any(replica.outcome is not None for replica in job.wanted)
     ready = sum(view.state == "ready" for view in replicas)
     if has_ended or any(replica.is_held for replica in job.wanted):
@@ -245,11 +250,8 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
     worst = min((view for view in replicas if _holds_job_back(job, view)), key=_urgency, default=None)
     if worst is None or worst.reason is None:
         return STARTING.reason("no status reported yet")
-    if (
-        len(replicas) == 1
-        or job.tasks is not None
-        or (state == "waiting" and (job.queueing.is_kept_out or job.models_wait or job.spec.nodes))
-    ):
+    waits_as_a_whole = state == "waiting" and (job.queueing.is_kept_out or job.models_wait or job.spec.nodes)
+    if len(replicas) == 1 or job.tasks is not None or waits_as_a_whole:
         return worst.reason
     summary = f"{_ready_of(job, replicas)}; replica {worst.index}: {worst.reason.text or worst.reason.code}"
     return replace(worst.reason, text=summary)

@@ -35,7 +35,11 @@ def next_step(
     if is_recalled and view.state == "assigned":
         return f"rescheduled once {view.node} confirms that it has not started it"
     spec = job.spec_of(view.revision)
-    step = _step_of_reason(spec, replica, view, now_utc) or _step_of_state(spec, view, now_utc)
+    step = _step_of_reason(spec, replica, view, now_utc)
+    has_exited = replica.outcome is not None and replica.outcome.exit is not None
+    if not step and has_exited and view.state == "stopping":
+        return f"ends when {view.node} has released its resources"
+    step = step or _step_of_state(spec, view, now_utc)
     if view.state == "waiting" and (kill_at_utc := _last_kill_at_utc(replica.others, statuses)):
         reasons = (statuses[instance.id].reason for instance in replica.others if instance.id in statuses)
         doing = "saving its checkpoint" if any(map(SAVING.matches, reasons)) else "stopping"

@@ -1,4 +1,10 @@
-"""Build one replica's user-facing status from the replicated state and its node's report."""
+"""Build one replica's user-facing status from the replicated state and its node's report.
+
+The replicated state says what should run, and the node's report says what does. For example, after `job cancel` the
+state has withdrawn the replica's *assignment*, while the node's last report may still say `ready`. The view then says
+`stopping`. During an update, a replica may also have a *successor*, the instance of the new revision that will take
+over. `replica_view` has the steps, and away_nodes.py adds what an unreachable node changes.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +13,6 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.jobs.shared_directory import is_shared
-from gpulayer.core.cluster.nodes.outages import has_default_times, shared_directory_seconds
 from gpulayer.core.cluster.nodes.shutdowns import wait_seconds
 from gpulayer.core.views import stateful
 from gpulayer.core.views.batches import (
@@ -17,7 +21,7 @@ from gpulayer.core.views.batches import (
     reason_of_stranded,
 )
 from gpulayer.core.views.hints import with_hint, with_job_hint
-from gpulayer.core.views.next_steps import next_of_unreached, next_step
+from gpulayer.core.views.next_steps import next_step
 from gpulayer.core.views.status_types import (
     Draining,
     ReplicaView,
@@ -28,7 +32,6 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import CRASH_LOOP_RUNS, STEADY_SECONDS, Assignment, Exit, Outcome, ReplicaStatus
 from gpulayer.model.jobs.replica_state import ReplicaState
 from gpulayer.model.nodes.node import Node
-from gpulayer.model.nodes.node_view import NodeState, NodeView
 from gpulayer.model.reasons.batches import GANG_RESTART
 from gpulayer.model.reasons.commands import CANCELLED, RESTART_REQUESTED
 from gpulayer.model.reasons.containers import PULLING
@@ -38,28 +41,17 @@ from gpulayer.model.reasons.gpus import DEVICE_UNHEALTHY, gpu_shared
 from gpulayer.model.reasons.health import NOT_LISTENING, UNHEALTHY, crash_looping
 from gpulayer.model.reasons.nodes import (
     NO_CURRENT_ORDERS,
-    NODE_SHUT_DOWN,
-    NODE_SILENT,
-    NODE_SUSPECT,
-    NODE_UNREACHABLE,
-    NODE_UNSUPERVISED,
     node_shut_down,
     node_unreachable,
 )
 from gpulayer.model.reasons.queue import NO_CAPACITY, QUEUED
 from gpulayer.model.reasons.reason import Reason
-from gpulayer.model.reasons.service_files import AWAITS_HOST
 from gpulayer.model.reasons.services import DRAINING
 from gpulayer.model.reasons.starts import HOST_FAULT_REASONS, STARTING, last_starts_failed
 from gpulayer.model.scheduling.pool import backoff_ends_utc
 from gpulayer.model.state.cluster import Job, Replica
-from gpulayer.model.units import MILLI, format_duration, format_size, format_time
+from gpulayer.model.units import MILLI, format_size, format_time
 
-_CODE_BY_NODE_STATE: Mapping[NodeState, str] = {
-    "suspect": NODE_SUSPECT.code,
-    "unsupervised": NODE_UNSUPERVISED.code,
-    "silent": NODE_SILENT.code,
-}
 # Reasons for an ended or failed run that are caused by the host, the daemon or a user.
 _NOT_THE_PROGRAMS_FAULT = (*HOST_FAULT_REASONS, INTERRUPTED.code, RESTART_REQUESTED.code, NO_CURRENT_ORDERS.code)
 WaitingReasons: TypeAlias = Callable[[int], Reason | None]
@@ -106,11 +98,7 @@ def replica_view(
         why = node_unreachable(view.node)
         view = replace(view, state="unready", reason=why, warning=why, is_verified=False)
     elif assignment is None:
-        why = (
-            reason_of_stranded(job, replica, nodes)
-            or stateful.reason_to_await_host(job, replica, nodes)
-            or _reason_to_wait(job, replica, waiting_reasons, node_names)
-        )
+        why = _reason_of_absent_files(job, replica, nodes) or _reason_to_wait(job, replica, waiting_reasons, node_names)
         view = replace(view, state="waiting", reason=why, node="")
     elif assignment.withdrawn is not None:
         view = _withdrawn(view, assignment.withdrawn, status)
@@ -177,6 +165,11 @@ def _recorded(
         preemptions=replica.preemptions,
         checkpoint=checkpoint_view(job, replica, node_names),
     )
+
+
+def _reason_of_absent_files(job: Job, replica: Replica, nodes: Mapping[NodeId, Node]) -> Reason | None:
+    """A replica that needs the files of an absent host would not start even on an empty cluster."""
+    return reason_of_stranded(job, replica, nodes) or stateful.reason_to_await_host(job, replica, nodes)
 
 
 def _withdrawn(view: ReplicaView, why: Reason, status: ReplicaStatus | None) -> ReplicaView:
@@ -312,85 +305,6 @@ def _successor(
     reason = _reason_of(ReplicaView(index=replica.index, state=status.state, reason=None, node=node), status)
     reason = with_hint(reason, job.name) if reason is not None else None
     return Successor(revision=job.revision, state=status.state, reason=reason, node=node)
-
-
-def with_node_warning(
-    view: ReplicaView, job: Job, replica: Replica, seen: Mapping[NodeId, NodeView], now_utc: float
-) -> ReplicaView:
-    """Add a warning if the replica's node is unreachable.
-
-    The last reported state is usually still shown, because a replica survives the loss of its daemon and often of the
-    network.
-    """
-    node = seen.get(replica.assignment.node) if replica.assignment is not None else None
-    if node is None:
-        return view
-    if node.is_shut_down and view.reason is not None and view.reason.code in (NODE_SHUT_DOWN.code, AWAITS_HOST.code):
-        return replace(view, is_verified=False)
-    code = _CODE_BY_NODE_STATE.get(node.state)
-    if code is None:
-        return replace(view, is_verified=node.is_verified)
-    hint = ""
-    if node.state == "silent" and has_default_times(job):
-        hint = NODE_UNREACHABLE.hint
-    elif node.state == "silent":
-        hint = _hint_without_retries(job.spec, replica, now_utc)
-    elif node.state == "unsupervised" and _holds_back_a_retry(job, replica):
-        view = _with_unknown_state(view, job)
-        hint = _hint_of_held_retry(job, view)
-    warning = Reason(code=code, text=f"{view.node} is {node.state}: {node.reason}", hint=hint)
-    if node.is_shut_down:
-        warning = Reason(code=code, text=f"{view.node} was {node.reason}", hint=f"switch on {view.node}")
-    if node.state == "silent" and replica.assignment is not None:
-        absence = stateful.reason_of_absent_host(job, replica.assignment, view.node, "does not respond")
-        warning = absence or warning
-        # Nothing replaces this replica, so its last report would hide the outage for as long as that lasts.
-        if absence is not None and view.state == "ready":
-            view = replace(view, state="unready", reason=with_hint(absence, job.name), ready_since_utc=None)
-    if view.state == "assigned" and STARTING.matches(view.reason):
-        # The node never reported this replica, so "starting" would be a guess.
-        view = replace(view, reason=with_hint(warning, job.name))
-    if view.state == "stopping" and node.state != "suspect":
-        view = replace(view, next=next_of_unreached(job.spec, view.node, node.state))
-        if CANCELLED.matches(view.reason):
-            # The usual hint offers --force, but only the node's daemon can kill the replica.
-            wait = f"wait until the daemon on {view.node} responds again; `gpulayer node list` shows its state"
-            view = replace(view, reason=replace(view.reason, hint=wait))
-    return replace(view, is_verified=node.is_verified, warning=with_hint(warning, job.name))
-
-
-def _with_unknown_state(view: ReplicaView, job: Job) -> ReplicaView:
-    """Drop the last report of an attempt that holds back its retry, because that report may stand for a day."""
-    if view.state == "stopping":
-        return view
-    why = NODE_UNSUPERVISED.reason(
-        f"its state is unknown, because the daemon on {view.node} is down",
-        hint=_hint_of_held_retry(job, view),
-    )
-    limit = format_duration(shared_directory_seconds(job))
-    step = f"it may still write to its directory, so its retry waits for up to {limit} while {view.node} is up"
-    return replace(view, state="unready", reason=why, next=step, ready_since_utc=None)
-
-
-def _hint_of_held_retry(job: Job, view: ReplicaView) -> str:
-    retry = f"`gpulayer job restart {job.name}.{view.index}` retries it now"
-    return f"start the daemon on {view.node}; if the command no longer runs there, {retry}"
-
-
-def _holds_back_a_retry(job: Job, replica: Replica) -> bool:
-    spec = job.spec
-    has_retries = replica.losses < spec.retry_max_attempts or replica.retries < spec.retries
-    return is_shared(spec) and has_retries and spec.stop_after_seconds is None and job.stopping is None
-
-
-def _hint_without_retries(spec: JobSpec, replica: Replica, now_utc: float) -> str:
-    """Return a hint if the replica would not be rescheduled after its node is declared lost, else an empty string."""
-    if replica.losses_at(now_utc) < spec.retry_max_attempts or replica.retries < spec.retries:
-        return ""
-    return (
-        "check the host and network now: the replica has no retries left, and ends as lost if the node is "
-        "declared lost; use --retry-max-attempts for work that can start over"
-    )
 
 
 def _with_status(view: ReplicaView, status: ReplicaStatus) -> ReplicaView:

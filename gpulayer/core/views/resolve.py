@@ -250,13 +250,9 @@ def resolve_node(names: Mapping[NodeId, str], text: str) -> NodeId:
     """Return the node with this name, id, prefix or host name. Raises InvalidRequest if ambiguous, or NotFound."""
     if not text:
         raise InvalidRequest("no node specified", hint="give a node name or id; see `gpulayer node list`")
-    found = [id for id, name in names.items() if name == text]
-    if not found and text in names:
+    if text in names and text not in names.values():
         return NodeId(text)
-    found = found or [id for id, name in names.items() if name.startswith(text) or id.startswith(text)]
-    if not found and not re.fullmatch(r"[0-9.]+", text) and (host := name_from_host(text)) in names.values():
-        # Hosts whose names differ only in the domain get numbered node names, so the match would be a guess.
-        found = [id for id, name in names.items() if re.fullmatch(rf"{host}(-[0-9]+)?", name)]
+    found = _nodes_called(names, text)
     if len(found) == 1 and not _is_numbered_otherwise(text, names[found[0]]):
         return found[0]
     if len(found) > 1:
@@ -268,6 +264,19 @@ def resolve_node(names: Mapping[NodeId, str], text: str) -> NodeId:
     raise NotFound(
         f"node {text!r} not found", hint=f"did you mean {' or '.join(near)}?" if near else "see `gpulayer node list`"
     )
+
+
+def _nodes_called(names: Mapping[NodeId, str], text: str) -> list[NodeId]:
+    """Return the nodes with this name, or else with this prefix, or else of this host."""
+    if exact := [id for id, name in names.items() if name == text]:
+        return exact
+    if abbreviated := [id for id, name in names.items() if name.startswith(text) or id.startswith(text)]:
+        return abbreviated
+    is_address = re.fullmatch(r"[0-9.]+", text)
+    if is_address or (host := name_from_host(text)) not in names.values():
+        return []
+    # Hosts whose names differ only in the domain get numbered node names, so the match would be a guess.
+    return [id for id, name in names.items() if re.fullmatch(rf"{host}(-[0-9]+)?", name)]
 
 
 def _is_numbered_otherwise(text: str, name: str) -> bool:

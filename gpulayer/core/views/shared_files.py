@@ -1,9 +1,19 @@
-"""Find the ended jobs whose files `job prune --free` leaves, because they are another job's files too. Pure."""
+"""Find the ended jobs whose files `job prune --free` leaves, because they are another job's files too. Pure.
+
+A *candidate* is an ended job whose files the user wants to delete. Another job *shares* them in four ways:
+
+    path       it names the candidate's sandbox, as in `--workdir .../j-a1b2.0`
+    reuse      it has the same `--reuse` key, and so the same directory
+    rerun      it has rerun a part of the candidate's tasks, so the candidate has the rest of its results
+    snapshot   it reads the candidate's snapshot of the code
+
+Such files need not be needed (needed_files.py). But a user who deletes one job's files does not mean the other's.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 from gpulayer.core.disk.pruning import EndedJob
 from gpulayer.core.views.needed_files import SANDBOX_PATH, earlier_runs, paths_of
@@ -16,16 +26,33 @@ _REUSED_PATH = re.compile(r"/sandboxes/reused/([a-z0-9-]+)")
 
 
 def shared_files(state: ClusterState, candidates: Collection[EndedJob]) -> dict[JobId, str]:
-    """Return the candidates whose files are also another job's, each with that job's name.
+    """Return the candidates whose files are also another job's, each with that job's name."""
+    staying = _staying(state, candidates)
+    by_id, by_reuse_key = _by_path_and_reuse(state, staying)
+    for id, name in _by_rerun(state, candidates, staying | by_id.keys()):
+        by_id.setdefault(id, name)
+    for id, name in _by_snapshot(state, candidates):
+        by_id.setdefault(id, name)
 
-    Such files need not be needed (needed_files.py). But whoever deletes one job's files does not mean the other's.
-    """
-    by_id: dict[str, str] = {}
-    by_reuse_key: dict[str, str] = {}
+    found = {}
+    for candidate in candidates:
+        if other := by_id.get(candidate.id) or by_reuse_key.get(candidate.reuse or ""):
+            found[candidate.id] = other
+    return found
+
+
+def _staying(state: ClusterState, candidates: Collection[EndedJob]) -> set[str]:
+    """Return the jobs that the cluster still lists after the prune."""
     pruned = {candidate.id for candidate in candidates}
-    staying = {
+    return {
         job.id for job in state.jobs.values() if job.results.is_kept or job.results.is_protected or job.id not in pruned
     }
+
+
+def _by_path_and_reuse(state: ClusterState, staying: set[str]) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the name of a job that uses each sandbox: by the id of the sandbox's job, and by its reuse key."""
+    by_id: dict[str, str] = {}
+    by_reuse_key: dict[str, str] = {}
     for job in state.jobs.values():
         paths = paths_of(job)
         ids = SANDBOX_PATH.findall(paths)
@@ -37,21 +64,21 @@ def shared_files(state: ClusterState, candidates: Collection[EndedJob]) -> dict[
             keys.append(job.spec.reuse)
         by_id.update(dict.fromkeys(ids, job.name))
         by_reuse_key.update(dict.fromkeys(keys, job.name))
+    return by_id, by_reuse_key
 
+
+def _by_rerun(state: ClusterState, candidates: Collection[EndedJob], remaining: set[str]) -> Iterator[tuple[str, str]]:
+    # A rerun keeps the name, so other jobs need no search.
     names = {candidate.name for candidate in candidates}
-    namesakes = [job.id for job in state.jobs.values() if job.name in names and (job.id in by_id or job.id in staying)]
+    namesakes = [job.id for job in state.jobs.values() if job.name in names and job.id in remaining]
     for id, runs in earlier_runs(state, namesakes).items():
         for run in runs:
-            by_id.setdefault(run, state.jobs[id].name)
+            yield run, state.jobs[id].name
 
+
+def _by_snapshot(state: ClusterState, candidates: Collection[EndedJob]) -> Iterator[tuple[str, str]]:
     readers = snapshot_readers(state) if any(candidate.snapshot for candidate in candidates) else {}
     for candidate in candidates:
         tags = tags_in(candidate.snapshot or "")
         if tags and tags[-1] in readers:
-            by_id.setdefault(candidate.id, readers[tags[-1]])
-
-    found = {}
-    for candidate in candidates:
-        if other := by_id.get(candidate.id) or by_reuse_key.get(candidate.reuse or ""):
-            found[candidate.id] = other
-    return found
+            yield candidate.id, readers[tags[-1]]

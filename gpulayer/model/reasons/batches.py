@@ -14,7 +14,7 @@ DEPENDENCY = ReasonKind(
     meaning="A job or task that the job [depends on](batch.md#dependencies) has not ended yet.",
     states=("waiting", "job"),
     hint=NO_ACTION,
-    next_steps={"waiting": "starts when these jobs have ended, and fails if one that --after names does not succeed"},
+    next_steps={"waiting": "joins the queue after this wait, and fails if a job that it needs has failed"},
     slurm_reason="Dependency",
 )
 

@@ -34,7 +34,7 @@ PULL_FAILED = ReasonKind(
     headline="Its image could not be downloaded",
     meaning="The registry is unreachable, or the pull stalled.",
     states=("waiting", "backing_off", "stopping", "ended"),
-    hint="check that the node can reach the registry; the pull is retried automatically",
+    hint="check that the node can reach the registry",
     needs_admin=True,
     next_steps={"waiting": end_of_backoff, "stopping": end_of_backoff},
 )

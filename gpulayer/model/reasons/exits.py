@@ -14,7 +14,7 @@ EXIT_ZERO = ReasonKind(
     headline="Exited without an error",
     meaning="The program exited without an error.",
     states=("backing_off", "stopping", "ended", "job"),
-    hint="a service must keep running: start it in the foreground, or submit it as a batch",
+    hint="a service must keep running: start it in the foreground, or submit it as a batch job",
     slurm_reason="None",
 )
 
@@ -59,7 +59,7 @@ INTERRUPTED = ReasonKind(
     headline="Interrupted",
     meaning="The host shut down, or the replica's *shim*, the process that supervises its command, was told to exit.",
     states=("backing_off", "stopping", "ended"),
-    hint="the host or the shim went down; resubmit the job if it is still needed",
+    hint="if the job does not start again by itself and is still needed, run `RERUN`",
 )
 
 SUPERVISOR_KILLED = ReasonKind(
@@ -104,6 +104,7 @@ UNKILLABLE = ReasonKind(
     states=("starting", "stopping"),
     hint="check `dmesg`: a process is stuck in the kernel (state D), and often only a reboot ends it",
     needs_admin=True,
+    next_steps={"starting": "starts when that process has exited", "stopping": "ends when that process has exited"},
 )
 
 

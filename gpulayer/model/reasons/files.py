@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from gpulayer.model.reasons.kind import NO_ACTION, ReasonKind, end_of_backoff
+from gpulayer.model.reasons.kind import BACK_TO_QUEUE, NO_ACTION, ReasonKind, end_of_backoff
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import format_bytes
 
 TITLE = "Code, data and disk space"
 
+_WHEN_ARRIVED = "starts when its files have arrived"
 
 FETCHING = ReasonKind(
     code="fetching",
@@ -15,7 +16,7 @@ FETCHING = ReasonKind(
     meaning="A node is [fetching the replica's weights](weights.md#how-they-reach-a-node), or installing its engine.",
     states=("waiting", "starting", "job"),
     hint=NO_ACTION,
-    next_steps={"waiting": "starts when its weights have arrived", "starting": "starts when its files have arrived"},
+    next_steps={"waiting": "starts when its weights have arrived", "starting": _WHEN_ARRIVED},
 )
 
 BUNDLE_UNAVAILABLE = ReasonKind(
@@ -24,6 +25,7 @@ BUNDLE_UNAVAILABLE = ReasonKind(
     meaning="No reachable node has an intact copy of the [bundle](code-and-data.md).",
     states=("starting", "backing_off", "stopping", "ended"),
     hint="start the nodes that are down, or upload the same files again with --bundle",
+    next_steps={"starting": _WHEN_ARRIVED},
 )
 
 INPUTS_UNAVAILABLE = ReasonKind(
@@ -32,6 +34,7 @@ INPUTS_UNAVAILABLE = ReasonKind(
     meaning="A path from `--after JOB:PATH`, or the directory of a requeued job, could not be copied.",
     states=("starting", "backing_off", "stopping", "ended"),
     hint="correct the path after --after, or start the node that has it; then run `RERUN`",
+    next_steps={"starting": _WHEN_ARRIVED},
 )
 
 WEIGHTS_UNAVAILABLE = ReasonKind(
@@ -39,7 +42,8 @@ WEIGHTS_UNAVAILABLE = ReasonKind(
     headline="Its weights are not available",
     meaning="A transfer of [weights](weights.md) has failed, and is retried.",
     states=("waiting", "assigned", "backing_off", "stopping", "ended", "job"),
-    hint="see `gpulayer model list`; the transfer is retried automatically",
+    hint="`gpulayer model list` shows the transfers of weights",
+    next_steps={"waiting": "starts when its weights have arrived", "assigned": BACK_TO_QUEUE},
 )
 
 DISK_FULL = ReasonKind(
@@ -47,7 +51,7 @@ DISK_FULL = ReasonKind(
     headline="The node's disk is full",
     meaning="The node has no disk space for the run's files. The start is repeated as after `spawn_failed`.",
     states=("waiting", "backing_off", "stopping", "ended"),
-    hint="free space in the node's data directory; the start is retried automatically",
+    hint="free space in the node's data directory",
     needs_admin=True,
     next_steps={"waiting": end_of_backoff, "stopping": end_of_backoff},
 )

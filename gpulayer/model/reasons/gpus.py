@@ -5,20 +5,22 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gpulayer.model.nodes.inventory import CONFIRM_SECONDS
-from gpulayer.model.reasons.kind import NO_ACTION, ReasonKind
+from gpulayer.model.reasons.kind import BACK_TO_QUEUE, NO_ACTION, ReasonKind
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import format_duration
 
 TITLE = "GPUs"
 
 _GPUS_SHOWN = 5
+_WHEN_CONFIRMED_FREE = f"continues when its GPUs are confirmed free, within {format_duration(CONFIRM_SECONDS)}"
 
 DEVICE_UNAVAILABLE = ReasonKind(
     code="device_unavailable",
     headline="Its GPU is not available",
     meaning="The replica's assigned GPU is unhealthy or in use.",
     states=("assigned",),
-    hint="the replica is requeued; `gpulayer status` shows which jobs hold the GPUs",
+    hint="`gpulayer status` shows which jobs hold the GPUs",
+    next_steps={"assigned": BACK_TO_QUEUE},
 )
 
 DEVICE_UNHEALTHY = ReasonKind(
@@ -38,8 +40,8 @@ DEVICE_LOST = ReasonKind(
     meaning="The replica's GPU failed.",
     states=("stopping", "ended"),
     hint=(
-        "run `gpulayer resources detect` on the node to diagnose the GPU; use --retry-max-attempts to reschedule a "
-        "batch after a GPU failure"
+        "run `gpulayer resources detect` on the node to diagnose the GPU; with --retry-max-attempts, a batch job "
+        "starts again after a GPU failure"
     ),
 )
 
@@ -53,7 +55,7 @@ GPU_BROKEN = ReasonKind(
     headline="Failed on a broken GPU",
     meaning="The replica failed, and its GPU then [failed a test](../operate/testing-gpus.md#automatic-tests).",
     states=("backing_off", "stopping", "ended", "warning"),
-    hint="that GPU takes no work until it passes the test, so run `RERUN`; --retries does that by itself",
+    hint="that GPU takes no work until it passes the test; if the job has ended, `RERUN` gets another GPU",
 )
 
 DEVICES_NOT_CLEAR = ReasonKind(
@@ -62,7 +64,7 @@ DEVICES_NOT_CLEAR = ReasonKind(
     meaning="The GPU driver still lists a process of the replica.",
     states=("starting", "stopping"),
     hint=NO_ACTION,
-    next_steps={"stopping": f"continues when its GPUs are confirmed free, within {format_duration(CONFIRM_SECONDS)}"},
+    next_steps={"starting": _WHEN_CONFIRMED_FREE, "stopping": _WHEN_CONFIRMED_FREE},
 )
 
 
@@ -78,7 +80,7 @@ GPU_SHARED = ReasonKind(
     headline="Another process uses its GPU",
     meaning="A [foreign process](gpus.md#foreign-processes) uses the replica's GPU.",
     states=("warning",),
-    hint="the job has only the memory that is left; if it needs more, have that process ended",
+    hint="the job has only the memory that is left; if it needs more, ask that process's owner to stop it",
 )
 
 

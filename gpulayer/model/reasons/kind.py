@@ -17,6 +17,9 @@ Place: TypeAlias = Literal[ReplicaState, "warning", "job"]
 NO_ACTION = ""
 """The hint of a step that passes by itself, and about which a user can do nothing useful."""
 
+BACK_TO_QUEUE = "returns to the queue"
+"""The next step of a replica that its node has refused."""
+
 
 class Situation(Struct, frozen=True, kw_only=True):
     """The facts about a replica that its next step may name."""

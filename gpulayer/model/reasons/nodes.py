@@ -8,6 +8,7 @@ from gpulayer.model.reasons.service_files import WHEN_HOST_IS_BACK
 from gpulayer.model.units import format_duration, format_time
 
 TITLE = "Nodes"
+_WHEN_LEADER_RESPONDS = "starts when its node has reached the leader"
 
 
 def _end_of_outage(replica: Situation) -> str:
@@ -103,7 +104,7 @@ NODE_DRAINED = ReasonKind(
     headline="Its node is under maintenance",
     meaning="A drain's deadline stopped the replica.",
     states=("waiting", "unready", "stopping", "ended"),
-    hint="the replica waits for another node, where a batch starts over; `gpulayer node uncordon` reopens this one",
+    hint="a batch job starts over on another node; `gpulayer node uncordon NODE` reopens this one",
     next_steps={"waiting": WHEN_HOST_IS_BACK, "unready": WHEN_HOST_IS_BACK},
 )
 
@@ -119,6 +120,7 @@ ADDRESS_LOST = ReasonKind(
     states=("unready",),
     hint="if bind or advertise names the old address, change that and restart the daemon; else wait",
     needs_admin=True,
+    next_steps={"unready": "listed again when its node has an address"},
 )
 
 
@@ -126,8 +128,8 @@ def address_lost(node: str, address: str) -> Reason:
     return ADDRESS_LOST.reason(
         f"the host of {node} no longer has its advertised address {address}",
         hint=(
-            f"check its cable. {node} takes a new one by itself, but on another interface only with --advertise; "
-            "if bind or advertise names the old one, change that and restart it"
+            f"check the host's network; {node} takes a new address by itself, but one on another interface only with "
+            "--advertise; if bind or advertise names the old address, change that and restart the daemon"
         ),
     )
 
@@ -142,6 +144,7 @@ NO_CURRENT_ORDERS = ReasonKind(
     states=("assigned", "starting", "backing_off", "stopping"),
     hint="if the leader stays unreachable, check `gpulayer status` and the node's log",
     needs_admin=True,
+    next_steps={"assigned": _WHEN_LEADER_RESPONDS, "starting": _WHEN_LEADER_RESPONDS},
 )
 
 # The warnings of a replica that cannot be stopped or killed, because its node's daemon does not respond.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gpulayer.model.reasons.kind import NO_ACTION, ReasonKind
+from gpulayer.model.reasons.kind import BACK_TO_QUEUE, NO_ACTION, ReasonKind
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import format_time
 
@@ -90,6 +90,7 @@ PREEMPTING = ReasonKind(
     meaning="Other replicas are stopping, yielding or moving to free resources for this job.",
     states=("waiting",),
     hint=NO_ACTION,
+    next_steps={"waiting": "starts when those replicas have made room"},
 )
 
 PREEMPTED = ReasonKind(
@@ -108,4 +109,5 @@ NOT_ACCEPTED = ReasonKind(
     ),
     states=("assigned",),
     hint="if one node causes this often, check its daemon log and disk",
+    next_steps={"assigned": BACK_TO_QUEUE},
 )

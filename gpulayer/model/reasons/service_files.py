@@ -44,6 +44,7 @@ AWAITS_RESTORE = ReasonKind(
     ),
     states=("waiting",),
     hint="see `gpulayer status` and `gpulayer job files JOB`",
+    next_steps={"waiting": "starts when those nodes are back, or when its owner has chosen a directory"},
 )
 
 FILES_UNAVAILABLE = ReasonKind(
@@ -52,6 +53,7 @@ FILES_UNAVAILABLE = ReasonKind(
     meaning="The directory that the replica must start with cannot be fetched or stored.",
     states=("assigned", "starting", "backing_off", "stopping", "ended"),
     hint="see `gpulayer job files JOB`",
+    next_steps={"starting": "starts when its files can be fetched"},
 )
 
 FILES_KEPT = ReasonKind(

@@ -75,7 +75,7 @@ YIELDED = ReasonKind(
     headline="Giving its GPUs to another job",
     meaning="The replica [gave its GPUs](pool.md) to another job.",
     states=("stopping",),
-    hint="a request starts it again; --min-replicas 1 keeps a replica out of such swaps",
+    hint="a request starts it again; with --min-replicas 1, one replica always keeps its GPUs",
 )
 
 IDLE_TIMEOUT = ReasonKind(
@@ -83,7 +83,7 @@ IDLE_TIMEOUT = ReasonKind(
     headline="Stopped because its GPUs were idle",
     meaning="The replica's GPUs were [unused for too long](pool.md#idle-timeout).",
     states=("stopping", "ended"),
-    hint="submit it again; a longer --idle-timeout allows longer pauses, and 0 any",
+    hint="if it needs longer pauses, raise --idle-timeout, or turn that off with 0",
 )
 
 

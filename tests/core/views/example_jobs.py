@@ -6,6 +6,7 @@ from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.placement.explainer import waiting_reasons
 from gpulayer.core.views.job_status import job_view
 from gpulayer.model.ids import NodeId
+from gpulayer.model.jobs.check import HealthCheck
 from gpulayer.model.jobs.replica import Endpoint, Exit, Outcome, ReplicaStatus
 from gpulayer.model.nodes.node_view import NodeView
 from gpulayer.model.reasons import batches, commands, exits, health, nodes
@@ -21,6 +22,7 @@ ENDPOINT = Endpoint(address="10.0.0.1", port=20000)
 RESULTS = {"cancelled": "cancelled", "replica_ended": "cancelled", "idle_timeout": "cancelled", "node_lost": "lost"}
 # The rule that raises one of these also sets the time at which the replica stops waiting.
 WITH_RETRY_TIME = (batches.RETRYING.code, nodes.NODE_UNREACHABLE.code)
+WITH_CHECK = (health.CHECK_PENDING.code, health.CHECK_FAILED.code, health.UNHEALTHY.code)
 
 
 class Example:
@@ -63,10 +65,11 @@ class Example:
         endpoint = ENDPOINT if self.job.spec.kind == "service" else None
         return self.reports("ready", index, endpoint=endpoint, ready_since_utc=NOW - 30, **RUNNING, **fields)
 
-    def ended(self, result, reason, index=0, code=None):
+    def ended(self, result, reason, index=0, code=None, released=True):
         exit = None if code is None else Exit(run=1, code=code, ended_at_utc=NOW - 55, uptime_seconds=4)
         self.statuses = {id: each for id, each in self.statuses.items() if id.replica.index != index}
-        return self.do(ended(Outcome(result=result, reason=reason, exit=exit), job=self.id, replica=index))
+        outcome = Outcome(result=result, reason=reason, exit=exit)
+        return self.do(ended(outcome, job=self.id, replica=index, released=released))
 
     def node_is(self, state, reason):
         node = NodeId("n-gpu1")
@@ -92,7 +95,7 @@ class Example:
 
 def with_reason(name, reason, state):
     """Return a job whose only replica has this reason in this state, or has it as a warning."""
-    example = Example(name)
+    example = Example(name, check=HealthCheck(path="/health")) if reason.code in WITH_CHECK else Example(name)
     if reason.code in WITH_RETRY_TIME:
         example.retry_at_utc = NOW + 20
     if state == "waiting":
@@ -162,6 +165,9 @@ JOBS = {
         Example("train").placed().ready().node_is(*SILENT)
     ),
     "a batch job that was cancelled in the queue": lambda: _cancelled(Example("train")),
+    "a batch job that has succeeded, before its node has released it": lambda: (
+        Example("train").placed().ended("succeeded", SUCCESS, code=0, released=False)
+    ),
     "a batch job that has succeeded": lambda: Example("train").placed().ended("succeeded", SUCCESS, code=0),
     "a batch job that has failed": lambda: Example("train").placed().ended("failed", EXIT_1, code=1),
     "a batch job before its retry": lambda: Example("train", retries=3).placed().ended("failed", EXIT_1, code=1),
