@@ -12,7 +12,8 @@ from gpulayer.api.description.description_reader import DescriptionReader, at_pa
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
-from gpulayer.api.serving.model_plans import ModelPlanRequestBody, given_in, new_plan, overridden
+from gpulayer.api.serving.model_requests import ModelPlanRequestBody, given_in
+from gpulayer.api.serving.new_plans import new_plan
 from gpulayer.api.weights.weight_sets import cannot_wait
 from gpulayer.core.weights.job_sources import resolve_model
 from gpulayer.model.ids import JobId
@@ -25,6 +26,7 @@ from gpulayer.model.trees.job_paths import is_job_path
 from gpulayer.wire.api.description import SetName, Whose, checked_label
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.job_spec import spec_from_json
+from gpulayer.wire.api.model_specs import overridden
 from gpulayer.wire.api.model_updates import changes_between, kept_plan, processes_digest, request_digest, with_record_of
 from gpulayer.wire.api.request_structs import from_document
 from gpulayer.wire.api.responses.administration import DescribedPlanJson, DescribedPlansJson

@@ -45,14 +45,15 @@ from gpulayer.api.http.standings import Standings, depends_on_standing
 from gpulayer.api.http.to_leader import ELECTION_SECONDS, POLL_SECONDS, NoLeader, forward, may_elect
 from gpulayer.api.http.upload_relay import UPLOAD_HEADERS, other_upload_node, relay_upload
 from gpulayer.api.jobs import (
-    ended_jobs,
     holds,
     job_ends,
     jobs,
     logs,
     origins,
     owner_jobs,
+    pruning,
     reported_results,
+    reruns,
     schedules,
     sessions,
 )
@@ -101,7 +102,8 @@ OPERATIONS = operations_in(
     batches,
     explain,
     updates,
-    ended_jobs,
+    reruns,
+    pruning,
     endpoints,
     urls,
     sessions,

@@ -23,6 +23,7 @@ from gpulayer.model.trees.weights import parse_reference
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.job_spec import spec_to_json
 from gpulayer.wire.api.model_settings import CHOSEN_KEYS, INPUT_KEYS, adapter_count, main_file_of, script_of
+from gpulayer.wire.api.model_specs import chosen_in
 from gpulayer.wire.api.model_updates import source_of
 
 # The record is a variable, and the kernel takes 128 KiB for each.
@@ -50,12 +51,6 @@ def given_record(request: Json, planned: Json, spec: JobSpec, adapters: Sequence
         facts=_digest(deciding_facts(request["facts"])),
         script=_digest(script_of(spec)),
     )
-
-
-def chosen_in(spec: JobSpec) -> Json:
-    """Return a job's values of the options that a plan chooses."""
-    present = spec_to_json(spec)
-    return {key: present[key] for key in CHOSEN_KEYS if present[key] is not None}
 
 
 def _digest(value: object) -> str:

@@ -1,4 +1,17 @@
-"""Plan the job that serves a model on a cluster's nodes. Pure."""
+"""Plan the job that serves a model on a cluster's nodes. Pure.
+
+An *order* is what the user has asked for. Its *parts* are the model and its LoRA adapters. An *engine* is an inference
+server, and a *build* is one way to install it, such as an image or a set of wheels. A *fallback* replaces a build that
+cannot start with the next one, so a plan has a job for each build.
+
+For example, the order names Qwen/Qwen3-8B, and the nodes have GPUs of 24 GiB:
+
+1. The model's name in requests is Qwen/Qwen3-8B, and its family tells which parsers it needs (families.py).
+2. choice.py picks an engine, its builds and a size, such as vLLM on one GPU.
+3. model_job.py writes the job for each build. The first is submitted, and the others are recorded for a fallback.
+
+If the order updates an `earlier` job, the plan begins with the build that has worked for that job.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +45,7 @@ from gpulayer.model.nodes.disk import DiskUse
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.serving.fallback import builds_in, has_portable_backend
 from gpulayer.model.serving.model_facts import AdapterTrait, ModelFacts, Task
-from gpulayer.model.serving.plan_record import Builds, record_in
+from gpulayer.model.serving.plan_record import BASE_SUFFIX, Builds, record_in
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 
 # A name is also a relative path and an argument for some engines.
@@ -68,6 +81,11 @@ class ModelOrder(NamedTuple):
     """By the node's name."""
     has_earlier_worked: bool = False
 
+    @property
+    def is_declared(self) -> bool:
+        """Whether the engine is the user's own, whose options and builds are unknown."""
+        return self.engine is not None and not is_built_in(self.engine)
+
 
 class PlannedBuild(NamedTuple):
     title: str
@@ -94,24 +112,18 @@ class ModelPlan(NamedTuple):
 
 
 def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
-    """Raises InvalidRequest or Refused."""
+    """Return the plan for an order. Raises InvalidRequest or Refused."""
+    # 1. Check the order, and describe the model.
     _require_model_and_adapters(order)
-    given = order.given
-    is_declared = order.engine is not None and not is_built_in(order.engine)
-    renamed = list[str]()
-    arguments = list(order.arguments)
-    if not is_declared:  # a declared engine's options are unknown
-        refuse_key_variables(given)
-        renamed, arguments = names_and_rest(arguments, is_public=given.public)
-    names = list(dict.fromkeys([*given.models, *renamed])) or [_default_name(order)]
-    for name in (*names, *(each.name for each in order.adapters)):
-        if not _NAME.fullmatch(name):
-            raise InvalidRequest(f"{name!r:.120} is unusable as a model's name", hint="choose one with --model")
-    parts, template_notes = _parts_of(order, names[0], is_declared=is_declared)
+    is_declared = order.is_declared
+    names, arguments = _names_and_arguments(order)
+    parts, template_notes = _parts_of(order, names[0])
     facts = parts[0].facts
     order = order._replace(engine=order.engine or engine_for_truncation(facts, arguments))
+
+    # 2. Choose the engine, its builds and the size.
     asked = _asked(order, names[0], parts, arguments)
-    pinned = [each for each in nodes if given.node in (None, each.name)]
+    pinned = [each for each in nodes if order.given.node in (None, each.name)]
     candidates, chosen = _chosen_among(asked, pinned)
     if not is_declared and (respelled := with_context_option_of(chosen.engine, arguments)) != arguments:
         # The option may mean something else to this engine, so it is planned again.
@@ -120,19 +132,20 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
         chosen = choose(asked, candidates)
     if chosen.last_resort is not None and _has_worked_on_cpu(order):
         chosen = chosen.last_resort.on_cpu._replace(unused_gpus=_STAYS_ON_CPU)
-    served_cuda = next((dict(each.capabilities.drivers).get("cuda") for each in nodes if each.name == chosen.node), "")
+
+    # 3. Order the builds. An update goes on with the result of earlier fallbacks.
+    served_cuda = _cuda_served_by(nodes, chosen.node)
     backend = portable_backend(chosen.engine, chosen.build, facts, arguments)
-    # An update goes on with the result of earlier fallbacks.
     tried = _after_fallback(order.earlier)
     kept_title = tried.title or _proven_conda_build(order, chosen)
-    chosen, *others = _in_order_of_trial(chosen, facts, served_cuda or "", first=kept_title)
+    chosen, *others = _in_order_of_trial(chosen, facts, served_cuda, first=kept_title)
 
+    # 4. Write the job of each build.
     def planned(choice: Chosen) -> PlannedBuild:
         title = title_of(choice.engine, choice.build)
         was_portable = title == tried.title and tried.is_portable
-        is_portable = was_portable or lacks_default_backend(
-            choice.build, choice.size.hardware.compute_capability, served_cuda or ""
-        )
+        capability = choice.size.hardware.compute_capability
+        is_portable = was_portable or lacks_default_backend(choice.build, capability, served_cuda)
         words = [*(backend if is_portable else ()), *choice.support.arguments, *arguments]
         environment = choice.build.environment
         return PlannedBuild(title, environment, job_for(parts, names, choice, words, candidates, order.code))
@@ -168,11 +181,43 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
     )
 
 
-def _parts_of(order: ModelOrder, name: str, *, is_declared: bool) -> tuple[list[Part], list[str]]:
+def with_adapter_first(plan: ModelPlan, adapters: Sequence[Part]) -> ModelPlan:
+    """Put the adapter's name first if the base model is only named after it.
+
+    Clients take a job's first name for its model, and the user has asked for the adapter.
+    """
+    if not adapters or plan.job["model"][:2] != [adapters[0].name + BASE_SUFFIX, adapters[0].name]:
+        return plan
+    base, adapter, *others = plan.job["model"]
+    return plan._replace(model=adapter, job=plan.job | {"model": [adapter, base, *others]})
+
+
+def _names_and_arguments(order: ModelOrder) -> tuple[list[str], list[str]]:
+    """Return the model's names in requests, and the engine's arguments without those that give names."""
+    given = order.given
+    renamed = list[str]()
+    arguments = list(order.arguments)
+    if not order.is_declared:
+        refuse_key_variables(given)
+        renamed, arguments = names_and_rest(arguments, is_public=given.public)
+    names = list(dict.fromkeys([*given.models, *renamed])) or [_default_name(order)]
+    for name in (*names, *(each.name for each in order.adapters)):
+        if not _NAME.fullmatch(name):
+            raise InvalidRequest(f"{name!r:.120} is unusable as a model's name", hint="choose one with --model")
+    return names, arguments
+
+
+def _cuda_served_by(nodes: Sequence[Node], name: str) -> str:
+    """Return the CUDA version that the named node's driver supports, or an empty string if that is unknown."""
+    drivers = next((dict(each.capabilities.drivers) for each in nodes if each.name == name), {})
+    return drivers.get("cuda") or ""
+
+
+def _parts_of(order: ModelOrder, name: str) -> tuple[list[Part], list[str]]:
     """Return the model as the engine will see it, and its adapters, with the notes on their chat templates."""
     model = order.model
     adapters = list(order.adapters)
-    facts = with_family(model.facts, order.families, name=model.name, is_declared=is_declared)
+    facts = with_family(model.facts, order.families, name=model.name, is_declared=order.is_declared)
     of_families = [
         word
         for family in families_for(facts, order.families)
@@ -188,12 +233,14 @@ def _parts_of(order: ModelOrder, name: str, *, is_declared: bool) -> tuple[list[
         facts = replace(facts, task="chat", template=adapters[choice.adapter].facts.template)
     of_adapters = [trait for each in adapters for trait in each.facts.traits if trait in get_args(AdapterTrait)]
     traits = dict.fromkeys([*facts.traits, *of_adapters])
-    if is_declared or order.given.image or order.given.setup:  # the user's own program may bring a tokenizer
+    if order.is_declared or order.given.image or order.given.setup:  # the user's own program may bring a tokenizer
         traits.pop("no-tokenizer-files", None)
     return [model._replace(facts=replace(facts, traits=tuple(traits))), *adapters], choice.notes
 
 
 class _Tried(NamedTuple):
+    """The build to which an earlier job has fallen back. Without a fallback, the title is empty."""
+
     title: str = ""
     is_portable: bool = False
 
@@ -232,6 +279,8 @@ def _with_each_build(chosen: Chosen) -> list[Chosen]:
 
 
 def _in_order_of_trial(chosen: Chosen, facts: ModelFacts, served_cuda: str, *, first: str) -> list[Chosen]:
+    """Return a choice for each build: the one titled `first` comes first, and those that will fail come last."""
+
     def rank(choice: Chosen) -> tuple[bool, bool]:
         will_fail = lacks_quantized_kernels(choice.build, facts, choice.size.hardware.compute_capability, served_cuda)
         return title_of(choice.engine, choice.build) != first, will_fail
@@ -267,7 +316,7 @@ def _require_model_and_adapters(order: ModelOrder) -> None:
             hint = "name an adapter in PEFT's format or in GGUF, or serve this model without --lora"
             raise InvalidRequest(f"lora: {each.name} is a whole model, not an adapter", hint=hint)
         # A declared engine may combine any formats.
-        if order.engine is None or is_built_in(order.engine):
+        if not order.is_declared:
             _require_match(order.model, each)
         if each.facts.format == "gguf" and len(order.adapters) > 1:
             hint = "run serve once for each adapter"
@@ -295,6 +344,7 @@ def _default_name(order: ModelOrder) -> str:
 
 
 def _asked(order: ModelOrder, name: str, parts: Sequence[Part], arguments: Sequence[str]) -> Asked:
+    """Return what choice.py needs to know of the order. Raises InvalidRequest if the model cannot be sized."""
     given = order.given
     needs = order.given.requirements
     facts = parts[0].facts

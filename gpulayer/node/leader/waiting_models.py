@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.serving.model_parts import ModelSource, local_part
-from gpulayer.api.serving.model_plans import ModelPlanRequestBody, plan_request
+from gpulayer.api.serving.model_plans import plan_request
+from gpulayer.api.serving.model_requests import ModelPlanRequestBody
 from gpulayer.api.serving.stored_models import describe_stored
 from gpulayer.api.weights.weight_sets import manifest_of
 from gpulayer.model.errors import Refused

@@ -1,5 +1,10 @@
 """Apply rolling updates and rollbacks of services.
 
+A *revision* is one numbered specification of a service, and an *instance* is one placement of a replica, at one
+revision. A *rollout* lasts until every replica has an instance of the current revision. For example, an update of web
+adds revision 2, with a rollout whose `back_to` is 1. If a new instance fails, the rollback adds revision 3, which has
+the specification of revision 1.
+
 A new revision does not stop anything by itself. The leader picks the replicas to replace
 (core/leader/services/rollout.py). Their instances become `leaving`, as on a drained node (eviction.py), and each new
 instance takes over once it is ready (KeepInstance). Instances that would run unchanged are adopted, so a rollback does
@@ -70,42 +75,25 @@ _CHANGED_IN_PLACE = tuple(name for name, each in OPTIONS.items() if each.in_plac
 
 
 def update_job(state: ClusterState, command: UpdateJob) -> Applied:
+    """Apply a user's update or rollback: check it, resize the service, and add a revision if anything else differs."""
     job = changeable(state, command.job)
     if isinstance(job, Rejected):
         return Applied(state=state, result=job)
-    if (
-        job.revisions.is_changing_owner
-    ):  # a rollback would carry some of the new owner's options into the former one's account
+    if job.revisions.is_changing_owner:
+        # A rollback would carry some of the new owner's options into the former one's account.
         hint = f"wait for that; an admin can end it with gpulayer job rollback {job.name}"
         return rejected(state, "refused", f"{job.name} is being given to {job.owner}", hint)
+
     size = _size_after(job, command)
-    spec = replace(command.spec, replicas=size or job.spec.replicas)
-    if spec.image == job.spec.image and spec.image_pin is None and not command.renews and not command.back_to:
-        spec = replace(spec, image_pin=job.spec.image_pin)  # only --renew follows a tag that has moved
-    if command.back_to and not runs_alike(job.spec, spec):
-        spec = _as_stateful_as(job.spec, spec)
-    if command.revision != job.revision:
-        return rejected(
-            state,
-            "refused",
-            f"{job.name} is now at revision {job.revision}, not {command.revision}",
-            f"check gpulayer job history {job.name} for the concurrent update, then retry",
-        )
-    if (refusal := _refuse_fixed_fields(state, job, spec)) is not None:
+    spec = _requested_spec(job, command, size)
+    if (refusal := _refuse_update(state, job, spec, command)) is not None:
         return refusal
-    if job.spec.stateful and not spec.stateful and not (command.is_patch or command.back_to):
-        message = f"{job.name} is stateful, and the new specification would leave its files behind"
-        hint = f"add stateful = true to it, or first run gpulayer job update {job.name} --unset stateful"
-        return rejected(state, "refused", message, hint)
-    if (conflict := exposure_conflict(state, job.id, spec)) is not None:
-        return Applied(state=state, result=conflict)
     if isinstance(allowed := admitted(state, job.owner, spec, job.spec), Rejected):
         return Applied(state=state, result=allowed)
-    # A rollback returns to the secrets of its revision, and any other update keeps the current ones.
+    # A rollback returns to the secrets of its revision, --renew takes the latest, and other updates keep the current.
     kept_pins = spec.secret_pins if command.back_to else job.spec.secret_pins
-    if command.renews:
-        kept_pins = ()
-    spec = pinned(state, job.owner, allowed, kept_pins)
+    spec = pinned(state, job.owner, allowed, () if command.renews else kept_pins)
+
     events: tuple[Event, ...] = ()
     if size != job.size:
         # JobSpec has validated the count.
@@ -113,33 +101,74 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
         state = scaled.state
         events = scaled.events
         job = scaled.state.jobs[job.id]
-    # Rolling back a --renew in progress keeps the same spec, but must stop the rollout.
-    takes_back = job.rollout is not None and command.back_to != 0 and job.rollout.back_to == command.back_to
-    takes_back |= job.revisions.postponed_revision is not None
-    if spec == job.spec and not command.renews and not takes_back:
+    if not _needs_revision(job, spec, command):
         return Applied(state=state, result=Accepted(job=job.id, name=job.name), events=events)
+
+    revised = _revised(state, job, spec, _new_rollout(state, job, command), None, adopts=not command.renews)
+    revised = replace(revised, closes_by_access=closes_by_access(state))
+    if command.is_patch:
+        revised = replace(revised, declared_access=job.declared_access)
+    remark = f" (rollback to revision {command.back_to})" if command.back_to else ""
+    return finish(state, revised, (*events, _updated_event(state, job, remark)))
+
+
+def _requested_spec(job: Job, command: UpdateJob, size: int) -> JobSpec:
+    """Return the command's specification, with what the job keeps: its count, its image's digest and its files."""
+    spec = replace(command.spec, replicas=size or job.spec.replicas)
+    # Only --renew follows a tag that has moved, and a rollback has the pin of its own revision.
+    has_same_tag = spec.image == job.spec.image and spec.image_pin is None
+    if has_same_tag and not command.renews and not command.back_to:
+        spec = replace(spec, image_pin=job.spec.image_pin)
+    if command.back_to and not runs_alike(job.spec, spec):
+        spec = _as_stateful_as(job.spec, spec)
+    return spec
+
+
+def _refuse_update(state: ClusterState, job: Job, spec: JobSpec, command: UpdateJob) -> Applied | None:
+    """Refuse an update that is out of date, changes a fixed field, drops files, or takes another service's address."""
+    if command.revision != job.revision:
+        message = f"{job.name} is now at revision {job.revision}, not {command.revision}"
+        hint = f"check gpulayer job history {job.name} for the concurrent update, then retry"
+        return rejected(state, "refused", message, hint)
+    if (refusal := _refuse_fixed_fields(state, job, spec)) is not None:
+        return refusal
+    # A whole new specification may lack the option by mistake, whereas a patch has named it.
+    is_deliberate = command.is_patch or command.back_to
+    if job.spec.stateful and not spec.stateful and not is_deliberate:
+        message = f"{job.name} is stateful, and the new specification would leave its files behind"
+        hint = f"add stateful = true to it, or first run gpulayer job update {job.name} --unset stateful"
+        return rejected(state, "refused", message, hint)
+    if (conflict := exposure_conflict(state, job.id, spec)) is not None:
+        return Applied(state=state, result=conflict)
+    return None
+
+
+def _needs_revision(job: Job, spec: JobSpec, command: UpdateJob) -> bool:
+    if spec != job.spec or command.renews:
+        return True
+    # Rolling back a --renew in progress keeps the same spec, but must stop the rollout.
+    takes_back_rollout = job.rollout is not None and command.back_to != 0 and job.rollout.back_to == command.back_to
+    # While an update is postponed, the job has the old spec. Asking for that spec calls the update off.
+    return takes_back_rollout or job.revisions.postponed_revision is not None
+
+
+def _new_rollout(state: ClusterState, job: Job, command: UpdateJob) -> Rollout:
     # A revision that is still rolling out may never have worked, so keep the earlier rollback target.
     unfinished = job.revisions.open_rollout
     back_to = unfinished.back_to if unfinished is not None and unfinished.back_to is not None else job.revision
-    rollout = Rollout(
+    return Rollout(
         since_utc=state.time_utc,
         max_unavailable=command.max_unavailable,
         min_healthy_seconds=command.min_healthy_seconds,
         back_to=back_to,
     )
-    what = f" (rollback to revision {command.back_to})" if command.back_to else ""
-    event = event_of(
-        state,
-        "job.updated",
-        f"updating {job.name} to revision {job.revision + 1}{what}",
-        job=job.id,
-        data=(("revision", str(job.revision + 1)), ("was", str(job.revision))),
-    )
-    revised = _revised(state, job, spec, rollout, None, adopts=not command.renews)
-    revised = replace(revised, closes_by_access=closes_by_access(state))
-    if command.is_patch:
-        revised = replace(revised, declared_access=job.declared_access)
-    return finish(state, revised, (*events, event))
+
+
+def _updated_event(state: ClusterState, job: Job, remark: str) -> Event:
+    """Return the event for the revision after the job's current one. `remark` ends its text."""
+    text = f"updating {job.name} to revision {job.revision + 1}{remark}"
+    data = (("revision", str(job.revision + 1)), ("was", str(job.revision)))
+    return event_of(state, "job.updated", text, job=job.id, data=data)
 
 
 def _refuse_fixed_fields(state: ClusterState, job: Job, spec: JobSpec) -> Applied | None:
@@ -272,13 +301,7 @@ def _resume_rollout(state: ClusterState, job: Job, rollout: Rollout) -> Applied:
 
 
 def _switch_revision(state: ClusterState, job: Job, spec: JobSpec, rollout: Rollout, why: str) -> Applied:
-    event = event_of(
-        state,
-        "job.updated",
-        f"updating {job.name} to revision {job.revision + 1}: {why}",
-        job=job.id,
-        data=(("revision", str(job.revision + 1)), ("was", str(job.revision))),
-    )
+    event = _updated_event(state, job, f": {why}")
     job = replace(job, reservation=None)  # it was made for the other revision
     return finish(state, _revised(state, job, spec, rollout, None), (event,))
 
@@ -300,13 +323,7 @@ def replace_engine(state: ClusterState, command: ReplaceEngine) -> Applied:
     for replica in job.replicas:
         if replica.assignment is not None:
             job = with_replica(job, stopped_there(replica, replica.assignment, replace(reason, code=MOVED.code)))
-    event = event_of(
-        state,
-        "job.updated",
-        f"updating {job.name} to revision {job.revision + 1}: {reason.text}",
-        job=job.id,
-        data=(("revision", str(job.revision + 1)), ("was", str(job.revision))),
-    )
+    event = _updated_event(state, job, f": {reason.text}")
     return finish(state, _revised(state, job, spec, None, reason), (event,))
 
 
@@ -345,6 +362,7 @@ def runs_alike(one: JobSpec, other: JobSpec) -> bool:
 
 
 def rolled_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tuple[Event, ...]]:
+    """Return the job with a new revision that restores the rollout's `back_to`, and the event."""
     assert job.rollout is not None
     assert job.rollout.back_to is not None
     number = job.revision
@@ -364,11 +382,9 @@ def rolled_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tup
     if state.feature_level >= level_of("Job.claims"):
         # A rollback cannot fail, so a trial period would only keep the failed revision serving, possibly for ever.
         rollout = replace(rollout, min_healthy_seconds=0.0)
-    target = (
-        f"{back_to} of {job.revisions.owner_after_rollback or 'nobody'}"
-        if job.revisions.is_changing_owner
-        else str(back_to)
-    )
+    target = str(back_to)
+    if job.revisions.is_changing_owner:
+        target += f" of {job.revisions.owner_after_rollback or 'nobody'}"
     event = event_of(
         state,
         "job.rolled_back",
@@ -512,6 +528,7 @@ def _with_revision(replica: Replica, job: Job, alike: Collection[int], proven_up
 
 
 def _remembered(state: ClusterState, job: Job) -> tuple[PastRevision, ...]:
+    """Return the past revisions to keep: the newest, those with instances, and those that a rollback needs."""
     used = {instance.revision for replica in job.replicas for instance in (*replica.instances, *replica.lost)}
     may_return_to = [] if job.revisions.open_rollout is None else job.revisions.open_rollout.other_revisions
     used.update(may_return_to)

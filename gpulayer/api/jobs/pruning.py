@@ -1,90 +1,51 @@
-"""Run an ended job again, and remove ended jobs."""
+"""Remove ended jobs from the cluster's state, and with `free` also delete their files.
+
+*Pruning* makes the cluster forget a job. The nodes remember where its files are, so a later `free` can delete them. A
+job *stays* if it is kept or protected, or if another job needs its files (core/views/needed_files.py).
+
+For example, `gpulayer job prune train --free` takes these steps:
+
+1. `_candidates` finds the caller's ended jobs named train, including those that were pruned earlier.
+2. `_removable` leaves out those that must stay.
+3. The leader commits that the others are forgotten. Only then are the nodes asked to delete the files.
+"""
 
 from collections.abc import Container, Mapping, Sequence
-from contextlib import suppress
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
-from msgspec.structs import replace
 from starlette.requests import Request
 
-from gpulayer.api.access.user_jobs import check_bundle, with_model_rights
-from gpulayer.api.checkpoints.resumption import retain_checkpoints
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.access import not_own
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
-from gpulayer.api.jobs.jobs import GIT_HEADERS, commit_job, new_job_id, with_git
-from gpulayer.api.jobs.origins import with_callers_origin
-from gpulayer.api.scheduling.explain import resolved, with_checked_models
 from gpulayer.api.transfers.pruned_files import prune_files, pruned_earlier
-from gpulayer.core.cluster.access.agent_rights import as_rerun_by
-from gpulayer.core.cluster.checkpoints import resumption
-from gpulayer.core.cluster.commands import EndProtection, ForgetJobs, SubmitJob
-from gpulayer.core.cluster.weights.renewed_updates import left_behind, placeholders_to_submit, waiting_for
+from gpulayer.core.cluster.commands import EndProtection, ForgetJobs
 from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job, may_have_run_on
 from gpulayer.core.leader.jobs.forgetting import FORGET_BATCH
-from gpulayer.core.placement.gpu_models import with_gpu_models
-from gpulayer.core.views.dependencies import run_with_task, spec_of_rerun
 from gpulayer.core.views.needed_files import needed_files
-from gpulayer.core.views.resolve import dependencies_of_rerun, resolve_job
+from gpulayer.core.views.resolve import resolve_job
 from gpulayer.core.views.shared_files import shared_files
-from gpulayer.core.views.snapshots import snapshots_in_use, with_earlier_snapshots
-from gpulayer.core.views.variants import as_variant, check_variant, shared_directory_notes
-from gpulayer.model import ranges
+from gpulayer.core.views.snapshots import snapshots_in_use
 from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.access.principal import Precedence
-from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused
+from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId
-from gpulayer.model.jobs.batch import COMPLETIONS_MAX
-from gpulayer.model.jobs.declarations import RERUN_OPTIONS
-from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.limits import COMMAND_BYTES_MAX, PATH_BYTES_MAX
 from gpulayer.model.jobs.snapshot_paths import run_directory
 from gpulayer.model.state.cluster import ClusterState, Job
-from gpulayer.model.state.features import level_of
-from gpulayer.model.trees.bundle import Digest
 from gpulayer.model.units import DURATION_MAX
-from gpulayer.wire.api.fields import Fields, merged
-from gpulayer.wire.api.job_spec import spec_from_json, spec_to_json
-from gpulayer.wire.api.origins import OriginBody
 from gpulayer.wire.api.responses.job_actions import (
     PrunedFilesJson,
     PrunedJobJson,
     PrunedJson,
-    RerunJobJson,
     StayingJobJson,
 )
 from gpulayer.wire.api.schema import doc
 
 # A response may have 10,000 jobs, and each names these nodes.
 UNANSWERED_MAX = 10
-_RESOURCE_KEYS = tuple(each.json for each in RERUN_OPTIONS)
-
-
-class RerunBody(Struct, frozen=True):
-    failed: Annotated[bool, doc("For an array: run only the tasks that did not succeed.")] = False
-    bundle: Annotated[Digest | None, doc("The digest of an uploaded bundle that replaces the job's.")] = None
-    resume: Annotated[bool, doc("Start with the ended job's checkpoints. Implies `failed`.")] = False
-    resources: Annotated[dict[str, Any] | None, doc(f"New values for any of {', '.join(_RESOURCE_KEYS)}.")] = None
-    origin: Annotated[OriginBody | None, doc("Required for a job from `gpulayer run`: see POST /v1/origins.")] = None
-    command: Annotated[
-        Annotated[tuple[str, ...], Meta(min_length=1, max_length=COMMAND_BYTES_MAX)] | None,
-        doc("Replaces the command of a batch job. The new job gets another name."),
-    ] = None
-    task: Annotated[
-        Annotated[int, Meta(ge=0, le=COMPLETIONS_MAX - 1)] | None,
-        doc("For an array: run only this task, which must have ended. The new job gets another name."),
-    ] = None
-    workdir: Annotated[
-        Annotated[str, Meta(max_length=PATH_BYTES_MAX, pattern="^/[^\\x00]*$")] | None,
-        doc("With `command` and `origin`: the new job's directory, in its snapshot."),
-    ] = None
-
-    @property
-    def is_variant(self) -> bool:
-        return self.command is not None or self.task is not None
 
 
 class PruneBody(Struct, frozen=True):
@@ -116,124 +77,6 @@ class PruneBody(Struct, frozen=True):
             "unless `owner` or an id names others, and none whose files another job needs."
         ),
     ] = False
-
-
-@operation(
-    "POST", "/v1/jobs/{job}/rerun", role="submit", users="own", headers=GIT_HEADERS, status=201, errors=(404, 409, 507)
-)
-async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
-    """Submit an ended job again, as a new job with the same name, owner and specification.
-
-    With `command` or `task`, the new job has a name of its own, so that the earlier job keeps its name.
-    """
-    node = node_of(request)
-    state = node.cluster.state
-    job = resolve_job(state, request.path_params["job"])
-    job = state.jobs[run_with_task(state, job, body.task)]
-    # A job from `run` finds its saves in its own directory.
-    copies_checkpoint = body.resume and job.spec.origin is None
-    _check_rerun(job, body, copies_checkpoint=copies_checkpoint)
-    only_failed = body.failed or body.resume
-    tasks = job.tasks
-    indices = ranges.joined((tasks.failed, tasks.cancelled, tasks.pending)) if tasks and only_failed else ()
-    if tasks and only_failed and not indices:
-        raise Refused(f"every task of {job.name} succeeded", hint="omit --failed to run them all again")
-    continues = only_failed and not body.is_variant
-    owner = job.owner or caller_of_request(request).name
-    agent = caller_of_request(request).agent
-    spec = as_rerun_by(state, agent, job, spec_of_rerun(state, job, owner), continues=continues)
-    spec = resolved(state, spec, owner, agent)
-    if body.resources:
-        spec = with_gpu_models(state, _with_resources(spec, body.resources))
-    if body.bundle is not None:
-        if spec.workdir is not None:
-            raise Refused(f"job {job.name} runs in a --workdir, so it cannot have a bundle", hint="omit --bundle")
-        spec = with_git(request, replace(spec, bundle=body.bundle))
-        await check_bundle(request, spec)
-    spec = with_callers_origin(spec, body.origin, caller_of_request(request), continues=continues)
-    if body.is_variant:
-        spec = as_variant(state, replace(spec, workdir=body.workdir or spec.workdir), body.command, body.task)
-    spec = with_earlier_snapshots(state, spec)
-    spec = with_model_rights(spec, caller_of_request(request), owner, job.spec)
-    spec = with_checked_models(state, spec, owner, agent)
-    command = SubmitJob(job=new_job_id(), spec=spec, name_is_derived=True, indices=indices, owner=owner, agent=agent)
-    if body.is_variant and state.feature_level >= level_of("SubmitJob.variant_of"):
-        command = replace(command, variant_of=job.id)
-    elif not body.is_variant and state.feature_level >= level_of("SubmitJob.rerun_of"):
-        command = replace(command, rerun_of=job.id)
-    if body.resume:
-        # The name stays, so that one job at a time resumes a checkpoint, and finds it at the same path.
-        command = replace(command, name_is_derived=False)
-    if copies_checkpoint:
-        command = replace(command, resumes=job.id)
-        # Below that level, nodes may not know the request, and the proposal fails with the cause.
-        if state.feature_level >= level_of("SubmitJob.resumes"):
-            command = replace(command, without_copies=await retain_checkpoints(node, job))
-    document = await commit_job(node, command)
-    if body.is_variant:
-        document["notes"] += shared_directory_notes(job, spec)
-    if copies_checkpoint:
-        # A node that has asked the leader just before the commit has released its checkpoint again.
-        with suppress(Refused):  # the new job reports that itself
-            await retain_checkpoints(node, job)
-    task_count = ranges.count(indices or spec.task_indices) or None
-    # It may have been pruned already.
-    again = node.cluster.state.jobs.get(command.job)
-    return {
-        **document,
-        "rerun_of": job.id,
-        "tasks": task_count,
-        "awaited_by": [] if again is None else await _renewed(node, again),
-        "not_updated": [] if again is None else [model.name for model in left_behind(node.cluster.state, again)],
-    }
-
-
-def _check_rerun(job: Job, body: RerunBody, *, copies_checkpoint: bool) -> None:
-    if body.is_variant:
-        check_variant(job, body.task, failed=body.failed, resume=body.resume)
-    if body.workdir is not None and None in (body.command, body.origin, job.spec.origin):
-        message = "workdir is only for a job from gpulayer run, together with command and origin"
-        raise InvalidRequest(message, hint="omit it", field="workdir")
-    if body.task is not None:
-        return  # the other tasks may still be running
-    if job.outcome is None:
-        hint = f"wait for it with gpulayer job wait {job.name}, or cancel it first"
-        raise Refused(f"job {job.name} has not ended", hint=hint)
-    if copies_checkpoint and (obstacle := resumption.obstacle(job)) is not None:
-        raise Refused(obstacle.message, hint=obstacle.hint)
-    if body.failed and job.outcome.result == "succeeded":
-        raise Refused(f"job {job.name} succeeded, so nothing is left to run", hint="omit --failed to run it all again")
-
-
-async def _renewed(node: NodeFacade, job: Job) -> list[str]:
-    """Submit the models again that have never started for want of an earlier run's files. Return all that wait now."""
-    if job.first_run is None or job.stopping is not None:
-        return []
-    for placeholder, spec in placeholders_to_submit(node.cluster.state, job):
-        # The rerun stands in any case. Without its model, `--uses` is refused, so nobody gets a wrong result.
-        with suppress(GpulayerError):
-            following = _following(node, placeholder, spec)
-            await commit_job(
-                node,
-                SubmitJob(job=new_job_id(), spec=following, owner=job.owner, agent=job.agent, rerun_of=placeholder.id),
-            )
-    return [model.name for model in waiting_for(node.cluster.state, job)]
-
-
-def _following(node: NodeFacade, placeholder: Job, spec: JobSpec) -> JobSpec:
-    """Return the specification with the latest run of each job in its `--after`."""
-    state = node.cluster.state
-    after = dependencies_of_rerun(state, placeholder, spec.after, placeholder.owner)
-    after_any = dependencies_of_rerun(state, placeholder, spec.after_any, placeholder.owner)
-    return replace(spec, after=after, after_any=after_any)
-
-
-def _with_resources(spec: JobSpec, resources: dict[str, Any]) -> JobSpec:
-    Fields(resources, _RESOURCE_KEYS, "resources")
-    # The JSON lacks what is no option, such as the job's account, so only the changed values are taken from it.
-    changed = spec_from_json(merged(spec_to_json(spec), resources))
-    needs = {each.attribute: each.value_in(changed) for each in RERUN_OPTIONS if each.part}
-    return replace(spec, requirements=replace(spec.requirements, **needs), timeout_seconds=changed.timeout_seconds)
 
 
 @operation("POST", "/v1/prune", role="submit", users="all", agents=True, errors=(404, 409, 507))
@@ -275,11 +118,19 @@ def _candidates(state: ClusterState, caller: Caller, body: PruneBody, earlier: S
         wanted = _ids_and_names(state, caller, body.jobs, ended)
         ended = _named_jobs(state, wanted, ended, owner=body.owner or caller.name)
         ended = _without_agents_namesakes(state, caller, wanted, ended)
-    if not body.free or body.owner is not None:
-        return ended
+    if body.free and body.owner is None:
+        return _meant_for_deletion(caller, ended, given=set(body.jobs or ()), wanted=wanted)
+    return ended
 
-    # A deletion cannot be undone, so a name or a number that happens to be a colleague's is not enough.
-    given = set(body.jobs or ())
+
+def _meant_for_deletion(
+    caller: Caller, ended: Sequence[EndedJob], *, given: set[str], wanted: set[str]
+) -> list[EndedJob]:
+    """Return the caller's own jobs, and those given by id. Raises Refused if a wanted name matches only other jobs.
+
+    A deletion cannot be undone, so a name or a number that happens to be a colleague's is not enough. `given` has the
+    request's own texts, and `wanted` also has the ids to which they were resolved.
+    """
     meant = [job for job in ended if job.id in given or (caller.name and caller.principal.owns(job.principal))]
     unmatched = wanted - {key for job in meant for key in (job.id, job.name)}
     for job in ended:
