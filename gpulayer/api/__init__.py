@@ -4,6 +4,6 @@ An *operation* is a handler with its method, path and role. The folders of opera
 core/cluster and cli, such as jobs/, nodes/ and weights/. http/ is the server, and components/ is all that a handler can
 use of its daemon.
 
-For example, http/application.py authenticates `POST /v1/jobs` and forwards it to the leader, where jobs/jobs.py
+For example, http/application.py authenticates `POST /v1/jobs` and forwards it to the leader, where jobs/submission.py
 proposes a command to the Raft log. Begin with http/operations.py.
 """

@@ -166,9 +166,9 @@ GUARDS = (
     ),
     Mutant(
         name="user-lifts-an-admins-limits",
-        file="api/access/tokens.py",
-        old="key.rules and key.rules.is_own_only and _owns",
-        new="key.rules and _owns",
+        file="api/access/token_changes.py",
+        old="key.rules and key.rules.is_own_only and owns",
+        new="key.rules and owns",
         test="api/http/test_own_keys.py::test_a_user_cannot_lift_the_limits_that_an_admin_has_set",
         fails_at='role="alice").status == 403',
     ),
@@ -305,7 +305,7 @@ GUARDS = (
     ),
     Mutant(
         name="user-sees-others-commands",
-        file="api/jobs/jobs.py",
+        file="api/jobs/status_builder.py",
         old="else without_private(status)",
         new="else status",
         test="integration/users/test_privacy.py::test_arguments_variables_and_output_stay_private_while_jobs_wait_run_fail_and_end",
@@ -766,7 +766,7 @@ SERVICES = (
     ),
     Mutant(
         name="every-new-key-manages",
-        file="api/access/tokens.py",
+        file="api/access/new_tokens.py",
         old="manages=bool(body.manages),",
         new="manages=True,",
         test="serving/test_management_paths.py::test_only_a_key_that_was_created_to_manage_opens_a_management_path",
@@ -1106,7 +1106,7 @@ QUEUE = (
     ),
     Mutant(
         name="derived-name-hides-blocked",
-        file="api/jobs/jobs.py",
+        file="api/jobs/submission.py",
         old="job.spec if job else command.spec, accepted.name",
         new="command.spec, command.spec.name",
         test="integration/placement/test_outlook.py::test_a_job_that_can_never_start_is_accepted_with_a_warning_and_reserves_nothing",

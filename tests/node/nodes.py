@@ -23,7 +23,7 @@ from gpulayer.api.components.peers import PeerAnswer
 from gpulayer.api.components.replicas import AuditReport
 from gpulayer.api.http.application import make_app, make_peer_app
 from gpulayer.api.http.server import BoundSockets, bind_sockets, serve
-from gpulayer.api.jobs.jobs import new_job_id
+from gpulayer.api.jobs.submission import new_job_id
 from gpulayer.core.cluster.commands import (
     AdmitNode,
     Command,

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from starlette.requests import Request
 
 from gpulayer.api.access.account_survey import survey
-from gpulayer.api.access.tokens import check_user_name
+from gpulayer.api.access.new_tokens import check_user_name
 from gpulayer.api.http.request_context import node_of
 from gpulayer.core.views.inheritance import inheritance_of
 from gpulayer.core.views.people import people_of

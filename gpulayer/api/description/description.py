@@ -27,7 +27,7 @@ from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
-from gpulayer.api.jobs.jobs import warning_of
+from gpulayer.api.jobs.submission import warning_of
 from gpulayer.api.scheduling.queue_limit import after_next_plan, propose_submit
 from gpulayer.api.transfers.bundle_copies import require_stored
 from gpulayer.core.cluster.applied import error_of

@@ -13,8 +13,8 @@ from gpulayer.api.access.user_jobs import check_options, for_user, with_model_ri
 from gpulayer.api.gateway.model_routes import checked_route
 from gpulayer.api.http.access import not_own
 from gpulayer.api.http.request_context import caller_of_request, node_of
-from gpulayer.api.jobs.jobs import new_job_id
 from gpulayer.api.jobs.schedules import timed
+from gpulayer.api.jobs.submission import new_job_id
 from gpulayer.api.scheduling.explain import resolved
 from gpulayer.api.weights.weight_sets import pinned_reference
 from gpulayer.core.cluster.applied import namesake_of

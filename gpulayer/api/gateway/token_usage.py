@@ -9,7 +9,7 @@ import trio
 from msgspec import Meta, Struct
 from starlette.requests import Request
 
-from gpulayer.api.access.tokens import may_list
+from gpulayer.api.access.token_rights import may_list
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.scheduling.usage import Time, window_of

@@ -22,7 +22,17 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from gpulayer.api.access import account_survey, owner_changes, people, person_access, secrets, sign_in, tokens
+from gpulayer.api.access import (
+    account_survey,
+    new_tokens,
+    owner_changes,
+    people,
+    person_access,
+    secrets,
+    sign_in,
+    token_changes,
+    tokens,
+)
 from gpulayer.api.checkpoints import checkpoints, resumption
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.description import described_models, description, description_export
@@ -46,6 +56,7 @@ from gpulayer.api.http.to_leader import ELECTION_SECONDS, POLL_SECONDS, NoLeader
 from gpulayer.api.http.upload_relay import UPLOAD_HEADERS, other_upload_node, relay_upload
 from gpulayer.api.jobs import (
     holds,
+    job_control,
     job_ends,
     jobs,
     logs,
@@ -56,6 +67,7 @@ from gpulayer.api.jobs import (
     reruns,
     schedules,
     sessions,
+    submission,
 )
 from gpulayer.api.monitoring import (
     audit,
@@ -95,7 +107,9 @@ OPERATIONS = operations_in(
     allowance,
     checkpoints,
     ca,
+    submission,
     jobs,
+    job_control,
     job_ends,
     reported_results,
     origins,
@@ -133,6 +147,8 @@ OPERATIONS = operations_in(
     leave,
     nodes,
     tokens,
+    new_tokens,
+    token_changes,
     join_tokens,
     sign_in,
     people,

@@ -4,5 +4,5 @@ An *origin* is the shell from which `gpulayer run` was called. A *reported resul
 to $GPULAYER_RESULT.
 
 For example, `gpulayer job logs train` reaches logs.py on any node. Output is not in the replicated state, so
-replica_owner.py asks the node that ran each replica. Begin with jobs.py.
+replica_owner.py asks the node that ran each replica. Begin with submission.py.
 """

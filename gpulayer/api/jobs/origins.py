@@ -20,7 +20,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import BINARY, operation
 from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
-from gpulayer.api.jobs.jobs import KEY_HEADER, SUBMIT_RESPONSES, SubmitQuery, submit_job
+from gpulayer.api.jobs.submission import KEY_HEADER, SUBMIT_RESPONSES, SubmitQuery, submit_job
 from gpulayer.api.weights.weight_sets import ask
 from gpulayer.core.cluster.jobs.origins import uses_of
 from gpulayer.core.views.snapshots import with_snapshot_of_rerun

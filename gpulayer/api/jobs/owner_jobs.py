@@ -8,7 +8,7 @@ from starlette.requests import Request
 from gpulayer.api.http.access import not_own
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
-from gpulayer.api.jobs.jobs import with_kept_days
+from gpulayer.api.jobs.job_control import with_kept_days
 from gpulayer.core.cluster.commands import StopJobs
 from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.state.cluster import Job

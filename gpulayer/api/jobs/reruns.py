@@ -20,8 +20,8 @@ from gpulayer.api.checkpoints.resumption import retain_checkpoints
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
-from gpulayer.api.jobs.jobs import GIT_HEADERS, commit_job, new_job_id, with_git
 from gpulayer.api.jobs.origins import with_callers_origin
+from gpulayer.api.jobs.submission import GIT_HEADERS, commit_job, new_job_id, with_git
 from gpulayer.api.scheduling.explain import resolved, with_checked_models
 from gpulayer.core.cluster.access.agent_rights import as_rerun_by
 from gpulayer.core.cluster.checkpoints import resumption

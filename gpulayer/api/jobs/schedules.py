@@ -14,7 +14,7 @@ from gpulayer.api.http.access import not_own
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import ClusterView, caller_of_request, node_of, view_of
-from gpulayer.api.jobs.jobs import GIT_HEADERS, new_job_id, warning_of, with_git
+from gpulayer.api.jobs.submission import GIT_HEADERS, new_job_id, warning_of, with_git
 from gpulayer.api.scheduling.explain import resolved, with_checked_models
 from gpulayer.api.transfers.bundle_copies import require_stored
 from gpulayer.api.weights.weight_sets import with_pinned_weights

@@ -1,4 +1,4 @@
-"""Create the tokens that admit hosts. tokens.py lists and revokes them."""
+"""Create the tokens that admit hosts. api/access lists and revokes them, like other tokens."""
 
 import re
 from ipaddress import ip_address
@@ -9,7 +9,7 @@ from msgspec import Meta, Struct, field
 from starlette.requests import Request
 from starlette.responses import Response
 
-from gpulayer.api.access.tokens import new_token_id
+from gpulayer.api.access.new_tokens import new_token_id
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import json_response, node_of

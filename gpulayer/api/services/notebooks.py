@@ -10,14 +10,15 @@ from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
-from gpulayer.api.access import tokens
+from gpulayer.api.access import new_tokens
 from gpulayer.api.access.account_survey import notes_on_sharing
+from gpulayer.api.access.token_requests import TokenRequestBody
 from gpulayer.api.access.user_jobs import for_user
 from gpulayer.api.gateway.urls import GATEWAY_START_SECONDS, listening_gateways
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import caller_of_request, json_response, node_of
-from gpulayer.api.jobs.jobs import SubmitQuery, submit_job, warning_of
+from gpulayer.api.jobs.submission import SubmitQuery, submit_job, warning_of
 from gpulayer.api.scheduling.quotas import Gpus
 from gpulayer.api.services.notebook_moves import offered_move
 from gpulayer.core.cluster.commands import ChangeServices, RevokeToken, ScaleJob, SetSecret, UpdateJob
@@ -89,10 +90,10 @@ async def notebook_link(request: Request) -> Response:
     assert seed is not None  # a live job's version is retained
     gateway = gateway_of((await listening_gateways(node, GATEWAY_START_SECONDS))[0])
 
-    wanted = tokens.TokenRequestBody(
+    wanted = TokenRequestBody(
         role="invoke", label=notebooks.KEY_LABEL, job=job.name, lasts_seconds=notebooks.LINK_SECONDS
     )
-    key = json.loads((await tokens.create_token.handler(request, wanted)).body)
+    key = json.loads((await new_tokens.create_token.handler(request, wanted)).body)
     for surplus in notebooks.surplus_keys(node.cluster.state, job):
         with suppress(NotFound):  # a concurrent request has revoked it
             await node.cluster.propose(RevokeToken(token=surplus))

@@ -14,7 +14,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
-from gpulayer.api.jobs.jobs import GIT_HEADERS, warning_of, with_git
+from gpulayer.api.jobs.submission import GIT_HEADERS, warning_of, with_git
 from gpulayer.api.scheduling.explain import require_pinned_node
 from gpulayer.api.services.rollback_reports import rollback_report
 from gpulayer.api.transfers.bundle_copies import require_stored

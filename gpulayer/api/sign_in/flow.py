@@ -22,7 +22,7 @@ from urllib.parse import quote, urlencode
 import structlog
 from msgspec import Struct
 
-from gpulayer.api.access.tokens import new_token_id
+from gpulayer.api.access.new_tokens import new_token_id
 from gpulayer.api.components.cluster import Cluster
 from gpulayer.api.sign_in.provider import ProviderFailed, connect
 from gpulayer.core import id_claims

@@ -14,7 +14,7 @@ import trio
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.request_context import ViewFactory
-from gpulayer.api.jobs.jobs import new_job_id
+from gpulayer.api.jobs.submission import new_job_id
 from gpulayer.api.weights.weight_sets import holders_of, with_pinned_weights
 from gpulayer.core.cluster.commands import KeepEngine, ReplaceEngine, StopJob, SubmitJob
 from gpulayer.core.replica.reasons import describe_exit
