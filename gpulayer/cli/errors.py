@@ -27,7 +27,7 @@ from gpulayer.model.errors import (
 from gpulayer.system.host import is_closed_pipe
 
 if TYPE_CHECKING:
-    from cyclopts import CycloptsError
+    from cyclopts import CycloptsError, UnknownOptionError
 
 FAILED = 1
 USAGE_ERROR = 2
@@ -179,27 +179,9 @@ def _as_invalid(error: CycloptsError, arguments: Sequence[str]) -> InvalidReques
         )
     match error:
         case cyclopts.UnknownCommandError(unused_tokens=[argument, *_]):
-            typed = with_globals_last(arguments)
-            known = command_names(arguments)
-            meant = f"gpulayer {found}" if (found := command_meant(typed)) else closest(argument, known)
-            hint = instead_of_command(typed) or (f"did you mean {meant}?" if meant else f"commands: {', '.join(known)}")
-            return InvalidRequest(f'unknown command "{argument}"', hint=hint)
+            return _unknown_command(argument, arguments)
         case cyclopts.UnknownOptionError():
-            option = (error.token.keyword or error.token.value).partition("=")[0]
-            known = [each[2:] for argument in error.argument_collection for each in argument.names if each[:2] == "--"]
-            meant = closest(option.lstrip("-"), known)
-            if name == "serve":
-                from gpulayer.cli.serving.engine_options import unknown_option
-
-                return unknown_option(option, with_globals_last(arguments), known)
-            if name == "run":
-                from gpulayer.cli.run.options import ONLY_FOR_SUBMIT, only_for_submit
-
-                if (key := option.lstrip("-").replace("-", "_")) in ONLY_FOR_SUBMIT:
-                    return only_for_submit(key)
-            hint = _OPTIONS_ELSEWHERE.get(option, "") if name in TAKE_A_COMMAND else ""
-            hint = hint or (f"did you mean --{meant}?" if meant else see_help)
-            return InvalidRequest(f"unknown option {option}", hint=hint, field=option.lstrip("-"))
+            return _unknown_option(error, arguments, name=name, see_help=see_help)
         case cyclopts.UnusedCliTokensError(unused_tokens=list(unused)):
             return InvalidRequest(f"too many arguments for {name}: {', '.join(map(repr, unused))}", hint=see_help)
         case cyclopts.MissingArgumentError(argument=cyclopts.Argument(name=missing)):
@@ -218,6 +200,33 @@ def _as_invalid(error: CycloptsError, arguments: Sequence[str]) -> InvalidReques
                 hint = f"did you mean {meant}? The choices are {', '.join(choices)}"
             return InvalidRequest(f"{option}: {value!r} is unknown", hint=hint, field=option.lstrip("-"))
     return InvalidRequest(" ".join(str(error).split()).rstrip("."), hint=see_help)
+
+
+def _unknown_command(argument: str, arguments: Sequence[str]) -> InvalidRequest:
+    typed = with_globals_last(arguments)
+    known = command_names(arguments)
+    meant = f"gpulayer {found}" if (found := command_meant(typed)) else closest(argument, known)
+    hint = instead_of_command(typed) or (f"did you mean {meant}?" if meant else f"commands: {', '.join(known)}")
+    return InvalidRequest(f'unknown command "{argument}"', hint=hint)
+
+
+def _unknown_option(error: UnknownOptionError, arguments: Sequence[str], *, name: str, see_help: str) -> InvalidRequest:
+    """`name` is the command, such as `job list`."""
+    option = (error.token.keyword or error.token.value).partition("=")[0]
+    known = [each[2:] for argument in error.argument_collection for each in argument.names if each[:2] == "--"]
+    meant = closest(option.lstrip("-"), known)
+    if name == "serve":
+        from gpulayer.cli.serving.engine_options import unknown_option
+
+        return unknown_option(option, with_globals_last(arguments), known)
+    if name == "run":
+        from gpulayer.cli.run.options import ONLY_FOR_SUBMIT, only_for_submit
+
+        if (key := option.lstrip("-").replace("-", "_")) in ONLY_FOR_SUBMIT:
+            return only_for_submit(key)
+    hint = _OPTIONS_ELSEWHERE.get(option, "") if name in TAKE_A_COMMAND else ""
+    hint = hint or (f"did you mean --{meant}?" if meant else see_help)
+    return InvalidRequest(f"unknown option {option}", hint=hint, field=option.lstrip("-"))
 
 
 def value_as_argument() -> InvalidRequest:

@@ -21,7 +21,7 @@ from gpulayer.cli.transfers.upload_progress import UploadPrinter
 from gpulayer.client import cluster_calls, job_calls
 from gpulayer.client.internal import send
 from gpulayer.client.pruned_runs import Removal, clean_up, snapshots_of
-from gpulayer.client.sync import Job
+from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import InvalidRequest, escaped
 from gpulayer.model.jobs.declarations import RERUN_OPTIONS
 from gpulayer.model.jobs.name_patterns import is_pattern
@@ -29,7 +29,8 @@ from gpulayer.model.jobs.snapshot_paths import run_directory
 from gpulayer.model.units import counted, format_bytes, parse_duration
 
 if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.job_actions import PrunedJobJson, StayingJobJson
+    from gpulayer.wire.api.responses.job_actions import PrunedJobJson, RerunJobJson, StayingJobJson
+    from gpulayer.wire.api.responses.specification import Specification
 
 STAYING_SHOWN_MAX = 10
 
@@ -104,40 +105,57 @@ def job_rerun(
         recorded_variables=recorded_variables,
         current_code=current_code,
     )
-    if task is not None or new_command is not None:
+    is_variant = task is not None or new_command is not None
+    if is_variant:
         note(f"rerunning {job if task is None else f'{job}.{task}'} as {response['name']}")
     else:
-        tasks = "" if response["tasks"] is None else f"{counted(response['tasks'], 'task')} of "
-        verb = "resuming" if resume else "rerunning"
-        note(f"{verb} {tasks}{response['name']}; the earlier job remains available as {response['rerun_of']}")
+        _note_rerun(response, resume=resume)
     print_notes(response)
-    for model in response.get("awaited_by", ()):  # absent before 0.7.0
-        note(f"{model} gets the weights of this run")
-    for model in response.get("not_updated", ()):
-        note(f"note: {model} keeps the weights of an earlier run; for these, repeat your gpulayer serve command")
+    _note_models(response)
     if detach or json:
         print_json(response) if json else print_line(response["id"])
         if response["warning"]:
             note(f"warning: {reason_sentence(response['warning'])}")
             note_hint(response["warning"]["hint"])
         return 0
-    from gpulayer.cli.jobs.follow import until_ended, until_ready
-
     again = Job(client, response["id"], response["name"])
     if run is not None:
         from gpulayer.cli.run.follow import follow
 
         return follow(client, again, run, wait_seconds, tasks=response["tasks"])
     spec = again.spec()
-    if spec.get("checkpoint") and not resume and task is None and new_command is None:
+    if spec.get("checkpoint") and not resume and not is_variant:
         note("note: it starts without a checkpoint; --resume continues from that of the earlier job")
+    return _follow_submitted(client, again, spec, wait_seconds, tasks=response["tasks"])
+
+
+def _note_rerun(response: "RerunJobJson", *, resume: bool) -> None:
+    tasks = "" if response["tasks"] is None else f"{counted(response['tasks'], 'task')} of "
+    verb = "resuming" if resume else "rerunning"
+    note(f"{verb} {tasks}{response['name']}; the earlier job remains available as {response['rerun_of']}")
+
+
+def _note_models(response: "RerunJobJson") -> None:
+    """Say which of the models that were served from the earlier run get the new weights."""
+    for model in response.get("awaited_by", ()):  # absent before 0.7.0
+        note(f"{model} gets the weights of this run")
+    for model in response.get("not_updated", ()):
+        note(f"note: {model} keeps the weights of an earlier run; for these, repeat your gpulayer serve command")
+
+
+def _follow_submitted(
+    client: Client, job: Job, spec: "Specification", wait_seconds: float | None, *, tasks: int | None
+) -> int:
+    """Follow the new job as `submit` would have, and return the command's exit code."""
+    from gpulayer.cli.jobs.follow import until_ended, until_ready
+
     if spec.get("interactive"):
         from gpulayer.cli.jobs.terminal_job import TerminalJob
 
-        return TerminalJob(client, again, is_new=True).follow(wait_seconds)
+        return TerminalJob(client, job, is_new=True).follow(wait_seconds)
     if spec["kind"] == "batch":
-        return until_ended(again, wait_seconds, replicas=spec["replicas"], tasks=response["tasks"])
-    until_ready(again, wait_seconds, restarts_forever=False, json=False)
+        return until_ended(job, wait_seconds, replicas=spec["replicas"], tasks=tasks)
+    until_ready(job, wait_seconds, restarts_forever=False, json=False)
     return 0
 
 

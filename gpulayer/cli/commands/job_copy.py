@@ -21,7 +21,7 @@ from gpulayer.client.sync import Client, Job
 from gpulayer.files.transfers.tree_copy import is_excluded, name_of
 from gpulayer.files.transfers.tree_stream import is_standard_output
 from gpulayer.model.errors import GpulayerError, InvalidRequest
-from gpulayer.model.jobs.session import CopyProgress
+from gpulayer.model.jobs.session import Copied, CopyProgress
 from gpulayer.model.units import counted
 from gpulayer.system.files import with_slashes
 from gpulayer.system.host import IS_WINDOWS
@@ -70,33 +70,29 @@ def job_cp(
     attempt
         Copy from an earlier attempt of the replica, such as one that was preempted or updated.
     """
-    remote_source = _as_remote(source)
-    remote_destination = _as_remote(destination)
-    remote = remote_source or remote_destination
-    if remote is None or (remote_source and remote_destination):
-        raise InvalidRequest(
-            "exactly one of the source and the destination must be JOB[.N]:PATH",
-            hint="for example: gpulayer job cp train:model.pt .",
-        )
-    is_printed = remote_source is not None and is_standard_output(destination)
+    remote, is_download = _remote_side(source, destination)
+    target = remote[1]
+    path = remote[2] or "."
+    is_printed = is_download and is_standard_output(destination)
     if is_printed and json:
         raise InvalidRequest("--json and the copied file cannot both go to standard output", hint="remove --json")
-    if remote[1].endswith(".*"):
-        if attempt is not None or not remote_source:
+    if target.endswith(".*"):
+        if attempt is not None or not is_download:
             raise InvalidRequest("JOB.* can only be a source, and takes no --attempt", hint="name one task: JOB.N")
-        job = job_with_its_owner_noted(connection.client(), remote[1].removesuffix(".*"))
-        return _collect(job, remote[2] or ".", destination, exclude, overwrite=overwrite, json=json)
-    (name, replica), path = job_and_replica(remote[1], connection), remote[2] or "."
-    if attempt is not None and not remote_source:
+        job = job_with_its_owner_noted(connection.client(), target.removesuffix(".*"))
+        return _collect(job, path, destination, exclude, overwrite=overwrite, json=json)
+
+    name, replica = job_and_replica(target, connection)
+    if attempt is not None and not is_download:
         raise InvalidRequest("--attempt is only for copying from a replica", hint="remove it")
     client = connection.client()
     job = job_with_its_owner_noted(client, name)
-    if remote_source and replica is not None:
-        job = _run_with_task(client, job, replica)
-    if remote_source and attempt is None and not json:
-        _note_earlier_attempts(job, replica)
-    with CopyBar() as progress:
-        if remote_source:
+    if is_download:
+        if replica is not None:
+            job = _run_with_task(client, job, replica)
+        if attempt is None and not json:
+            _note_earlier_attempts(job, replica)
+        with CopyBar() as progress:
             copied = job.copy_from(
                 path,
                 destination,
@@ -106,8 +102,27 @@ def job_cp(
                 overwrite=overwrite,
                 on_transfer=None if is_printed else progress.show,
             )
-        else:
+    else:
+        with CopyBar() as progress:
             copied = job.copy_to(source, path, replica=replica, exclude=exclude, on_transfer=progress.show)
+    _report(copied, exclude, json=json, is_printed=is_printed)
+    return 0
+
+
+def _remote_side(source: str, destination: str) -> tuple[re.Match[str], bool]:
+    """Return the argument that is JOB[.N]:PATH, and whether that is the source."""
+    match _as_remote(source), _as_remote(destination):
+        case re.Match() as remote, None:
+            return remote, True
+        case None, re.Match() as remote:
+            return remote, False
+    raise InvalidRequest(
+        "exactly one of the source and the destination must be JOB[.N]:PATH",
+        hint="for example: gpulayer job cp train:model.pt .",
+    )
+
+
+def _report(copied: Copied, exclude: tuple[str, ...], *, json: bool, is_printed: bool) -> None:
     for text in copied.get("warnings", ()):
         note(f"warning: {text}")
     if json:
@@ -115,7 +130,6 @@ def job_cp(
     elif not is_printed:
         note(f"copied {counted(copied['files'], 'file')}, {copied['bytes']:,} bytes")
         _note_skipped(copied["skipped"], exclude, top_names=1)
-    return 0
 
 
 class CopyBar:

@@ -70,14 +70,9 @@ def job_wait(
         Wait up to this long in total, such as 2h. Exits with 124 on a timeout, unless a job has failed.
     """
     seconds = math.inf if timeout is None else parse_duration(timeout, "timeout")
-    if not job and not mine:
-        raise InvalidRequest("no job was given", hint="use gpulayer job wait JOB, or --mine for all your batch jobs")
-    names = [whole_job(text, "wait") for text in job if not is_pattern(text)]
-    if names and mine:
-        raise InvalidRequest("--mine cannot be combined with names of jobs", hint="remove one of them")
+    names, patterns = _names_and_patterns(job, mine=mine)
     if cursor_file is not None and not any:
         raise InvalidRequest("--cursor-file requires --any", hint="add --any")
-    patterns = list(filter(is_pattern, job)) if job else ["*"]
     client = connection.client()
     named = [client.job(name) for name in names]
     if cursor_file is not None:
@@ -99,6 +94,17 @@ def job_wait(
     ids = {handle.id for handle in named}
     handles = [*named, *(Job(client, each["id"], each["name"]) for each in matching if each["id"] not in ids)]
     _wait_for_all(handles, seconds, news, json=json, is_single=len(names) == 1 and not patterns)
+
+
+def _names_and_patterns(given: Sequence[str], *, mine: bool) -> tuple[list[str], list[str]]:
+    """Divide the arguments into the names of single jobs, and patterns such as `lr-*`. --mine alone means `*`."""
+    if not given and not mine:
+        raise InvalidRequest("no job was given", hint="use gpulayer job wait JOB, or --mine for all your batch jobs")
+    names = [whole_job(text, "wait") for text in given if not is_pattern(text)]
+    if names and mine:
+        raise InvalidRequest("--mine cannot be combined with names of jobs", hint="remove one of them")
+    patterns = list(filter(is_pattern, given)) if given else ["*"]
+    return names, patterns
 
 
 def _live_batches(client: Client, patterns: Sequence[str]) -> list[JobFields]:

@@ -132,12 +132,7 @@ def job_list(
         return
     # The daemon cannot select kept jobs, so a first page might have none of them.
     if sys.stdout.isatty() and not json and not kept:
-        page = client.newest_jobs(_jobs_per_screen(), **which)
-        print_jobs(page["jobs"], wide=wide)
-        if page["next"] is not None:
-            shown = len(page["jobs"])
-            total = f" of {shown + page['remaining']:,}" if "remaining" in page else ""  # absent before 0.4.0
-            note(f"these are the newest {shown}{total} jobs; to see all, add: | less")
+        _print_newest(client, which, wide=wide)
         return
     found = client.jobs(**which)
     if kept:
@@ -146,6 +141,16 @@ def job_list(
         print_json(found)
     else:
         print_jobs(found, wide=wide)
+
+
+def _print_newest(client: Client, which: dict[str, Any], *, wide: bool) -> None:
+    """Print as many of the newest jobs as fit on the screen."""
+    page = client.newest_jobs(_jobs_per_screen(), **which)
+    print_jobs(page["jobs"], wide=wide)
+    if page["next"] is not None:
+        shown = len(page["jobs"])
+        total = f" of {shown + page['remaining']:,}" if "remaining" in page else ""  # absent before 0.4.0
+        note(f"these are the newest {shown}{total} jobs; to see all, add: | less")
 
 
 def _is_kept(results: ResultsJson) -> bool:

@@ -24,7 +24,15 @@ from gpulayer.cli.transfers.disk_use import disk_summary
 from gpulayer.model.units import counted, format_duration, format_size
 
 if TYPE_CHECKING:
-    from gpulayer.wire.api.node_types import AwayNodeJson, NodeDevice, NodeFacts, NodeFields, NodeLiveness, NodeReplica
+    from gpulayer.wire.api.node_types import (
+        AwayNodeJson,
+        NodeDevice,
+        NodeFacts,
+        NodeFields,
+        NodeLiveness,
+        NodeReplica,
+        NodeStatusJson,
+    )
 
 NODE_HEADERS = ("NODE", "STATE", "ADDRESS", "CPUS FREE", "MEMORY FREE", "GPUS FREE")
 
@@ -71,7 +79,6 @@ def node_status(node: NodeName, /, *, json: Json = False, connection: Connection
     if json:
         print_json(found)
         return
-    load = found["load"]
     _print_pairs(
         node=found["name"],
         id=found["id"],
@@ -87,24 +94,8 @@ def node_status(node: NodeName, /, *, json: Json = False, connection: Connection
     _print_pairs(address=found["address"] or None, api=found["api"], peers=found["peer_address"])
     if gateway := found.get("gateway"):
         _print_pairs(gateway=gateway["url"], domain=gateway["domain"])
-    _print_pairs(
-        cpus=f"{found['cpus_free']:g}/{found['cpus']:g}",
-        memory=f"{format_size(found['memory_free_mib'])}/{format_size(found['memory_mib'])}",
-        disk=f"{format_size(found['disk_free_mib'])}/{format_size(found['disk_usable_mib'])}",
-        cpu_load=f"{load['cpu_percent']}%" if load else None,
-        memory_load=f"{load['memory_percent']}%" if load else None,
-        disk_load=f"{load['disk_percent']}%" if load else None,
-    )
-    _print_pairs(**{f"numa{near['id']}": f"{near['cpus']}:{format_size(near['memory_mib'])}" for near in found["numa"]})
-    _print_pairs(**found["drivers"])
-    if found["labels"]:
-        _print_pairs(labels=",".join(f"{key}={value}" for key, value in found["labels"].items()))
-    if found["volumes"]:
-        _print_pairs(volumes=",".join(f"{name}={path}" for name, path in found["volumes"].items()))
-    if software := found.get("software"):  # absent before 0.4.0
-        _print_pairs(software=",".join(f"{name}={version}" if version else name for name, version in software.items()))
-    if engine := found.get("containers"):  # absent from a 0.1.0 daemon's response
-        _print_pairs(engine=engine["engine"], engine_version=engine["version"], engine_error=engine["error"])
+    _print_capacity(found)
+    _print_equipment(found)
     for disk in found.get("disks", ()):  # absent before 0.4.0
         print_line()
         print_line(disk_summary(disk))
@@ -124,6 +115,32 @@ def node_status(node: NodeName, /, *, json: Json = False, connection: Connection
         [_replica_row(replica) for replica in found["replicas"]],
         names=("REPLICA", "ENDPOINT"),
     )
+
+
+def _print_capacity(found: NodeStatusJson) -> None:
+    load = found["load"]
+    _print_pairs(
+        cpus=f"{found['cpus_free']:g}/{found['cpus']:g}",
+        memory=f"{format_size(found['memory_free_mib'])}/{format_size(found['memory_mib'])}",
+        disk=f"{format_size(found['disk_free_mib'])}/{format_size(found['disk_usable_mib'])}",
+        cpu_load=f"{load['cpu_percent']}%" if load else None,
+        memory_load=f"{load['memory_percent']}%" if load else None,
+        disk_load=f"{load['disk_percent']}%" if load else None,
+    )
+    _print_pairs(**{f"numa{near['id']}": f"{near['cpus']}:{format_size(near['memory_mib'])}" for near in found["numa"]})
+
+
+def _print_equipment(found: NodeStatusJson) -> None:
+    """Print what a job can ask for apart from capacity: drivers, labels, volumes, software and a container engine."""
+    _print_pairs(**found["drivers"])
+    if found["labels"]:
+        _print_pairs(labels=",".join(f"{key}={value}" for key, value in found["labels"].items()))
+    if found["volumes"]:
+        _print_pairs(volumes=",".join(f"{name}={path}" for name, path in found["volumes"].items()))
+    if software := found.get("software"):  # absent before 0.4.0
+        _print_pairs(software=",".join(f"{name}={version}" if version else name for name, version in software.items()))
+    if engine := found.get("containers"):  # absent from a 0.1.0 daemon's response
+        _print_pairs(engine=engine["engine"], engine_version=engine["version"], engine_error=engine["error"])
 
 
 def _print_pairs(**fields: object) -> None:

@@ -175,12 +175,16 @@ def policy_set(
     if gateway_only or close_exposed:
         changed = _wait_for_filters(client, changed)
     _print(changed, json=json)
-    if idle_timeout is not None and changed["idle_timeout_seconds"]:
-        note("note: downloads and work on the CPU count as idle time; a job with --idle-timeout 0 is exempt")
-    if account_uids is not None and not changed.get("create_accounts"):
-        note("note: no account is created until you add --create-accounts")
+    _note_effects(changed, has_set_idle_timeout=idle_timeout is not None, has_set_uids=account_uids is not None)
     if owner is not None and not is_for_class:
         _note_likely_person(client, owner)
+
+
+def _note_effects(policy: PolicyJson, *, has_set_idle_timeout: bool, has_set_uids: bool) -> None:
+    if has_set_idle_timeout and policy["idle_timeout_seconds"]:
+        note("note: downloads and work on the CPU count as idle time; a job with --idle-timeout 0 is exempt")
+    if has_set_uids and not policy.get("create_accounts"):
+        note("note: no account is created until you add --create-accounts")
 
 
 def _wait_for_filters(client: Client, policy: PolicyJson) -> PolicyJson:

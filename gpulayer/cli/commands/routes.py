@@ -85,21 +85,7 @@ def route_set(
         raise InvalidRequest(
             "the route has no target", hint="add a model or a service, as in gpulayer route set chat llm"
         )
-    weights: dict[str, int] = {}
-    for text in (each for each in target if is_url(each)):
-        url = re.sub(r"=[0-9]+%?\Z", "", text) if _has_weight(text) else text
-        parsed_url(url)  # the errors below would quote a key in its query
-    for text in target:
-        other, equals, weight = text.rpartition("=") if _has_weight(text) else (text, "", "1")
-        if not re.fullmatch(r"[0-9]{1,7}%?", weight):
-            raise InvalidRequest(
-                f"{text!r:.200} has no valid weight", hint="use a whole number from 0 on, as in llm=90"
-            )
-        if other in weights:
-            raise InvalidRequest(f"{other!r:.200} is given twice", hint="remove one of them")
-        if not equals and any(map(_has_weight, target)):
-            raise InvalidRequest(f"{other!r:.200} has no weight, but another target has", hint="give each target one")
-        weights[other] = int(weight.rstrip("%"))
+    weights = _weights_of(target)
     authorities = None if ca is None else certificates_in(ca)
     seconds = None if timeout is None else parse_duration(timeout, "--timeout")
     client = connection.client()
@@ -115,6 +101,26 @@ def route_set(
         note(f"note: {text}")
     if warning := made.get("warning"):
         note(f"warning: {warning}")
+
+
+def _weights_of(targets: Sequence[str]) -> dict[str, int]:
+    """Parse arguments such as `llm=90 new=10`. Either every target has a weight, or none."""
+    for text in filter(is_url, targets):
+        url = re.sub(r"=[0-9]+%?\Z", "", text) if _has_weight(text) else text
+        parsed_url(url)  # the errors below would quote a key in its query
+    weights: dict[str, int] = {}
+    for text in targets:
+        other, equals, weight = text.rpartition("=") if _has_weight(text) else (text, "", "1")
+        if not re.fullmatch(r"[0-9]{1,7}%?", weight):
+            raise InvalidRequest(
+                f"{text!r:.200} has no valid weight", hint="use a whole number from 0 on, as in llm=90"
+            )
+        if other in weights:
+            raise InvalidRequest(f"{other!r:.200} is given twice", hint="remove one of them")
+        if not equals and any(map(_has_weight, targets)):
+            raise InvalidRequest(f"{other!r:.200} has no weight, but another target has", hint="give each target one")
+        weights[other] = int(weight.rstrip("%"))
+    return weights
 
 
 @Help(examples={"Remove a route.": "gpulayer route remove chat"})

@@ -112,9 +112,9 @@ def submit(arguments: Sequence[str], connection: Connection, manner: Manner) -> 
     script = _read_script(flags.get("wrap"), rest)
     directives, notes = parse_directives(script.text, rest[0] if rest else script.name, given)
     options = merged(directives, given)
-    if manner.is_shared and not own.keys() & {"bundle", "checkpoint", "image"}:
-        output = "slurm-%A_%a.out" if "array" in options else "slurm-%j.out"
-        options = {"chdir": Given("chdir", ".", ""), "output": Given("output", output, ""), **options}
+    brings_own_directory = own.keys() & {"bundle", "checkpoint", "image"}
+    if manner.is_shared and not brings_own_directory:
+        options = _with_slurms_directory(options)
     if manner.ships_ignored and "chdir" not in options:
         own.setdefault("bundle", ".")  # it may also be the job's home directory
     if "chdir" not in options:
@@ -130,16 +130,32 @@ def submit(arguments: Sequence[str], connection: Connection, manner: Manner) -> 
     line = submit_line(keys if "wait" in options else {"detach": True, **keys}, str(RUNNER))
     keys["env"].append(f"{RUNNER_VARIABLE}={RUNNER.read_text(encoding='utf-8').rstrip()}")
     spec = request_from_keys(keys).spec
-    for text in () if "quiet" in options else (*notes, *translation_notes, *secret_notes(dict(spec.env))):
-        note(text if text.startswith(WARNING) else f"note: {text}")
+    if "quiet" not in options:
+        _print_notes((*notes, *translation_notes, *secret_notes(dict(spec.env))))
     if "dry-run" in flags:
         print_line(line)
         return None
     client = connect()
-    if spec.workdir is not None and client.is_local and spec.image is None and not os.path.isdir(spec.workdir):
+    if client.is_local and _lacks_workdir(spec):
         raise options["chdir"].invalid("is not a directory", "create it, or omit --chdir to ship this directory")
     response = _submit_as_supported(client, keys, manner)
     return Submitted(client, Job(client, response["id"], response["name"]), response.get("number"), spec, options)
+
+
+def _with_slurms_directory(options: Mapping[str, Given]) -> dict[str, Given]:
+    """Add Slurm's defaults: the job runs in the current directory, and writes its output to a file there."""
+    output = "slurm-%A_%a.out" if "array" in options else "slurm-%j.out"
+    return {"chdir": Given("chdir", ".", ""), "output": Given("output", output, ""), **options}
+
+
+def _print_notes(texts: Sequence[str]) -> None:
+    for text in texts:
+        note(text if text.startswith(WARNING) else f"note: {text}")
+
+
+def _lacks_workdir(spec: JobSpec) -> bool:
+    # With an image, the directory is in the container.
+    return spec.workdir is not None and spec.image is None and not os.path.isdir(spec.workdir)
 
 
 def follow(submitted: Submitted) -> int:

@@ -123,8 +123,8 @@ def token_create(
     """
     if role != "invoke":
         _reject_key_options(job=job, manage=manage, limits=limits)
-    if shared and (role != "invoke" or job is not None):
-        raise InvalidRequest("--shared requires --role invoke, and no --job", hint="remove --shared or the other")
+    if shared:
+        _check_shared_key(role, job)
     _check_agent_options(role, has_limits=gpu_hours is not None or bool(secret), lasts=lasts)
     is_for_class = user is not None and is_class([user])
     _check_class_options(role, is_for_class=is_for_class, same_person=same_person)
@@ -139,8 +139,7 @@ def token_create(
             "the kind of token was not given",
             hint="use --role admin, submit, read, user, consumer or agent, invoke for a key, or --join for a new host",
         )
-    if uses is not None or advertise is not None or node is not None:
-        raise InvalidRequest("--uses, --advertise and --node require --join", hint="add --join, or remove them")
+    _reject_join_options(uses=uses, advertise=advertise, node=node)
     _check_holder_options(role, user=user, max_gpus=max_gpus)
     lasts_seconds = None if lasts is None else parse_duration(lasts, "--for")
     if user is not None and is_for_class:
@@ -170,6 +169,16 @@ def token_create(
     else:
         models = [each for each in limits.model if each]
         _print_token(client, made, job=job, models=models, user=user, manages=manage, is_for_shared=shared)
+
+
+def _check_shared_key(role: str | None, job: str | None) -> None:
+    if role != "invoke" or job is not None:
+        raise InvalidRequest("--shared requires --role invoke, and no --job", hint="remove --shared or the other")
+
+
+def _reject_join_options(**options: object) -> None:
+    if any(value is not None for value in options.values()):
+        raise InvalidRequest("--uses, --advertise and --node require --join", hint="add --join, or remove them")
 
 
 def _check_class_options(role: str | None, *, is_for_class: bool, same_person: tuple[str, ...]) -> None:

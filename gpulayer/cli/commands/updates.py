@@ -122,14 +122,7 @@ def job_update(
     handle = client.job(job)
     before = handle.status()
     spec = handle.spec()
-    if changes.get("check"):
-        validate_change(changes["check"], spec.get("check"))
-    if dropped_secrets or changes.get("secrets"):
-        changes["secrets"] = _secrets_after(spec, dropped_secrets, changes.get("secrets", []))
-    if changes.get("stateful", spec.get("stateful")) and changes.get("lost_after_seconds") is not None:
-        changes["lost_after_seconds"] = as_limit_of_stateful(changes["lost_after_seconds"])
-    if changes.get("stateful") and spec.get("image"):
-        note(f"note: {STATEFUL_CONTAINER}")
+    changes = _fitted_to(spec, changes, dropped_secrets)
     _note_likely_mistakes(replacement, changes)
     written = WrittenFiles(handle, before, [each["index"] for each in before["replicas"]])
 
@@ -149,6 +142,20 @@ def job_update(
         _note_removed(spec, handle.spec())
         written.note_left_by_update()
         _followed(handle, before, response, wait_seconds, detach=detach, json=json)
+
+
+def _fitted_to(spec: "Specification", given: dict[str, Any], dropped_secrets: list[str]) -> dict[str, Any]:
+    """Check and complete the changes whose meaning depends on the job's current specification."""
+    changes = dict(given)
+    if changes.get("check"):
+        validate_change(changes["check"], spec.get("check"))
+    if dropped_secrets or changes.get("secrets"):
+        changes["secrets"] = _secrets_after(spec, dropped_secrets, changes.get("secrets", []))
+    if changes.get("stateful", spec.get("stateful")) and changes.get("lost_after_seconds") is not None:
+        changes["lost_after_seconds"] = as_limit_of_stateful(changes["lost_after_seconds"])
+    if changes.get("stateful") and spec.get("image"):
+        note(f"note: {STATEFUL_CONTAINER}")
+    return changes
 
 
 def _replacement(file: str, given: dict[str, Any]) -> tuple[JobRequest, dict[str, Any]]:

@@ -70,12 +70,7 @@ def usage(
     """
     if csv and json:
         raise InvalidRequest("--csv cannot be combined with --json", hint="remove one of them")
-    since_utc = _moment("since", since)
-    until_utc = _moment("until", until)
-    if since_utc is not None and since_utc > time.time():
-        raise InvalidRequest(f"--since {since} is in the future", hint="give an age such as 30d, or an earlier time")
-    if since_utc is not None and until_utc is not None and since_utc > until_utc:
-        raise InvalidRequest(f"--since {since} is after --until {until}", hint="give a start before the end")
+    since_utc, until_utc = _period(since, until)
     if requests or match is not None:
         if tokens or by or csv:
             raise InvalidRequest("a list of requests takes no --tokens, --by or --csv", hint="remove that option")
@@ -100,6 +95,16 @@ def usage(
         _print_table(report)
     _warn(report)
     return 0 if report["is_complete"] else 1
+
+
+def _period(since: str | None, until: str | None) -> tuple[float | None, float | None]:
+    since_utc = _moment("since", since)
+    until_utc = _moment("until", until)
+    if since_utc is not None and since_utc > time.time():
+        raise InvalidRequest(f"--since {since} is in the future", hint="give an age such as 30d, or an earlier time")
+    if since_utc is not None and until_utc is not None and since_utc > until_utc:
+        raise InvalidRequest(f"--since {since} is after --until {until}", hint="give a start before the end")
+    return since_utc, until_utc
 
 
 def _moment(option: str, text: str | None) -> float | None:

@@ -113,18 +113,12 @@ class Converter:
         table = dict(entry.value)
         document = {key: _plain(table.pop(key)) for key in (*WHOSE, "paused") if key in table}
         own = {key: _plain(table.pop(key)) for key in OF_MODELS if key in table and section == "models"}
-        is_stored = re.fullmatch(f"{DIGEST_PREFIX}[0-9a-f]{{64}}", str(table.get("bundle")))
-        digest = table.pop("bundle").removeprefix(DIGEST_PREFIX) if is_stored else None
-        ships_script = not digest and table.get("bundle") != NO_BUNDLE
-        if table.get("bundle") == NO_BUNDLE:
-            del table["bundle"]
+        digest, ships_script = _take_special_bundle(table)
         _check_nested_jobs(table)
         keys = {"name": entry.keys[1]} | job_keys(table, entry.file)
         is_service = section != "schedules"
-        if keys.setdefault("service", is_service) != is_service:
-            raise InvalidRequest(f"service: contradicts [{section}]", hint="remove it", field="service")
-        if is_service and (key := next((each for each in OF_SCHEDULES if each in keys), None)):
-            raise InvalidRequest(f"{key}: is only for schedules", hint="move the job to [schedules.NAME]", field=key)
+        _check_kind(keys, section, is_service=is_service)
+        keys.setdefault("service", is_service)
         if section == "models":
             whose = {key: document[key] for key in WHOSE if key in document}
             self._models.append(DescribedModel(entry, self._model(entry, own, keys), own, whose, digest))
@@ -312,3 +306,24 @@ def _times(keys: Json) -> Json:
             f"begin: {problem}", hint="use a form such as 2027-03-01 or 2027-03-01T06:00", field="begin"
         )
     return found | ({"begin_utc": utc_of(keys["begin"], found["timezone"])} if "begin" in keys else {})
+
+
+def _take_special_bundle(table: dict[str, Any]) -> tuple[str | None, bool]:
+    """Remove a `bundle` that is no path, as `gpulayer export` writes it.
+
+    Return the digest of a bundle that the cluster already has, and whether the command's script may be shipped.
+    """
+    bundle = table.get("bundle")
+    if bundle == NO_BUNDLE:
+        del table["bundle"]
+        return None, False
+    if re.fullmatch(f"{DIGEST_PREFIX}[0-9a-f]{{64}}", str(bundle)):
+        return table.pop("bundle").removeprefix(DIGEST_PREFIX), False
+    return None, True
+
+
+def _check_kind(keys: Mapping[str, Any], section: str, *, is_service: bool) -> None:
+    if keys.get("service", is_service) != is_service:
+        raise InvalidRequest(f"service: contradicts [{section}]", hint="remove it", field="service")
+    if is_service and (key := next((each for each in OF_SCHEDULES if each in keys), None)):
+        raise InvalidRequest(f"{key}: is only for schedules", hint="move the job to [schedules.NAME]", field=key)

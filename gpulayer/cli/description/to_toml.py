@@ -52,16 +52,23 @@ def _tables(description: Mapping[str, Any]) -> Iterator[tuple[tuple[str, ...], M
         yield ("notifications", name), {key.replace("_", "-"): value for key, value in each.items()}
     for section in ("services", "schedules"):
         for label, each in description[section].items():
-            keys = {key: each[key] for key in (*WHOSE, "paused", "cron", "timezone") if key in each}
-            if "begin_utc" in each:
-                keys["begin"] = datetime.fromtimestamp(each["begin_utc"], UTC).isoformat()
-            keys |= job_file_of(each["spec"], bundle=f"{DIGEST_PREFIX}{each['spec'].get('bundle')}")
-            if not keys.keys() & {"bundle", "workdir"} and script_in(keys.get("command", ())):
-                keys["bundle"] = NO_BUNDLE
-            yield (section, label), {key: value for key, value in keys.items() if (key, value) != ("name", label)}
+            yield (section, label), _job(label, each)
     for name, each in description["routes"].items():
         keys = each | {"targets": {target["name"]: target["weight"] for target in each["targets"]}}
         yield ("routes", name), keys | ({"urls": list(map(_url, each["urls"]))} if "urls" in each else {})
+
+
+def _job(label: str, job: Mapping[str, Any]) -> dict[str, Any]:
+    keys = {key: job[key] for key in (*WHOSE, "paused", "cron", "timezone") if key in job}
+    if "begin_utc" in job:
+        keys["begin"] = datetime.fromtimestamp(job["begin_utc"], UTC).isoformat()
+    keys |= job_file_of(job["spec"], bundle=f"{DIGEST_PREFIX}{job['spec'].get('bundle')}")
+    # Otherwise `apply` would ship the command's script, which this job has not done.
+    if not keys.keys() & {"bundle", "workdir"} and script_in(keys.get("command", ())):
+        keys["bundle"] = NO_BUNDLE
+    if keys.get("name") == label:
+        del keys["name"]
+    return keys
 
 
 def _url(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -198,11 +198,7 @@ def _gpu_results(job: _GpuJob) -> Iterator[Result]:
     if "" in ran:
         text = f"a replica did not run its test: {probe.problem or _end(ran[''])}"
         yield Result(Finding("gpu", "warning", text, "run the test again"), name, None, job.engine)
-    speeds = defaultdict[str, dict[str, float]](dict)
-    for uuid in facts.keys() & by_uuid.keys():
-        if facts[uuid].copy_bytes_per_second:
-            speeds[by_uuid[uuid]["model"]][uuid] = facts[uuid].copy_bytes_per_second
-    slow = {uuid: usual for siblings in speeds.values() for uuid, usual in slow_ones(siblings).items()}
+    slow = _slow_gpus(facts, by_uuid)
     for uuid, gpu in by_uuid.items():
         if uuid not in ran:
             if gpu in job.gpus:
@@ -219,6 +215,15 @@ def _gpu_results(job: _GpuJob) -> Iterator[Result]:
             finding = Finding("gpu", "warning", text, SLOW_HINT)
         finding = finding or Finding("gpu", "ok", f"passed; copies {speed / 1e9:.1f} GB/s from the host")
         yield Result(finding, name, gpu, job.engine, speed or None)
+
+
+def _slow_gpus(facts: Mapping[str, GpuFacts], gpus: Mapping[str, NodeDevice]) -> dict[str, float]:
+    """Return the UUIDs of the GPUs that copy more slowly than others of their model, each with the others' speed."""
+    speeds = defaultdict[str, dict[str, float]](dict)
+    for uuid in facts.keys() & gpus.keys():
+        if facts[uuid].copy_bytes_per_second:
+            speeds[gpus[uuid]["model"]][uuid] = facts[uuid].copy_bytes_per_second
+    return {uuid: usual for siblings in speeds.values() for uuid, usual in slow_ones(siblings).items()}
 
 
 def _end(replica: ReplicaJson) -> str:

@@ -296,26 +296,11 @@ def until_ended(
             if status["state"] in ENDED_STATES:
                 progress.end()
                 output.finish()
-                has_succeeded = status["state"] == "succeeded"
-                # A local run reports its files itself.
-                names = new_files(job) if has_succeeded and not in_foreground else []
-                warnings = [*warning_lines(status), *set_aside_lines(status)]
-                output.close(message_follows=bool(names or warnings) or not has_succeeded)
-                for line in warnings:
-                    note(f"gpulayer: {line}")
-                if names:
-                    note(f"gpulayer: {_how_to_copy(job, names, is_one_process=replicas == 1 and tasks is None)}")
+                is_one_process = replicas == 1 and tasks is None
+                _report_end(job, status, output, is_one_process=is_one_process, in_foreground=in_foreground)
                 return exit_code_of(job, status)
     except WaitTimeout:
-        is_waiting = status is not None and status["state"] == "waiting"
-        raise WaitTimeout(
-            f"job {job.name} has not ended after {format_duration(wait_seconds or 0)}"
-            + (f": {waiting_for(status)}" if is_waiting else ""),
-            hint=(
-                f"{_hint_of(status) if is_waiting else ''}the job continues: gpulayer job logs -f {job.name}; stop "
-                f"it with: gpulayer job cancel {job.name}"
-            ),
-        ) from None
+        raise _not_ended(job, status, wait_seconds or 0) from None
     except KeyboardInterrupt:
         if isinstance(output.failed, OSError):
             raise output.failed from None
@@ -325,6 +310,27 @@ def until_ended(
         output.close(message_follows=status is None or status["state"] != "succeeded")
         progress.end()
     raise AssertionError("a watch ends with an ended state")
+
+
+def _report_end(job: Job, status: JobStatusJson, output: _Output, *, is_one_process: bool, in_foreground: bool) -> None:
+    """Close the job's output, and then print its warnings and how to fetch its files."""
+    has_succeeded = status["state"] == "succeeded"
+    # A local run reports its files itself.
+    names = new_files(job) if has_succeeded and not in_foreground else []
+    warnings = [*warning_lines(status), *set_aside_lines(status)]
+    output.close(message_follows=bool(names or warnings) or not has_succeeded)
+    for line in warnings:
+        note(f"gpulayer: {line}")
+    if names:
+        note(f"gpulayer: {_how_to_copy(job, names, is_one_process=is_one_process)}")
+
+
+def _not_ended(job: Job, status: JobStatusJson | None, waited_seconds: float) -> WaitTimeout:
+    message = f"job {job.name} has not ended after {format_duration(waited_seconds)}"
+    hint = f"the job continues: gpulayer job logs -f {job.name}; stop it with: gpulayer job cancel {job.name}"
+    if status is not None and status["state"] == "waiting":
+        return WaitTimeout(f"{message}: {waiting_for(status)}", hint=_hint_of(status) + hint)
+    return WaitTimeout(message, hint=hint)
 
 
 def _how_to_copy(job: Job, names: list[str], *, is_one_process: bool) -> str:

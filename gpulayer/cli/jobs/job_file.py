@@ -113,8 +113,6 @@ def job_keys(table: Mapping[str, Any], path: str) -> dict[str, Any]:
 
 def _as_options(keys: dict[str, Any], path: str) -> dict[str, Any]:
     """Convert a file's values to the form that options have. Relative paths count from the file's directory."""
-    from gpulayer.files.toml import scalar_text
-
     directory = _directory_of(path)
     if isinstance(keys.get("check"), dict):
         table = options_of_table(keys.pop("check"), path)
@@ -125,11 +123,7 @@ def _as_options(keys: dict[str, Any], path: str) -> dict[str, Any]:
         value = keys.pop(alias)
         keys[_ALIASES[alias]] = not value if isinstance(value, bool) else value
     for key in keys.keys() & set(_LISTS):
-        if isinstance(keys[key], dict):
-            pairs = ((name, value, f"{key}.{name}") for name, value in keys[key].items())
-            keys[key] = [f"{name}={scalar_text(value, f'{path}: {field}', field)}" for name, value, field in pairs]
-        items = [keys[key]] if isinstance(keys[key], str) else keys[key]
-        keys[key] = [scalar_text(item, f"{path}: an item of {key}", key) for item in items]
+        keys[key] = _as_list(keys[key], key, path)
     if keys.get("command") and not IS_WINDOWS:  # no node has the home directory of Windows
         keys["command"][0] = _with_home(keys["command"][0])
     if "weights" in keys:
@@ -143,6 +137,17 @@ def _as_options(keys: dict[str, Any], path: str) -> dict[str, Any]:
         if FLAGS[key].option.kind in ("directory", "bundle") and keys[key]:
             keys[key] = os.path.join(directory, _with_home(keys[key]))
     return keys
+
+
+def _as_list(value: Any, key: str, path: str) -> list[str]:
+    """Convert the value of a repeatable option. A file may give one text, a list, or a table for NAME=VALUE."""
+    from gpulayer.files.toml import scalar_text
+
+    if isinstance(value, dict):
+        fields = ((name, each, f"{key}.{name}") for name, each in value.items())
+        value = [f"{name}={scalar_text(each, f'{path}: {field}', field)}" for name, each, field in fields]
+    items = [value] if isinstance(value, str) else value
+    return [scalar_text(item, f"{path}: an item of {key}", key) for item in items]
 
 
 def _weights_beside(directory: str, text: str) -> str:

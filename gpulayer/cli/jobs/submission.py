@@ -163,30 +163,38 @@ def submit_request(
         return print_dry_run(client.dry_run(request), json=json)
     response = _submitted(client, request, begin)
     job = Job(client, response["id"], response["name"])
-    if not detach and is_on_job_socket(client):
+    if detach:
+        code = print_detached(response, json=json)
+        if request.spec.interactive:
+            note(f"note: attach within 15m of its start, or it is stopped: gpulayer job attach {job.name}")
+    elif is_on_job_socket(client):
         from gpulayer.cli.sbatch.submit_in_job import wait_for_exit
 
         _print_warning(response.get("warning"))
         return wait_for_exit(job, wait_seconds)
-    if not detach and request.spec.kind == "batch" and not request.spec.interactive:
-        # This command may be killed while the job goes on, and then nothing else would have named the job.
-        note(f"gpulayer: submitted as {job.name} ({job.id})")
-    if not detach:
-        print_notes(response)
-    if request.spec.interactive and not detach:
-        return _follow_in_terminal(client, job, wait_seconds)
-    if not detach and (warning := response.get("warning")) and not _is_shown_while_waiting(warning, request.spec):
-        _print_warning(warning)
-    if follow_start is not None and not detach:
-        follow_start(client, job)
-        return 0
-    code = print_detached(response, json=json) if detach else _follow(job, request, wait_seconds, json=json)
-    if request.spec.interactive:
-        note(f"note: attach within 15m of its start, or it is stopped: gpulayer job attach {job.name}")
+    else:
+        _announce(job, response, request.spec)
+        if request.spec.interactive:
+            return _follow_in_terminal(client, job, wait_seconds)
+        if follow_start is not None:
+            follow_start(client, job)
+            return 0
+        code = _follow(job, request, wait_seconds, json=json)
     if request.spec.is_exposed and begin is None:
         for line in url_lines(job, wait=True):
             note(line)
     return code
+
+
+def _announce(job: Job, response: "SubmittedJson", spec: JobSpec) -> None:
+    """Print what the submission has to say before the job is followed."""
+    if spec.kind == "batch" and not spec.interactive:
+        # This command may be killed while the job goes on, and then nothing else would have named the job.
+        note(f"gpulayer: submitted as {job.name} ({job.id})")
+    print_notes(response)
+    warning = response.get("warning")
+    if warning and not spec.interactive and not _is_shown_while_waiting(warning, spec):
+        _print_warning(warning)
 
 
 def is_local(target: Literal["remote", "local"] | None, connection: Connection, *, detach: bool) -> bool:

@@ -155,7 +155,6 @@ def _run(
     origin.require_linux()
     from gpulayer.cli.run.follow import follow
     from gpulayer.cli.run.logout import protect_job
-    from gpulayer.cli.run.streams import own_streams
 
     # 1. Validate everything before a daemon is started.
     begin = _begin_of(keys)
@@ -166,13 +165,10 @@ def _run(
     # 2. Find the nodes, which decide whether there is a GPU.
     client = connection.client()
     nodes = _find_nodes(client, connection, wanted, may_start_daemon=not dry_run)
-    has_gpus = any(node["has_gpus"] for node in nodes if node["lacks"] is None)
-    if wants_any_gpu and not has_gpus and not wanted.request.spec.requirements.selects_gpus:
-        wanted = _run_from(keys)
-    elif wants_any_gpu and wanted.request.spec.uses and not wanted.request.spec.requirements.selects_gpus:
-        from gpulayer.cli.run.default_gpu import models_need_the_gpu
-
-        if models_need_the_gpu(client, wanted, _run_from(keys), nodes):
+    if wants_any_gpu and not wanted.request.spec.requirements.selects_gpus:
+        if not any(node["has_gpus"] for node in nodes if node["lacks"] is None):
+            wanted = _run_from(keys)
+        elif _models_need_the_gpu(client, wanted, keys, nodes):
             note("note: the job gets no GPU, because none would be left beside its models")
             wanted = _run_from(keys)
             wants_any_gpu = False
@@ -192,10 +188,7 @@ def _run(
 
     # 3. Submit, and follow.
     protect_job(client, connection)
-    if is_attached and has_one_command(spec):
-        wanted = wanted._replace(streams=own_streams())
-    elif not spec.interactive and has_waiting_input():
-        note("note: a sweep or a detached job gets no standard input; for a file, use sh -c 'CMD < FILE'")
+    wanted = _with_input(wanted, is_attached=is_attached)
     others = OtherNodes(client, wanted.request, nodes)
     others.report_free_gpus()
     try:
@@ -210,10 +203,34 @@ def _run(
         return follow(client, job, wanted, wait_seconds, while_queued=others.report_free_gpus)
     print_detached(response, json=json)
     if not json:
-        note(f"queued as {job.name}; see its output with: gpulayer job logs -f {job.name}")
-        if snapshot is None and waits_in_project(job):
-            note("note: it has to wait, and will run the code as it is then; --snapshot freezes the code")
+        _note_queued(job, has_snapshot=snapshot is not None)
     return 0
+
+
+def _models_need_the_gpu(client: Client, with_gpu: Run, keys: Mapping[str, Any], nodes: "list[SurveyedNode]") -> bool:
+    if not with_gpu.request.spec.uses:
+        return False
+    from gpulayer.cli.run.default_gpu import models_need_the_gpu
+
+    return models_need_the_gpu(client, with_gpu, _run_from(keys), nodes)
+
+
+def _with_input(run: Run, *, is_attached: bool) -> Run:
+    """Give the job this command's standard streams, or say that waiting input is not read."""
+    from gpulayer.cli.run.streams import own_streams
+
+    spec = run.request.spec
+    if is_attached and has_one_command(spec):
+        return run._replace(streams=own_streams())
+    if not spec.interactive and has_waiting_input():
+        note("note: a sweep or a detached job gets no standard input; for a file, use sh -c 'CMD < FILE'")
+    return run
+
+
+def _note_queued(job: Job, *, has_snapshot: bool) -> None:
+    note(f"queued as {job.name}; see its output with: gpulayer job logs -f {job.name}")
+    if not has_snapshot and waits_in_project(job):
+        note("note: it has to wait, and will run the code as it is then; --snapshot freezes the code")
 
 
 def _run_from(keys: Mapping[str, Any]) -> Run:

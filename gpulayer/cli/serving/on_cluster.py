@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gpulayer.cli.errors import Interrupted
 from gpulayer.cli.gateway.urls import open_port_lines, url_lines
@@ -19,6 +20,7 @@ from gpulayer.client.model_calls import update_for
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import GpulayerError, JobEnded
+from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.serving.plan_record import record_in
 from gpulayer.model.serving.stand_in import cpu_sizes_of
 from gpulayer.model.trees.job_paths import is_job_path
@@ -27,6 +29,7 @@ from gpulayer.wire.api.job_spec import spec_from_json
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson
+    from gpulayer.wire.api.responses.access import ListedToken
     from gpulayer.wire.api.responses.models import ModelPlanJson, ServedModelJson
 
 _KEY_LABEL = "gpulayer serve"
@@ -94,27 +97,22 @@ def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request
     arguments = update_for(service, request)
     if arguments is not None and request.spec.requirements.has_job_paths:
         note(f"{job.name} stays as it is until the new weights are there")
-        client.on_upload = UploadPrinter()
-        job.update(**arguments, min_healthy=0.0)
+        _updated(client, job, arguments)
         return Change(before)
-    revision = 0
-    is_stopped = before["state"] in ("idle", "parked")
     if service["changes"]:
         note_changes(service, "updating")
         for text in secret_notes(dict(request.spec.env)):
             note(f"note: {text}")
-    if service["restarts"] and not before["ready"] and not is_stopped and not _is_waking(before):
-        # A rolling update would wait for replicas that serve nothing, and might roll back to them.
+
+    was_stopped = before["state"] in ("idle", "parked")
+    # A rolling update would wait for replicas that serve nothing, and might roll back to them.
+    stops_first = service["restarts"] and not before["ready"] and not was_stopped and not _is_waking(before)
+    if stops_first:
         job.scale(0)
-        is_stopped = True
     try:
-        if arguments is not None:
-            client.on_upload = UploadPrinter()
-            # A model is proven once it passes its check, which it does only when it is loaded.
-            response = job.update(**arguments, min_healthy=0.0)
-            revision = response["revision"] if response["revision"] != response["was"] else 0
+        revision = 0 if arguments is None else _updated(client, job, arguments)
     except GpulayerError:
-        if is_stopped and before["state"] not in ("idle", "parked"):
+        if stops_first:
             with suppress(GpulayerError):
                 job.scale(_least_replicas(before))
         raise
@@ -123,10 +121,22 @@ def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request
     has_new_processes = bool(revision) and (service["restarts"] or not service["changes"])
     # An idle model that has worked stays unloaded, because loading it could displace another.
     may_rest = before["state"] == "idle" and has_been_ready(before) and not has_new_processes
-    if not is_stopped or may_rest:
+    if may_rest or not (was_stopped or stops_first):
         return Change(before, revision)
-    job.scale(max(1, request.spec.min_replicas or 0) if request.spec.is_autoscaled else request.spec.replicas)
+    job.scale(_replicas_at_start(request.spec))
     return Change(before, revision, is_started=True)
+
+
+def _updated(client: Client, job: Job, arguments: Mapping[str, Any]) -> int:
+    """Update the model. Return its new revision, or 0 if nothing has changed."""
+    client.on_upload = UploadPrinter()
+    # A model is proven once it passes its check, which it does only when it is loaded.
+    response = job.update(**arguments, min_healthy=0.0)
+    return response["revision"] if response["revision"] != response["was"] else 0
+
+
+def _replicas_at_start(spec: JobSpec) -> int:
+    return max(1, spec.min_replicas or 0) if spec.is_autoscaled else spec.replicas
 
 
 def _is_waking(status: JobStatusJson) -> bool:
@@ -258,9 +268,7 @@ def _access(client: Client, job: Job, status: JobStatusJson, *, is_for_person: b
     somebody else, so that opens only this service.
     """
     is_for_owner = is_for_person and client.whoami()["name"] == status["owner"]
-    printed = [key for key in client.tokens() if key["label"] == _KEY_LABEL and key["user"] in (None, status["owner"])]
-    if any(key.get("made_by_agent") for key in printed) and client.whoami()["role"] != "agent":
-        printed = [key for key in printed if not key.get("made_by_agent")]
+    printed = _printed_keys(client, status["owner"])
     for_job = [key for key in printed if key["job"] == job.name]
     for_models = [key for key in printed if is_for_owner and key.get("scope") == "own_models"]
     gateway = status["gateway"]
@@ -277,3 +285,12 @@ def _access(client: Client, job: Job, status: JobStatusJson, *, is_for_person: b
         f"gpulayer token create --role invoke --job {job.name}"
     )
     return access_without_key(client, job.id, problem)
+
+
+def _printed_keys(client: Client, owner: str | None) -> list[ListedToken]:
+    """Return the keys that `serve` has printed for this owner's models, and that this caller may have seen."""
+    printed = [key for key in client.tokens() if key["label"] == _KEY_LABEL and key["user"] in (None, owner)]
+    # A person has not seen the keys that were printed for their agent.
+    if any(key.get("made_by_agent") for key in printed) and client.whoami()["role"] != "agent":
+        return [key for key in printed if not key.get("made_by_agent")]
+    return printed
