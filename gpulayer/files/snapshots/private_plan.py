@@ -112,7 +112,7 @@ class _Planner:
     def _lacks_part_of(self, path: str) -> bool:
         plan = self.plan
         lineage = [*parents_of(path), path]
-        # The job's own saves begin anew, although the command has to name their directory.
+        # The job's own saves start from nothing, although the command has to name their directory.
         if path == self._checkpoint or any(each in plan.links for each in lineage):
             return False
         if any(each.removesuffix("/") in lineage for each in plan.copied_whole):
