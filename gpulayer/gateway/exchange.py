@@ -2,6 +2,13 @@
 
     read and routed (intake.py) ──> at the service (service.py) ──> connected ──> responding ──> ended
 
+For example, a client asks a model for a stream. The service chooses a replica and calls `send_to`, and `connected`
+writes the request. Each read from the replica then calls `from_replica`, which counts its tokens and writes it to the
+client. After the last read, `end` charges the key and records the request. Nothing here awaits: the event loop calls.
+
+An *upstream* is one connection to a replica, and a *pool* has the idle ones (upstream.py). The *grant* is what the
+request's keys allow (keys.py). The *tally* counts the response's tokens, and a *filter* rewrites its body.
+
 Invariants:
 - `end` runs once, whichever side fails, and closes the replica's connection unless its response was complete;
 - a request that was written to a replica goes to no other: it may have crashed the first. It is sent to the same one
@@ -72,8 +79,12 @@ class Exchange(Intake):
         self._response: ResponseHead | None = None
         self._held: HeldResponse | None = None
         self._error: HeldError | None = None
-        self._is_responding = self._is_rechunked = False
+        self._is_responding = False
+        """The client gets this response, so the request can no longer start again."""
+        self._is_rechunked = False
+        """The client gets the body in chunks of the gateway's own."""
         self._response_left = 0
+        """The bytes of the body that have yet to come, or CHUNKED or UNTIL_CLOSE."""
         self._response_chunks: ChunkedBody | None = None
         self._tally: Tally | None = None
         self._filter: BodyFilter | None = None
@@ -278,7 +289,9 @@ class Exchange(Intake):
         upstream = self._upstream
         head = b""
         assert upstream is not None
-        # Most reads of a stream are one chunk with one event, and need neither the parser nor new framing.
+
+        # 0. Most reads of a stream are one chunk with one event, which has neither a count of tokens nor an error.
+        # Such a read needs no parser and no new framing, if the previous read has ended with a whole event.
         is_event = data[-4:] == b"\n\n\r\n"
         if (
             self._is_between_events
@@ -301,7 +314,7 @@ class Exchange(Intake):
                 head = self._begin_response(upstream)
                 data = rest
             left = self._response_left
-            has_surplus = False
+            has_surplus = False  # bytes after the response's end, which make the connection unfit for reuse
             if self._response_chunks is not None:
                 data, is_complete = self._response_chunks.feed(data)
                 has_surplus = is_complete and self._response_chunks.has_surplus
@@ -318,7 +331,8 @@ class Exchange(Intake):
             self._fail(upstream.pool, 502, f"sent an invalid response ({error})")
             return
         has_content = bool(data)
-        # Framing never contains two line feeds, so the read has ended with a chunk. What follows a count is fed.
+        # Framing never contains two line feeds, so this read has ended with a chunk, and the next may take step 0.
+        # After a count it may not, because the tally must see what follows.
         if is_event and self._response_chunks is not None and self._is_rechunked:
             self._is_between_events = data[-2:] == b"\n\n" and COUNT_MARK not in data
 
@@ -502,12 +516,15 @@ class Exchange(Intake):
         return True
 
     def _begin_response(self, upstream: Upstream) -> bytes:
+        """Commit to this response, and return the head for the client."""
         request = self._request
         response = self._response
         service = self.service
         assert response is not None
         assert service is not None
-        self._is_responding, self._status = True, response.status
+        assert self._plan is not None
+        self._is_responding = True
+        self._status = response.status
         if self._buffered and not upstream.unsent:
             self._drop_body()
         if response.status >= 500:
@@ -516,36 +533,51 @@ class Exchange(Intake):
             service.failed(upstream.pool)
         else:
             service.succeeded(upstream.pool)
-        assert self._plan is not None
         self._tally = self._plan.begin_response(response, upstream.pool, self.preferred, self._client.loop.now)
-        self._response_left, more = response.length, upstream.pool.header + self._id_header
+        self._response_left = response.length
+
+        more = upstream.pool.header + self._id_header
         if (own_id := response.fields.get(b"x-request-id")) is not None and own_id != self._id:
             more += b"X-Upstream-Request-Id: %b\r\n" % own_id
         if response.status == 101:
-            self.is_socket = True
-            self._is_reusable = False
-            self._response_left = UNTIL_CLOSE
-            upstream.deadline = math.inf
             more += rewrite.WEBSOCKET_HEADERS
-            self._frames = Frames(), Frames()
-            self.from_client(self._client.take_backlog())
+            self._become_socket(upstream)
         else:
-            if (self._plan.engine_ids is not None or upstream.pool.is_url) and response.length:
-                self._filter = self._plan.body_filter(response, upstream.pool)  # which changes the length
-                response.fields = {name: text for name, text in response.fields.items() if name != b"content-length"}
-            if response.length < 0 or self._filter is not None:
-                self._response_chunks = ChunkedBody() if response.length == CHUNKED else None
-                self._is_rechunked = request.is_modern
-                self._is_reusable &= request.is_modern
-                more += rewrite.CHUNKED_HEADER if request.is_modern else b""
-            self._is_reusable &= not self.awaits_body and not self._client.clients.is_retiring
-            more += rewrite.connection_header(request, self._is_reusable)
+            more += self._choose_framing(response, upstream.pool)
         if self._client.clients.router.browsers.separates_owners:
             more += confine(request, response, self._grant)
         # The gateway answers the preflight of a request with a key, and of any request that it routes by its model.
         is_public = service.spec.is_public and self.model is not None
         allows_any_origin = b"origin" in request.fields and (self._grant.is_explicit or is_public)
         return rewrite.response_head(request, response, self._stripped, more, allows_any_origin=allows_any_origin)
+
+    def _become_socket(self, upstream: Upstream) -> None:
+        """Relay a WebSocket's frames in both directions from now on, until one side closes."""
+        self.is_socket = True
+        self._is_reusable = False
+        self._response_left = UNTIL_CLOSE
+        upstream.deadline = math.inf
+        self._frames = Frames(), Frames()
+        self.from_client(self._client.take_backlog())
+
+    def _choose_framing(self, response: ResponseHead, pool: Pool) -> bytes:
+        """Decide how the client finds the body's end, and whether its connection stays open. Return the headers."""
+        request = self._request
+        assert self._plan is not None
+        headers = b""
+        if (self._plan.engine_ids is not None or pool.is_url) and response.length:
+            self._filter = self._plan.body_filter(response, pool)  # which changes the length
+            response.fields = {name: text for name, text in response.fields.items() if name != b"content-length"}
+        is_length_unknown = response.length < 0 or self._filter is not None
+        if is_length_unknown:
+            self._response_chunks = ChunkedBody() if response.length == CHUNKED else None
+            if request.is_modern:
+                self._is_rechunked = True
+                headers = rewrite.CHUNKED_HEADER
+            else:
+                self._is_reusable = False  # HTTP/1.0 has no chunks, so only a close can end the body
+        self._is_reusable &= not self.awaits_body and not self._client.clients.is_retiring
+        return headers + rewrite.connection_header(request, self._is_reusable)
 
     # --- the end ---
 

@@ -7,6 +7,7 @@ import socket
 import ssl
 import struct
 import time
+from contextlib import suppress
 
 import pytest
 
@@ -100,6 +101,30 @@ def test_events_arrive_one_by_one_also_for_nginx(gateway, web, version):
 
 def test_a_response_that_ends_with_its_connection_is_complete(gateway, web):
     assert gateway.request("POST", "/s/web/raw", b"HTTP/1.0 200 OK\r\n\r\nwhole").body == b"whole"
+
+
+def test_a_client_without_chunks_finds_the_end_of_a_stream_by_the_close(gateway, web):
+    raw = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nwhole\r\n0\r\n\r\n"
+    request = head("POST", "/s/web/raw", "Connection: keep-alive", f"Content-Length: {len(raw)}", version="1.0")
+    with send(gateway, request + raw) as sock:
+        response = read_until(sock, b"\r\n\r\nwhole")
+        assert b"Connection: close\r\n" in response
+        assert read_all(sock) == b""
+
+
+def test_a_connection_on_which_a_replica_has_sent_too_much_is_not_reused(gateway):
+    """The rest of the surplus would pass for the response to another client's request."""
+    with socket.create_server(("127.0.0.1", 0)) as replica:
+        replica.settimeout(60)
+        gateway.set_routes(route("web", replica.getsockname()[1]))
+        with send(gateway, head("GET", "/s/web/")) as sock, replica.accept()[0] as upstream:
+            upstream.settimeout(60)
+            read_until(upstream, b"\r\n\r\n")
+            upstream.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok and surplus")
+            read_until(sock, b"\r\n\r\nok")
+            sock.sendall(head("GET", "/s/web/"))
+            with suppress(ConnectionResetError):
+                assert upstream.recv(65536) == b""
 
 
 def test_informational_responses_are_skipped(gateway, web):

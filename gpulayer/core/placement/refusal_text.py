@@ -1,4 +1,11 @@
-"""Format refusals for users: one as a sentence, or those of all nodes as a summary."""
+"""Format refusals for users: one as a sentence, or those of all nodes as a summary.
+
+A *refusal* (refusal.py) says why one node cannot take one replica. It is *permanent* if it would hold on an empty node
+too. For example, a job needs one GPU, and both nodes are busy. `explain` gives "0 of 1 GPU free on n1" for the first
+node. `summary` joins the nodes whose sentences are equal: "0 of 1 GPU free on n1, n2".
+
+`_sentence` is the table of all sentences. Amounts of GPUs and CPUs are in thousandths (*milli*).
+"""
 
 from __future__ import annotations
 
@@ -74,6 +81,7 @@ def explain(refusal: Refusal) -> str:
 
 
 def _sentence(refusal: Refusal, where: str) -> str:
+    """Return the refusal's sentence, with `where` in place of its node. The first case that matches applies."""
     match refusal:
         case NotPlaceable(reason=reason):
             return f"{where} not schedulable: {reason}"
@@ -85,9 +93,8 @@ def _sentence(refusal: Refusal, where: str) -> str:
             return f"{where} reserved for job {job}, which is earlier in the queue"
         case KeptForModel(model=model):
             return f"{where} {KEEPS_ROOM} {model}"
-        case NotAllAtOnce(needed=needed, found=found, same=same):
-            fit = ("fits" if found == 1 else "fit") + (f" in one {same}" if same else "")
-            return f"all {needed} replicas must start together, but only {found} {fit} now (room on {where})"
+        case NotAllAtOnce():
+            return _not_all_at_once(refusal, where)
         case Preempting(stopping=()):
             return f"{where} has room, and is reserved until the preempted replicas have stopped"
         case Preempting(stopping=stopping, how="yield"):
@@ -96,26 +103,18 @@ def _sentence(refusal: Refusal, where: str) -> str:
             return f"waiting for {_listed(stopping)} to move away from {where}"
         case Preempting(stopping=stopping):
             return f"waiting for {_listed(stopping)} to stop on {where}"
-        case OverQuota(owner=owner, quota_milli=quota, used_milli=used, needed_milli=needed, resource=resource):
-            what = {None: "GPU quota", "cpus_milli": "CPU limit", "memory_mib": "memory limit"}[resource]
-            shown = format_size if resource == "memory_mib" else format_gpus
-            if needed > quota:
-                return f"the {what} of {owner} is {shown(quota)}, but the job needs {shown(needed)} at once"
-            reserved = f"{shown(refusal.reserved_milli)} reserved for earlier jobs, " if refusal.reserved_milli else ""
-            if refusal.models_milli:
-                reserved += f"{shown(refusal.models_milli)} kept for models in use, "
-            in_use = f"{shown(used)} in use"
-            if refusal.charged_models:
-                in_use += f" (including {', '.join(refusal.charged_models)}, kept loaded by --uses)"
-            return f"the {what} of {owner} is {shown(quota)}: {in_use}, {reserved}{shown(needed)} more needed"
+        case OverQuota():
+            return _over_quota(refusal)
         case PinnedElsewhere(pinned=pinned, has_files=True):
             return f"{where} skipped: the service is stateful, and bound to {pinned}"
         case PinnedElsewhere(pinned=pinned):
             return f"{where} skipped: the job is pinned to {pinned}"
         case NotChosen(lacks_origin=True):
             return f"{where} skipped: the job's directory, program or account was not found there"
-        case NotChosen(is_excluded=is_excluded):
-            return f"{where} skipped: {'named by --exclude-node' if is_excluded else 'not named by --on-nodes'}"
+        case NotChosen(is_excluded=True):
+            return f"{where} skipped: named by --exclude-node"
+        case NotChosen():
+            return f"{where} skipped: not named by --on-nodes"
         case TooManyGpus(all=all_gpus, requested_milli=milli):
             return f"{_gpus(all_gpus)} on {where}, and the exclusive job counts as {format_gpus(milli)} in its quota"
         case NodeInUse():
@@ -128,8 +127,10 @@ def _sentence(refusal: Refusal, where: str) -> str:
             return f"label {key} is {there} on {where}, {needed} needed"
         case MissingVolume(needed=needed):
             return f"volume {needed} missing on {where}"
-        case MissingSoftware(needed=needed, there=there):
-            return f"{needed} missing on {where}" + (f", which has {there}" if there else "")
+        case MissingSoftware(needed=needed, there=there) if there:
+            return f"{needed} missing on {where}, which has {there}"
+        case MissingSoftware(needed=needed):
+            return f"{needed} missing on {where}"
         case MissingWeights():
             return f"its weights have not been fetched to {where}"
         case NoContainerEngine(error=""):
@@ -153,24 +154,19 @@ def _sentence(refusal: Refusal, where: str) -> str:
         case WrongVendor(needed=needed, there=vendors):
             return f"GPUs on {where} are {_listed(vendors)}, {needed} needed"
         case WrongModel(needed=patterns, there=models):
-            wanted = " or ".join(each or repr(each) for each in patterns)
-            return f"GPUs on {where} are {_listed(counted(models))}, {wanted} needed"
-        case WrongVersion(what=what, needed=needed, there=versions):
-            name = VERSION_NAMES[what]
-            return f"{name} on {where} is {_listed(versions) if versions else 'unknown'}, {needed} needed"
-        case TooLittleGpuMemory(needed_mib=needed_mib, largest_mib=largest_mib, needed_milli=milli):
-            part = f"{format_gpus(milli)} of the " if milli < MILLI else ""
-            largest, needed = _distinct_sizes(largest_mib, needed_mib)
-            return f"{part}largest GPU on {where} has {largest}, {needed} needed"
+            return f"GPUs on {where} are {_listed(counted(models))}, {_alternatives(patterns)} needed"
+        case WrongVersion(what=what, needed=needed, there=versions) if versions:
+            return f"{VERSION_NAMES[what]} on {where} is {_listed(versions)}, {needed} needed"
+        case WrongVersion(what=what, needed=needed):
+            return f"{VERSION_NAMES[what]} on {where} is unknown, {needed} needed"
+        case TooLittleGpuMemory():
+            return _too_little_gpu_memory(refusal, where)
         case UnhealthyDevices() | BlockedDevices() | DevicesInUse():
             return _too_few(where, refusal.free, refusal.all, refusal.needed_milli, refusal.others)
-        case NotEnoughGpusFree(needed=needed, all=all_gpus, excluded=excluded) if is_permanent(refusal):
-            such = f"only {all_gpus} matching GPU{'' if all_gpus == 1 else 's'}"
-            mig = " (MIG instances count only with --gpu-model '*MIG*')" if refusal.instances else ""
-            return f"{such} on {where}{_excluded(excluded, ' more')}, {needed} needed{mig}"
-        case NotEnoughGpusFree(needed=needed, free=free, all=all_gpus, others=others, reserved=reserved):
-            text = _too_few(where, free - reserved, all_gpus, needed * MILLI, others)
-            return f"{text} ({reserved} idle and reserved)" if reserved else text
+        case NotEnoughGpusFree() if is_permanent(refusal):
+            return _too_few_matching(refusal, where)
+        case NotEnoughGpusFree():
+            return _too_few_unreserved(refusal, where)
         case NoShareFree(needed_milli=needed, largest_free_milli=0, all=all_gpus, others=others):
             return _too_few(where, 0, all_gpus, needed, others)
         case NoShareFree(needed_milli=needed, largest_free_milli=free, others=others):
@@ -180,20 +176,74 @@ def _sentence(refusal: Refusal, where: str) -> str:
             return f"only {_cpus(all_milli)} CPUs on {where}, {_cpus(needed)} needed"
         case TooFewCpus(needed_milli=needed, free_milli=free, all_milli=all_milli):
             return f"{_cpus(free)} of {_cpus(all_milli)} CPUs free on {where}, {_cpus(needed)} needed"
-        case TooLittleMemory(needed_mib=needed_mib, all_mib=all_mib) if is_permanent(refusal):
-            there, needed = _distinct_sizes(all_mib, needed_mib)
-            return f"only {there} memory on {where}, {needed} needed"
-        case TooLittleMemory(needed_mib=needed_mib, free_mib=free_mib, all_mib=all_mib):
-            there, needed = _distinct_sizes(max(0, free_mib), needed_mib)
-            return f"{there} of {format_size(all_mib)} memory free on {where}, {needed} needed"
-        case TooLittleDisk(needed_mib=needed_mib, all_mib=all_mib) if is_permanent(refusal):
-            there, needed = _distinct_sizes(all_mib, needed_mib)
-            return f"only {there} disk for jobs on {where}, {needed} needed"
-        case TooLittleDisk(needed_mib=needed_mib, free_mib=free_mib, all_mib=all_mib):
-            there, needed = _distinct_sizes(max(0, free_mib), needed_mib)
-            return f"{there} of {format_size(all_mib)} disk free on {where}, {needed} needed"
+        case TooLittleMemory() if is_permanent(refusal):
+            return _too_small(refusal, "memory", where)
+        case TooLittleMemory():
+            return _too_full(refusal, "memory", where)
+        case TooLittleDisk() if is_permanent(refusal):
+            return _too_small(refusal, "disk for jobs", where)
+        case TooLittleDisk():
+            return _too_full(refusal, "disk", where)
         case _:
             assert_never(refusal)
+
+
+def _not_all_at_once(refusal: NotAllAtOnce, where: str) -> str:
+    fit = "fits" if refusal.found == 1 else "fit"
+    if refusal.same:
+        fit += f" in one {refusal.same}"
+    return f"all {refusal.needed} replicas must start together, but only {refusal.found} {fit} now (room on {where})"
+
+
+def _over_quota(refusal: OverQuota) -> str:
+    """A quota applies to the whole cluster, so this sentence names no node."""
+    what = {None: "GPU quota", "cpus_milli": "CPU limit", "memory_mib": "memory limit"}[refusal.resource]
+    shown = format_size if refusal.resource == "memory_mib" else format_gpus
+    quota = f"the {what} of {refusal.owner} is {shown(refusal.quota_milli)}"
+    if refusal.needed_milli > refusal.quota_milli:
+        return f"{quota}, but the job needs {shown(refusal.needed_milli)} at once"
+    in_use = f"{shown(refusal.used_milli)} in use"
+    if refusal.charged_models:
+        in_use += f" (including {', '.join(refusal.charged_models)}, kept loaded by --uses)"
+    parts = [in_use]
+    if refusal.reserved_milli:
+        parts.append(f"{shown(refusal.reserved_milli)} reserved for earlier jobs")
+    if refusal.models_milli:
+        parts.append(f"{shown(refusal.models_milli)} kept for models in use")
+    parts.append(f"{shown(refusal.needed_milli)} more needed")
+    return f"{quota}: {', '.join(parts)}"
+
+
+def _alternatives(patterns: Iterable[str]) -> str:
+    """An empty pattern is shown as '', so that it is visible."""
+    return " or ".join(each or repr(each) for each in patterns)
+
+
+def _too_little_gpu_memory(refusal: TooLittleGpuMemory, where: str) -> str:
+    share = f"{format_gpus(refusal.needed_milli)} of the " if refusal.needed_milli < MILLI else ""
+    largest, needed = _distinct_sizes(refusal.largest_mib, refusal.needed_mib)
+    return f"{share}largest GPU on {where} has {largest}, {needed} needed"
+
+
+def _too_few_matching(refusal: NotEnoughGpusFree, where: str) -> str:
+    matching = f"only {refusal.all} matching GPU{'' if refusal.all == 1 else 's'}"
+    mig = " (MIG instances count only with --gpu-model '*MIG*')" if refusal.instances else ""
+    return f"{matching} on {where}{_excluded(refusal.excluded, ' more')}, {refusal.needed} needed{mig}"
+
+
+def _too_few_unreserved(refusal: NotEnoughGpusFree, where: str) -> str:
+    text = _too_few(where, refusal.free - refusal.reserved, refusal.all, refusal.needed * MILLI, refusal.others)
+    return f"{text} ({refusal.reserved} idle and reserved)" if refusal.reserved else text
+
+
+def _too_small(refusal: TooLittleMemory | TooLittleDisk, what: str, where: str) -> str:
+    there, needed = _distinct_sizes(refusal.all_mib, refusal.needed_mib)
+    return f"only {there} {what} on {where}, {needed} needed"
+
+
+def _too_full(refusal: TooLittleMemory | TooLittleDisk, what: str, where: str) -> str:
+    free, needed = _distinct_sizes(max(0, refusal.free_mib), refusal.needed_mib)
+    return f"{free} of {format_size(refusal.all_mib)} {what} free on {where}, {needed} needed"
 
 
 def _too_few(where: str, free: int, all_gpus: int, needed_milli: int, others: NotFree) -> str:
@@ -238,6 +288,11 @@ def summary(refusals: Iterable[Refusal]) -> str:
             return f"the job is pinned to {pinned}, which is not in the cluster"
         subject = "the stateful service is bound" if is_bound_by_files(refusals) else "the job is pinned"
         return f"{subject} to {pinned}: " + "; ".join(map(explain, there))
+    return _by_frequency(refusals)
+
+
+def _by_frequency(refusals: Iterable[Refusal]) -> str:
+    """Join the most frequent sentences, each with the names of its nodes."""
     grouped: dict[object, list[Refusal]] = {}
     for refusal in refusals:
         kind: type = type(refusal)
@@ -246,6 +301,7 @@ def summary(refusals: Iterable[Refusal]) -> str:
     by_sentence: dict[str, list[Refusal]] = {}
     for alike in grouped.values():
         by_sentence.setdefault(_sentence(alike[0], ""), []).extend(alike)
+    # The count is negative, so that the most frequent sentence sorts first.
     listed = sorted(
         (-len(alike), _sentence(alike[0], _listed(sorted(refusal.node for refusal in alike))))
         for alike in by_sentence.values()

@@ -1,13 +1,17 @@
-"""Derive an attempt's status, and the reports that it owes the leader."""
+"""Derive an attempt's status, and the reports that it owes the leader.
+
+The lifecycle has *phases* (life_state.py), and users see *states*. They mostly have the same names, but the state says
+what the replica is waiting for. For example, a crashed service is in the phase BackingOff. If one of its processes
+survives SIGKILL, no restart can follow, so its state is `stopping`, with the pids in its reason.
+"""
 
 from __future__ import annotations
 
-from typing import assert_never
+from typing import NamedTuple, assert_never
 
 from msgspec.structs import replace
 
 from gpulayer.core.replica import messages as msg
-from gpulayer.core.replica.drain import Drain
 from gpulayer.core.replica.life_state import (
     BackingOff,
     Ended,
@@ -33,6 +37,14 @@ from gpulayer.model.reasons.gpus import devices_not_clear
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.starts import SETTING_UP, STARTING
 from gpulayer.model.units import NEVER
+
+
+class _Shown(NamedTuple):
+    """What a status shows of a phase."""
+
+    state: ReplicaState
+    reason: Reason | None
+    process: Process | None = None
 
 
 def owed(life: Lifecycle, *, outcome_known: bool, is_recalled: bool = False) -> msg.Owed | None:
@@ -108,51 +120,78 @@ def _check_status(life: Lifecycle) -> CheckStatus | None:
     return replace(life.health, start_timed_out=timed_out, revision=life.order.assignment.revision)
 
 
-def _state(life: Lifecycle) -> tuple[ReplicaState, Reason | None, Process | None]:
-    stuck = unkillable(life.unkillable) if life.unkillable else None
-    if stuck is None and life.not_clear:
-        stuck = devices_not_clear(life.not_clear)
-    match life.phase:
-        case Launching(cancelled=None, pull=pull) if pull:
-            return "starting", PULLING.reason(pull), None
-        case Launching(cancelled=None, delay=delay):
-            return "starting", delay or STARTING.reason(f"starting run {life.run}"), None
-        case Launching(cancelled=reason):
-            return "stopping", reason, None
+def _state(life: Lifecycle) -> _Shown:
+    phase = life.phase
+    match phase:
+        case Launching():
+            return _while_launching(life, phase)
         case Starting() | Ready() | Unready() | Stopping() if life.syncing_run == life.run:
-            return "stopping", WRITING_RESULTS, replace(life.phase.process, pid=None)
-        case Starting(process=process, reason=reason):
-            return "starting", reason, process
-        case Ready(process=process) if life.background is not None and life.background.run == life.run:
-            return "ready", background_work(life.background.names), process
-        case Ready(process=process):
-            return "ready", None, process
-        case Unready(process=process, reason=reason):
-            return "unready", reason, process
-        case Stopping(process=process, reason=reason, drain=Drain() as draining):
-            return "stopping", draining.reason(reason), process
-        case Stopping(process=process, reason=reason, exit=None) if life.is_saving and stuck is None:
-            return "stopping", saving_before(reason), process
-        case Stopping(process=process, reason=reason, exit=exit):
-            return "stopping", stuck or reason, process if exit is None else None
-        case BackingOff() if life.is_held:
-            return (
-                ("unready", restart_reason(life), None)
-                if life.is_holding
-                else ("stopping", stuck or restart_reason(life), None)
-            )
-        case BackingOff(reason=Reason(code=SETTING_UP.code) as reason):
-            return "starting", stuck or reason, None
-        case BackingOff(gone=gone, counts=counts, reason=reason):
-            # Until the process tree is gone, that is what the replica is waiting for.
-            is_stopping = not gone and (stuck is not None or not counts)
-            return "stopping" if is_stopping else "backing_off", stuck or reason, None
-        case Ended(refused=msg.ReportRefused(reason=refusal)):
-            return "waiting", refusal, None
-        case Ended(outcome=outcome, gone=gone):
-            if not gone and stuck is not None:
-                return "stopping", stuck, None
-            known = REPLICA_ENDED.reason("ended; releasing its resources")
-            return "ended", outcome.reason if outcome is not None else known, None
+            # The process has exited, but the shim reports that only when its files are on disk.
+            return _Shown("stopping", WRITING_RESULTS, replace(phase.process, pid=None))
+        case Starting():
+            return _Shown("starting", phase.reason, phase.process)
+        case Ready() if life.background is not None and life.background.run == life.run:
+            return _Shown("ready", background_work(life.background.names), phase.process)
+        case Ready():
+            return _Shown("ready", None, phase.process)
+        case Unready():
+            return _Shown("unready", phase.reason, phase.process)
+        case Stopping():
+            return _while_stopping(life, phase)
+        case BackingOff():
+            return _between_runs(life, phase)
+        case Ended():
+            return _after_the_end(life, phase)
         case _:
-            assert_never(life.phase)
+            assert_never(phase)
+
+
+def _why_stuck(life: Lifecycle) -> Reason | None:
+    """Return why the last run still occupies its resources: a process survives SIGKILL, or the driver lists one."""
+    if life.unkillable:
+        return unkillable(life.unkillable)
+    if life.not_clear:
+        return devices_not_clear(life.not_clear)
+    return None
+
+
+def _while_launching(life: Lifecycle, phase: Launching) -> _Shown:
+    if phase.cancelled is not None:
+        return _Shown("stopping", phase.cancelled)
+    if phase.pull:
+        return _Shown("starting", PULLING.reason(phase.pull))
+    return _Shown("starting", phase.delay or STARTING.reason(f"starting run {life.run}"))
+
+
+def _while_stopping(life: Lifecycle, phase: Stopping) -> _Shown:
+    if phase.drain is not None:
+        return _Shown("stopping", phase.drain.reason(phase.reason), phase.process)
+    process = phase.process if phase.exit is None else None
+    if stuck := _why_stuck(life):
+        return _Shown("stopping", stuck, process)
+    if life.is_saving and process is not None:
+        return _Shown("stopping", saving_before(phase.reason), process)
+    return _Shown("stopping", phase.reason, process)
+
+
+def _between_runs(life: Lifecycle, phase: BackingOff) -> _Shown:
+    stuck = _why_stuck(life)
+    if life.is_held:  # for debugging; `is_holding` means that its sandbox is ready for that
+        if life.is_holding:
+            return _Shown("unready", restart_reason(life))
+        return _Shown("stopping", stuck or restart_reason(life))
+    if SETTING_UP.matches(phase.reason):  # the setup has ended, and the command follows
+        return _Shown("starting", stuck or phase.reason)
+    # A restart that does not count has no backoff, so it waits only until the process tree is gone.
+    waits_for_tree = not phase.gone and (stuck is not None or not phase.counts)
+    return _Shown("stopping" if waits_for_tree else "backing_off", stuck or phase.reason)
+
+
+def _after_the_end(life: Lifecycle, phase: Ended) -> _Shown:
+    if phase.refused is not None:  # the replica returns to the queue
+        return _Shown("waiting", phase.refused.reason)
+    if not phase.gone and (stuck := _why_stuck(life)):
+        return _Shown("stopping", stuck)
+    if phase.outcome is None:
+        return _Shown("ended", REPLICA_ENDED.reason("ended; releasing its resources"))
+    return _Shown("ended", phase.outcome.reason)

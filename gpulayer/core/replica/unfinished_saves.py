@@ -11,16 +11,21 @@ whose names differ only in their numbers are a *series*.
 A pointer such as `latest` (save_pointers.py) that was written after its save shows that the writer had finished. If
 that save is left out nevertheless, the pointer names the previous save instead, or is left out too.
 
-What is left out stays in its sandbox. The caller provides the state of each file that the attempt has written.
+For example, a training is killed while it writes `step_300`. It leaves `step_100`, `step_200`, `step_300` and a link
+`latest`. If a file of `step_300` is cut, that save is broken. If its files merely changed just before the kill, it is
+doubtful. In both cases the next attempt gets the first two saves, and `latest` names `step_200`.
+
+What is left out stays in its sandbox. The caller provides the state of each file that the attempt has written, so a
+file without a state is one that the attempt has restored and not changed. Begin with `settle`.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Literal, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 from msgspec import Struct
 
@@ -30,6 +35,7 @@ from gpulayer.model.jobs.replica import Exit
 
 FileState: TypeAlias = Literal["whole", "cut", "quiet", "recent"]
 """Its format or a rename shows that it is `whole`, or its format that it is `cut`. Otherwise only its age is known."""
+_Verdict: TypeAlias = Literal["keep", "leave_out", "doubt"]
 
 # A file that changed this shortly before the end of a run is `recent`.
 SETTLE_SECONDS = 2.0
@@ -92,6 +98,10 @@ class _Save:
         return self.path.rpartition(b"/")[2]
 
     @property
+    def is_temporary(self) -> bool:
+        return bool(_TEMPORARY.fullmatch(self.name))
+
+    @property
     def size(self) -> int:
         return sum(each.size for each in self.files.values())
 
@@ -99,6 +109,19 @@ class _Save:
     def kinds_of_files(self) -> Counter[bytes]:
         """Its files without the temporary ones, and without their numbers, which may be the step."""
         return Counter(series_of(path) for path in self.files if not _TEMPORARY.fullmatch(path.rpartition(b"/")[2]))
+
+    def add(self, file: CheckpointEntry) -> None:
+        # Only an empty save has the time of its directory, because deleting a file changes that too.
+        self.mtime_ns = max(self.mtime_ns if self.files else 0, file.mtime_ns)
+        self.files[file.path[len(self.path) + 1 :]] = file
+
+
+class _Ending(NamedTuple):
+    """How the run has ended. `settle` explains the fields."""
+
+    is_clean: bool
+    has_failed: bool
+    recent_ns: float
 
 
 def was_killed(exit: Exit, writer_killed: bool | None) -> bool:
@@ -123,58 +146,113 @@ def settle(
     `is_clean` means that the program has ended by itself. Otherwise its last SETTLE_SECONDS began at `recent_ns`.
     If it `has_failed` without a stop signal, it may be a launcher whose worker was killed.
     """
-    last_writes: dict[bytes, int] = defaultdict(int)
-    all_series: dict[bytes, list[_Save]] = defaultdict(list)
-    left_out = list[bytes]()
-    unreplaced = list[bytes]()
-    doubtful = list[bytes]()
+    ending = _Ending(is_clean, has_failed, recent_ns)
     saves = {save.path: save for save in _saves(entries)}
     named = _take_pointers(pointers, saves)
-    for save in saves.values():
-        if not _TEMPORARY.fullmatch(save.name):
-            last_writes[save.parent] = max(last_writes[save.parent], save.mtime_ns)
-            all_series[_series(save.path)].append(save)
-        elif _is_broken(save, states):
-            left_out.append(save.path)
+    all_series = _in_series(saves.values())
+    last_writes = _last_writes(saves.values())
 
+    # 1. A save with a temporary name is in no series, so only proof counts against it.
+    left_out = [save.path for save in saves.values() if save.is_temporary and _is_broken(save, states)]
+    unreplaced = list[bytes]()
+    doubtful = list[bytes]()
+
+    # 2. In each series, leave out the broken saves, and judge the newest save if it is not one of them.
     for series in all_series.values():
-        # A clock tick may span two saves. A longer name then has the higher number.
-        series.sort(key=lambda save: (save.mtime_ns, len(save.name), save.name))
+        intact, broken = _intact_and_broken(series, states, ending)
+        left_out += [save.path for save in broken]
         newest = series[-1]
-        is_trainers = any(_TRAINER_ARGUMENTS in save.files for save in series)
-        if len(series) == 1 and not is_clean and newest.mtime_ns >= recent_ns and not newest.is_announced:
-            is_trainers |= _begins_like_trainers(newest)
-        intact = [save for save in series if not _is_broken(save, states, is_trainers=is_trainers)]
-        left_out += {save.path for save in series} - {save.path for save in intact}
         if not intact:
-            unreplaced += [save.path for save in series if save.files]
-        elif intact[-1] is newest and _is_written(newest, states):
+            unreplaced += [save.path for save in broken if save.files]  # an empty directory is no loss
+        elif intact[-1] is newest:
             previous = intact[-2] if len(intact) > 1 else None
-            if is_clean and not (has_failed and _is_much_shorter(newest, previous, states)):
-                continue
-            verdict = _judge(newest, previous, states, is_last_write=newest.mtime_ns >= last_writes[newest.parent])
-            if verdict != "keep":
-                (left_out if verdict == "leave_out" else doubtful).append(newest.path)
+            is_last_write = newest.mtime_ns >= last_writes[newest.parent]
+            verdict = _judge(newest, previous, states, ending, is_last_write=is_last_write)
+            if verdict == "leave_out":
+                left_out.append(newest.path)
+            elif verdict == "doubt":
+                doubtful.append(newest.path)
 
-    new_pointers = list[Pointer]()
-    for pointer, paths in named.items():
-        if lost := paths.intersection(left_out):
-            if new := _to_previous_saves(pointer, lost, all_series, left_out):
-                new_pointers.append(new)
-            else:
-                left_out.append(pointer.path)
+    # 3. No pointer may name a save that is left out.
+    new_pointers = _redirect_pointers(named, all_series, left_out)
 
-    gone = set(left_out)
-    kept = [each for each in entries if not gone or gone.isdisjoint(_with_ancestors(each.path))]
-    new_entries = {each.path: each.entry for each in new_pointers}
     return Settled(
-        entries=tuple(new_entries.get(each.path, each) for each in kept),
+        entries=_remaining(entries, left_out, new_pointers),
         left_out=tuple(sorted(left_out)),
         unreplaced=tuple(sorted(unreplaced)),
         doubtful=tuple(sorted(doubtful)),
-        redirected=tuple(sorted(new_entries)),
-        texts={each.path: each.text for each in new_pointers if each.entry.kind == "file"},
+        redirected=tuple(sorted(new_pointers)),
+        texts={path: pointer.text for path, pointer in new_pointers.items() if pointer.entry.kind == "file"},
     )
+
+
+def _in_series(saves: Iterable[_Save]) -> dict[bytes, list[_Save]]:
+    """Group the saves that are not temporary by their series, with the oldest save of each first."""
+    all_series: dict[bytes, list[_Save]] = defaultdict(list)
+    for save in saves:
+        if not save.is_temporary:
+            all_series[_series(save.path)].append(save)
+    for series in all_series.values():
+        # A clock tick may span two saves. A longer name then has the higher number.
+        series.sort(key=lambda save: (save.mtime_ns, len(save.name), save.name))
+    return all_series
+
+
+def _last_writes(saves: Iterable[_Save]) -> dict[bytes, int]:
+    """Return for each directory when a save in it was last written, not counting temporary ones."""
+    last_writes: dict[bytes, int] = defaultdict(int)
+    for save in saves:
+        if not save.is_temporary:
+            last_writes[save.parent] = max(last_writes[save.parent], save.mtime_ns)
+    return last_writes
+
+
+def _intact_and_broken(
+    series: Sequence[_Save], states: Mapping[bytes, FileState], ending: _Ending
+) -> tuple[list[_Save], list[_Save]]:
+    is_trainers = _is_trainers(series, ending)
+    intact = list[_Save]()
+    broken = list[_Save]()
+    for save in series:
+        if _is_broken(save, states, is_trainers=is_trainers):
+            broken.append(save)
+        else:
+            intact.append(save)
+    return intact, broken
+
+
+def _is_trainers(series: Sequence[_Save], ending: _Ending) -> bool:
+    """Return whether Hugging Face's Trainer writes this series, so that each save must end with Trainer's state."""
+    if any(_TRAINER_ARGUMENTS in save.files for save in series):
+        return True
+    newest = series[-1]
+    was_interrupted = not ending.is_clean and newest.mtime_ns >= ending.recent_ns and not newest.is_announced
+    return len(series) == 1 and was_interrupted and _begins_like_trainers(newest)
+
+
+def _redirect_pointers(
+    named: Mapping[Pointer, set[bytes]], all_series: Mapping[bytes, Sequence[_Save]], left_out: list[bytes]
+) -> dict[bytes, Pointer]:
+    """Return the pointers that now name an earlier save, by their path. Add those that cannot to `left_out`."""
+    new_pointers = {}
+    for pointer, paths in named.items():
+        lost = paths.intersection(left_out)
+        if not lost:
+            continue
+        if new := _to_previous_saves(pointer, lost, all_series, left_out):
+            new_pointers[new.path] = new
+        else:
+            left_out.append(pointer.path)
+    return new_pointers
+
+
+def _remaining(
+    entries: Sequence[CheckpointEntry], left_out: Sequence[bytes], new_pointers: Mapping[bytes, Pointer]
+) -> tuple[CheckpointEntry, ...]:
+    """Return the entries that are not in or below `left_out`, with the new entry of each redirected pointer."""
+    gone = set(left_out)
+    kept = [each for each in entries if not gone or gone.isdisjoint(_with_ancestors(each.path))]
+    return tuple(new_pointers[each.path].entry if each.path in new_pointers else each for each in kept)
 
 
 def _take_pointers(pointers: Sequence[Pointer], saves: dict[bytes, _Save]) -> dict[Pointer, set[bytes]]:
@@ -206,10 +284,17 @@ def _to_previous_saves(
 
 
 def _judge(
-    newest: _Save, previous: _Save | None, states: Mapping[bytes, FileState], *, is_last_write: bool
-) -> Literal["keep", "leave_out", "doubt"]:
+    newest: _Save, previous: _Save | None, states: Mapping[bytes, FileState], ending: _Ending, *, is_last_write: bool
+) -> _Verdict:
     """Decide about the newest save of a series, whose own files do not prove it broken."""
-    if previous is not None and newest.kinds_of_files < previous.kinds_of_files:
+    if not _is_written(newest, states):
+        return "keep"
+    if ending.is_clean:
+        may_have_lost_worker = ending.has_failed and _is_much_shorter(newest, previous, states)
+        if not may_have_lost_worker:
+            return "keep"
+    lacks_files = previous is not None and newest.kinds_of_files < previous.kinds_of_files
+    if lacks_files:
         return "leave_out"
     if not _may_be_cut(newest, previous, states):
         return "keep"
@@ -220,11 +305,10 @@ def _judge(
 
 
 def _saves(entries: Sequence[CheckpointEntry]) -> list[_Save]:
+    """Group the entries into saves. A directory must come before its entries."""
     saves: list[_Save] = []
-    enclosing: dict[bytes, _Save] = {}
-    # A directory with several steps or epochs of its own is no single save, whatever its name.
-    steps = Counter(_series(each.path) for each in entries if _COUNTS_PROGRESS.search(each.path.rpartition(b"/")[2]))
-    with_series = {series.rpartition(b"/")[0] for series, count in steps.items() if count > 1}
+    enclosing: dict[bytes, _Save] = {}  # the save that each directory is, or is a part of
+    with_series = _directories_with_series(entries)
     for each in entries:
         parent, _, name = each.path.rpartition(b"/")
         save = enclosing.get(parent)
@@ -233,20 +317,26 @@ def _saves(entries: Sequence[CheckpointEntry]) -> list[_Save]:
             is_directory = each.kind == "directory" and has_known_name and each.path not in with_series
             if not is_directory and not each.is_saved_state:
                 continue
-            saves.append(save := _Save(each.path, is_directory, mtime_ns=each.mtime_ns))
+            save = _Save(each.path, is_directory, mtime_ns=each.mtime_ns)
+            saves.append(save)
         if each.kind == "directory":
             enclosing[each.path] = save
         elif each.is_saved_state:
-            # Only an empty save has the time of its directory, because deleting a file changes that too.
-            save.mtime_ns = max(save.mtime_ns if save.files else 0, each.mtime_ns)
-            save.files[each.path[len(save.path) + 1 :]] = each
-    # A numbered directory of logs or links is no save.
+            save.add(each)
+    # A numbered directory of logs or links is no save. An empty one is a save that has just begun.
     occupied = {each.path.rpartition(b"/")[0] for each in entries if each.kind != "directory"}
-    filled = {enclosing[path].path for path in occupied if path in enclosing}
+    filled = {enclosing[path].path for path in occupied & enclosing.keys()}
     return [save for save in saves if save.files or save.path not in filled]
 
 
+def _directories_with_series(entries: Sequence[CheckpointEntry]) -> set[bytes]:
+    """Return the directories with several steps or epochs of their own. None is a single save, whatever its name."""
+    steps = Counter(_series(each.path) for each in entries if _COUNTS_PROGRESS.search(each.path.rpartition(b"/")[2]))
+    return {series.rpartition(b"/")[0] for series, count in steps.items() if count > 1}
+
+
 def _series(path: bytes) -> bytes:
+    """Return the key that the saves of one series share. A shard's number is no step, so a shard stands alone."""
     parent, slash, name = path.rpartition(b"/")
     return path if _SHARD.search(name) else parent + slash + series_of(name)
 
@@ -278,6 +368,7 @@ def _is_much_shorter(save: _Save, previous: _Save | None, states: Mapping[bytes,
 
 
 def _may_be_cut(save: _Save, previous: _Save | None, states: Mapping[bytes, FileState]) -> bool:
+    """Return whether a file whose format proves nothing is suspect by its age, or by its size in the previous save."""
     for name, file in save.files.items():
         state = states.get(file.path)
         before = previous.files[name].size if previous is not None and name in previous.files else 0

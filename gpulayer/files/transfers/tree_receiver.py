@@ -2,6 +2,15 @@
 
 The receiver trusts nothing: it writes below a hidden staging directory, and moves the result into place only when the
 whole tree has arrived. tree_writer.py keeps it inside the tree.
+
+For example, `job cp train:out .` sends these frames. The first name of each path, `out`, is the tree's *top*.
+
+    ENTRY out                creates STAGING/tree
+    ENTRY out/model.pt       creates STAGING/tree/model.pt, and the DATA frames that follow fill it
+    EOF                      checks every rename, and then moves the tree to ./out, or merges it into what is there
+
+A *held* file is a large file that an interrupted copy has kept, so that the next try continues it (held_files.py).
+A *passed* file has no DATA frames: a sender on the same host passes its descriptor. Begin with `TreeReceiver.take`.
 """
 
 from __future__ import annotations
@@ -198,48 +207,58 @@ class TreeReceiver:
         self.close()
 
     def _add(self, entry: CopiedEntry) -> None:
-        name = entry.path
-        kind = entry.type
-        target = entry.target
-        first, *below = parts = name.split("/")
-        self._name = self._name or first
-        has_other_top = first in ("", "..") or first != self._name or "\0" in first + target
-        if has_other_top or (below and self._writer is None):
-            raise _leaves_the_directory(name)
+        """Check an entry, and create it in the staging directory."""
+        top, *below = entry.path.split("/")
+        self._check_top(entry, top, below)
         # On Windows, creating a link takes a privilege, and its target would be read by other rules.
-        if kind == "skipped" or (kind == "link" and IS_WINDOWS):
+        if entry.type == "skipped" or (entry.type == "link" and IS_WINDOWS):
             if len(self.skipped) < SKIPPED_LISTED_MAX:
-                self.skipped.append(name)
+                self.skipped.append(entry.path)
             return
-        is_name_used = bool(below) or (self._is_into and name != ".")
-        if is_name_used and (problem := why_unstorable(parts[-1])):
-            raise Refused(f"cannot store {name!r:.200}: {problem}", hint=_UNSTORABLE_HINT)
-        if kind != "directory":
-            self.files += 1
-        self._entries += 1
-        if len(parts) > DEPTH_MAX or self._entries >= ENTRIES_MAX:
-            raise Refused(f"a copy may have {ENTRIES_MAX} entries in {DEPTH_MAX} levels", hint="pack it with tar first")
-        if not below and os.path.lexists(self._top_for(first)):
-            self._existing_top = self._top_for(first)
-            if kind == "directory":
-                _refuse_dangling(self._existing_top)  # perhaps its disk is not mounted
-        if kind == "file" and self._existing_top is not None:
-            _refuse_source_itself(entry, "/".join((self._existing_top, *below)))
+        self._check_name(entry, top, below)
+        self._count(entry, depth=1 + len(below))
+        self._check_destination(entry, top, below)
         try:
             self._create(entry, "/".join(below) if below else None)
         except UnsafeEntry as unsafe:
-            if unsafe.fault != "link":
-                raise _leaves_the_directory(name) from None
-            raise Refused(
-                f"the link {name!r:.200} leads to {target!r:.200}, which may be outside the copied directory",
-                hint="skip it with --exclude NAME",
-            ) from None
+            raise _unsafe(entry, unsafe) from None
         except FileExistsError:
-            is_sent_twice = not below or parts[-1] in os.listdir("/".join((self._tree, *below[:-1])))
+            is_sent_twice = not below or below[-1] in os.listdir("/".join((self._tree, *below[:-1])))
             if is_sent_twice:
                 raise
             problem = "this file system does not tell it from a name that differs only in case or accents"
-            raise Refused(f"cannot store {name!r:.200}: {problem}", hint=_UNSTORABLE_HINT) from None
+            raise _unstorable(entry, problem) from None
+
+    def _check_top(self, entry: CopiedEntry, top: str, below: list[str]) -> None:
+        """Require that the entry is the tree's top, or is below it. The first entry names the top."""
+        self._name = self._name or top
+        has_other_top = top in ("", "..") or top != self._name
+        has_null = "\0" in top + entry.target
+        lacks_top_directory = bool(below) and self._writer is None
+        if has_other_top or has_null or lacks_top_directory:
+            raise _leaves_the_directory(entry.path)
+
+    def _check_name(self, entry: CopiedEntry, top: str, below: list[str]) -> None:
+        """Require a name that this system can store, unless the entry gets the destination's name instead."""
+        keeps_its_name = bool(below) or (self._is_into and top != ".")
+        if keeps_its_name and (problem := why_unstorable(below[-1] if below else top)):
+            raise _unstorable(entry, problem)
+
+    def _count(self, entry: CopiedEntry, *, depth: int) -> None:
+        if entry.type != "directory":
+            self.files += 1
+        self._entries += 1
+        if depth > DEPTH_MAX or self._entries >= ENTRIES_MAX:
+            raise Refused(f"a copy may have {ENTRIES_MAX} entries in {DEPTH_MAX} levels", hint="pack it with tar first")
+
+    def _check_destination(self, entry: CopiedEntry, top: str, below: list[str]) -> None:
+        """Refuse an entry that would replace a dangling link with a directory, or a file with its own copy."""
+        if not below and os.path.lexists(self._top_for(top)):
+            self._existing_top = self._top_for(top)
+            if entry.type == "directory":
+                _refuse_dangling(self._existing_top)  # perhaps its disk is not mounted
+        if entry.type == "file" and self._existing_top is not None:
+            _refuse_source_itself(entry, "/".join((self._existing_top, *below)))
 
     def _create(self, entry: CopiedEntry, below_top: str | None) -> None:
         mode = mode_here(entry.mode)
@@ -371,6 +390,20 @@ class TreeReceiver:
 
 def _leaves_the_directory(name: str) -> GpulayerError:
     return malformed(f"the path {name!r:.200} leaves the copied directory")
+
+
+def _unstorable(entry: CopiedEntry, problem: str) -> GpulayerError:
+    return Refused(f"cannot store {entry.path!r:.200}: {problem}", hint=_UNSTORABLE_HINT)
+
+
+def _unsafe(entry: CopiedEntry, unsafe: UnsafeEntry) -> GpulayerError:
+    """An honest sender may have a link that leads outside, but never such a path."""
+    if unsafe.fault != "link":
+        return _leaves_the_directory(entry.path)
+    return Refused(
+        f"the link {entry.path!r:.200} leads to {entry.target!r:.200}, which may be outside the copied directory",
+        hint="skip it with --exclude NAME",
+    )
 
 
 def _refuse_source_itself(entry: CopiedEntry, target: str) -> None:

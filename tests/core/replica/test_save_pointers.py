@@ -122,3 +122,9 @@ def test_a_pointer_is_found_among_many_small_files():
     latest = CheckpointEntry(b"deep/down/latest", "file", 9)
     found = candidates([*small, latest])
     assert (found[0], len(found)) == (latest, CANDIDATES_MAX)
+
+
+@pytest.mark.parametrize(("pointer_ns", "left_out"), [(AFTER_THE_SAVES, ()), (0, (b"checkpoint-1", b"latest"))])
+def test_a_pointer_vouches_for_a_lone_save_that_looks_like_the_beginning_of_trainers(pointer_ns, left_out):
+    result = settled(["checkpoint-1/model.safetensors"], "latest: checkpoint-1", "whole", pointer_ns=pointer_ns)
+    assert result.left_out == left_out

@@ -211,3 +211,14 @@ def test_a_save_that_has_shrunk_as_on_a_full_disk_gives_way_to_the_previous_one(
     disk.write(b"step-1", before)
     disk.write(b"step-2", size)
     assert disk.settled({b"step-2": state}).left_out == (() if stays else (b"step-2",))
+
+
+def test_an_empty_save_is_left_out_but_is_no_loss():
+    disk = written("model")
+    disk.make_parents(b"step-1/")
+    result = disk.settled({})
+    assert (result.left_out, result.unreplaced, result.is_wanting) == ((b"step-1",), (), False)
+
+
+def test_a_numbered_directory_of_logs_is_not_an_empty_save():
+    assert written("model", "epoch_3/train.log").settled({}).left_out == ()

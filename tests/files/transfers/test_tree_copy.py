@@ -6,6 +6,7 @@ from contextlib import closing, nullcontext
 
 import pytest
 
+from gpulayer.files.transfers import tree_receiver
 from gpulayer.files.transfers.collection import CollectionReceiver
 from gpulayer.files.transfers.tree_copy import CopiedEntry, frames_of, inside
 from gpulayer.files.transfers.tree_receiver import TreeReceiver
@@ -83,6 +84,8 @@ HOSTILE = {
     "shorter": [entry("f", size=3), Frame(Kind.DATA, b"ab")],
     "not json": [Frame(Kind.ENTRY, b"[")],
     "invalid name": [entry("d", "directory"), entry("d/\ud800")],
+    "null in a link": [entry("d", "directory"), entry("d/l", "link", target="a\0b")],
+    "null in the name": [entry("a\0b")],
     "nothing": [],
 }
 
@@ -92,6 +95,26 @@ def test_an_invalid_tree_is_refused_and_leaves_nothing(into, tmp_path, frames):
     with pytest.raises((InvalidRequest, Refused)):
         receive([*frames, EOF], into)
     assert list(listing(tmp_path)) == ["into"]
+
+
+@pytest.mark.parametrize(("limit", "paths"), [("DEPTH_MAX", ["d", "d/e", "d/e/f"]), ("ENTRIES_MAX", ["d", "d/e"])])
+def test_a_tree_beyond_a_limit_is_refused(into, monkeypatch, limit, paths):
+    monkeypatch.setattr(tree_receiver, limit, 2)
+    frames = [entry(path, "directory") for path in paths]
+    with pytest.raises(Refused, match="a copy may have"):
+        receive([*frames, EOF], into)
+    assert listing(into) == {}
+    receive([*frames[:-1], EOF], into)
+    assert sorted(listing(into)) == paths[:-1]
+
+
+def test_a_name_that_cannot_be_stored_is_refused_unless_the_file_gets_another(into, monkeypatch):
+    monkeypatch.setattr(tree_receiver, "why_unstorable", lambda name: "it is reserved" if name == "nul" else None)
+    for frames in ([entry("nul")], [entry("d", "directory"), entry("d/nul")]):
+        with pytest.raises(Refused, match="it is reserved"):
+            receive([*frames, EOF], into)
+    receive([entry("nul"), EOF], into / "other")
+    assert list(listing(into)) == ["other"]
 
 
 def test_a_sender_cannot_choose_another_name_or_set_the_setuid_bit(into):
