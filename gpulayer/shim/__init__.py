@@ -5,7 +5,12 @@ has kept its output (log_writer.py), and records the exit code (notes.py), which
 (channel.py). Begin with shim.py.
 
     spawner     one process per daemon, which forks the shims
-    shim        the shim's event loop, which supervises one run at a time
+    shim        the shim's setup and event loop
+    operations  its responses to the daemon's requests
+    supervision one run at a time: its start, its exit, and the steps of a stop
+    kill_schedule, time_limits    the times of SIGKILL; the timeout and the lease
+    sandbox, run_records    the shim's own files; the numbers and files of its runs
+    held_locks  the device locks, which must outlive the daemon
     run, container_run    one run: its main process, marker and exit note
     background  whether the processes that `gpulayer run` has left are still computing
     output      a run's pipes

@@ -404,6 +404,19 @@ def test_a_run_whose_lease_was_over_long_ago_has_no_time_to_say_goodbye(attempt:
     assert (event["ended_by"], event["signal"]) == ("stop:lease_expired", signal.SIGKILL)
 
 
+def test_the_grace_period_counts_from_the_end_of_the_lease_and_no_stop_extends_it(
+    new_attempt: Any, eventually: Any
+) -> None:
+    attempt = new_attempt(stop_grace_seconds=3600.0)
+    attempt.shell("trap '' TERM; echo up > up; exec sleep 600")
+    attempt.file("up")
+    assert attempt.client.ask("lease", until_boottime=time.clock_gettime(time.CLOCK_BOOTTIME) - 10)["ok"]
+    assert 3000 < eventually(lambda: attempt.client.ask("hello")["run"].get("kill_in_seconds")) <= 3590
+    for grace_seconds, most in ((7200, 3590), (1000, 1000)):
+        assert attempt.client.ask("stop", grace_seconds=grace_seconds)["ok"]
+        assert most - 500 < attempt.client.ask("hello")["run"]["kill_in_seconds"] <= most
+
+
 def test_a_lock_that_the_shim_shares_outlives_the_daemon_and_can_be_taken_up_again(
     attempt: Any, connect: Any, tmp_path: Path
 ) -> None:

@@ -41,11 +41,10 @@ def make_next_version(tree: Path) -> None:
     """Turn the tree into a higher version that adds a field to every message between shims and daemons."""
     package = tree / "gpulayer"
     replace(package / "__init__.py", (r"^__version__ = .*", f'__version__ = "{NEXT_VERSION}"'))
-    replace(
-        package / "shim" / "shim.py",
-        (r"^PROTOCOL = (\d+)", r"PROTOCOL = \g<1>1"),
-        (r'"protocol": PROTOCOL,', '"protocol": PROTOCOL, "new_in_this_version": {"a": [1]},'),
-    )
+    replace(package / "shim" / "operations.py", (r"^PROTOCOL = (\d+)", r"PROTOCOL = \g<1>1"))
+    for name in ("operations.py", "shim.py"):  # the hello, and shim.json
+        new_field = '"protocol": PROTOCOL, "new_in_this_version": {"a": [1]},'
+        replace(package / "shim" / name, (r'"protocol": PROTOCOL,', new_field))
     replace(package / "runtime" / "process" / "shim_link.py", (r'"op": op,', '"op": op, "also_new": True,'))
     replace(
         package / "runtime" / "process" / "sandbox" / "sandboxes.py",
