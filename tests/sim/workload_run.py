@@ -93,7 +93,8 @@ from gpulayer.model.nodes.record import NodeFacts, NodeRecord, ReplicaRecord
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from gpulayer.node.leader.closed_nodes import POLL_SECONDS
-from gpulayer.node.leader.leader_loop import MARK_POLL_SECONDS, PLAN_PAUSE_SECONDS
+from gpulayer.node.leader.leader_loop import PLAN_PAUSE_SECONDS
+from gpulayer.node.leader.timed_duties import MARK_POLL_SECONDS
 from gpulayer.node.node_context import TRY_SECONDS
 from gpulayer.node.worker.node_record import PUBLISH_SECONDS
 from gpulayer.node.worker.orders import BEAT_SECONDS, LEASE_SECONDS, PERSIST_AGAIN_SECONDS

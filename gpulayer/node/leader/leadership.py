@@ -25,7 +25,8 @@ from gpulayer.model.nodes.node_view import Table
 from gpulayer.node.config import Config
 from gpulayer.node.leader.clock_watch import correct_cluster_time
 from gpulayer.node.leader.closed_nodes import ClosedNodes
-from gpulayer.node.leader.leader_loop import LeaderCallbacks, LeaderLoop
+from gpulayer.node.leader.leader_callbacks import LeaderCallbacks
+from gpulayer.node.leader.leader_loop import LeaderLoop
 from gpulayer.node.leader.notifier import DetailsOf
 from gpulayer.node.leader.planning import Planning
 from gpulayer.node.membership.admission import Admission

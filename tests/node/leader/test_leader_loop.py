@@ -14,7 +14,9 @@ from gpulayer.core.placement.plan import Planner
 from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.node_view import Table
-from gpulayer.node.leader.leader_loop import FORWARDED_MAX, LeaderCallbacks, LeaderLoop
+from gpulayer.node.leader.leader_callbacks import LeaderCallbacks
+from gpulayer.node.leader.leader_loop import LeaderLoop
+from gpulayer.node.leader.member_requests import FORWARDED_MAX
 from gpulayer.node.membership.admission import Admission
 from gpulayer.wire.peer.messages import JoinForwardAnswered, JoinForwarded, JoinRejected, PeerFrame
 from tests.node.voters import sole_voter
