@@ -1,10 +1,24 @@
-"""Keep one attempt connected to its shim: spawn it, reconnect to it, detect its death and shut it down."""
+"""Keep one attempt connected to its shim: spawn it, reconnect to it, detect its death and shut it down.
+
+A *link* is one connection to the shim's socket (shim_link.py). It begins with a *hello*, in which the shim describes
+its run. A shim may outlive many links, so a closed link alone says nothing about the run.
+
+    Absent ── spawn, attach ──> Connecting ── hello ──> Connected ── quit ──> Absent
+       ^                          │     ^                   │
+       └──── the shim has died ───┘     └─ the link closes ─┘
+
+For example, someone stops a shim with SIGSTOP while the daemon restarts. `attach` gets no hello in time, so the state
+stays Connecting, and `_reconnect` keeps trying. Once the shim continues, its hello goes to `on_hello`. If the daemon
+needs the shim before that, `living_link` waits for a while, and then kills it.
+"""
 
 from __future__ import annotations
 
 import socket
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 from functools import partial
+from typing import TypeAlias
 
 import trio
 
@@ -24,6 +38,30 @@ DEATH_SECONDS_MAX = 1.0
 RECONNECT_PAUSE_SECONDS = (0.05, 5.0)
 
 
+@dataclass(frozen=True, slots=True)
+class _Absent:
+    """There is no shim: none has been spawned, or it has quit or died."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Connecting:
+    """The shim may be alive, but has no link. A task is working towards one of the other states."""
+
+    shim: ShimProcess
+    ended: trio.Event = field(default_factory=trio.Event)
+    """Set when this state is left."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Connected:
+    """The shim has answered a hello. The link may have closed just now, which its reader is about to notice."""
+
+    link: ShimLink
+
+
+_State: TypeAlias = _Absent | _Connecting | _Connected
+
+
 class ShimConnection:
     """Calls `on_event` for each shim event, `on_hello` after a reconnection, and `on_death` when the shim has died."""
 
@@ -40,22 +78,39 @@ class ShimConnection:
         self._on_hello = on_hello
         self._on_death = on_death
         self.locks = ShimLocks(context)
-        self.link: ShimLink | None = None
-        self.shim: ShimProcess | None = None  # set while a shim may be alive, connected or not
+        self._state: _State = _Absent()
         self.first_hello: Json | None = None
-        self.has_spawned = False  # if so, a shim may exist that was never connected
-        self.spare: socket.socket | None = None  # leads to the process that was the shim, if `quit` has kept it
-        self._settled = trio.Event()  # set while the link is up or the shim is known to be dead
-        self._settled.set()
-        self._dismissed: ShimLink | None = None  # the link that `quit` closed
-        self._buffered: list[Callable[[], None]] | None = None  # callbacks held back until the run is adopted
+        """The hello that `spawn` or `attach` has got. Those of reconnections go to `on_hello`."""
+        self.has_spawned = False
+        """This daemon has asked for a shim, so one may exist that was never connected."""
+        self.spare: socket.socket | None = None
+        """Leads to the process that was the shim, if `quit` has kept it."""
+        self._dismissed: ShimLink | None = None
+        """The link on which `quit` was sent. Its closing is expected, and no reason to reconnect."""
+        self._buffered: list[Callable[[], None]] | None = None
+        """From `attach` until `flush_events`, the callbacks that wait until the run is adopted."""
+
+    @property
+    def link(self) -> ShimLink | None:
+        return self._state.link if isinstance(self._state, _Connected) else None
+
+    @property
+    def shim(self) -> ShimProcess | None:
+        """The shim for as long as it may be alive, connected or not."""
+        if isinstance(self._state, _Connected):
+            return self._state.link.shim
+        return self._state.shim if isinstance(self._state, _Connecting) else None
+
+    def _enter(self, state: _State) -> None:
+        if isinstance(self._state, _Connecting):
+            self._state.ended.set()
+        self._state = state
 
     async def spawn(self) -> ShimLink:
         """Spawn a shim in the sandbox and connect to it. Raises SpawnFailed, ShimGone or ShimSilent."""
         self.has_spawned = True
-        await self._connect(await self._spawn(may_retry=True), shim_link.HELLO_SECONDS_MAX)
-        assert self.link is not None
-        return self.link
+        link, _ = await self._connect(await self._spawn(may_retry=True), shim_link.HELLO_SECONDS_MAX)
+        return link
 
     async def _spawn(self, *, may_retry: bool) -> ShimProcess:
         try:
@@ -85,14 +140,16 @@ class ShimConnection:
         deadline = trio.current_time() + FIRST_HELLO_SECONDS_MAX
         while True:
             try:
-                return await self._connect(shim, FIRST_HELLO_SECONDS_MAX)
+                _, hello = await self._connect(shim, FIRST_HELLO_SECONDS_MAX)
+                return hello
             except ShimGone as error:
+                # Without a shim in the state, nothing has accepted the connection. Perhaps the socket was deleted.
                 if self.shim is None and is_certain and shim.is_alive():
                     if trio.current_time() < deadline:
                         shim_link.ask_to_listen(shim)
                         await trio.sleep(RECONNECT_PAUSE_SECONDS[0])
                         continue
-                    self.shim, self._settled = shim, trio.Event()
+                    self._enter(_Connecting(shim))
                     self._context.start_soon(self._reconnect, shim)
                 elif self.shim is None or await _has_died(shim):
                     self._buffered = None
@@ -113,23 +170,26 @@ class ShimConnection:
         for deliver in buffered:
             deliver()
 
-    async def _connect(self, shim: ShimProcess, timeout_seconds: float) -> Json:
+    async def _connect(self, shim: ShimProcess, timeout_seconds: float) -> tuple[ShimLink, Json]:
+        """Make the first link to a shim, and return it with its hello."""
         link = ShimLink.connect(self._context.directory, shim, self._on_event)
-        self.shim, self._settled = shim, trio.Event()
+        connecting = _Connecting(shim)
+        self._enter(connecting)
         self._context.start_soon(self._read_until_closed, link)
         try:
             hello = await link.hello(timeout_seconds=timeout_seconds)
         except ShimSilent:
             link.close()  # makes the reader reconnect
             raise
-        self.link = link
         self.first_hello = hello
-        self._settled.set()
-        return hello
+        # The link may have closed right after the hello, and the reader may have handled that before this task resumed.
+        if self._state is connecting:
+            self._enter(_Connected(link))
+        return link, hello
 
     async def living_link(self) -> ShimLink | None:
         """Wait for a link; return None if the shim is dead. Kills a shim that stays unreachable, with its run."""
-        if self._settled.is_set() and (self.link is None or not self.link.ended.is_set()):
+        if self._is_settled():
             return self.link
         with trio.move_on_after(UNREACHABLE_SECONDS_MAX):
             return await self.link_when_settled()
@@ -139,24 +199,33 @@ class ShimConnection:
 
     async def link_when_settled(self) -> ShimLink | None:
         """Wait for a link for as long as the shim lives; return None if there is no shim."""
-        while True:
-            await self._settled.wait()
-            if self.link is None or not self.link.ended.is_set():
-                return self.link
-            await trio.sleep(0.01)  # the reader is about to notice
+        await trio.lowlevel.checkpoint()
+        while not self._is_settled():
+            if isinstance(self._state, _Connecting):
+                await self._state.ended.wait()
+            else:
+                await trio.sleep(0.01)  # the reader is about to notice that the link has closed
+        return self.link
+
+    def _is_settled(self) -> bool:
+        """Return whether there is an open link, or certainly no shim."""
+        if isinstance(self._state, _Connected):
+            return not self._state.link.ended.is_set()
+        return isinstance(self._state, _Absent)
 
     async def _read_until_closed(self, link: ShimLink) -> None:
         await link.run()
         if self._dismissed is link:
             return
-        self.link = None
-        self._settled = trio.Event() if self._settled.is_set() else self._settled
-        await (self.handle_death if await _has_died(link.shim) else self._reconnect)(link.shim)
+        self._enter(_Connecting(link.shim))
+        if await _has_died(link.shim):
+            await self.handle_death(link.shim)
+        else:
+            await self._reconnect(link.shim)
 
     async def _reconnect(self, shim: ShimProcess) -> None:
         """Reconnect to a live shim, which was stopped (SIGSTOP) or has dropped the daemon for reading too slowly."""
         pause = RECONNECT_PAUSE_SECONDS[0]
-        on_hello = partial(self._deliver, self._on_hello)
         while shim.is_alive():
             try:
                 link = ShimLink.connect(self._context.directory, shim, self._on_event)
@@ -164,29 +233,33 @@ class ShimConnection:
                 self._log.warning("shim.not_connected", pid=shim.pid, error=str(error))
                 shim_link.ask_to_listen(shim)
             else:
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(link.run)
-                    try:
-                        hello = await link.hello(timeout_seconds=pause + 1, on_reply=on_hello)
-                        await self.locks.recover(link, hello)
-                    except (ShimGone, ShimSilent) as error:
-                        self._log.warning("shim.silent", pid=shim.pid, error=str(error))
-                        link.close()
-                    else:
-                        self._log.info("shim.connected_again", pid=shim.pid, run=hello.get("last_run"))
-                        self.link = link
-                        self._settled.set()
+                await self._use_until_closed(link, hello_seconds_max=pause + 1)
                 if self._dismissed is link:
                     return
-                if self.link is link:  # the new connection has closed too
-                    self.link, self._settled, pause = None, trio.Event(), RECONNECT_PAUSE_SECONDS[0]
+                if self.link is link:  # it has worked for a while, so the backoff begins again
+                    self._enter(_Connecting(shim))
+                    pause = RECONNECT_PAUSE_SECONDS[0]
             await trio.sleep(pause)
             pause = min(pause * 2, RECONNECT_PAUSE_SECONDS[1])
         await self.handle_death(shim)
 
+    async def _use_until_closed(self, link: ShimLink, *, hello_seconds_max: float) -> None:
+        """Greet the shim on a new link, and read that link until it closes."""
+        on_hello = partial(self._deliver, self._on_hello)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(link.run)
+            try:
+                hello = await link.hello(timeout_seconds=hello_seconds_max, on_reply=on_hello)
+                await self.locks.recover(link, hello)
+            except (ShimGone, ShimSilent) as error:
+                self._log.warning("shim.silent", pid=link.shim.pid, error=str(error))
+                link.close()
+            else:
+                self._log.info("shim.connected_again", pid=link.shim.pid, run=hello.get("last_run"))
+                self._enter(_Connected(link))
+
     async def handle_death(self, shim: ShimProcess) -> None:
-        self.link = self.shim = None
-        self._settled.set()
+        self._enter(_Absent())
         await self._on_death(shim)
 
     async def kill(self, shim: ShimProcess) -> None:
@@ -201,7 +274,7 @@ class ShimConnection:
             self.spare = await link.quit_as_spare()
         if self.spare is None:
             await self._end(link)
-        self.link = self.shim = None
+        self._enter(_Absent())
         link.close()
 
     async def _end(self, link: ShimLink) -> None:
