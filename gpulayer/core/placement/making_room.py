@@ -5,6 +5,18 @@
     its reserved place, or the cheapest one ─┘
     that is certain to be free later
 
+A *need* is the next replica of a waiting job, or all ranks of a gang. A *place* is the nodes and GPUs where it could
+run, with the *releases* that free them: for each instance in the way, when it can go and at what loss. To *claim* a
+place is to hold it while those instances stop. To *reserve* one is to wait for it, and to *promise* the job a start
+time. Work that uses a reserved place meanwhile is a *borrower*. A *mover* can make way by going to another node.
+
+For example, a training needs 4 GPUs. On gpu1 it could preempt a batch job, which would lose three hours of work. On
+gpu2 a job reaches its time limit in ten minutes. Waiting costs less, so the training reserves gpu2. Each later plan
+calls `restore` for that reservation, and then `make_room` compares the two again. Had gpu1's job just saved a
+checkpoint, `make_room` would have added a `Clearing`, which the leader commits as a stop and a claim.
+
+A `RoomMaker` lasts for one plan, and changes only that plan's model of the cluster, the *site*. Begin with `make_room`.
+
 Invariants:
 
 - Nothing is stopped unless the need fits once it has gone. Only borrowers and movers go in advance.
@@ -59,10 +71,13 @@ class RoomMaker:
         self.clearings: list[Clearing] = []
         self.promises = Promises(self._state, self._now_utc)
         self.has_used_view = False
+        """Whether the plan depends on the time and the traffic (view.py), and not only on the replicated state."""
         self._moving = Moving(site, find_room)
         self._entitlement = Entitlement(site)
         self._unrestored = sorted(site.index.queue.reserving.values(), key=_seniority, reverse=True)
+        """The jobs whose reservations `restore` has not reached yet. The last one is next."""
         self._free_when_restored: dict[JobId, list[Free]] = {}
+        """What was free on each node of a restored place, to see whether this plan has changed those nodes since."""
         self._disturbed: set[JobId] = set()
         """The jobs that are waiting for a fault of their place to pass."""
         self._again_at_utc = site.reservations.model_rooms.changes_at_utc
@@ -88,17 +103,23 @@ class RoomMaker:
             if site.claims.of(job) or (reservation := self.promises.of(job)) is None:
                 continue  # its claims stand for it, or it has been placed
             has_slot = len(site.reservations.by_job) < 2 * RESERVATIONS_MAX
-            need = need_for(job) if has_slot and job.id in site.index.queue.jobs else None
-            place = None if need is None else self.finder(need).reserved(reservation)
-            if need is not None and place is not None:
-                site.reservations.add(PlannedReservation(job, need.ranks, place, self._now_utc))
-                self._free_when_restored[job.id] = [site.index.free[spot.node] for spot in place.spots]
-            elif need is not None and self._has_fault(reservation) and self.promises.outlasts_fault(job, reservation):
-                spots = tuple(Spot(room.node, room.devices, ()) for room in reservation.rooms)
-                site.reservations.add(PlannedReservation(job, need.ranks, Place(spots), self._now_utc))
-                self._disturbed.add(job.id)
+            if has_slot and job.id in site.index.queue.jobs:
+                self._restore_one(need_for(job), job, reservation)
             else:
                 self.promises.drop(job)
+
+    def _restore_one(self, need: Need, job: Job, reservation: Reservation) -> None:
+        site = self._site
+        if (place := self.finder(need).reserved(reservation)) is not None:
+            site.reservations.add(PlannedReservation(job, need.ranks, place, self._now_utc))
+            self._free_when_restored[job.id] = [site.index.free[spot.node] for spot in place.spots]
+        elif self._has_fault(reservation) and self.promises.outlasts_fault(job, reservation):
+            # The place is unusable now, but the job keeps what it has collected there.
+            spots = tuple(Spot(room.node, room.devices, ()) for room in reservation.rooms)
+            site.reservations.add(PlannedReservation(job, need.ranks, Place(spots), self._now_utc))
+            self._disturbed.add(job.id)
+        else:
+            self.promises.drop(job)
 
     def _has_fault(self, reservation: Reservation) -> bool:
         """Return whether a part of a place has a fault that may pass. A single GPU is not worth waiting for."""
@@ -117,7 +138,10 @@ class RoomMaker:
     # --- the rule -------------------------------------------------------------------------------------------------
 
     def make_room(self, need: Need, count: int, standing: Standing) -> bool:
-        """Claim room for up to `count` replicas, or reserve a place. Return whether the need got either."""
+        """Claim room for up to `count` replicas, or reserve a place. Return whether the need got either.
+
+        `standing` says how the need came to its turn. entitlement.py decides from that whether it may reserve.
+        """
         site = self._site
         job = need.job
         if job.id in self._disturbed and job.id in site.reservations.by_job:
@@ -225,6 +249,7 @@ class RoomMaker:
         return at_once if cheaper and self._is_due(later) else cheaper
 
     def _is_worth_waiting(self, need: Need, later: Place, now: Place) -> bool:
+        """Compare the two candidates. A cost adds the work that the releases lose to the need's own wait."""
         if later.is_unknown or later.has_moves:
             return False
         if breaks_promise(now.releases, need.job.id, self._now_utc, self.promises.start_by_utc(need.job)):
@@ -239,10 +264,12 @@ class RoomMaker:
     # --- its effects ----------------------------------------------------------------------------------------------
 
     def _clear(self, need: Need, places: Sequence[Place], moves: Sequence[Relocation], count: int) -> None:
+        """Stop what is in the way of these places, and claim them. `count` is how many replicas the job lacks."""
         site = self._site
         job = need.job
         if not site.claims.of(job):
             self.promises.make(job, places[0], is_continued=True, leaves_room_idle=False)
+        # The job may use a part of its owner's limits that is reserved for another job, which can then take it back.
         if (lender := site.owners.lender(job, 1, starts_now=False)) is not None:
             places = [place.lent_by(lender) for place in places]
         releases = [release for place in places for release in place.releases]
@@ -259,21 +286,25 @@ class RoomMaker:
             self._entitlement.note_unserved(job)
 
     def _reserve(self, need: Need, place: Place, *, is_continued: bool) -> None:
+        """Keep the place from later needs. `is_continued` means that it follows from the job's last reservation."""
         reservation = PlannedReservation(need.job, need.ranks, place, self._now_utc)
         self._site.reservations.add(reservation)
         leaves_room_idle = bool(place.spots) and self._entitlement.has_idle_room(need, place)
         self.promises.make(need.job, place, is_continued=is_continued, leaves_room_idle=leaves_room_idle)
         for release in place.releases:
             self.look_again_at(release.at_utc)
-        if self._state.feature_level < RESERVATIONS_LEVEL:
-            return
-        # Movers go while there is room for them, and borrowers so early that they do not delay the start.
+        if self._state.feature_level >= RESERVATIONS_LEVEL:
+            self._stop_in_advance(need, place, reservation)
+
+    def _stop_in_advance(self, need: Need, place: Place, reservation: PlannedReservation) -> None:
+        """Send movers away while there is room for them, and borrowers so early that they do not delay the start."""
         early = [release for release in place.releases if release.how == "moves"]
         for release in place.releases:
             if is_borrower(release, need.job.id) and release.is_due(self._now_utc):
                 recall_utc = reservation.needed_at_utc - release.stop_seconds_max - HANDOVER_SECONDS
                 self.look_again_at(recall_utc)
-                early += [release] if recall_utc <= self._now_utc else []
+                if recall_utc <= self._now_utc:
+                    early.append(release)
         if early:
             self._stop(need, (), early, self._moving.destinations(place) or ())
 
@@ -293,6 +324,7 @@ class RoomMaker:
         self.look_again_at(backoff_ends_utc(need.job))
 
     def look_again_at(self, at_utc: float) -> None:
+        """Ask for another plan at this time, even if the state does not change."""
         if at_utc > self._now_utc:
             self._again_at_utc = min(self._again_at_utc, at_utc)
 

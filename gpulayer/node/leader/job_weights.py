@@ -1,5 +1,16 @@
-"""Get the files for each specification that names JOB:PATH, and then release it (core/cluster/weights/job_weights.py).
+"""Turn another job's output files into weights, for each job that names them as JOB:PATH. Runs on the leader.
 
+For example, `gpulayer serve train:out` serves what the job `train` writes to `out`. The service cannot be planned until
+those files exist. Its specification is therefore *pending*, and a *placeholder* that records the request stands for it
+outside the queue (core/cluster/weights/job_weights.py). Then:
+
+1. `JobWeights.round` sees the pending specification. While `train` still runs, that is an *obstacle*, and is only
+   recorded as the service's reason to wait.
+2. Afterwards, a `_Settlement` asks the node that has the files to *import* them: to store them as a set of weights.
+3. It plans the model from those files, and replaces JOB:PATH with the name of the set.
+4. It proposes `SettleWeights` with the real specification, and the service enters the queue.
+
+A failure that may pass, such as a node that is down, is retried for a day. Any other is proposed as the final reason.
 Only the pending specification is replicated. A new leader starts again, and finds the nodes' imports still running.
 """
 
@@ -53,9 +64,11 @@ class JobWeights:
     def __init__(self, node: NodeFacade) -> None:
         self._node = node
         self._running: dict[JobId, tuple[tuple[int, int], trio.CancelScope]] = {}
+        """The settlements in progress, each with the version of the specification that it works on."""
         self._turns = trio.CapacityLimiter(JOBS_AT_A_TIME_MAX)
 
     def round(self, nursery: trio.Nursery) -> None:
+        """Cancel the settlements that are out of date, and start those that are missing. Call it after each change."""
         jobs = self._node.weight_directory.jobs
         waiting = {id: job for id, job in jobs.items() if job.pending is not None and job.stopping is None}
         for id, (version, scope) in self._running.items():
@@ -65,7 +78,7 @@ class JobWeights:
             job = waiting[id]
             assert job.pending is not None
             obstacle = obstacle_to_weights(self._node.cluster.state, job)
-            if obstacle != job.pending.reason:
+            if obstacle != job.pending.reason:  # it has gone, or the recorded reason is out of date
                 self._running[id] = _version_of(job), trio.CancelScope()
                 nursery.start_soon(self._run, job, obstacle)
 
@@ -84,6 +97,7 @@ class JobWeights:
 
 
 def _version_of(job: Job) -> tuple[int, int]:
+    """Return what changes when the pending specification is replaced, or the job is updated."""
     assert job.pending is not None
     return job.pending.asked_at_index, job.revision
 
@@ -103,6 +117,7 @@ class _Settlement:
         self._notes_of_plan: list[str] = []
 
     async def run(self, obstacle: Reason | None) -> None:
+        """Record the obstacle, or else try until the specification is settled or has failed."""
         await self._propose(obstacle or _TAKING)
         if obstacle is not None:
             return
@@ -119,6 +134,7 @@ class _Settlement:
         await self._propose(_TAKING, result)
 
     async def _propose(self, reason: Reason, spec: JobSpec | None = None) -> None:
+        """Commit a new reason to wait, or the real specification. The reason DEPENDENCY_FAILED ends the wait."""
         if reason != self._reason or spec is not None:
             index, revision = _version_of(self._job)
             command = SettleWeights(job=self._job.id, asked_at_index=index, revision=revision, reason=reason, spec=spec)
@@ -128,7 +144,7 @@ class _Settlement:
             self._reason = reason
 
     def _sources(self) -> tuple[WeightSource, ...]:
-        """The notes of the plan stand with the first."""
+        """Return where each imported set came from, for the job's status. The first also gets the plan's notes."""
         sources: list[WeightSource] = []
         for order, report in self._imported.items():
             path = parse_job_path(order.reference)
@@ -139,12 +155,13 @@ class _Settlement:
         return tuple(sources)
 
     async def _try(self) -> JobSpec | Reason:
+        """Return the real specification, or why there is none yet."""
         try:
             async with self._turns:
                 return await self._real_spec()
         except GpulayerError as error:
             if error.code == "weights_unavailable":
-                self._imported.clear()
+                self._imported.clear()  # an imported set may have been lost, so the next try imports again
             may_pass = isinstance(error, Unreachable) or error.code in (*OUTAGES, "weights_unavailable", "job_stopping")
             kind = WEIGHTS_UNAVAILABLE if may_pass else DEPENDENCY_FAILED
             return kind.reason(error.message[:1000], hint=error.hint[:1000])
@@ -154,10 +171,11 @@ class _Settlement:
             return DEPENDENCY_FAILED.reason("its request is unusable", hint="see the leader's log")
 
     async def _real_spec(self) -> JobSpec:
+        """Return the pending specification with imported weights, and with what has been updated while it waited."""
         job = self._job
         spec = self._pending.spec
-        patched = set(self._pending.patched)
-        if patched & _AUDIENCES:
+        patched = set(self._pending.patched)  # the names of those options; `job.spec` has their values
+        if patched & _AUDIENCES:  # these options make one choice together
             patched |= _AUDIENCES
         if (request := waiting_request(spec)) is not None:
             spec = await self._planned(request, spec_to_json(job.spec, [OPTIONS[name] for name in patched]))
@@ -173,6 +191,7 @@ class _Settlement:
         return await with_pinned_weights(self._node, spec, job.owner, checked)
 
     async def _planned(self, request: Json, changes: Json) -> JobSpec:
+        """Plan the recorded request of `gpulayer serve`, now that the model's files can be read."""
         current = self._job.spec
         placeholder = self._pending.spec
         del changes["kind"]
@@ -186,6 +205,7 @@ class _Settlement:
         return replace(spec, after=current.after, after_any=current.after_any, inputs=current.inputs, git=git)
 
     async def _import(self, reference: str, with_code: bool = False, *, is_model: bool) -> ImportReport:
+        """Have the files of one JOB:PATH stored as weights, and wait for that. The report's `upload` names the set."""
         node = self._node
         if reference not in self._pending.spec.requirements.weights:
             raise Refused("its recorded request has other weights", hint="run gpulayer serve again")
