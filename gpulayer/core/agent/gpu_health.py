@@ -5,6 +5,9 @@
 - A device that the driver stops reporting stays listed as unhealthy, so a GPU never disappears silently.
 - Use by others (`foreign`) is tracked separately from health, because it needs a different remedy.
 - NVIDIA's and AMD's drivers are read separately, and a failure of one does not affect the other's devices.
+
+For example, someone starts a program on GPU 0 outside gpulayer. The next `DevicesRead` lists its pid, which belongs to
+no replica, so GPU 0 gets a `foreign` text that names the process. A device is *held* if a replica of this node has it.
 """
 
 from __future__ import annotations
@@ -610,14 +613,16 @@ class Inventory:
             _count_good_reading(device)
 
     def _check_processes(self, device: _Device, seen: DeviceReading, event: DevicesRead, now: Instant) -> None:
+        """Note who else uses the device. The driver may still list a process that is `gone` from the host."""
         processes = event.processes
         listed = _listed(seen)
+        is_held = seen.uuid in event.held
         gone = [process for process in listed if _kind_of(processes, process.pid) == "gone"]
         device.gone_since = {process.pid: device.gone_since.get(process.pid, now) for process in gone}
         if self._foreign_processes == "allow":
             device.desktop = DesktopReserve()
             return
-        if seen.uuid not in event.held:  # otherwise a job that renders would pass for a desktop
+        if not is_held:  # otherwise a job that renders would pass for a desktop
             device.desktop = device.desktop.after(seen.desktop_mib, now)
         if seen.processes is not None and seen.process_count > len(seen.processes):
             # Omit the exact count, which would change the text every second.
@@ -626,13 +631,21 @@ class Inventory:
             device.notebook = NotebookWatch()
             return
         others = [process for process in listed if _kind_of(processes, process.pid) == "foreign"]
-        if seen.uuid not in event.held:  # otherwise dead pids belong to a replica that has just ended
+        if not is_held:  # otherwise dead pids belong to a replica that has just ended
             others += gone
+        self._note_others(device, seen, others, event, now)
+
+    def _note_others(
+        self, device: _Device, seen: DeviceReading, others: list[DeviceProcess], event: DevicesRead, now: Instant
+    ) -> None:
+        """Describe the device's foreign use, if that has changed enough to report it again."""
+        processes = event.processes
+        is_held = seen.uuid in event.held
         now_mib = {process.pid: process.memory_mib for process in others}
         are_own = all(pid in processes and processes[pid].is_own for pid in now_mib)
-        device.notebook.observe(seen, now_mib if are_own else {}, now, is_held=seen.uuid in event.held)
+        device.notebook.observe(seen, now_mib if are_own else {}, now, is_held=is_held)
         if not now_mib:
-            is_filled = not listed and seen.uuid not in event.held and _is_filled(seen)
+            is_filled = not _listed(seen) and not is_held and _is_filled(seen)
             device.foreign = _FILLED if is_filled else ""
             device.reported_mib = {}
         elif _has_changed(device.reported_mib, now_mib, device.facts.memory_mib):

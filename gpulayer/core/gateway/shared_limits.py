@@ -96,34 +96,50 @@ class SharedLimits:
 
     def updates(self, state: ClusterState, now: float) -> list[tuple[NodeId | None, UseUpdate]]:
         """Return what to send to each node, where None stands for all."""
-        counted = {id: each for id, each in self._batches.items() if _is_counted(state, each[1])}
-        for id, (_, batch) in counted.items():
-            del self._batches[id]
-            for key_id, owner, _, _ in batch.rows:
-                self._changed.update((key_id, owner_meter(owner), outside_meter(owner)))
-        numbers = {id: batch.number for id, (_, batch) in counted.items()}
+        counted = self._take_counted(state)
         levels = self._levels(state, sorted(self._changed), now)
-        demand: dict[str, dict[str, int]] = {}
-        for (job, worker), (count, at) in self._demand.items():
-            demand.setdefault(job, {})[worker] = count if now - at < STALE_SECONDS else 0
-        self._demand = {key: each for key, each in self._demand.items() if demand[key[0]][key[1]]}
+        self._changed.clear()
+        demand = self._take_demand(now)
         updates: list[tuple[NodeId | None, UseUpdate]]
         if levels or demand:
             # The acknowledgements come last, so that no worker forgets its own counts before it has the new totals.
+            numbers = {id: batch.number for id, (_, batch) in counted.items()}
             *first, last = _in_parts(levels)
             updates = [(None, UseUpdate(keys=part)) for part in first]
             updates.append((None, UseUpdate(keys=last, counted=numbers, demand=demand)))
         else:
             updates = [(node, UseUpdate(counted={id: batch.number})) for id, (node, batch) in counted.items()]
-        if self._asking:
-            parts = _in_parts(self._levels(state, _all_meters(state), now))
-            nodes = sorted(self._asking) if len(self._asking) <= ASKING_NODES_MAX else [None]
-            updates += [(node, UseUpdate(keys=part, is_complete=len(parts) == 1)) for node in nodes for part in parts]
-        self._changed.clear()
-        self._asking.clear()
+        updates += self._answer_asking_nodes(state, now)
         # An owner's rates outlast their keys, so that a new key does not refill them.
         self._keys = {id: key for id, key in self._keys.items() if id in state.tokens or not key.is_at_rest(now)}
         return updates
+
+    def _take_counted(self, state: ClusterState) -> dict[str, tuple[NodeId, Batch]]:
+        """Remove and return the batches that have been committed, and note the meters that they have changed."""
+        counted = {id: each for id, each in self._batches.items() if _is_counted(state, each[1])}
+        for id, (_, batch) in counted.items():
+            del self._batches[id]
+            for key_id, owner, _, _ in batch.rows:
+                self._changed.update((key_id, owner_meter(owner), outside_meter(owner)))
+        return counted
+
+    def _take_demand(self, now: float) -> dict[str, dict[str, int]]:
+        """Return the demand by job and worker. One that is zero or stale is sent once as zero, and then forgotten."""
+        demand: dict[str, dict[str, int]] = {}
+        for (job, worker), (count, at) in list(self._demand.items()):
+            current = count if now - at < STALE_SECONDS else 0
+            demand.setdefault(job, {})[worker] = current
+            if not current:
+                del self._demand[job, worker]
+        return demand
+
+    def _answer_asking_nodes(self, state: ClusterState, now: float) -> list[tuple[NodeId | None, UseUpdate]]:
+        if not self._asking:
+            return []
+        parts = _in_parts(self._levels(state, _all_meters(state), now))
+        nodes = sorted(self._asking) if len(self._asking) <= ASKING_NODES_MAX else [None]
+        self._asking.clear()
+        return [(node, UseUpdate(keys=part, is_complete=len(parts) == 1)) for node in nodes for part in parts]
 
     def _levels(self, state: ClusterState, ids: list[str], now: float) -> dict[str, KeyLevel]:
         levels = {}

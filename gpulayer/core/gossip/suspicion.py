@@ -3,6 +3,10 @@
 Independent confirmations shrink the timeout from T_max towards T_min (Lifeguard). Each reporter counts once per
 incarnation, and a table merge never counts. Refusals reported by two members, with no traffic from that run since,
 prove that its daemon is down and end the wait early.
+
+For example, gpu1's probe of gpu3 times out, which begins a suspicion. gpu2 reports the same, which confirms it. Then
+both find that gpu3 refuses connections, and it is declared dead without waiting for the timeout. A *vouch* is a
+witness's report that it has reached the suspect after all.
 """
 
 from __future__ import annotations
@@ -62,12 +66,27 @@ class Suspicion:
         return self.run.node
 
     def proves(self, rumour: Suspect, now: Instant) -> bool:
-        """Return whether `word` counts as a refusal. One just after a vouch may predate it; real ones recur."""
+        """Return whether the rumour counts as a refusal. One just after a vouch may predate it; real ones recur."""
         return rumour.cause == "refused" and now >= self.vouched_at + VOUCH_ECHO
 
     def has_counted(self, rumour: Suspect, now: Instant) -> bool:
         """Return whether this reporter was already counted. A refusal counts separately from an earlier timeout."""
         return rumour.reporter in (self.refused if self.proves(rumour, now) else self.counted)
+
+    def confirm(self, reporter: NodeId) -> None:
+        if reporter in self.counted or reporter == self.first:
+            return
+        if self.merged == "suspect":
+            # This is the first real observation, since a table merge started the suspicion.
+            self.merged = None
+            self.first = reporter
+        else:
+            self.confirmed.add(reporter)
+
+    def note_refusal(self, reporter: NodeId, needed: int, now: Instant) -> None:
+        self.refused.add(reporter)
+        if len(self.refused) >= needed and self.refused_at == NEVER:
+            self.refused_at = now
 
 
 SuspicionChange = Literal["began", "renewed", "confirmed", "nothing"]
@@ -115,18 +134,11 @@ class Suspicions:
             return "nothing"
         else:
             change = "confirmed"
-            if rumour.reporter not in held.counted and rumour.reporter != held.first:
-                if held.merged == "suspect":
-                    # This is the first real observation, since a table merge started the suspicion.
-                    held.merged, held.first = None, rumour.reporter
-                else:
-                    held.confirmed.add(rumour.reporter)
+            held.confirm(rumour.reporter)
         if not merged:
             held.counted.add(rumour.reporter)
-        if held.proves(rumour, now) and is_reliable and not merged:
-            held.refused.add(rumour.reporter)
-            if len(held.refused) >= needed and held.refused_at == NEVER:
-                held.refused_at = now
+            if is_reliable and held.proves(rumour, now):
+                held.note_refusal(rumour.reporter, needed, now)
         return change
 
     def vouch(self, node: NodeId, incarnation: int, witness: NodeId, now: Instant, *, is_direct: bool) -> bool:

@@ -3,6 +3,10 @@
 - Which places could it have now, if what is in their way were stopped or moved?
 - Which place is certain to be free later?
 - What is still in the way of the place that it has reserved?
+
+The package's docstring defines *need*, *place* and *release*. The questions differ in their *scope*: the releases that
+the search may use. For example, a training needs two GPUs. `now` may use only the releases that are due, such as the
+preemption of a batch job. `later` may also wait for a job's time limit. `reserved` checks the place that it then got.
 """
 
 from __future__ import annotations
@@ -154,30 +158,37 @@ class Finder:
 
     def shrunk(self, place: Place) -> Place:
         """Use room that has become free elsewhere in place of instances that the need is waiting for."""
-        site = self._site
-        need = self._need
         awaited = {release.id: release for release in place.releases}
-        needed_milli = need.job.spec.requirements.gpus_milli
-        own = {spot.node for spot in place.spots}
-        idle_milli = site.index.idle_milli
-        # A single rank that fits another node does not wait at all.
-        others = (node for node, milli in idle_milli.items() if milli >= needed_milli) if need.ranks > 1 else ()
-        nodes = site.open_nodes(need, among=sorted({*own, *others}))
-        if not awaited or not any(idle_milli[node] for node in nodes):
+        nodes = self._nodes_to_shrink_on(place)
+        if not awaited or not any(self._site.index.idle_milli[node] for node in nodes):
             return place
-        by_instance = {each.id: [release] for release in awaited.values() for each in release.instances}
-        queued = [release for release in awaited.values() if release.is_queued]
-        scope = Scope(
+        scope = self._scope_of_only(list(awaited.values()))
+        found = cheapest_place(self._site, self._need, scope, nodes)
+        found = None if found is None else self._within_limits(scope, found)
+        if found is None or not found.spots:
+            return place
+        awaits_fewer = {release.id for release in found.releases} < awaited.keys()
+        return found if awaits_fewer else place
+
+    def _nodes_to_shrink_on(self, place: Place) -> Sequence[NodeId]:
+        """Return the place's own nodes, and those where one of its ranks has idle GPUs."""
+        need = self._need
+        nodes = {spot.node for spot in place.spots}
+        if need.ranks > 1:  # a single rank that fits another node does not wait at all
+            needed_milli = need.job.spec.requirements.gpus_milli
+            nodes.update(node for node, milli in self._site.index.idle_milli.items() if milli >= needed_milli)
+        return self._site.open_nodes(need, among=sorted(nodes))
+
+    def _scope_of_only(self, releases: Sequence[Release]) -> Scope:
+        """Return the scope of a search that may wait for these releases, and for no other."""
+        by_instance = {each.id: [release] for release in releases for each in release.instances}
+        queued = [release for release in releases if release.is_queued]
+        return Scope(
             lambda instance: by_instance.get(instance.id, ()),
             self.first_stop_utc,
             waits=True,
             queued=lambda node: (each for each in queued if any(room.node == node for room in each.instances)),
         )
-        found = cheapest_place(site, need, scope, nodes)
-        found = None if found is None else self._within_limits(scope, found)
-        if found is None or not found.spots:
-            return place
-        return found if {release.id for release in found.releases} < awaited.keys() else place
 
     def _certain(self, after: Collection[JobId] | None) -> Scope:
         def certain(instance: Assignment) -> Iterator[Release]:

@@ -1,6 +1,10 @@
 """Compute a node's free resources, and choose the devices for one replica or explain why it does not fit.
 
 All numbers come from the replicated state. The node's own ledger makes the final check when it starts a replica (P3).
+
+For example, a job asks for half a GPU, which is 500 *milli*. `Free` has what the node's instances have left of each
+device, and of its CPUs, memory and disk. `fit` filters the devices step by step, and returns a `Choice` with a share of
+the fullest GPU that still has room. If none is left, it returns a *refusal* (refusal.py) that says which step failed.
 """
 
 from __future__ import annotations
@@ -568,6 +572,7 @@ def _of_one_kind(
     number = needs.gpus_milli // MILLI if whole else 1
     milli = MILLI if whole else needs.gpus_milli
 
+    # Each filter's result is kept, because the first that leaves too few is the reason for a refusal.
     combinable = [device for device in matching if _is_combinable(needs, device)]
     healthy = [device for device in combinable if not device.unhealthy]
     unblocked = healthy
@@ -576,12 +581,7 @@ def _of_one_kind(
     undivided = unblocked
     if any(device.parent for device in node.capabilities.accelerators):
         undivided = [device for device in unblocked if _is_undivided(device, node, free)]
-    # Select by free share, so that a shared GPU is never assigned whole, nor a whole one shared.
-    with_room = [device for device in undivided if free.gpu_milli.get(device.uuid, 0) >= milli]
-    if not needs.may_join_notebook:
-        with_room = [device for device in with_room if not device.notebook_mib]
-    if needs.gpu_memory_mib:
-        with_room = [device for device in with_room if _fits_beside_desktop(needs, device, free)]
+    with_room = _with_room(needs, free, undivided, milli)
     available = _side_by_side(with_room) if number > 1 else with_room
 
     if len(available) < number:
@@ -589,6 +589,17 @@ def _of_one_kind(
         return _why_too_few(needs, node, free, candidates, number, milli)
     chosen = _smallest(available, number) if whole else [_fullest(available, free)]
     return tuple(DeviceShare(uuid=device.uuid, milli=milli) for device in chosen)
+
+
+def _with_room(needs: Requirements, free: Free, devices: list[Accelerator], milli: int) -> list[Accelerator]:
+    """Return the devices on which `milli` thousandths are free, and where no notebook or desktop is in the way."""
+    # Select by free share, so that a shared GPU is never assigned whole, nor a whole one shared.
+    with_room = [device for device in devices if free.gpu_milli.get(device.uuid, 0) >= milli]
+    if not needs.may_join_notebook:
+        with_room = [device for device in with_room if not device.notebook_mib]
+    if needs.gpu_memory_mib:
+        with_room = [device for device in with_room if _fits_beside_desktop(needs, device, free)]
+    return with_room
 
 
 def _why_too_few(

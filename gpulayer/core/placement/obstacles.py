@@ -79,7 +79,26 @@ def _hint_beside(services: list[Job]) -> str:
 
 
 def _on_empty_nodes(index: Index, spec: JobSpec, owner: str) -> Reason | None:
-    """Check one node of each kind."""
+    """Return why the job could not start even if all nodes were empty."""
+    state = index.state
+    fitting, refused = _fitting_and_refused(index, spec, owner)
+    if not fitting:
+        if not refused:
+            return None  # the cluster has no nodes yet
+        return waiting_reason(replace(found, node=node.name) for found, nodes in refused for node in nodes)
+    if spec.nodes is not None:
+        return _obstacle_to_gangs(state, spec, spec.nodes, fitting)
+    if spec.stateful and hosts_of_its_files(state, spec, owner):
+        return None  # each replica has a node already
+    if not spec.shares_nodes and spec.replicas > len(fitting):
+        return _too_few_nodes_to_spread(spec, len(fitting))
+    return None
+
+
+def _fitting_and_refused(
+    index: Index, spec: JobSpec, owner: str
+) -> tuple[list[NodeId], list[tuple[Refusal, Iterable[Node]]]]:
+    """Return the nodes that could run one replica, and each permanent refusal with its nodes."""
     state = index.state
     refused: list[tuple[Refusal, Iterable[Node]]] = []
     fitting: list[NodeId] = []
@@ -89,28 +108,25 @@ def _on_empty_nodes(index: Index, spec: JobSpec, owner: str) -> Reason | None:
         makes = [{id: node for id, node in nodes.items() if verdicts[id] is None} for nodes in makes]
         refused += [(found, [state.nodes[id]]) for id, found in verdicts.items() if found is not None]
     for nodes in filter(None, makes):
-        first = next(iter(nodes.values()))
+        first = next(iter(nodes.values()))  # the nodes of one make are alike, so it stands for all
         found = fit(spec.requirements, first, left_of(first))
         if isinstance(found, Choice) or not is_permanent(found):
             fitting += nodes
         else:
             refused.append((found, nodes.values()))
-    if not (able := len(fitting)) and refused:
-        return waiting_reason(replace(found, node=node.name) for found, nodes in refused for node in nodes)
-    if spec.nodes is not None:
-        return _obstacle_to_gangs(state, spec, spec.nodes, fitting) if able else None
-    if spec.stateful and hosts_of_its_files(state, spec, owner):
-        return None  # each replica has a node already
-    if able and not spec.shares_nodes and spec.replicas > able:
-        if spec.node is not None:
-            text = f"{spec.replicas} replicas need {spec.replicas} nodes (spread=node), but the job is pinned to one"
-            return NO_CAPACITY.reason(text, hint=f"use --spread any to run them all on {spec.node}")
-        on = "1 node" if able == 1 else f"{able} nodes"
+    return fitting, refused
+
+
+def _too_few_nodes_to_spread(spec: JobSpec, fitting_count: int) -> Reason:
+    needed = f"{spec.replicas} replicas need {spec.replicas} nodes (spread=node)"
+    if spec.node is not None:
         return NO_CAPACITY.reason(
-            (f"{spec.replicas} replicas need {spec.replicas} nodes (spread=node), but only {on} can run this job"),
-            hint="add a node, or use --spread any to let replicas share a node",
+            f"{needed}, but the job is pinned to one", hint=f"use --spread any to run them all on {spec.node}"
         )
-    return None
+    return NO_CAPACITY.reason(
+        f"{needed}, but only {counted(fitting_count, 'node')} can run this job",
+        hint="add a node, or use --spread any to let replicas share a node",
+    )
 
 
 def _obstacle_to_gangs(state: ClusterState, spec: JobSpec, size: int, able: list[NodeId]) -> Reason | None:

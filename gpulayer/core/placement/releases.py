@@ -13,6 +13,10 @@
     a job with an earlier reservation or claim  when it has started, and then as above
     anything else                               never
 
+A *need* is the next replica of a waiting job, and each row gives it a `Release`. For example, a training waits, and a
+model has one replica more than its minimum. That replica *yields*: the release says from when the training may take
+it, and its loss is the waiting that the model's users will have. A *spare* replica is one that is only kept warm.
+
 Losses are in seconds of one GPU. Decision 0058 has the reasons, and docs/reference/pool.md the user's view.
 """
 
@@ -319,28 +323,40 @@ class Releases:
         return self._passed_on_by_priority[priority]
 
     def _yields(self, other: Job, replica: Replica, instance: Assignment) -> Iterator[Release]:
+        """Yield the ways in which an autoscaled service could give up this replica."""
         if not other.spec.is_autoscaled or self._state.feature_level < CLAIMS_LEVEL:
             return
         if pool.is_pinned_against(self._need.job, other, instance):
             return
-        now_utc = self._now_utc
         is_borrower = instance.borrowed_from == self._need.job.id
-        stop_seconds_max = other.spec.stop_seconds + other.spec.drain_seconds
-        times = self._yield_times(other.spec.priority)
+        times = self._times_against(other, is_borrower=is_borrower)
+        is_placed_by_this_plan = replica.instance(instance.attempt) is None
+        if not is_placed_by_this_plan:
+            yield from self._yields_of_running(other, replica, times, is_borrower=is_borrower)
+        elif times is not None and pool.would_be_surplus(other):
+            now_utc = self._now_utc
+            stop_seconds = other.spec.stop_seconds + other.spec.drain_seconds
+            release = Release("yields", other, (instance,), now_utc, now_utc, now_utc, stop_seconds, stop_seconds)
+            offer = YieldOffer(attempt=instance.id, protected_until_utc=now_utc + pool.stuck_seconds(other))
+            yield from self._at_its_time(release, offer, times, is_borrower=is_borrower)
+
+    def _times_against(self, other: Job, *, is_borrower: bool) -> _YieldTimes | None:
+        """Return `_yield_times`, with the exceptions for this service. None means that only a spare replica yields."""
+        now_utc = self._now_utc
         if is_borrower:
-            times = _YieldTimes(unused=now_utc, idle=now_utc, busy=now_utc)
-        elif pool.yields_to_run(other, self._need.job):
-            times = _YieldTimes(unused=now_utc, idle=now_utc, busy=self._need.patient_until_utc)
-        elif times is not None and times.busy is not None and self._waits_for_a_pause_of(other):
-            times = times._replace(busy=self._need.since_utc + PAUSE_WAIT_SECONDS_MAX)
-        if replica.instance(instance.attempt) is None:  # placed by this plan
-            if times is not None and pool.would_be_surplus(other):
-                release = Release(
-                    "yields", other, (instance,), now_utc, now_utc, now_utc, stop_seconds_max, stop_seconds_max
-                )
-                offer = YieldOffer(attempt=instance.id, protected_until_utc=now_utc + pool.stuck_seconds(other))
-                yield from self._at_its_time(release, offer, times, is_borrower=is_borrower)
-            return
+            return _YieldTimes(unused=now_utc, idle=now_utc, busy=now_utc)
+        if pool.yields_to_run(other, self._need.job):
+            return _YieldTimes(unused=now_utc, idle=now_utc, busy=self._need.patient_until_utc)
+        times = self._yield_times(other.spec.priority)
+        if times is not None and times.busy is not None and self._waits_for_a_pause_of(other):
+            return times._replace(busy=self._need.since_utc + PAUSE_WAIT_SECONDS_MAX)
+        return times
+
+    def _yields_of_running(
+        self, other: Job, replica: Replica, times: _YieldTimes | None, *, is_borrower: bool
+    ) -> Iterator[Release]:
+        """A replica on several nodes yields as a whole, and its first rank, the head, stands for it."""
+        now_utc = self._now_utc
         head = other.replica(other.head_of(replica.index))
         if head.assignment is None or not pool.may_yield(other, head, during_updates=self._has_reservations):
             return
@@ -350,6 +366,7 @@ class Releases:
         ranks = other.gang_of(head.index)
         instances = tuple(each for rank in ranks for each in rank.instances if not each.withdrawn)
         offer = self._view.offer(other, head.assignment)
+        stop_seconds_max = other.spec.stop_seconds + other.spec.drain_seconds
         stop_seconds = stop_seconds_max if offer.usage == "busy" else other.spec.stop_seconds
         loss = offer.loss_seconds * GPU_SECONDS_PER_WAIT
         release = Release("yields", other, instances, now_utc, now_utc, now_utc, stop_seconds, stop_seconds_max, loss)

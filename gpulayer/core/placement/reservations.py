@@ -4,6 +4,10 @@ A reservation is a set of devices, with the CPUs, memory and disk of its ranks, 
 withholds only what its job will not get from the instances that it waits for, so the rest of a node stays usable.
 A reservation may queue behind an older one for the same room, or a large job would wait for ever behind small ones.
 
+For example, a training reserves both GPUs of gpu1. One is idle, and the other is free in an hour. A job with a time
+limit of ten minutes may *borrow* the idle GPU. For a job without a limit, the reservation *binds*, and `usable` leaves
+that GPU out. A *stand-in* is an instance with attempt 0, which stands for a waiting job as it will be placed.
+
 A plan goes through the priorities from the highest, and learns each one's reservations when it gets there. Every
 reservation that is known therefore has at least the priority of the job whose turn it is.
 """
@@ -266,23 +270,39 @@ def _when_needed(reservation: PlannedReservation) -> tuple[int, float]:
 
 
 def usable(node: NodeId, free: Free, access: Access, gone: Collection[AttemptId] = ()) -> Free:
-    """Return the part of `free` whose use delays no reservation. `free` includes the room of `gone`."""
+    """Return the part of `free` whose use delays no reservation. `free` includes the room of `gone`.
+
+    This plays the node's future: for each reservation in turn, the instances that it awaits leave, and its job arrives.
+    Only what is free at every one of those moments is usable.
+    """
     if not access.binding and not access.for_models:
         return free
     least = later = replace(free, replicas={})
-    counted = set(gone)
+    counted = set(gone)  # the instances that have left by then
     for reservation in access.binding:
-        here = (each for id, each in reservation.awaited.items() if each.node == node and id not in counted)
-        awaited = [each for each in here if each.replica.job not in access.passed or each.attempt]
+        awaited = _yet_to_leave(reservation, node, access, counted)
         counted.update(each.id for each in awaited)
         later = later.exchanged(gone=awaited, added=reservation.rooms[node])
         least = least.at_most(later)
     # What a woken model has reserved is a part of the models' room, and does not come on top of it.
-    followed = {id.replica.job for id in counted if not id.attempt}
-    woken = (each for each in access.binding if each.job.scaling.is_waking and each.job.id not in followed)
-    if access.for_models and (reserved := [room for each in woken for room in each.rooms[node]]):
+    if access.for_models and (reserved := _rooms_of_woken_models(node, access, counted)):
         later = later.exchanged(gone=reserved)
     for room in access.for_models:
         sharers = (each for each in room.sharers if each.id not in counted)
         least = least.at_most(later.exchanged(gone=sharers, added=room.taken))
     return least
+
+
+def _yet_to_leave(
+    reservation: PlannedReservation, node: NodeId, access: Access, counted: Collection[AttemptId]
+) -> list[Assignment]:
+    """Return the instances that a reservation awaits here. The stand-ins of a passed job never arrive, nor leave."""
+    here = (each for id, each in reservation.awaited.items() if each.node == node and id not in counted)
+    return [each for each in here if each.replica.job not in access.passed or each.attempt]
+
+
+def _rooms_of_woken_models(node: NodeId, access: Access, counted: Collection[AttemptId]) -> list[Assignment]:
+    """Return what woken models have reserved here, unless a later reservation already counts on their leaving."""
+    followed = {id.replica.job for id in counted if not id.attempt}
+    woken = (each for each in access.binding if each.job.scaling.is_waking and each.job.id not in followed)
+    return [room for each in woken for room in each.rooms[node]]

@@ -5,6 +5,11 @@
 3. Take the cheapest spot, and repeat until every rank has one.
 4. Add the owner's other instances that must go, so that the need is within the owner's limits.
 
+A *need* is the next replica of a waiting job, with one *rank* for each node that it spans. A *spot* is the node and
+GPUs for one rank, with the *releases* that free them, and a *place* has a spot for every rank. For example, a job needs
+two GPUs. gpu1 has two preemptible jobs that have just saved, and gpu2 has one that would lose an hour. The spot on
+gpu1 stops more jobs, but loses less, so it wins.
+
 The caller's `Scope` says which releases may be used. releases.py says when and at what loss.
 """
 
@@ -234,9 +239,7 @@ class Search:
         site = self._site
         job = self._need.job
         site.visits[node] += 1
-        # A job that must not share a node waits for its own old instance, whether or not it needs that one's room.
-        own = (each for each in site.instances_on(node) if each.replica.job == job.id and each.withdrawn)
-        required = [] if job.spec.shares_nodes else self._allowed(each for each in own if not each.leaving)
+        required = self._own_old_instances(node)
         gone = [*self._gone.get(node, ()), *(each for release in required for each in release.instances)]
         free = site.index.free[node].exchanged(gone=gone, added=self._taken.get(node, ()))
         releases = self._allowed(each for each in site.instances_on(node) if each not in gone)
@@ -255,6 +258,14 @@ class Search:
             return None
         merit, chosen, room, access = best
         return merit, Spot(node, room.devices_after(chosen), (*required, *chosen), access.lender)
+
+    def _own_old_instances(self, node: NodeId) -> list[Release]:
+        """A job that must not share a node waits for its own old instance, whether or not it needs that one's room."""
+        job = self._need.job
+        if job.spec.shares_nodes:
+            return []
+        own = (each for each in self._site.instances_on(node) if each.replica.job == job.id)
+        return self._allowed(each for each in own if each.withdrawn and not each.leaving)
 
     def _accesses(self, node: NodeId) -> Iterable[Access]:
         site = self._site

@@ -110,9 +110,13 @@ def obstacle_to_use(state: ClusterState, job: Job) -> Reason | None:
     revisions = {used.job: used.revision for used in job.spec.used_models}  # a base and its adapter are one service
     live = (model for id in revisions if (model := state.jobs.get(id)) and model.is_live)
     models = [replace(_as_used(model, revisions[model.id]), pin=None) for model in live]
-    charged = {
-        owner: [model for model in models if model.owner == owner] for owner in sorted(each.owner for each in models)
-    }
+    return _over_a_limit(state, job, models) or _never_fit_together(state, job, models)
+
+
+def _over_a_limit(state: ClusterState, job: Job, models: list[Job]) -> Reason | None:
+    """A model counts for its owner. If it may scale to zero, the job keeps it loaded, so it counts for the job too."""
+    owners = sorted(each.owner for each in models)
+    charged = {owner: [model for model in models if model.owner == owner] for owner in owners}
     charged[job.owner] = [job, *(each for each in models if each.spec.min_replicas == 0 or each.owner == job.owner)]
     for owner, counted in charged.items():
         for resource, most in limits_of(state, owner).items():
@@ -122,9 +126,13 @@ def obstacle_to_use(state: ClusterState, job: Job) -> Reason | None:
                     f"{_listed(counted, resource)}, but the limit of {owner} is {_amount(most, resource)}",
                     hint=f"request less, or ask an administrator to run `{command_to_allow(owner, resource, needed)}`",
                 )
+    return None
+
+
+def _never_fit_together(state: ClusterState, job: Job, models: list[Job]) -> Reason | None:
     nodes = [_as_healthy(node) for node in state.nodes.values()]
     search = Arrangement(replace(state, nodes={node.id: node for node in nodes}), nodes, ())
-    if not models or search.find(models, [job]) or search.has_given_up:
+    if not models or search.find(models, [job]) or search.has_given_up:  # an unfinished search proves nothing
         return None
     sizes = sorted((sum(left_of(node).gpu_milli.values()) for node in nodes), reverse=True)
     shown = " + ".join(map(format_gpus, sizes[:NODES_SHOWN])) + (" + …" if sizes[NODES_SHOWN:] else "")

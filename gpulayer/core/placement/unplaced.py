@@ -41,10 +41,10 @@ class Refusals:
     def by_nodes(self, job: Job, own: Mapping[NodeId, int], given_back: int) -> tuple[Refusal, ...]:
         """`given_back` counts the placements that were undone because the rest did not fit."""
         spec = job.spec
-        restriction = restriction_of(self._index.state, spec, job.owner)
-        is_special = own or given_back or job.claims or restriction or spec.nodes or job.id in self._reservations.by_job
+        # Ordinary jobs with the same requirements get the same refusals, and a queue may have thousands of them.
+        is_ordinary = not own and not given_back and self._is_ordinary(job)
         key = self._index.general(spec.requirements), spec.priority, leaves_room_for_models(job)
-        if not is_special and key in self._known:
+        if is_ordinary and key in self._known:
             return self._known[key]
         verdicts = [(node, self._choice.verdict(job, node, own)) for node in self._choice.by_name]
         fitting = [node.id for node, found in verdicts if isinstance(found, Score)]
@@ -53,14 +53,21 @@ class Refusals:
         not_all = partial(
             NotAllAtOnce, needed=ranks_needed(job), found=given_back or len(fitting), same=spec.same or ""
         )
-        refusals = tuple(
-            not_all(node=node.name) if isinstance(found, Score) else found
-            for node, found in verdicts
-            if given_back or job.starts_together or not isinstance(found, Score)
-        )
-        if not is_special and not fitting:
-            self._known[key] = refusals
-        return refusals
+        refusals: list[Refusal] = []
+        for node, found in verdicts:
+            if not isinstance(found, Score):
+                refusals.append(found)
+            elif given_back or job.starts_together:  # one replica fits here, but it cannot start alone
+                refusals.append(not_all(node=node.name))
+        if is_ordinary and not fitting:
+            self._known[key] = tuple(refusals)
+            return self._known[key]
+        return tuple(refusals)
+
+    def _is_ordinary(self, job: Job) -> bool:
+        """Return whether the job is no gang, holds no room, and may use every node."""
+        holds_room = job.claims or job.id in self._reservations.by_job
+        return not (holds_room or job.spec.nodes or restriction_of(self._index.state, job.spec, job.owner))
 
     def by_limits(self, job: Job) -> tuple[Refusal, ...]:
         """Refuse a job that is above its owner's limits. A permanent refusal has precedence."""

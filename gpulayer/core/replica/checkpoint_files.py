@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Container, Sequence
 from typing import Literal
 
 from msgspec import Struct
@@ -72,12 +72,25 @@ def for_rank(
     the rank. A rank that loses such a save also loses its pointers to it, and gets those of rank 0.
     """
     theirs = {each.path: each for each in first}
-    common = {series_of(e.top) for e in own if e.kind == "directory" and e.path == e.top and e.path in theirs}
-    if b"checkpoint-0" not in theirs:
-        common |= {series_of(e.path) for e in own if e.kind == "directory" and _TRAINER_SAVE.fullmatch(e.path)}
+    common = _common_series(own, theirs)
     kept = [each for each in own if each.top in theirs or series_of(each.top) not in common]
     if lost := {each.top for each in own} - {each.top for each in kept}:
         kept = [each for each in kept if not _may_point_to(lost, each, theirs.get(each.path))]
+    return kept, _added(kept, first)
+
+
+def _common_series(own: Sequence[CheckpointEntry], theirs: Container[bytes]) -> set[bytes]:
+    """Return the series of directories that both this rank and rank 0 write."""
+    directories = [each for each in own if each.kind == "directory"]
+    common = {series_of(each.top) for each in directories if each.path == each.top and each.path in theirs}
+    is_numbered_by_rank = b"checkpoint-0" in theirs
+    if not is_numbered_by_rank:
+        common |= {series_of(each.path) for each in directories if _TRAINER_SAVE.fullmatch(each.path)}
+    return common
+
+
+def _added(kept: Sequence[CheckpointEntry], first: Sequence[CheckpointEntry]) -> list[CheckpointEntry]:
+    """Return rank 0's entries whose paths are free. None goes below a file or a link of the rank's own."""
     taken = {each.path: each.kind for each in kept}
     added: list[CheckpointEntry] = []
     for each in first:
@@ -85,7 +98,7 @@ def for_rank(
         if each.path not in taken and (not parent or taken.get(parent) == "directory"):
             taken[each.path] = each.kind
             added.append(each)
-    return kept, added
+    return added
 
 
 def _may_point_to(lost: Collection[bytes], own: CheckpointEntry, of_first_rank: CheckpointEntry | None) -> bool:
