@@ -1,6 +1,10 @@
 """Find the gateway keys in a request, check them, and keep them from replicas. No I/O.
 
 A key is recognized by its prefix, so an application's own Authorization header and cookies pass through.
+
+For example, a request has `Authorization: Bearer gpl_abc…` and a cookie of the application's own. `Keys.take` finds the
+key by the digest of that *secret*, and passes on only the cookie. It returns a `Grant`, which the gateway later asks
+whether the request may reach a service, and if not, what to tell the client.
 """
 
 from __future__ import annotations
@@ -170,25 +174,33 @@ class Keys:
             if name not in fields:
                 continue
             value = fields[name]
-            if (secret := value.split()[-1] if PREFIX in value else b"").startswith(PREFIX) or (
-                secret := _in_basic(value)
-            ):
+            last_word = value.split()[-1] if PREFIX in value else b""  # as in `Bearer KEY`
+            secret = last_word if last_word.startswith(PREFIX) else _in_basic(value)
+            if secret:
                 grant.is_explicit |= self.check(secret, grant)
-            elif name != b"x-gpulayer-key":
+            elif name != b"x-gpulayer-key":  # the application's own credential
                 head.passed += b"%b: %b\r\n" % (name.title(), value)
         if b"cookie" in fields:
-            cookies = [cookie.strip() for cookie in fields[b"cookie"].split(b";")]
-            grant.claims = [cookie for cookie in cookies if cookie.startswith(CLAIM_PREFIX)]
-            if others := [cookie for cookie in cookies if not cookie.startswith((COOKIE + b"=", CLAIM_PREFIX))]:
-                head.passed += b"Cookie: %b\r\n" % b"; ".join(others)
-            if is_same_origin(head):
-                in_headers = list(grant.secrets)
-                for cookie in [cookie for cookie in cookies if cookie.startswith(COOKIE + b"=")][:COOKIES_MAX]:
-                    self.check(cookie[len(COOKIE) + 1 :], grant)
-                grant.in_cookies = [secret for secret in grant.secrets if secret not in in_headers]
+            self._take_cookies(head, grant)
+        # A client may have put a key in any other header too.
         if PREFIX in head.passed:
             head.passed = b"".join(line for line in head.passed.splitlines(keepends=True) if not _KEY.search(line))
         return grant
+
+    def _take_cookies(self, head: RequestHead, grant: Grant) -> None:
+        """Check the keys in the gateway's own cookies, and pass on the application's cookies."""
+        cookies = [cookie.strip() for cookie in head.fields[b"cookie"].split(b";")]
+        key_start = COOKIE + b"="
+        grant.claims = [cookie for cookie in cookies if cookie.startswith(CLAIM_PREFIX)]
+        if others := [cookie for cookie in cookies if not cookie.startswith((key_start, CLAIM_PREFIX))]:
+            head.passed += b"Cookie: %b\r\n" % b"; ".join(others)
+        if not is_same_origin(head):
+            return
+        in_headers = list(grant.secrets)
+        secrets = [cookie.removeprefix(key_start) for cookie in cookies if cookie.startswith(key_start)]
+        for secret in secrets[:COOKIES_MAX]:
+            self.check(secret, grant)
+        grant.in_cookies = [secret for secret in grant.secrets if secret not in in_headers]
 
     def take_used(self) -> list[GatewayKey]:
         """Return the valid keys that were presented since the last call. This costs a request nothing."""

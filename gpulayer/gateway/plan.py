@@ -2,6 +2,11 @@
 
 No I/O. A request starts again only while `body` is set, which needs the whole body and ends with the first byte of the
 response that the client gets.
+
+For example, a client asks for the route `chat`, whose targets are a local model and then a provider's URL. The local
+model is the first *destination*, and `prepare` writes that model's name into the body. If it answers 500,
+`after_response` moves the plan on to the provider, and exchange.py starts the request again. A *call* is the request as
+its service sees it (service.py). `end` charges the tokens to the key.
 """
 
 from __future__ import annotations
@@ -171,15 +176,9 @@ class RequestPlan:
         call.replica = destination.replica
         call.model = model
         call.is_counted = not (spec.check_path and destination.is_check(request.method))
-        if spec.policy == "session":
-            self._keep_session(call)
-        else:
-            call.hints = (body or NO_BODY).hints(spec.policy, None)
-            call.preferred = None
-            self._is_sticky = False
-        if destination.preferred is not None:
-            call.preferred = destination.preferred
-            self._is_sticky = False
+        self._guide_choice(call)
+
+        # The body names the model as the destination knows it, and asks for what the metering needs.
         parts: Parts | None = None if body is None else (body.data,)
         changes = self.engine_ids or {}
         # A server outside the cluster always gets a rewritten body, in which no second `model` can hide.
@@ -194,11 +193,30 @@ class RequestPlan:
             call.flow = key.id
             call.is_background = True
             call.is_counted = False
-        has_asked_for_usage = self.inference is not None and self.inference.asks_usage
-        may_be_sent_again = self.others or self._may_lack_v1 or has_asked_for_usage or destination.service.is_url
-        if not may_be_sent_again:
+
+        # The body is kept only as long as it may be needed again.
+        if not self._may_be_sent_again():
             self.body = None
         return body.with_fields(changes) if changes and body is not None else parts
+
+    def _may_be_sent_again(self) -> bool:
+        """Return whether a failure could lead to another target, or to a second try with another path or body."""
+        has_asked_for_usage = self.inference is not None and self.inference.asks_usage
+        return bool(self.others or self._may_lack_v1 or has_asked_for_usage or self.destination.service.is_url)
+
+    def _guide_choice(self, call: Call) -> None:
+        """Tell the balancer what it needs to choose the call's replica."""
+        destination = self.destination
+        policy = destination.service.spec.policy
+        if policy == "session":
+            self._keep_session(call)
+        else:
+            call.hints = (self.body or NO_BODY).hints(policy, None)
+            call.preferred = None
+            self._is_sticky = False
+        if destination.preferred is not None:
+            call.preferred = destination.preferred
+            self._is_sticky = False
 
     def _start_metering(self, call: Call) -> dict[str, Any]:
         """Estimate the request's tokens, and return the fields to change so that the engine reports the real count."""

@@ -1,5 +1,9 @@
 """Take each request for one service to a replica: choose, hold while none is ready, retry, and count.
 
+A *call* is one request at this service, and a *lease* is its slot at a replica. The *chooser* is the one worker in the
+cluster that picks the service's replicas. For example, a request arrives for a model that has scaled to zero. `begin`
+holds it, which makes the leader start a replica. When that is ready, the call gets a lease, and `end` returns the slot.
+
 Invariant: between `begin` and `end`, a call is in exactly one place: held, waiting for the chooser, or with a lease.
 
 Held calls leave in the order of their arrival, each to a replica with a free slot. Once no further replica is expected,
@@ -249,13 +253,7 @@ class Service:
     def tick(self) -> None:
         """Probe ejected replicas, and refuse the calls that cannot be held any longer."""
         now = self._loop.now
-        for key in self._ejection.due(now):
-            probe(self._loop, self.pools[key], partial(self._probed, key))
-        if not self._context.has_daemon and now - self._verified_at >= VERIFY_SECONDS:
-            self._verified_at = now
-            for key, pool in self.pools.items():
-                if pool.target.tunnel is None:  # a tunnel leads to a run, whatever has its port
-                    probe(self._loop, pool, partial(self._verified, key))
+        self._probe_replicas(now)
         if now - self._checked_at >= BLOCKED_SECONDS:
             self._checked_at = now
             self._check_deliveries()
@@ -264,6 +262,20 @@ class Service:
                 self._check_silence(call, now - max(call.active_at, call.sent_at))
         if self.held.size:
             self._wake()
+        self._review_held(now)
+
+    def _probe_replicas(self, now: float) -> None:
+        for key in self._ejection.due(now):
+            probe(self._loop, self.pools[key], partial(self._probed, key))
+        # Without a daemon, nothing else would notice that a replica has ended, and another program has its port.
+        if not self._context.has_daemon and now - self._verified_at >= VERIFY_SECONDS:
+            self._verified_at = now
+            for key, pool in self.pools.items():
+                if pool.target.tunnel is None:  # a tunnel leads to a run, whatever has its port
+                    probe(self._loop, pool, partial(self._verified, key))
+
+    def _review_held(self, now: float) -> None:
+        """Refuse the held calls that have waited enough. If no start is in sight, wake their other targets."""
         is_start_unknown = not self.pools and not self.route.is_starting and self.expected_wait() is None
         for call in list(self.held):
             has_replica = len(self._excluded(call)) < len(self.pools)

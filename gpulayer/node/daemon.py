@@ -3,6 +3,9 @@
 Start: open the log and the peer links, adopt the running replicas, then serve. Stop: notify the peers, stop serving,
 and leave the replicas running. A crash in any task ends the daemon; the shims and their replicas survive it.
 startup.py creates the daemon, and components/ implements the API's interfaces to it.
+
+`Daemon.__init__` only connects the parts, and `Daemon.run` is the daemon's whole life. The *context* has what all parts
+share, the *host* runs this node's replicas, and the *mesh* is its links and gossip. A private node has no mesh.
 """
 
 from __future__ import annotations
@@ -395,48 +398,58 @@ class Daemon:
                 await self._wait_until_writable()  # no other node could serve writes
             served = trio.Event()
             port = await nursery.start(self._serve, sockets, shutdown, served)
-            api = str(Address(self._config.bind, port)) if port is not None else str(self._data.path / SOCKET_NAME)
-            self._write_address(port)
-            forget_failure(self._data.path)
-            self._lifecycle.is_ready = True
-            self._changes.notify()
-            log.info(
-                "daemon.ready",
-                node=self._config.name,
-                api=api,
-                **({"peers": str(Address(self._config.advertise, peers.port))} if peers is not None else {}),
-                data_dir=str(self._data.path),
-                adopted=adopted,
-                pid=os.getpid(),
-                version=__version__,
-            )
-            notifier.send("READY=1", f"STATUS=serving on {api}")
+            self._report_ready(port, peers, adopted, notifier)
             if notifier.watchdog_interval_seconds is not None:
                 nursery.start_soon(_feed_watchdog, notifier)
+
             await self._lifecycle.stop_requested.wait()
-            if not self.is_moving:
-                notifier.send("STOPPING=1")
-            specs = [order.spec for order in self._context.orders.values()]
-            if self._config.stop_replicas or self._lifecycle.has_left:
-                specs = []
-            if mesh is not None and not self.is_moving and await host_shutdown.is_host_stopping(notifier):
-                await host_shutdown.shut_down(
-                    self._context, self._host, mesh, self._checkpoint_upkeep, notifier, stops_replicas=bool(specs)
-                )
-                specs = []
-            elif mesh is not None and host_shutdown.is_drained(self._context):
-                await mesh.announce_stop()
-                await host_shutdown.hand_over_vote(self._context)
-            others = sum(not node.is_self and node.state != "left" for node in self._peers.table().nodes.values())
-            hint = while_away(specs, others=others)
-            log.info("daemon.stopping", replicas_left_running=len(specs), **({"hint": hint} if hint else {}))
-            if mesh is not None and not self._lifecycle.has_left:
-                await self._leadership.hand_over()
-                await mesh.announce_restart()
+            await self._prepare_stop(mesh, notifier)
             shutdown.set()
             with trio.move_on_after(SHUTDOWN_SECONDS):
                 await served.wait()
             nursery.cancel_scope.cancel()
+
+    def _report_ready(
+        self, port: int | None, peers: PeerSockets | None, adopted: int, notifier: ServiceNotifier
+    ) -> None:
+        """Tell clients, the log and systemd that the API is served. `port` is None if it has only its unix socket."""
+        api = str(Address(self._config.bind, port)) if port is not None else str(self._data.path / SOCKET_NAME)
+        self._write_address(port)
+        forget_failure(self._data.path)
+        self._lifecycle.is_ready = True
+        self._changes.notify()
+        log.info(
+            "daemon.ready",
+            node=self._config.name,
+            api=api,
+            **({"peers": str(Address(self._config.advertise, peers.port))} if peers is not None else {}),
+            data_dir=str(self._data.path),
+            adopted=adopted,
+            pid=os.getpid(),
+            version=__version__,
+        )
+        notifier.send("READY=1", f"STATUS=serving on {api}")
+
+    async def _prepare_stop(self, mesh: Mesh | None, notifier: ServiceNotifier) -> None:
+        """Tell systemd and the peers that this daemon stops, and hand over what cannot wait for its return."""
+        if not self.is_moving:
+            notifier.send("STOPPING=1")
+        stops_replicas = self._config.stop_replicas or self._lifecycle.has_left
+        left_running = [] if stops_replicas else [order.spec for order in self._context.orders.values()]
+        if mesh is not None and not self.is_moving and await host_shutdown.is_host_stopping(notifier):
+            await host_shutdown.shut_down(
+                self._context, self._host, mesh, self._checkpoint_upkeep, notifier, stops_replicas=bool(left_running)
+            )
+            left_running = []
+        elif mesh is not None and host_shutdown.is_drained(self._context):
+            await mesh.announce_stop()
+            await host_shutdown.hand_over_vote(self._context)
+        others = sum(not node.is_self and node.state != "left" for node in self._peers.table().nodes.values())
+        hint = while_away(left_running, others=others)
+        log.info("daemon.stopping", replicas_left_running=len(left_running), **({"hint": hint} if hint else {}))
+        if mesh is not None and not self._lifecycle.has_left:
+            await self._leadership.hand_over()
+            await mesh.announce_restart()
 
     def _start_tasks_of_a_member(self, nursery: trio.Nursery, mesh: Mesh) -> None:
         """Start what a private node does without."""

@@ -217,3 +217,14 @@ def test_a_snapshot_that_fails_is_removed_without_the_files_that_it_links(tmp_pa
         make_snapshot(str(tmp_path), "train", plan, None)
     assert list(earlier.parent.glob("train-*")) == [earlier]
     assert (tmp_path / "data/train.bin").read_text() == "tokens"
+
+
+def test_logs_and_outputs_are_not_linked_unless_git_tracks_them(tmp_path):
+    (tmp_path / "runs").mkdir()
+    large(tmp_path / "runs/tracked")
+    commit(tmp_path, {".gitignore": "*.log\nruns/old\n"})
+    write(tmp_path, {"train.log": "", "runs/old/1.txt": ""})
+    large(tmp_path / "runs/untracked")
+    plan = plan_of(str(tmp_path), ("runs",), (), None)
+    assert (plan.shared, plan.directories) == (["runs/tracked"], ["runs"])
+    assert sorted(plan.left_out) == ["runs/old/", "runs/untracked", "train.log"]

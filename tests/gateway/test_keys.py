@@ -4,6 +4,7 @@ from urllib.parse import urlencode
 
 import pytest
 
+from gpulayer.gateway.keys import COOKIES_MAX
 from tests.gateway.harness import AUTHORIZED, KEY, key_of, route
 from tests.gateway.sockets import read_all, read_until, send
 from tests.integration.daemon import wait_for
@@ -48,6 +49,16 @@ def test_an_applications_own_credentials_pass(gateway, web):
     own = {"Authorization": "token abc", "Cookie": f"a=1; gpulayer_key={KEY}; b=2"}
     seen = gateway.get("/s/web/", own).seen_headers
     assert (seen["authorization"], seen["cookie"]) == ("token abc", "a=1; b=2")
+
+
+def test_the_gateways_own_header_is_not_passed_on_whatever_it_holds(gateway, web):
+    assert "x-gpulayer-key" not in gateway.get("/s/web/", {**AUTHORIZED, "X-Gpulayer-Key": "mistyped"}).seen_headers
+
+
+@pytest.mark.parametrize(("wrong", "status"), [(COOKIES_MAX - 1, 200), (COOKIES_MAX, 401)])
+def test_a_request_gets_only_a_few_of_its_cookies_checked(gateway, web, wrong, status):
+    cookies = "gpulayer_key=gpl_old; " * wrong + f"gpulayer_key={KEY}"
+    assert gateway.get("/s/web/", {"Cookie": cookies}).status == status
 
 
 def test_a_public_service_needs_no_key_and_sees_none(gateway, web):

@@ -9,6 +9,10 @@
 
 A job that writes through a link changes the original, so nothing in a directory of outputs is linked unless the command
 names it.
+
+A *snapshot* is the directory in which a job of `gpulayer run` works, so that later edits do not reach it. For example,
+a project has `train.py`, and Git ignores its `data/` and `logs/`. The snapshot gets a copy of `train.py`, a link to
+`data/` (which is thus *shared*), and an empty `logs/`. Begin with `plan_of`.
 """
 
 from __future__ import annotations
@@ -18,6 +22,7 @@ import stat
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from itertools import islice
+from typing import NamedTuple
 
 from gpulayer.files.jobs.project import DATABASE_SUFFIXES, is_output, parents_of
 from gpulayer.files.transfers.environments import is_environment
@@ -136,6 +141,16 @@ def _is_package_of_code(directory: str) -> bool:
     return len(entries) <= _PACKAGE_ENTRIES_MAX and 2 * source_count >= sum(entry.is_file() for entry in entries)
 
 
+class _Directory(NamedTuple):
+    """A directory of the project, with what its entries inherit."""
+
+    prefix: str
+    """Its path with a slash at the end, or "" for the project itself."""
+    rules: list[Rules]
+    is_ignored: bool
+    is_output: bool
+
+
 class _Planner:
     def __init__(self, root: str, outputs: tuple[str, ...], checkpoint: str | None, links: Collection[str]) -> None:
         self.plan = Plan(outputs)
@@ -147,36 +162,43 @@ class _Planner:
         self._copied_bytes = 0
 
     def walk(self) -> None:
-        unvisited: list[tuple[str, list[Rules], bool, bool]] = [("", [], False, False)]
+        unvisited = [_Directory("", [], is_ignored=False, is_output=False)]
         while unvisited:
-            prefix, rules, is_below_ignored, is_below_output = unvisited.pop()
-            rules = rules + rules_in(f"{self._root}/{prefix}")
-            with os.scandir(f"{self._root}/{prefix}") as listing:
+            directory = unvisited.pop()
+            whole_path = f"{self._root}/{directory.prefix}"
+            directory = directory._replace(rules=directory.rules + rules_in(whole_path))
+            with os.scandir(whole_path) as listing:
                 entries = sorted(listing, key=lambda entry: entry.name)
             for entry in entries:
-                path = prefix + entry.name
-                if path in self._links or is_never_taken(entry.name):
-                    continue
-                is_directory = entry.is_dir(follow_symlinks=False)
-                whole_path = marked(entry.path, is_directory)
-                is_matched = is_below_ignored or is_ignored(whole_path, rules)
-                is_excluded = is_matched and not is_spared(whole_path, path in self._tracked, rules)
-                is_in_output = is_below_output or self._is_output(path, entry, is_excluded)
-                is_log = not is_directory and entry.name.endswith(".log")
-                if path == self._checkpoint or (is_excluded and (is_in_output or is_log)):
-                    self._leave_out(path, entry.is_dir())
-                    if entry.is_dir() and not is_below_output:
-                        self.plan.directories.append(path)  # a program may expect it to exist
-                elif is_directory and self._is_shared(entry.path, is_excluded):
-                    self._share(path, is_directory)
-                elif is_excluded and not is_directory and not is_source(path):  # a linked script imports live modules
-                    self._share(path, entry.is_dir())
-                elif is_directory:
-                    self.plan.directories.append(path)
-                    unvisited.append((f"{path}/", rules, is_matched, is_in_output))
-                else:
-                    self._take_file(path, is_in_output=is_below_output and path not in self._tracked)
-            self._check_size(prefix)
+                is_skipped = directory.prefix + entry.name in self._links or is_never_taken(entry.name)
+                if not is_skipped and (below := self._place(entry, directory)):
+                    unvisited.append(below)
+            self._check_size(directory.prefix)
+
+    def _place(self, entry: os.DirEntry[str], parent: _Directory) -> _Directory | None:
+        """Leave out, link or copy one entry. Return it if it is a directory whose entries are to be placed too."""
+        path = parent.prefix + entry.name
+        is_directory = entry.is_dir(follow_symlinks=False)  # `entry.is_dir()` is also true of a link to one
+        whole_path = marked(entry.path, is_directory)
+        is_matched = parent.is_ignored or is_ignored(whole_path, parent.rules)
+        is_excluded = is_matched and not is_spared(whole_path, path in self._tracked, parent.rules)
+        is_in_output = parent.is_output or self._is_output(path, entry, is_excluded)
+        is_log = not is_directory and entry.name.endswith(".log")
+
+        if path == self._checkpoint or (is_excluded and (is_in_output or is_log)):
+            self._leave_out(path, entry.is_dir())
+            if entry.is_dir() and not parent.is_output:
+                self.plan.directories.append(path)  # a program may expect it to exist
+        elif is_directory and self._is_shared(entry.path, is_excluded):
+            self._share(path, is_directory)
+        elif is_directory:
+            self.plan.directories.append(path)
+            return _Directory(f"{path}/", parent.rules, is_ignored=is_matched, is_output=is_in_output)
+        elif is_excluded and not is_source(path):  # a linked script would import live modules
+            self._share(path, entry.is_dir())
+        else:
+            self._take_file(path, is_in_output=parent.is_output and path not in self._tracked)
+        return None
 
     def take_named(self, path: str) -> None:
         """Take a file of the command line, although it would be linked, or it or its directory has been left out."""

@@ -1,4 +1,9 @@
-"""List the entries of a directory that belong in its bundle, and refuse what a bundle cannot hold."""
+"""List the entries of a directory that belong in its bundle, and refuse what a bundle cannot hold.
+
+A *bundle* is the copy of a project that goes to the job's node. For example, a project has `train.py`, `.git`, a
+virtual environment, and `data/` in its .gitignore. `scan` returns only `train.py`, and reports `data` to `on_ignored`,
+so that the user learns why it is missing. ignore_rules.py has the patterns, and what is *spared* from them.
+"""
 
 from __future__ import annotations
 
@@ -131,9 +136,11 @@ def _walk(
         while unvisited:
             prefix, rules, is_below_ignored = unvisited.pop()
             directory = os.path.join(root, prefix)
-            names = sorted(as_in_git(directory, name) for name in reader.names_in(prefix.removesuffix("/")))
-            rules = [each for each in rules + rules_in(directory) if uses_gitignore or not each.is_of_git]
-            for name in (each for each in names if not each.startswith(STAGING_PREFIX)):
+            names = _names_in(reader, directory, prefix)
+            rules = rules + rules_in(directory)
+            if not uses_gitignore:
+                rules = _without_gits(rules)
+            for name in names:
                 path = prefix + name
                 whole_path = directory + name
                 try:
@@ -144,8 +151,9 @@ def _walk(
                 is_matched = is_below_ignored or is_ignored(marked, rules)
                 if name == ".git" or (found.kind in ("directory", "link") and is_environment(whole_path)):
                     continue
+                # An ignored directory is still entered if something below it is spared, such as a tracked file.
                 if is_matched and not is_spared(marked, path in tracked, rules):
-                    if not is_ignored(marked, [each for each in rules if not each.is_of_git]):
+                    if not is_ignored(marked, _without_gits(rules)):
                         on_ignored(path)
                     continue
                 _check_name(path)
@@ -156,6 +164,17 @@ def _walk(
                     yield _link(path, with_slashes(_relative_within(root, directory, found.target)))
                 else:
                     yield _file(path, found.status, checkout)
+
+
+def _names_in(reader: TreeReader, directory: str, prefix: str) -> list[str]:
+    """Return a directory's names in order, without those of unfinished copies."""
+    names = (as_in_git(directory, name) for name in reader.names_in(prefix.removesuffix("/")))
+    return sorted(name for name in names if not name.startswith(STAGING_PREFIX))
+
+
+def _without_gits(rules: list[Rules]) -> list[Rules]:
+    """Return only the rules from .gpulayerignore."""
+    return [each for each in rules if not each.is_of_git]
 
 
 def _relative_within(root: str, directory: str, target: str) -> str:

@@ -1,5 +1,9 @@
 """Join an existing cluster: contact the seeds, retry, and store the response. admission.py is the leader's side.
 
+For example, a new host runs `gpulayer up --join gpu1:7451` with a join token. gpu1 is its *seed*, and the token's *pin*
+is a digest of the cluster's CA. `way_in` finds no membership in the data directory, so the host joins, and stores its
+certificate. At its next start, `way_in` finds that membership, and the host simply returns.
+
 The request is sent only to a cluster whose CA matches the token's pin. Hosts start in any order, so the join is retried
 indefinitely while no node answers. A rejection ends it at once.
 
@@ -112,39 +116,53 @@ def way_in(config: Config, data: DataDir) -> WayIn:
     """
     member = membership(data.path)
     if member is None:
-        if not config.seeds:
-            if config.join_token is not None:
-                raise InvalidRequest(
-                    "a join token was given without a node to join",
-                    hint="add --join HOST:PORT, or omit the token to bootstrap a new cluster",
-                )
-            return "found"
-        if config.join_token is None and config.join_secret is None:
-            raise InvalidRequest(
-                f"--join {config.seeds[0]} needs a join token"
-                + (f", and the token file {config.join_token_file} does not exist" if config.join_token_file else ""),
-                hint=(
-                    "run gpulayer token create --join on a member of that cluster, and pass the token with "
-                    "--token-file or $GPULAYER_JOIN_TOKEN"
-                ),
-            )
-        return "join"
+        return _way_in_of_new_node(config)
     _refuse_loopback_among_others(config, data)
-    # A node with the only copy of the log issues its own certificate.
-    is_certified_by_others = member.copies or not member.is_voter
-    if config.seeds and config.join_token is None and config.join_secret is not None:
-        return "join" if is_certified_by_others and not _is_certified(data, member) else "return"
-    if not config.seeds or config.join_token is None:
-        if config.seeds and member.is_voter and not member.copies:
-            log.warning(
-                "join.not_asked",
-                seeds=[str(seed) for seed in config.seeds],
-                reason=f"this host already has its own single-node cluster ({member.cluster_id})",
-                hint="to join another cluster, pass its token and --abandon-state, which sets the current state aside",
-            )
+    if not config.seeds:
         return "return"
+
+    # A member that is still given --join returns too, unless it has lost its certificate and can ask for another.
+    if config.join_token is not None:
+        _refuse_other_cluster(config.join_token, data, member)
+        if _needs_certificate(data, member):
+            return "join"
+        log.info("join.ignored", cluster=member.cluster_id, reason="this node is already a member of that cluster")
+    elif config.join_secret is not None:
+        if _needs_certificate(data, member):
+            return "join"
+    elif _is_alone(member):
+        log.warning(
+            "join.not_asked",
+            seeds=[str(seed) for seed in config.seeds],
+            reason=f"this host already has its own single-node cluster ({member.cluster_id})",
+            hint="to join another cluster, pass its token and --abandon-state, which sets the current state aside",
+        )
+    return "return"
+
+
+def _way_in_of_new_node(config: Config) -> WayIn:
+    if not config.seeds:
+        if config.join_token is not None:
+            raise InvalidRequest(
+                "a join token was given without a node to join",
+                hint="add --join HOST:PORT, or omit the token to bootstrap a new cluster",
+            )
+        return "found"
+    if config.join_token is None and config.join_secret is None:
+        raise InvalidRequest(
+            f"--join {config.seeds[0]} needs a join token"
+            + (f", and the token file {config.join_token_file} does not exist" if config.join_token_file else ""),
+            hint=(
+                "run gpulayer token create --join on a member of that cluster, and pass the token with "
+                "--token-file or $GPULAYER_JOIN_TOKEN"
+            ),
+        )
+    return "join"
+
+
+def _refuse_other_cluster(token: JoinTokenText, data: DataDir, member: Membership) -> None:
     own_pins = _own_pins(data)
-    if config.join_token.pin not in own_pins:
+    if token.pin not in own_pins:
         whose = (
             "is for another cluster" if own_pins else "cannot be checked against it, because trust/ca.pem is missing"
         )
@@ -157,10 +175,16 @@ def way_in(config: Config, data: DataDir) -> WayIn:
             ),
             code="other_cluster",
         )
-    if is_certified_by_others and not _is_certified(data, member):
-        return "join"
-    log.info("join.ignored", cluster=member.cluster_id, reason="this node is already a member of that cluster")
-    return "return"
+
+
+def _is_alone(member: Membership) -> bool:
+    """Return whether this node has the only copy of the log."""
+    return member.is_voter and not member.copies
+
+
+def _needs_certificate(data: DataDir, member: Membership) -> bool:
+    """A node that is alone issues its own certificate."""
+    return not _is_alone(member) and not _is_certified(data, member)
 
 
 def _refuse_loopback_among_others(config: Config, data: DataDir) -> None:

@@ -1,4 +1,10 @@
-"""Run a step's tasks on one node, in a process that the runner has forked for it."""
+"""Run a step's tasks on one node, in a process that the runner has forked for it.
+
+A *step* is one `srun` in a Slurm script, and a *task* is one of the processes that it starts. The *runner* is the job's
+own process on each node. For example, `srun -N2 python train.py` makes both runners fork a `NodeStep`. Each gets the
+launch from srun over its *link* (link.py), starts its task, and relays input, output and signals until that has ended.
+If the nodes share no directory, it also takes srun's changed files first, and offers its own at the end (workdir.py).
+"""
 
 from __future__ import annotations
 
@@ -166,21 +172,27 @@ class NodeStep:
             if time.monotonic() >= self._kill_at and not self._job_stops:  # the job's stop grace may be longer
                 stopping.kill_tasks(self._sessions)
             pipes = [each for each in self._outputs if each.is_open]
-            if not self._running and not (self._stop and self._stop.is_waiting()):
+            have_tasks_ended = not self._running and not (self._stop and self._stop.is_waiting())
+            if have_tasks_ended:
                 drain_until = min(drain_until, time.monotonic() + DRAIN_SECONDS)
                 if not pipes or time.monotonic() >= drain_until:
                     break
-            watched = {pipe: select.POLLOUT for pipe, left in self._inputs.items() if left}
-            watched.update((each.pipe, select.POLLIN) for each in pipes if self._link.has_room)
-            is_ending = self._stop is not None or not self._running
-            ready = self._link.poll({**watched, woken: select.POLLIN}, POLL_SECONDS if is_ending else 60.0)
-            if woken in ready:
-                os.read(woken, 65536)
-            for each in pipes:
-                if each.pipe in ready and (data := each.read()):
-                    self._link.send(each.kind, data)
+            self._wait_and_send_output(pipes, woken)
         for each in pipes:
             self._link.send(each.kind, each.read(is_last=True))
+
+    def _wait_and_send_output(self, pipes: list[tasks.Output], woken: int) -> None:
+        """Wait for output, for room in a task's input, for srun, or for the signal that makes `woken` readable."""
+        watched = {pipe: select.POLLOUT for pipe, left in self._inputs.items() if left}
+        if self._link.has_room:  # otherwise the tasks block, as they would on any slow reader
+            watched.update((each.pipe, select.POLLIN) for each in pipes)
+        is_ending = self._stop is not None or not self._running
+        ready = self._link.poll({**watched, woken: select.POLLIN}, POLL_SECONDS if is_ending else 60.0)
+        if woken in ready:
+            os.read(woken, 65536)
+        for each in pipes:
+            if each.pipe in ready and (data := each.read()):
+                self._link.send(each.kind, data)
 
     def _take_messages(self) -> None:
         while message := self._link.take():

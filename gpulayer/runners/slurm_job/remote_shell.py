@@ -86,12 +86,26 @@ def pdsh(arguments: list[str]) -> int:
         options, command = getopt.getopt(arguments, _PDSH_OPTIONS)
     except getopt.GetoptError as error:
         _run_hosts_own("pdsh", arguments, error.msg)
-    excluded = _hosts([value for name, value in options if name == "-x"])
-    listed = [value for name, value in options if name == "-w"] or [f"^{ENV.get('WCOLL', os.devnull)}"]
-    hosts = [each for each in _hosts(listed) if each not in excluded]
+    hosts = _chosen_hosts(options)
     if not command or not hosts or not set(hosts) <= set(job.node_names()):
         _run_hosts_own("pdsh", arguments, f"it needs a command, and hosts among {','.join(job.node_names()):.200}")
     flags = dict(options)
+    codes = _run_on_each(hosts, command, has_labels="-N" not in flags)
+    for host, code in zip(hosts, codes):  # noqa: B905
+        if code:
+            print(f"pdsh: {host}: exited with code {code}", file=sys.stderr)
+    return max(codes) if "-S" in flags else 0
+
+
+def _chosen_hosts(options: list[tuple[str, str]]) -> list[str]:
+    """Return the hosts of -w, or else those in the file $WCOLL, without those of -x."""
+    excluded = _hosts([value for name, value in options if name == "-x"])
+    listed = [value for name, value in options if name == "-w"] or [f"^{ENV.get('WCOLL', os.devnull)}"]
+    return [each for each in _hosts(listed) if each not in excluded]
+
+
+def _run_on_each(hosts: list[str], command: list[str], *, has_labels: bool) -> list[int]:
+    """Run the job's own ssh for each host, relay their output line by line, and return their exit codes."""
     children = []
     threads = []
     writing = threading.Lock()
@@ -105,7 +119,7 @@ def pdsh(arguments: list[str]) -> int:
     for place, host in enumerate(hosts):
         own_ssh = [f"{job.home()}/{job.COMMANDS_DIRECTORY}/ssh", "-n", host, "--", _filled(command, host, place)]
         children.append(child := subprocess.Popen(own_ssh, stdout=subprocess.PIPE, stderr=subprocess.PIPE))
-        label = b"" if "-N" in flags else f"{host}: ".encode()
+        label = f"{host}: ".encode() if has_labels else b""
         for source, target in ((child.stdout, 1), (child.stderr, 2)):
             threads.append(threading.Thread(target=relay, args=(source, target, label)))
             threads[-1].start()
@@ -114,10 +128,7 @@ def pdsh(arguments: list[str]) -> int:
     codes = [code if (code := child.wait()) >= 0 else 128 - code for child in children]
     for thread in threads:
         thread.join()
-    for host, code in zip(hosts, codes):  # noqa: B905
-        if code:
-            print(f"pdsh: {host}: exited with code {code}", file=sys.stderr)
-    return max(codes) if "-S" in flags else 0
+    return codes
 
 
 def _hosts(lists: list[str]) -> list[str]:

@@ -23,21 +23,30 @@ def scontrol(arguments: list[str], request: Request = daemon.request) -> int:
     if verb == "requeue":
         _requeue(request, [each for text in words[1:] for each in text.rpartition("=")[2].split(",")])
     elif verb == "show" and entity in ("hostname", "hostnames"):
-        nodes = words[2] if words[2:] else ENV.get("SLURM_JOB_NODELIST")
-        if not nodes:
-            raise CommandError("host list is empty")
-        print("\n".join(hostlist.expand(nodes)))
+        _show_hostnames(words[2] if words[2:] else ENV.get("SLURM_JOB_NODELIST"))
     elif verb == "show" and entity in ("job", "jobs", "jobid"):
         for lines in _descriptions(request, words[2:3]):
             is_one_line = set(_ONE_LINE) & set(arguments)
             print(" ".join(lines) if is_one_line else "\n   ".join(lines) + "\n")
+    elif _is_harmless(verb, words[1:]):
+        raise CommandError(_SUPPORTED)
     else:
-        # What only shows or labels something does not change what the job computes, so the job goes on.
-        keys = {each.partition("=")[0].lower() for each in words[1:]}
-        is_label = verb == "update" and keys <= {"job", "jobid", "name", "jobname", "comment"}
-        is_harmless = is_label or verb in ("", "show", "write", "ping", "listpids", "version", "--version", "--help")
-        raise (CommandError if is_harmless else Unsupported)(_SUPPORTED)
+        raise Unsupported(_SUPPORTED)
     return 0
+
+
+def _show_hostnames(nodes: str | None) -> None:
+    if not nodes:
+        raise CommandError("host list is empty")
+    print("\n".join(hostlist.expand(nodes)))
+
+
+def _is_harmless(verb: str, operands: list[str]) -> bool:
+    """What only shows or labels something does not change what the job computes, so the job goes on without it."""
+    if verb == "update":
+        keys = {each.partition("=")[0].lower() for each in operands}
+        return keys <= {"job", "jobid", "name", "jobname", "comment"}
+    return verb in ("", "show", "write", "ping", "listpids", "version", "--version", "--help")
 
 
 def _requeue(request: Request, ids: list[str]) -> None:

@@ -3,6 +3,9 @@
 Any read can block while a GPU hangs, so `KfdReader` and the survey read in a thread that they can abandon. `read_kfd`
 touches only values that the kernel has cached. `read_usage` queries the firmware, which wakes a suspended GPU, so the
 daemon does not poll it.
+
+KFD lists each GPU as a *node* of its topology, with a file of properties. The *card* is that GPU's PCI device, which
+has its name and counters. A card that is split into *partitions* has several nodes, and each becomes a device.
 """
 
 from __future__ import annotations
@@ -181,17 +184,8 @@ def _device(
     is_partition: bool,
     processes: Mapping[int, list[DeviceProcess]] | None,
 ) -> DeviceReading:
-    version = node.properties.get("gfx_target_version", 0)
-    # 90010 is version 9.0.10, whose name is gfx90a.
-    architecture = f"gfx{version // 10000}{version // 100 % 100:x}{version % 100:x}" if version else ""
-    banks = [_properties(bank) for bank in _numbered(node.directory / "mem_banks")]
-    memory = sum(bank.get("size_in_bytes", 0) for bank in banks if bank.get("heap_type") in _VRAM_HEAPS)
-    device_id = node.properties.get("device_id", 0)
-    model = (
-        _optional_text(card / "product_name")
-        or _marketing_name(root, device_id, _optional_text(card / "revision"))
-        or f"AMD {architecture or 'GPU'} (device {device_id:04x})"
-    )
+    architecture = _architecture_of(node)
+    model = _model_of(root, node, card, architecture)
     denied = [name for name in _device_files(node) if not os.access(root / name, os.R_OK | os.W_OK)]
     listed = None if processes is None else tuple(processes[node.gpu_id])
     # The card's counter covers neither a single partition nor memory that is shared with the host.
@@ -202,7 +196,7 @@ def _device(
         kind="rocm",
         uuid=uuid,
         model=f"{model} partition" if is_partition else model,
-        memory_mib=memory // _MIB,
+        memory_mib=_memory_bytes_of(node) // _MIB,
         shares_host_memory=architecture in _SHARES_HOST_MEMORY,
         needs_declaration=architecture in _INTEGRATED,
         compute_capability=architecture,
@@ -216,6 +210,26 @@ def _device(
         memory_used_mib=used // _MIB if used is not None and used <= _MEMORY_BYTES_MAX else None,
         problems=tuple(f"no permission to open /{name}: add the user to the render group" for name in denied[:1]),
     )
+
+
+def _architecture_of(node: _Node) -> str:
+    """Return the name of the GPU's instruction set, or "". For example, 90010 is version 9.0.10, named gfx90a."""
+    version = node.properties.get("gfx_target_version", 0)
+    return f"gfx{version // 10000}{version // 100 % 100:x}{version % 100:x}" if version else ""
+
+
+def _model_of(root: Path, node: _Node, card: Path, architecture: str) -> str:
+    device_id = node.properties.get("device_id", 0)
+    return (
+        _optional_text(card / "product_name")
+        or _marketing_name(root, device_id, _optional_text(card / "revision"))
+        or f"AMD {architecture or 'GPU'} (device {device_id:04x})"
+    )
+
+
+def _memory_bytes_of(node: _Node) -> int:
+    banks = [_properties(bank) for bank in _numbered(node.directory / "mem_banks")]
+    return sum(bank.get("size_in_bytes", 0) for bank in banks if bank.get("heap_type") in _VRAM_HEAPS)
 
 
 def _busy_percent(card: Path, *, is_used: bool) -> int | None:

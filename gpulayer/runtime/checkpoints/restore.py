@@ -1,4 +1,12 @@
-"""Fill an attempt's checkpoint directory from its previous sandbox or a copy, on this node or another."""
+"""Fill an attempt's checkpoint directory from its previous sandbox or a copy, on this node or another.
+
+For example, a training is preempted on gpu1, and its next attempt starts on gpu2. A `Saved` says where its files are:
+in the old sandbox on gpu1, or in a *copy*, which is a spare on a second node. `Restorer.restore` opens that *source*,
+which offers its entries without the unfinished saves (core/replica/unfinished_saves.py). If those entries lack a save,
+or the source is unusable, the copy is tried. A `Report` collects the lines for the replica's log.
+
+Each rank of a gang also gets the files of rank 0 that it lacks (core/replica/checkpoint_files.py).
+"""
 
 from __future__ import annotations
 
@@ -215,22 +223,13 @@ class _Choice:
         """Fill the tree from one source, or from `copy` if that is the safer choice."""
         async with self.sources.opened(replica, saved) as source:
             settled = source.offer.settled()
-            # A copy of an earlier attempt is too old to replace a save that is probably whole.
-            is_of_this_attempt = copy is not None and copy.writer == saved.writer
-            is_lacking = bool(settled.unreplaced) or not settled.entries
-            prefers_copy = is_lacking or (bool(settled.doubtful) and is_of_this_attempt)
+            prefers_copy = copy is not None and _prefers_copy(settled, saved, copy)
             if copy and prefers_copy and (found := await self._from_copy(replica, copy, tree, first, report, settled)):
                 report.note_set_aside(replica, saved, (*settled.left_out, *settled.doubtful))
                 return found
             entries = list(settled.entries) if first is None else for_rank(settled.entries, first)[0]
             await source.fill(tree, entries)
-        files = [each for each in entries if each.kind == "file"]
-        size = format_bytes(sum(each.size for each in files))
-        where = self.name_of(saved.node)
-        age = format_duration(max(0, round(time.time() - saved.at_utc)))
-        what = f"attempt {saved.attempt}" + ("" if saved.job is None else f" of {saved.job}")
-        what += f", copied {age} ago," if saved.serial and not saved.is_final else ""
-        report.lines.append(f"checkpoint: restored {counted(len(files), 'file')} ({size}) of {what} from {where}")
+        report.lines.append(_restored_line(entries, saved, self.name_of(saved.node)))
         without_first = {each.top for each in settled.entries} - {each.top for each in entries}
         for names, text in (
             (settled.left_out, "left out {}, which is incomplete or was cut off by a kill"),
@@ -301,3 +300,23 @@ class _Choice:
 
 def _listed(names: Sequence[bytes]) -> str:
     return ", ".join(repr(os.fsdecode(each))[:120] for each in names[:3]) + (" and more" if len(names) > 3 else "")
+
+
+def _prefers_copy(settled: Settled, saved: Saved, copy: Saved) -> bool:
+    """Return whether to try the copy, because the source lacks a save or may have a half-written one."""
+    if settled.unreplaced or not settled.entries:
+        return True
+    # A copy of an earlier attempt is too old to replace a save that is probably whole.
+    return bool(settled.doubtful) and copy.writer == saved.writer
+
+
+def _restored_line(entries: Sequence[CheckpointEntry], saved: Saved, node_name: str) -> str:
+    files = [each for each in entries if each.kind == "file"]
+    size = format_bytes(sum(each.size for each in files))
+    what = f"attempt {saved.attempt}"
+    if saved.job is not None:
+        what += f" of {saved.job}"
+    if saved.serial and not saved.is_final:  # a copy that was made while the attempt ran
+        age = format_duration(max(0, round(time.time() - saved.at_utc)))
+        what += f", copied {age} ago,"
+    return f"checkpoint: restored {counted(len(files), 'file')} ({size}) of {what} from {node_name}"

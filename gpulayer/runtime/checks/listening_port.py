@@ -4,6 +4,10 @@ A replica is listed only while a socket of its own process tree accepts on its p
 docs/contributing/architecture.md). A new socket is traced to its owner once and probed with one connection to the
 run's address. After that, its inode in the table is sufficient proof, so one dump of the table checks any number of
 runs. Events are emitted only on changes.
+
+For example, a server starts on port 20001. `_check` finds a new socket there, so the run is *settled*: in the
+background, `_settle` finds the socket's owner in the run's tree, connects once, and reports `ListenerFound`. A *round*
+checks all runs. Between rounds, only the runs that are still waiting for their listener are checked.
 """
 
 from __future__ import annotations
@@ -371,18 +375,7 @@ class ListenerChecks:
 
     def _check(self, nursery: trio.Nursery, *, is_round: bool) -> bool:
         """Check the due runs against one table dump, with slow work in the background. False if it fails."""
-        now = trio.current_time()
-        due = []
-        awaited = []
-        for watched in self._watched.values():
-            if is_round or (watched.first_checks and watched.first_checks[-1] <= now):
-                due.append(watched)
-            elif watched.next_look <= now:
-                awaited.append(watched)
-            while watched.first_checks and watched.first_checks[-1] <= now:
-                watched.first_checks.pop()
-            if watched.next_look <= now:
-                watched.next_look = next_tick_at(poll_seconds(now - watched.since, least=AWAITED_SECONDS_MIN))
+        due, awaited = self._take_due(is_round=is_round)
         try:
             failpoint("listeners.before_look")
             table = listening()
@@ -396,19 +389,39 @@ class ListenerChecks:
         # A socket that is known to be another program's waits for the round, because naming its owner is costly.
         due += (each for each in awaited if any(s.inode not in each.lookups for s in by_port.get(each.port, ())))
         for watched in due:
-            if watched.is_settling:
-                continue
-            sockets = by_port.get(watched.port, ())
-            if watched.may_use_loopback:
-                hosts = (host for host in (self._advertise, LOOPBACK) if accepting(sockets, host))
-                watched.host = next(hosts, watched.host)
-            candidates = accepting(sockets, watched.host)
-            # The same inode is the same socket, and any holder inherited it from the tree.
-            is_known = watched.found_inode and any(each.inode == watched.found_inode for each in candidates)
-            if not is_known or watched.found != _listener(watched.host, sockets):
-                watched.is_settling = True
-                nursery.start_soon(self._settle, watched, candidates, table)
+            if not watched.is_settling:
+                self._check_one(nursery, watched, by_port.get(watched.port, []), table)
         return True
+
+    def _take_due(self, *, is_round: bool) -> tuple[list[_Watched], list[_Watched]]:
+        """Return the runs to check now, and those to check only if their port has a new socket. Plan the next times."""
+        now = trio.current_time()
+        due = []
+        awaited = []
+        for watched in self._watched.values():
+            if is_round or (watched.first_checks and watched.first_checks[-1] <= now):
+                due.append(watched)
+            elif watched.next_look <= now:
+                awaited.append(watched)
+            while watched.first_checks and watched.first_checks[-1] <= now:
+                watched.first_checks.pop()
+            if watched.next_look <= now:
+                watched.next_look = next_tick_at(poll_seconds(now - watched.since, least=AWAITED_SECONDS_MIN))
+        return due, awaited
+
+    def _check_one(
+        self, nursery: trio.Nursery, watched: _Watched, sockets: list[ListeningSocket], table: list[ListeningSocket]
+    ) -> None:
+        """Start to settle a run, unless its verified socket is still among those of its port, and unchanged."""
+        if watched.may_use_loopback:
+            hosts = (host for host in (self._advertise, LOOPBACK) if accepting(sockets, host))
+            watched.host = next(hosts, watched.host)
+        candidates = accepting(sockets, watched.host)
+        # The same inode is the same socket, and any holder inherited it from the tree.
+        is_known = watched.found_inode and any(each.inode == watched.found_inode for each in candidates)
+        if not is_known or watched.found != _listener(watched.host, sockets):
+            watched.is_settling = True
+            nursery.start_soon(self._settle, watched, candidates, table)
 
     async def _settle(self, watched: _Watched, candidates: list[ListeningSocket], table: list[ListeningSocket]) -> None:
         try:

@@ -1,4 +1,8 @@
-"""The checks of `gpulayer doctor`. Each returns findings, with the fix for every problem."""
+"""The checks of `gpulayer doctor`. Each returns findings, with the fix for every problem.
+
+A *finding* has the check's name, a status, a sentence and a hint. For example, if a firewall drops UDP, `check_network`
+returns an error that names the peers and the port to open. The checks do not depend on each other.
+"""
 
 from __future__ import annotations
 
@@ -256,10 +260,16 @@ def check_network(report: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]] 
     switched_off = {each["name"] for each in nodes if "shut_down" in each["conditions"]}
     peers = [peer for peer in peers if peer["node"] not in {*lost, *switched_off}]
     port = address.rpartition(":")[2]
+    yield from _reachability(peers, address, port, report["service_ports"])
+    yield from _untested(peers, port)
+
+
+def _reachability(peers: Sequence[Mapping[str, Any]], address: str, port: str, service_ports: str) -> Iterator[Finding]:
+    """Report for each of this host's ports whether the peers that have tested it can reach it."""
     targets = {
         "peer_tcp": (f"the peer port {address} over TCP", f"TCP port {port}"),
         "peer_udp": (f"the peer port {address} over UDP", f"UDP port {port}"),
-        "service_ports": ("the service ports", f"TCP ports {report['service_ports']}"),
+        "service_ports": ("the service ports", f"TCP ports {service_ports}"),
     }
     for key, (target, rule) in targets.items():
         tested = [peer for peer in peers if peer[key] is not None]
@@ -268,7 +278,10 @@ def check_network(report: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]] 
             yield Finding("network", "error", f"{some_names(failed)} cannot reach {target}", hint)
         elif tested:
             yield Finding("network", "ok", f"{counted(len(tested), 'node')} can reach {target}")
-    # This does not show whose fault it is, so it is not an error of this host.
+
+
+def _untested(peers: Sequence[Mapping[str, Any]], port: str) -> Iterator[Finding]:
+    """Report the peers that could not run the test. That does not show whose fault it is, so it is only a warning."""
     untested = [peer for peer in peers if peer["error"]]
     for peer in untested[:NAMES_MAX]:
         hint = f"see `gpulayer node status {peer['node']}`; TCP and UDP port {port} must be open on both hosts"

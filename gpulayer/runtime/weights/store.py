@@ -5,6 +5,10 @@ weights/partial/DIGEST    the beginning of a content that is being fetched
 weights/partial/KEY.*     the same, but only for one set, and not served to peers
 weights/sets/KEY/         what a job sees: hard links to blobs, and the files of its packs (pack_store.py)
 weights/sets/KEY.json     the manifest, written last. Its modification time is that of the last use.
+
+A *set* is the files of one model or data set, and its *manifest* lists them with their digests. A *pack* stands for
+many small files. For example, a model is fetched: `demand` says how much disk space it needs, each file grows in
+partial/ and then becomes a blob, and last the set is linked. A second revision fetches only the files that differ.
 """
 
 from __future__ import annotations
@@ -390,6 +394,7 @@ class WeightStore:
         `extra_bytes` may be negative, to leave out transfers that could be stopped.
         """
         self.prepare()
+        # What the set still lacks, and what the other arriving sets lack. A content that both have counts once.
         arriving = [
             each for token, each in self._arriving.copy().items() if token in self._admitted or each.key == manifest.key
         ]
@@ -398,19 +403,14 @@ class WeightStore:
         missing = sum(left.pop(digest, 0) for digest in manifest.blobs) + extra_bytes
         of_others = sum(left.values())
 
+        # The room is the disk's free space, unless a limit leaves less.
         space = space_of(self.root)
         reserve = max(self._reserve_bytes, 0 if is_required else int(space.total_bytes * SPARE_FREE_SHARE))
         room = space.free_bytes - reserve - of_others
         where = "its disk"
         limits = []
         if self._bytes_max is not None:
-            used = sum(_size(path) for name in ("blobs", "partial") for path in (self.root / name).iterdir())
-            used += sum(each.environment_bytes for each in self.sets.values())
-            packs = {
-                pack for each in (*(each.manifest for each in self.sets.values()), *arriving) for pack in each.packs
-            }
-            used += sum(each.disk_bytes - index for each in packs if (index := _size(self.blob(each.digest))))
-            within_limit = self._bytes_max - used - of_others
+            within_limit = self._bytes_max - self._used_bytes(arriving) - of_others
             room, where = min((room, where), (within_limit, "storage.weights_max"))
             if missing > within_limit:
                 limits.append(Shortage(cause="weights_max", unit="bytes", amount=missing - within_limit, among=_KINDS))
@@ -421,6 +421,16 @@ class WeightStore:
         if missing <= room:
             return demand, f"jobs need all its {SETS_PER_NODE_MAX} sets"
         return demand, f"it needs {format_bytes(missing)}, and {where} leaves {format_bytes(max(0, room))}"
+
+    def _used_bytes(self, arriving: list[Manifest]) -> int:
+        """Return what counts towards `storage.weights_max`: the contents, the environments and the packs' files."""
+        used = sum(_size(path) for name in ("blobs", "partial") for path in (self.root / name).iterdir())
+        used += sum(each.environment_bytes for each in self.sets.values())
+        manifests = [*(each.manifest for each in self.sets.values()), *arriving]
+        for pack in {pack for manifest in manifests for pack in manifest.packs}:
+            if index_bytes := _size(self.blob(pack.digest)):  # the index is a blob, and is counted above
+                used += pack.disk_bytes - index_bytes
+        return used
 
     def _bytes_lacking(self, part: File) -> int:
         lacking = part.size - self._bytes_here(part)

@@ -181,3 +181,16 @@ def test_an_ignore_file_in_a_wide_encoding_is_refused_rather_than_ignored(tmp_pa
     with pytest.raises(InvalidRequest, match=name) as refused:
         scan(str(tree(tmp_path, {".env": "TOKEN=1", name: content})))
     assert "UTF-8" in refused.value.hint
+
+
+def test_a_link_to_an_environment_is_left_out(tmp_path):
+    source = tree(tmp_path / "source", {"a.py": ""})
+    (source / ".venv").symlink_to(tree(tmp_path / "elsewhere", {"pyvenv.cfg": ""}))
+    assert [each.path for each in scan(str(source))] == ["a.py"]
+
+
+def test_only_what_a_gitignore_alone_excludes_is_reported(tmp_path):
+    tree(tmp_path, {".gitignore": "a\nb\n", ".gpulayerignore": "b\nc\n", "a": "", "b": "", "c": ""})
+    reported = []
+    assert [each.path for each in scan(str(tmp_path), on_ignored=reported.append)] == [".gitignore", ".gpulayerignore"]
+    assert reported == ["a"]

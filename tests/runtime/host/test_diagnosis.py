@@ -119,3 +119,11 @@ def test_selinux_is_reported_only_for_a_program_in_a_home_directory(tmp_path):
         enforce.write_text(mode)
         paths = ("/home/a/venv/bin/gpulayer", "/usr/local/bin/gpulayer")
         assert [len(list(environments.check_selinux(path, tmp_path))) for path in paths] == expected
+
+
+def test_every_peer_that_could_not_run_the_network_test_is_named_unless_it_is_switched_off():
+    untested = {"error": "no response within 6s", "peer_tcp": None, "peer_udp": None, "service_ports": None}
+    names = [f"n{number:02}" for number in range(diagnosis.NAMES_MAX + 2)]
+    report = {"address": "10.0.0.5:7451", "service_ports": "", "peers": [peer(name, **untested) for name in names]}
+    findings = diagnosis.check_network(report, [{"name": names[0], "conditions": ["shut_down"]}])
+    assert [each.text.split()[0] for each in findings] == names[1:]

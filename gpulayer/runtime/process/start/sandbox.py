@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Container
+from collections.abc import Container, Sequence
+from typing import Any
 
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.ids import AttemptId
@@ -17,20 +18,43 @@ from gpulayer.runtime.process.start.container import write_group_file
 from gpulayer.runtime.process.start.directory import holder_for
 from gpulayer.runtime.process.start.origin import checkpoint_in_place
 from gpulayer.runtime.process.start.work_path import choose_work_path
+from gpulayer.shim.limits import Group
 from gpulayer.shim.saves import SaveRules
 
 
 def make_sandbox(context: AttemptContext, order: Order, live: Container[AttemptId]) -> None:
     spec = order.spec
     limits = context.host.limit_groups.of(str(context.id), spec.requirements)
-    # A process can be in only one v2 cgroup.
+    _choose_cgroup(context, limits)
+    context.content = _settings(context, order, limits, live)
+    key = reuse_key(spec.reuse, spec.requirements.user)
+    bytes_max = order.assignment.sandbox_mib_max * 2**20
+    if (holder := holder_for(order)) is not None:
+        # Programs store the paths that they are given, such as $HOME, and this sandbox may go before the directory.
+        context.content["work_path"] = os.path.realpath(context.host.sandboxes.work(holder))
+    context.host.sandboxes.make(context.id, context.content, reuse=key, live=live, bytes_max=bytes_max, holder=holder)
+    if spec.kind == "batch":
+        make_result_directory(context.directory, context.runs_as.account, has_image=spec.image is not None)
+    if context.runs_as.account is not None and spec.image is not None:
+        write_group_file(context.directory, context.runs_as.account)
+
+
+def _choose_cgroup(context: AttemptContext, limits: Sequence[Group]) -> None:
+    """A process can be in only one v2 cgroup, so one with limits also serves to track the run."""
     context.cgroup = next((group.path for group in limits if group.enable), None)
     if context.cgroup is None and context.host.cgroup_base is not None:
         try:
             context.cgroup = context.host.cgroup_base.make(str(context.id))
         except OSError as error:
             context.log.warning("cgroup.not_made", error=str(error))
-    context.content = {
+
+
+def _settings(
+    context: AttemptContext, order: Order, limits: Sequence[Group], live: Container[AttemptId]
+) -> dict[str, Any]:
+    """Return the content of attempt.json. A key for an option is there only if the job uses that option."""
+    spec = order.spec
+    return {
         "job_id": context.id.replica.job,
         "job_name": order.job_name,
         "replica": context.id.replica.index,
@@ -60,16 +84,6 @@ def make_sandbox(context: AttemptContext, order: Order, live: Container[AttemptI
         **confinement(context, order),
         **choose_work_path(context, order, live),
     }
-    key = reuse_key(spec.reuse, spec.requirements.user)
-    bytes_max = order.assignment.sandbox_mib_max * 2**20
-    if (holder := holder_for(order)) is not None:
-        # Programs store the paths that they are given, such as $HOME, and this sandbox may go before the directory.
-        context.content["work_path"] = os.path.realpath(context.host.sandboxes.work(holder))
-    context.host.sandboxes.make(context.id, context.content, reuse=key, live=live, bytes_max=bytes_max, holder=holder)
-    if spec.kind == "batch":
-        make_result_directory(context.directory, context.runs_as.account, has_image=spec.image is not None)
-    if context.runs_as.account is not None and spec.image is not None:
-        write_group_file(context.directory, context.runs_as.account)
 
 
 def _save_rules(order: Order, sandbox: str) -> SaveRules:
