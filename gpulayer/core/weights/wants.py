@@ -88,6 +88,7 @@ class Wants:
         self._for_waiting([job for job in jobs if job.spec.requirements.weights and job.queueing.waiting_replicas()])
         for job in jobs:
             self._for_instances(job)
+            self._copies_of_uploads(job)
             self._spare_copies(job)
         return sorted(self._found.values(), key=lambda want: not want.is_required)
 
@@ -163,7 +164,8 @@ class Wants:
             if instance.node in able:
                 self._want(job, [instance.node], is_required=True)
 
-    def _spare_copies(self, job: Job) -> None:
+    def _copies_of_uploads(self, job: Job) -> None:
+        """Require two copies of each upload. Until those exist, every node that has one keeps it."""
         references = dict.fromkeys(each for spec in live_specs(job) for each in spec.requirements.weights)
         for upload in (each for each in references if each.startswith("upload://")):
             nodes = [node.id for node in self._open if not self._failed.get((upload, node.id))]
@@ -172,6 +174,9 @@ class Wants:
             chosen = self._best(job, nodes, COPIES, [upload])
             is_safe = sum(node in holders for node in chosen) >= COPIES
             self._want(job, chosen if is_safe else [*chosen, *holders], is_required=True, references=[upload])
+
+    def _spare_copies(self, job: Job) -> None:
+        """Ask for further copies of a service's weights, so that it can start on another node without a download."""
         if job.serving.is_placeholder:
             return
         if job.spec.kind == "service" and not (job.is_parked or job.stopping) and job.spec.requirements.weights:

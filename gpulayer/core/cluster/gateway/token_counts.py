@@ -1,4 +1,12 @@
-"""Add the gateways' batches to the token ledger, each exactly once, and keep the ledger small."""
+"""Add the gateways' batches to the token ledger, each exactly once, and keep the ledger small.
+
+Tokens here are those of a model's input and output. A gateway's *worker* counts them, and sends numbered *batches* of
+*rows*. A row has the counts of one *account*, which names a key and the job that has served it.
+
+For example, batch 7 of a worker has 500 tokens of alice's key at llm. They are added to this hour's *period*, from
+which usage is reported, and to what the key and alice have *spent*, which their budgets limit. If the worker sends
+batch 7 again, it is ignored. Old hours are later merged into days, and days into months.
+"""
 
 from __future__ import annotations
 
@@ -44,50 +52,70 @@ _OUTSIDE_LEVEL = level_of("TokenLedger.spent_outside")
 
 
 def count_tokens(state: ClusterState, command: CountTokens) -> Applied:
-    ledger = state.token_ledger
     day = day_of(state.time_utc)
     hour = int(state.time_utc // HOUR_SECONDS)
-    workers = dict(ledger.workers)
-    rows = dict[Account, Counts]()
-    for batch in command.batches:
-        if batch.number > workers.get(batch.worker, (0, 0))[0]:
-            workers[batch.worker] = batch.number, hour
-            add_rows(rows, (row for row in batch.rows.items() if len(row[1]) == len(COUNTS) and min(row[1]) >= 0))
-    if len(workers) > len(ledger.workers):
-        newest = sorted(workers.items(), key=lambda item: (-item[1][1], item[0]))[:WORKERS_MAX]
-        workers = {id: each for id, each in newest if hour - each[1] <= WORKER_HOURS}
-    by_key: Counter[str] = Counter()
-    for account, counts in rows.items():
-        by_key[account[0]] += tokens_of(counts)
-    spent = {id: each for id, each in ledger.spent.items() if id in state.tokens}
-    events = []
-    for id, tokens in sorted(by_key.items()):
-        if (key := state.tokens.get(TokenId(id))) is not None:
-            spent[id] = with_more(spent.get(id, Spent()), tokens, day)
-            if key.rules is not None and (budget := key.rules.limits.budget_tokens):
-                period = key.rules.limits.budget_period
-                if 0 <= spent_in(spent[id], period, day) - budget < tokens:
-                    text = f"key {id} of {key.rules.owner} has spent its budget of {budget} tokens per {period}"
-                    events.append(event_of(state, "key.budget_spent", text, data=(("key", id),)))
-    users = {job: each for job, each in ledger.users.items() if job in state.job_table.active}
-    for id, _, _, job in sorted(rows):
-        last, until_hour = users.get(job, (id, 0))
-        users[job] = id, until_hour if id == last else hour + SHARED_HOURS
+    rows, workers = _new_rows(state.token_ledger, command, hour)
+    by_key, key_events = _charge_keys(state, rows, day)
     by_owner, owner_events = _charge_owners(state, rows, day)
     outside, outside_events = _charge_outside(state, rows, day)
-    periods = _with_rows(ledger.periods, hour, rows, certain_hour=int(state.certain_time_utc // HOUR_SECONDS))
+    certain_hour = int(state.certain_time_utc // HOUR_SECONDS)
     ledger = TokenLedger(
-        periods=periods,
-        spent=spent,
+        periods=_with_rows(state.token_ledger.periods, hour, rows, certain_hour=certain_hour),
+        spent=by_key,
         workers=workers,
-        users=users,
+        users=_last_keys_of_jobs(state, rows, hour),
         spent_by_owner=by_owner,
         spent_outside=outside,
         used_at_utc=_with_uses(state, command),
     )
-    return Applied(
-        state=replace(state, token_ledger=ledger), result=Accepted(), events=(*events, *owner_events, *outside_events)
-    )
+    events = (*key_events, *owner_events, *outside_events)
+    return Applied(state=replace(state, token_ledger=ledger), result=Accepted(), events=events)
+
+
+def _new_rows(
+    ledger: TokenLedger, command: CountTokens, hour: int
+) -> tuple[dict[Account, Counts], dict[str, tuple[int, int]]]:
+    """Return the sum of the batches that have not been counted yet, and the ledger's new `workers`."""
+    workers = dict(ledger.workers)
+    rows = dict[Account, Counts]()
+    for batch in command.batches:
+        last_number, _ = workers.get(batch.worker, (0, 0))
+        if batch.number > last_number:
+            workers[batch.worker] = batch.number, hour
+            add_rows(rows, (row for row in batch.rows.items() if len(row[1]) == len(COUNTS) and min(row[1]) >= 0))
+    if len(workers) > len(ledger.workers):  # only a new worker makes the table grow
+        newest = sorted(workers.items(), key=lambda item: (-item[1][1], item[0]))[:WORKERS_MAX]
+        workers = {id: (number, last_hour) for id, (number, last_hour) in newest if hour - last_hour <= WORKER_HOURS}
+    return rows, workers
+
+
+def _charge_keys(state: ClusterState, rows: dict[Account, Counts], day: int) -> tuple[dict[str, Spent], list[Event]]:
+    """Return what each existing key has spent, and an event for each budget that these rows have used up."""
+    by_key: Counter[str] = Counter()
+    for account, counts in rows.items():
+        by_key[account[0]] += tokens_of(counts)
+    spent = {id: each for id, each in state.token_ledger.spent.items() if id in state.tokens}
+    events = []
+    for id, tokens in sorted(by_key.items()):
+        if (key := state.tokens.get(TokenId(id))) is None:
+            continue
+        spent[id] = with_more(spent.get(id, Spent()), tokens, day)
+        if key.rules is not None and (budget := key.rules.limits.budget_tokens):
+            period = key.rules.limits.budget_period
+            total = spent_in(spent[id], period, day)
+            if total - tokens < budget <= total:
+                text = f"key {id} of {key.rules.owner} has spent its budget of {budget} tokens per {period}"
+                events.append(event_of(state, "key.budget_spent", text, data=(("key", id),)))
+    return spent, events
+
+
+def _last_keys_of_jobs(state: ClusterState, rows: dict[Account, Counts], hour: int) -> dict[str, tuple[str, int]]:
+    """Return the ledger's new `users`. A job counts as shared for a while after a different key has used it."""
+    users = {job: each for job, each in state.token_ledger.users.items() if job in state.job_table.active}
+    for key, _, _, job in sorted(rows):
+        last_key, until_hour = users.get(job, (key, 0))
+        users[job] = key, until_hour if key == last_key else hour + SHARED_HOURS
+    return users
 
 
 def last_use_of_key(state: ClusterState, token_id: str) -> float | None:

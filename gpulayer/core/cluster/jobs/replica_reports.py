@@ -1,4 +1,15 @@
-"""Apply a node's report that an attempt has ended, has released its resources or cannot start."""
+"""Apply a node's report that an attempt has ended, has released its resources or cannot start.
+
+A replica's *assignment* is the instance that counts. Its *others* are being stopped, or compete with that one, such as
+the new instance of an update. An instance is *withdrawn* once it is to stop, and *released* once its node has no
+process of it left. Only then are its GPUs free. A *recall* asks a node to give back an instance unless it has started.
+
+For example, attempt 1 of train.0 exits with code 1 on gpu1, which reports ReplicaEnded. With a retry left, the replica
+is requeued (relocation.py). Otherwise it gets its outcome, and the job's policy decides about the other replicas
+(termination.py). If a child process was still alive, ReplicaReleased follows later.
+
+A node repeats a report until it sees the effect, so any report may be a duplicate or out of date.
+"""
 
 from __future__ import annotations
 
@@ -36,34 +47,41 @@ from gpulayer.model.state.features import level_of
 
 
 def replica_ended(state: ClusterState, command: cmd.ReplicaEnded) -> Applied:
+    """Apply the end of an attempt, after the rules of shared directories, updates and groups."""
     found = _find(state, command.job, command.replica)
     if isinstance(found, Rejected):
         return Applied(state=state, result=found)
     job, replica = found
 
-    # 1. In a shared directory, the outcome does not count if a later attempt has started.
     instance = replica.instance(command.attempt)
-    if instance is not None and replica.outcome is None:
-        has_executed = not relocation.was_never_executed(command.outcome)
-        job = shared_directory.after_end(state, job, replica, instance, has_executed=has_executed)
-        replica = job.replica(command.replica)
-        instance = replica.instance(command.attempt)
-        assert instance is not None
-        if instance.withdrawn is None and shared_directory.may_be_superseded(state, job, replica, instance):
-            return _undecided(state, job, replica)
+    if instance is None or replica.outcome is not None:
+        return _apply_end(state, job, replica, command)
 
-    # 2. An update or a group may handle the end in its own way.
-    if instance is not None and replica.outcome is None:
-        is_wanted_rank = job.spec.has_groups and job.stopping is None and not instance.withdrawn
-        if is_wanted_rank:
-            command = groups.for_the_group(state, job, instance, command)
-        if updates.failure_of_update(job, instance):
-            applied = updates.ended_while_updated(state, job, replica, instance, command)
-            return _counted_against_node(applied, job, instance, command)
-        if is_wanted_rank and (restarted := groups.rank_ended(state, job, instance, command)):
-            return _counted_against_node(restarted, job, instance, command)
+    # In a shared directory, the outcome does not count if a later attempt has started.
+    has_executed = not relocation.was_never_executed(command.outcome)
+    job = shared_directory.after_end(state, job, replica, instance, has_executed=has_executed)
+    replica = job.replica(command.replica)
+    instance = replica.instance(command.attempt)
+    assert instance is not None
+    if instance.withdrawn is None and shared_directory.may_be_superseded(state, job, replica, instance):
+        return _undecided(state, job, replica)
 
-    # 3. The report may be about another instance, repeated, or out of date.
+    # An update or a group may handle the end in its own way.
+    is_wanted_rank = job.spec.has_groups and job.stopping is None and not instance.withdrawn
+    if is_wanted_rank:
+        command = groups.for_the_group(state, job, instance, command)
+    if updates.failure_of_update(job, instance):
+        applied = updates.ended_while_updated(state, job, replica, instance, command)
+        return _counted_against_node(applied, job, instance, command)
+    if is_wanted_rank and (restarted := groups.rank_ended(state, job, instance, command)):
+        return _counted_against_node(restarted, job, instance, command)
+    return _apply_end(state, job, replica, command)
+
+
+def _apply_end(state: ClusterState, job: Job, replica: Replica, command: cmd.ReplicaEnded) -> Applied:
+    """Decide whether the attempt's end is the replica's, and if so, retry or end the replica."""
+    # 1. Another instance than the assignment may have finished a batch job's work. It then becomes the assignment.
+    instance = replica.instance(command.attempt)
     other = next((each for each in replica.others if each.attempt == command.attempt), None)
     if instance is not None and _is_standing_success(state, job, replica, instance, command.outcome):
         why = REPLICA_ENDED.reason(f"attempt {instance.attempt} has succeeded")
@@ -72,13 +90,15 @@ def replica_ended(state: ClusterState, command: cmd.ReplicaEnded) -> Applied:
         if not _is_outcome_of_the_replica(job, replica, other, command.outcome):
             return _other_instance_ended(state, job, replica, other, command)
         replica = with_primary(replica, other)
+
+    # 2. The report may be repeated, or out of date.
     if replica.outcome is not None:
         return _ended_again(state, job, replica, command)
     assignment = replica.assignment
     if assignment is None or assignment.attempt != command.attempt:
         return _not_that_attempt(state, job, replica, command.attempt)
 
-    # 4. The replica gets another attempt, or ends.
+    # 3. The replica gets another attempt, or ends.
     if (retried := relocation.retry_elsewhere(state, job, replica, command)) is not None:
         return _counted_against_node(retried, job, assignment, command)
     return _record_outcome(state, job, replica, assignment, command)
@@ -111,6 +131,7 @@ def _ended_event(state: ClusterState, job: Job, replica: Replica, assignment: As
 
 
 def _counted_against_node(applied: Applied, job: Job, assignment: Assignment, command: cmd.ReplicaEnded) -> Applied:
+    """Add a failed start to the node's record. Several may block the node or a GPU (nodes/node_blocks.py)."""
     if not command.start_failed:
         return applied
     state, blocked_events = node_blocks.counted_against(applied.state, job, assignment, command.outcome.reason.code)

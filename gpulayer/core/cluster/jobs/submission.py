@@ -1,4 +1,12 @@
-"""Apply the submission of a job, and changes to how a batch job is queued."""
+"""Apply the submission of a job, and changes to how a batch job is queued.
+
+The API has checked the request, but the state may have changed before the commit. So whatever depends on other jobs or
+on limits is decided here.
+
+For example, alice submits eval with `--after train`. It gets a free name, and is *admitted*: its secrets exist, and it
+is within her limits. It then gets a number, and is registered as a dependent of train, whose end releases it. If the
+request is repeated with its Idempotency-Key, the stored *answer* names the same job, and nothing changes.
+"""
 
 from __future__ import annotations
 
@@ -107,17 +115,10 @@ def _job_of(state: ClusterState, command: cmd.SubmitJob) -> Job | Rejected:
         return Rejected(code="invalid_request", message=f"{name} does not have the requested tasks")
     if (obstacle := obstacle_to_wait(state, spec) or obstacle_to_queue(state, command.owner)) is not None:
         return obstacle
+
     spec = pinned(state, command.owner, spec)
     job = new_job(state, command.job, spec, command.indices, owner=command.owner, agent=command.agent)
-    if spec.kind == "batch" and state.feature_level >= _OUTAGES_LEVEL:
-        job = replace(job, outlasts_outages=True)
-    if spec.kind == "service" and state.feature_level >= _ACCESS_LEVEL:
-        job = replace(job, declared_access=tuple(sorted(access_of(spec))))
-    if spec.kind == "service":
-        job = replace(job, closes_by_access=closes_by_access(state))
-    if spec.can_resume and state.feature_level >= _SAVES_LEVEL:
-        limit = state.policy.limit(command.owner, "max_stop_grace_seconds")
-        job = replace(job, save_seconds_max=save_seconds_max(spec, limit))
+    job = _with_current_rules(state, job)
     if spec.used_models:
         job = replace(job, models_wait=NOT_LOADED, warnings=warnings_of_use(state, spec))
     if command.rerun_of is not None:
@@ -127,6 +128,21 @@ def _job_of(state: ClusterState, command: cmd.SubmitJob) -> Job | Rejected:
     if command.begin_utc > 0:
         job = replace(job, begin_utc=command.begin_utc)
     return job if command.resumes is None else resumed(state, command, job)
+
+
+def _with_current_rules(state: ClusterState, job: Job) -> Job:
+    """Record in a new job which of the newer rules apply to it. Jobs from before an upgrade keep their behaviour."""
+    spec = job.spec
+    if spec.kind == "batch" and state.feature_level >= _OUTAGES_LEVEL:
+        job = replace(job, outlasts_outages=True)
+    if spec.kind == "service" and state.feature_level >= _ACCESS_LEVEL:
+        job = replace(job, declared_access=tuple(sorted(access_of(spec))))
+    if spec.kind == "service":
+        job = replace(job, closes_by_access=closes_by_access(state))
+    if spec.can_resume and state.feature_level >= _SAVES_LEVEL:
+        limit = state.policy.limit(job.owner, "max_stop_grace_seconds")
+        job = replace(job, save_seconds_max=save_seconds_max(spec, limit))
+    return job
 
 
 def _name_of(state: ClusterState, command: cmd.SubmitJob) -> str | Rejected:

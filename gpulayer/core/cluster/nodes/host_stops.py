@@ -6,6 +6,8 @@ every host. A service therefore waits longer after each move, and a batch replic
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, event_of
@@ -27,6 +29,7 @@ from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.jobs.replica import BY_SHUTDOWN, Assignment
 from gpulayer.model.reasons.batches import RETRYING
 from gpulayer.model.reasons.gpus import GPU_BROKEN
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
@@ -37,24 +40,29 @@ _REBOOT_LEVEL = level_of("Job.interruptions")
 DELAY_SECONDS = (0.0, 5.0, 60.0, 600.0)
 
 
+class _Stop(NamedTuple):
+    """Why the host has stopped an attempt. A report can name several causes, and a full disk then decides."""
+
+    filled_disk: bool
+    gpu_broke: bool
+    is_blameless: bool
+    """The host was shut down in an orderly way. That does not count as one of the replica's moves."""
+
+
 def requeued(state: ClusterState, command: ReplicaEnded) -> Applied | None:
-    """Return None if the reported end stands."""
-    exit = command.outcome.exit
-    filled_disk = command.filled_disk and state.feature_level >= _DISK_LEVEL
-    host_went_down = exit is not None and exit.is_by_host and state.feature_level >= _REBOOT_LEVEL
-    gpu_broke = command.outcome.reason.code == GPU_BROKEN.code and state.feature_level >= _REBOOT_LEVEL
-    if not filled_disk and not host_went_down and not gpu_broke:
+    """Requeue the replica if its host has stopped it and it may run again. Return None if the reported end stands."""
+    if (stop := _stop_in(state, command)) is None:
         return None
     found = running(state, AttemptId(ReplicaId(command.job, command.replica), command.attempt))
     if found is None:
         return None
     job, replica, instance = found
-    is_blameless = not filled_disk and exit is not None and exit.ended_by == BY_SHUTDOWN
-    has_moves_left = is_blameless or len(replica.failed_nodes(state.time_utc)) < MOVES_MAX
-    is_free_retry = gpu_broke and has_moves_left and job.spec.retries > 0
+    has_moves_left = stop.is_blameless or len(replica.failed_nodes(state.time_utc)) < MOVES_MAX
+    # A job with --retries may be executed again, and a broken GPU uses none of them up.
+    is_free_retry = stop.gpu_broke and has_moves_left and job.spec.retries > 0
     if not is_free_retry and not _may_run_again(job, replica, instance, has_moves_left=has_moves_left):
         return None
-    if not filled_disk and job.spec.kind == "service":
+    if not stop.filled_disk and job.spec.kind == "service":
         return None  # its restart policy has ended it
 
     node = node_name(state, instance.node)
@@ -63,29 +71,54 @@ def requeued(state: ClusterState, command: ReplicaEnded) -> Applied | None:
     replica = stopped_there(replica, instance, RETRYING.reason(f"{cause.text} ({node})"))
     if not is_free_retry and not _expects_interruptions(job):
         replica = replace(replica, losses=replica.losses + 1)
-    if filled_disk:
-        if not job.spec.stateful:
-            replica = replace(replica, directory=None)  # with those files, it would be killed again at once
-        delay = DELAY_SECONDS[min(len(replica.failed_nodes(state.time_utc)), len(DELAY_SECONDS) - 1)]
-        if delay and replica.assignment is None:
-            replica = replace(replica, retry_at_utc=state.time_utc + delay, last_failure=cause)
+    if stop.filled_disk:
+        replica = _after_full_disk(state, job, replica, cause)
+    if not stop.is_blameless:
+        replica = failed_on(replica, instance.node, state.time_utc)
+    job = regrouped(with_replica(job, replica))
+
+    events: tuple[Event, ...] = (_requeued_event(state, job, instance, stop, cause),)
+    if command.released:
+        job = with_replica(job, without_instance(job.replica(replica.index), instance.attempt))
+        events += (released_event(state, job, instance),)
+    return finish(state, job, events)
+
+
+def _stop_in(state: ClusterState, command: ReplicaEnded) -> _Stop | None:
+    """Return None unless the report names a stop by the host that counts at the cluster's feature level."""
+    exit = command.outcome.exit
+    filled_disk = command.filled_disk and state.feature_level >= _DISK_LEVEL
+    host_went_down = exit is not None and exit.is_by_host and state.feature_level >= _REBOOT_LEVEL
+    gpu_broke = GPU_BROKEN.matches(command.outcome.reason) and state.feature_level >= _REBOOT_LEVEL
+    if not (filled_disk or host_went_down or gpu_broke):
+        return None
+    is_blameless = not filled_disk and exit is not None and exit.ended_by == BY_SHUTDOWN
+    return _Stop(filled_disk=filled_disk, gpu_broke=gpu_broke, is_blameless=is_blameless)
+
+
+def _after_full_disk(state: ClusterState, job: Job, replica: Replica, cause: Reason) -> Replica:
+    """Leave the directory behind, unless the service is stateful, and delay the next start."""
+    if not job.spec.stateful:
+        replica = replace(replica, directory=None)  # with those files, it would be killed again at once
+    moves = len(replica.failed_nodes(state.time_utc))
+    delay = DELAY_SECONDS[min(moves, len(DELAY_SECONDS) - 1)]
+    if delay and replica.assignment is None:
+        replica = replace(replica, retry_at_utc=state.time_utc + delay, last_failure=cause)
+    return replica
+
+
+def _requeued_event(state: ClusterState, job: Job, instance: Assignment, stop: _Stop, cause: Reason) -> Event:
+    node = node_name(state, instance.node)
+    if stop.filled_disk:
         kind = "replica.relocated"
         then = f"waiting for disk space on {node}" if job.spec.stateful else f"moving from {node} to another node"
         text = f"{then}: {cause.text}"
     else:
         kind = "replica.interrupted"
         text = f"back in the queue: {cause.text} ({node})"
-    if not is_blameless:
-        replica = failed_on(replica, instance.node, state.time_utc)
-    job = regrouped(with_replica(job, replica))
-
-    text = f"{job.name}.{replica.index}: {text}"
+    index = instance.replica.index
     data = (("attempt", str(instance.attempt)), ("reason", cause.code))
-    events: tuple[Event, ...] = (event_of(state, kind, text, job=job.id, replica=replica.index, node=node, data=data),)
-    if command.released:
-        job = with_replica(job, without_instance(job.replica(replica.index), instance.attempt))
-        events += (released_event(state, job, instance),)
-    return finish(state, job, events)
+    return event_of(state, kind, f"{job.name}.{index}: {text}", job=job.id, replica=index, node=node, data=data)
 
 
 def _may_run_again(job: Job, replica: Replica, instance: Assignment, *, has_moves_left: bool) -> bool:

@@ -2,11 +2,22 @@
 
 core/leader/nodes/node_loss.py decides when a node is lost. A lost instance is remembered, because it may still be
 running behind a partition. When its node returns, it competes with its replacement (returned_copies.py).
+
+For example, gpu1 is cut off while it runs attempt 1 of web.0:
+
+1. MarkLost moves that instance to the replica's `lost`, and counts one *loss*. The planner places attempt 2 on gpu2.
+2. gpu1 returns. Reconcile lists the attempts that it has *found* alive, and attempt 1 becomes one of the replica's
+   `others`, beside its `assignment`.
+3. KeepInstance keeps the instance that is ready, and stops the other.
+
+A replica whose losses have reached --retry-max-attempts ends instead, or waits for its node (outages.py). A node's
+*generation* counts its losses, so that a delayed command about an earlier loss is rejected.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -38,6 +49,15 @@ from gpulayer.model.units import counted
 
 # Only a replica's most recent lost instances are remembered.
 LOST_COPIES_MAX = 10
+
+
+class _Loss(NamedTuple):
+    """A replica without one lost instance. It is requeued, has ended, or is otherwise unaffected."""
+
+    replica: Replica
+    is_requeued: bool = False
+    outcome: Outcome | None = None
+    """Set if this loss has ended the replica."""
 
 
 def mark_lost(state: ClusterState, command: MarkLost) -> Applied:
@@ -75,54 +95,33 @@ def _by_job(attempts: Collection[AttemptId]) -> dict[JobId, set[AttemptId]]:
 def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], command: MarkLost) -> Applied:
     """Remove lost instances and requeue replicas with retries left. Those that start together share retries."""
     reason = command.reason
-    now_utc = state.time_utc
-    is_service = job.spec.kind == "service"
-    job = replace(job, replicas=tuple(replace(replica, losses=replica.losses_at(now_utc)) for replica in job.replicas))
+    # Losses from long ago no longer count.
+    replicas = tuple(replace(replica, losses=replica.losses_at(state.time_utc)) for replica in job.replicas)
+    job = replace(job, replicas=replicas)
     most_losses = max((replica.losses for replica in job.replicas), default=0)
+
+    # 1. Take each lost instance from its replica.
     events: tuple[Event, ...] = ()
     ended: list[tuple[int, Outcome]] = []
-    is_moved = False
+    is_any_requeued = False
     for replica in job.replicas:
-        for instance in replica.instances:
-            if instance.node != node.id or instance.id not in attempts:
-                continue
+        lost = [instance for instance in replica.instances if instance.node == node.id and instance.id in attempts]
+        for instance in lost:
             if not command.is_final and (waiting := outages.awaiting(state, job, replica, instance, reason)):
                 replica = waiting
                 events += (outages.event_of_wait(state, job, replica),)
                 continue
             job = shared_directory.with_loss_noted(state, job, replica, instance)
-            was_own = instance is replica.assignment
-            replica = without_instance(replica, instance.attempt)
-            if job.starts_together:
-                replica = replace(replica, losses=most_losses)
-            elif not job.spec.has_groups:  # a rank that returns has no peers left
-                replica = _remembered(state, job, replica, instance)
-            if job.spec.stateful and instance.withdrawn is None:  # its --lost-after is over
-                replica = directories.without_host(replica, node.id)
-            summary = f"{job.name}.{replica.index} lost with node {node.name}"
-            if was_own and replica.assignment is None and replica.outcome is None:
-                outcome = _outcome_of_loss(job, replica, instance, reason)
-                if outcome is None:
-                    replica = replace(replica, losses=replica.losses + 1, lost_at_utc=now_utc if is_service else 0.0)
-                    is_moved = True
-                    summary += "; rescheduling"
-                else:
-                    replica = replace(replica, outcome=outcome)
-                    ended.append((replica.index, outcome))
-                    summary += "" if replica.retries < job.spec.retries else f"; ended ({outcome.result})"
-            events += (
-                event_of(
-                    state,
-                    "replica.lost",
-                    summary,
-                    job=job.id,
-                    replica=replica.index,
-                    node=node.name,
-                    data=(("attempt", str(instance.attempt)),),
-                ),
-            )
+            loss = _loss_of(state, job, replica, instance, reason, most_losses=most_losses)
+            replica = loss.replica
+            is_any_requeued |= loss.is_requeued
+            if loss.outcome is not None:
+                ended.append((replica.index, loss.outcome))
+            events += (_lost_event(state, job, node, instance, loss),)
         job = with_replica(job, replica)
-    if is_moved and job.starts_together and job.stopping is None:
+
+    # 2. Draw the consequences for the job's other replicas.
+    if is_any_requeued and job.starts_together and job.stopping is None:
         text = f"rescheduling all replicas of {job.name}: {reason.text}"
         job = _placed_again_as_one(job, MOVED.reason(text))
         # The remaining replicas cannot finish a request without the lost one.
@@ -131,6 +130,41 @@ def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], c
         job, more = by_policy(state, job, index, outcome)
         events += more
     return finish(state, job, events)
+
+
+def _loss_of(
+    state: ClusterState, job: Job, replica: Replica, instance: Assignment, reason: Reason, *, most_losses: int
+) -> _Loss:
+    """Remove one lost instance. `most_losses` is the highest count among the job's replicas before this loss."""
+    was_assignment = instance is replica.assignment
+    replica = without_instance(replica, instance.attempt)
+    if job.starts_together:
+        replica = replace(replica, losses=most_losses)
+    elif not job.spec.has_groups:  # a rank that returns has no peers left
+        replica = _remembered(state, job, replica, instance)
+    if job.spec.stateful and instance.withdrawn is None:  # its --lost-after is over
+        replica = directories.without_host(replica, instance.node)
+
+    needs_new_instance = was_assignment and replica.assignment is None and replica.outcome is None
+    if not needs_new_instance:
+        return _Loss(replica)
+    if (outcome := _outcome_of_loss(job, replica, instance, reason)) is not None:
+        return _Loss(replace(replica, outcome=outcome), outcome=outcome)
+    # Only a service's losses expire (`Replica.losses_at`), so only it records their time.
+    lost_at_utc = state.time_utc if job.spec.kind == "service" else 0.0
+    return _Loss(replace(replica, losses=replica.losses + 1, lost_at_utc=lost_at_utc), is_requeued=True)
+
+
+def _lost_event(state: ClusterState, job: Job, node: Node, instance: Assignment, loss: _Loss) -> Event:
+    replica = loss.replica
+    text = f"{job.name}.{replica.index} lost with node {node.name}"
+    has_retries_left = replica.retries < job.spec.retries
+    if loss.is_requeued:
+        text += "; rescheduling"
+    elif loss.outcome is not None and not has_retries_left:
+        text += f"; ended ({loss.outcome.result})"
+    data = (("attempt", str(instance.attempt)),)
+    return event_of(state, "replica.lost", text, job=job.id, replica=replica.index, node=node.name, data=data)
 
 
 def _remembered(state: ClusterState, job: Job, replica: Replica, instance: Assignment) -> Replica:
@@ -218,36 +252,50 @@ def _with_returned(state: ClusterState, job: Job, replica: Replica, instance: As
     """Merge a returned instance into its replica.
 
     A service keeps both instances until one is ready (KeepInstance), or only the newer one if it must not run twice.
-    For a batch, the newer attempt is recalled, so that it does not start if it has not yet. At most one other attempt
-    competes with it.
     """
     if replica.outcome is not None or job.stopping is not None:
         why = job.stopping.reason if job.stopping is not None else REPLICA_ENDED.reason("the replica has ended")
-        return replace(replica, others=(*replica.others, stopped(instance, why)))
+        return _with_stopped(replica, instance, why)
     if job.spec.stateful:
         return returned_copies.with_stateful_original(job, replica, instance)
-    own = replica.assignment
     if job.spec.kind == "service" and job.spec.is_at_most_once and (replica.instances or instance.leaving):
         why = MOVED.reason("rescheduled elsewhere, and only one instance may run at a time")
-        return replace(replica, others=(*replica.others, stopped(replace(instance, leaving=False), why)))
-    keeps_the_work = returned_copies.keeps_the_work(state, job)
+        return _with_stopped(replica, replace(instance, leaving=False), why)
+
     had_replacement = instance.attempt != replica.attempts
-    if had_replacement and keeps_the_work and instance.gate != "open":
-        why = MOVED.reason("it was replaced before its command began")
-        return replace(replica, others=(*replica.others, stopped(instance, why)))
-    if own is None and had_replacement and keeps_the_work and job.spec.kind == "batch":
+    competes_by_work = had_replacement and returned_copies.keeps_the_work(state, job)
+    if competes_by_work and instance.gate != "open":
+        return _with_stopped(replica, instance, MOVED.reason("it was replaced before its command began"))
+    if replica.assignment is not None:
+        return _beside_replacement(state, job, replica, instance)
+    if competes_by_work and job.spec.kind == "batch":
         return returned_copies.compared(job, with_primary(replica, instance), instance)
-    if own is None:
-        return with_primary(retries.refunded(state, job, replica, instance), instance)
-    back = next((other for other in replica.others if other.withdrawn is None), None)
-    if job.spec.kind == "batch" and back is not None:
-        why = MOVED.reason(f"attempt {back.attempt} is also still running, and returned first")
-        return replace(replica, others=(*replica.others, stopped(instance, why)))
-    if job.spec.kind == "batch" and own.recalled is None:
-        asked = MOVED.reason(f"attempt {instance.attempt} is still running on a node that has returned")
-        replica = replace(replica, assignment=replace(own, recalled=asked))
+    return with_primary(retries.refunded(state, job, replica, instance), instance)
+
+
+def _beside_replacement(state: ClusterState, job: Job, replica: Replica, instance: Assignment) -> Replica:
+    """Let a returned instance compete with the replica's assignment.
+
+    For a batch job, the newer attempt is recalled, so that it does not start if it has not yet. At most one other
+    attempt competes with it.
+    """
+    replacement = replica.assignment
+    assert replacement is not None
+    if job.spec.kind == "batch":
+        rival = next((other for other in replica.others if other.withdrawn is None), None)
+        if rival is not None:
+            why = MOVED.reason(f"attempt {rival.attempt} is also still running, and returned first")
+            return _with_stopped(replica, instance, why)
+        if replacement.recalled is None:
+            why = MOVED.reason(f"attempt {instance.attempt} is still running on a node that has returned")
+            replica = replace(replica, assignment=replace(replacement, recalled=why))
     replica = replace(replica, others=(*replica.others, instance))
-    return returned_copies.compared(job, replica, instance) if keeps_the_work else replica
+    return returned_copies.compared(job, replica, instance) if returned_copies.keeps_the_work(state, job) else replica
+
+
+def _with_stopped(replica: Replica, instance: Assignment, why: Reason) -> Replica:
+    """Add a returned instance only so that its node stops it."""
+    return replace(replica, others=(*replica.others, stopped(instance, why)))
 
 
 def keep_instance(state: ClusterState, command: KeepInstance) -> Applied:

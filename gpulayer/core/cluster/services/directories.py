@@ -126,54 +126,69 @@ def _awaits_load(replica: Replica) -> bool:
 
 
 def restart_with_files(state: ClusterState, command: RestartWithFiles) -> Applied:
+    """Apply a user's choice of a replica's next directory or node: a move, a restore or a load."""
     job = changeable(state, command.job)
     if isinstance(job, Rejected):
         return Applied(state=state, result=job)
     replica = job.find_replica(command.replica)
     if replica is None:
         return rejected(state, "not_found", f"job {job.name} has no replica {command.replica}")
+    if (refusal := _refuse_restart(state, job, replica, command)) is not None:
+        return refusal
+
+    # After a cluster's restore, the replica may wait for its owner to choose a directory (restores.py). Any request
+    # makes that choice, except a move, which only names a node.
+    source = command.source
+    keeps_directory = source is not None and source == replica.directory
+    is_plain_move = keeps_directory and command.node is not None
+    if not is_plain_move and replica.restored is not None and replica.restored.is_undecided:
+        replica = restores.decided(replica)
+        if keeps_directory and replica.next_start is None:  # it is placed there already, and may now start
+            return finish(state, with_replica(job, replica), ())
+
+    is_running = replica.assignment is not None and replica.assignment.gate == "open"
+    if is_running and source == replica.directory and command.node is not None:
+        return _move_when_it_fits(state, job, replica, NextStart(node=command.node, source=source))
+    return _restart_now(state, job, replica, NextStart(node=command.node, source=source, load=command.load))
+
+
+def _refuse_restart(state: ClusterState, job: Job, replica: Replica, command: RestartWithFiles) -> Applied | None:
     name = f"{job.name}.{replica.index}"
     if not job.spec.may_own_files:
         return rejected(state, "refused", f"{name} keeps no files from one instance to the next")
     if replica.directory != command.current:
         return rejected(state, "refused", f"{name} has just changed its directory", "repeat the command")
-    source = command.source
-    for node in filter(None, (command.node, source and source.node)):
+    for node in filter(None, (command.node, command.source and command.source.node)):
         if node not in state.nodes:
             return rejected(state, "not_found", f"node {node} not found", "see gpulayer node list")
     if _awaits_load(replica) and command.node is not None and command.load is None:
         # The move would have no source, and would thus start in an empty directory.
         hint = "move it after that; if it waits for a full node, repeat the load while another node has room"
         return rejected(state, "refused", f"{name} has not started with its loaded files yet", hint)
+    return None
 
-    keeps_directory = source is not None and source == replica.directory
-    is_plain_move = keeps_directory and command.node is not None
-    if not is_plain_move and replica.restored is not None and replica.restored.is_undecided:
-        replica = restores.decided(replica)
-        if keeps_directory and replica.next_start is None:
-            return finish(state, with_replica(job, replica), ())
 
-    own = replica.assignment
-    if own is not None and own.gate == "open" and source == replica.directory and command.node is not None:
-        return _move_when_it_fits(state, job, replica, NextStart(node=command.node, source=source))
-
-    where = "" if command.node is None else f" on {node_name(state, command.node)}"
-    if command.load is not None:
+def _restart_now(state: ClusterState, job: Job, replica: Replica, start: NextStart) -> Applied:
+    """Stop the replica's instances, and record where and with which files its next one starts."""
+    where = "" if start.node is None else f" on {node_name(state, start.node)}"
+    text = f"{job.name}.{replica.index} starts again{where}"
+    if start.load is not None:
         # Its directory stays the present one until an instance has the files, so that a restore can call the load off.
-        text = f"{name} starts again{where}, with loaded files"
+        text += ", with loaded files"
         job = replace(job, has_loaded_files=True)
-    elif source is None:
-        text = f"{name} starts again{where}, in an empty directory"
+    elif start.source is None:
+        text += ", in an empty directory"
         replica = replace(replica, directory=None)
     else:
-        text = f"{name} starts again{where}, with the files of attempt {source.attempt}"
+        text += f", with the files of attempt {start.source.attempt}"
         if state.feature_level >= level_of("Replica.directory_trial"):
-            chosen = DirectoryTrial(stage="chosen", attempt=job.next_attempt(replica), earlier=source)
+            # If it fails to start there, no trial may replace the directory that the user has chosen.
+            chosen = DirectoryTrial(stage="chosen", attempt=job.next_attempt(replica), earlier=start.source)
             replica = replace(replica, directory_trial=chosen)
     for instance in replica.instances:
         replica = stopped_there(replica, instance, MOVED.reason(text))
     # An instance that returns with its node must not overrule the user.
-    replica = replace(replica, lost=(), next_start=NextStart(node=command.node, source=source, load=command.load))
+    replica = replace(replica, lost=(), next_start=start)
     event = event_of(state, "replica.move_requested", text, job=job.id, replica=replica.index)
     return finish(state, inheriting(state, with_replica(job, replica)), (event,))
 

@@ -25,7 +25,7 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Assignment, ReplicaStatus
 from gpulayer.model.reasons.services import MOVED
 from gpulayer.model.reasons.starts import START_FAILURES
-from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.features import level_of
 
 LEVEL = level_of("TryOtherDirectory")
@@ -45,14 +45,7 @@ def has_only_failed(spec: JobSpec, status: ReplicaStatus) -> bool:
 def next_trial(state: ClusterState, job: Job, instance: Assignment, *, is_requested: bool) -> DirectoryTrial | None:
     """Return what a failing instance is to try next, or None. `is_requested` is for `job stop`."""
     replica = job.replica(instance.replica.index)
-    if state.feature_level < LEVEL or job.spec.stateful or not job.spec.may_own_files:
-        return None
-    # A --workdir stays the same directory. The setup could overwrite the service's work there, with no way back.
-    if job.spec.workdir is not None and job.spec.setup is not None:
-        return None
-    is_alone = all(other.withdrawn is not None for other in replica.others)
-    is_settled = instance is replica.assignment and instance.revision == job.revision and replica.next_start is None
-    if not (is_alone and is_settled) or instance.withdrawn or instance.leaving or instance.held:
+    if state.feature_level < LEVEL or not _may_change_directory(job.spec) or not _is_settled(job, replica, instance):
         return None
 
     trial = replica.directory_trial
@@ -63,11 +56,26 @@ def next_trial(state: ClusterState, job: Job, instance: Assignment, *, is_reques
             is_discarded = left is not None and left.state == "discarded"
             may_return = instance.node == trial.earlier.node and not is_discarded
             return replace(trial, stage="returned", attempt=attempt) if may_return else None
+        # It has returned to this directory, or its owner has chosen it. Only the owner begins another trial.
         if not is_requested:
             return None
     if instance.inherits is None:
         return None
     return DirectoryTrial(stage="new", attempt=attempt, earlier=instance.inherits)
+
+
+def _may_change_directory(spec: JobSpec) -> bool:
+    if spec.stateful or not spec.may_own_files:
+        return False
+    # A --workdir stays the same directory. The setup could overwrite the service's work there, with no way back.
+    return spec.workdir is None or spec.setup is None
+
+
+def _is_settled(job: Job, replica: Replica, instance: Assignment) -> bool:
+    """Return whether it is the replica's only instance, and no update, move, stop or hold concerns it."""
+    is_alone = instance is replica.assignment and all(other.withdrawn is not None for other in replica.others)
+    is_current = instance.revision == job.revision and replica.next_start is None
+    return is_alone and is_current and not (instance.withdrawn or instance.leaving or instance.held)
 
 
 def try_other_directory(state: ClusterState, command: TryOtherDirectory) -> Applied:

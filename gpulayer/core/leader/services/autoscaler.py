@@ -35,7 +35,7 @@ from gpulayer.core.leader.nodes.node_reports import NodeReported
 from gpulayer.core.leader.services.load_estimate import LoadEstimate, Sample
 from gpulayer.core.views.replica_status import why_restarted
 from gpulayer.model.ids import AttemptId, JobId, NodeId
-from gpulayer.model.jobs.replica import ReplicaStatus
+from gpulayer.model.jobs.replica import Assignment, ReplicaStatus
 from gpulayer.model.reasons.health import NEVER_READY
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.autoscaling import (
@@ -306,21 +306,27 @@ class Autoscaler:
                 found.ready += 1
             else:
                 found.not_ready.append(replica.index)
-                if status is not None and (status.state == "backing_off" or status.start_failed):
-                    found.failing += 1
-                    found.failure = found.failure or why_restarted(status)
-                elif status is None or status.state in ("waiting", "assigned"):
-                    if now - service.placed_at.get(instance.id, -math.inf) < STARTING_SECONDS_MAX:
-                        found.starting += 1
-                elif status.state == "starting" and not status.streaks.short_runs:
-                    now_utc = now + self._utc_offset
-                    seconds = now_utc - (status.started_at_utc or now_utc)
-                    if seconds < STARTING_SECONDS_MAX:
-                        found.starting += 1
-                    if seconds >= (limit := stuck_seconds(service.job) - 2 * TICK_SECONDS):  # before it must yield
-                        text = f"not ready after {format_duration(round(limit))}"
-                        found.failure = found.failure or NEVER_READY.reason(text)
+                self._count_unready(found, service, instance, status, now)
         return found
+
+    def _count_unready(
+        self, found: _Replicas, service: _Service, instance: Assignment, status: ReplicaStatus | None, now: Instant
+    ) -> None:
+        """Count a placed instance as failing or as starting. One that has taken too long is neither."""
+        if status is not None and (status.state == "backing_off" or status.start_failed):
+            found.failing += 1
+            found.failure = found.failure or why_restarted(status)
+        elif status is None or status.state in ("waiting", "assigned"):
+            if now - service.placed_at.get(instance.id, -math.inf) < STARTING_SECONDS_MAX:
+                found.starting += 1
+        elif status.state == "starting" and not status.streaks.short_runs:
+            now_utc = now + self._utc_offset
+            seconds = now_utc - (status.started_at_utc or now_utc)
+            if seconds < STARTING_SECONDS_MAX:
+                found.starting += 1
+            if seconds >= (limit := stuck_seconds(service.job) - 2 * TICK_SECONDS):  # before it must yield
+                text = f"not ready after {format_duration(round(limit))}"
+                found.failure = found.failure or NEVER_READY.reason(text)
 
     # --- decisions ------------------------------------------------------------------------------------------------
 

@@ -289,6 +289,21 @@ class Rollouts:
         idle = [replica.index for replica in survey.outdated if not self._serves(replica.assignment, now)]
         if idle and self._fits_instead(job, idle):
             return self._replaced(job, idle, stops_first=True)
+        beginning = idle + self._serving_in_turn(job, survey, idle)
+
+        old_specs = (job.spec_of(each.assignment.revision) for each in survey.outdated if each.assignment is not None)
+        if any(spec.is_at_most_once for spec in (job.spec, *old_specs)):
+            # Such an instance stops as soon as its turn comes, so its turn waits until it could be replaced at once.
+            if failure := _failed_pull(job, pulling, beginning):
+                return failure
+            beginning = [index for index in beginning if index not in pulling and not self._is_missed(job, index, now)]
+            if not self._fits_instead(job, beginning):
+                return None
+        return self._replaced(job, beginning, stops_first=False) if beginning else None
+
+    def _serving_in_turn(self, job: Job, survey: _Survey, idle: list[int]) -> list[int]:
+        """Return the outdated replicas that serve, and for which `max_unavailable` leaves room beside the idle ones."""
+        assert job.rollout is not None
         busy_first = sorted(survey.outdated, key=lambda replica: not self._is_busy(replica.assignment))
         serving = [replica.index for replica in busy_first if replica.index not in idle]
 
@@ -300,17 +315,7 @@ class Rollouts:
         if serving and self._is_unplaceable(job, survey):
             # Such a replica may wait for days. `_needs_its_place` still guards the availability.
             under_way -= len(survey.unplaced)
-        beginning = idle + serving[: max(0, job.rollout.max_unavailable - under_way - len(idle))]
-
-        old_specs = (job.spec_of(each.assignment.revision) for each in survey.outdated if each.assignment is not None)
-        if any(spec.is_at_most_once for spec in (job.spec, *old_specs)):
-            # Such an instance stops as soon as its turn comes, so its turn waits until it could be replaced at once.
-            if failure := _failed_pull(job, pulling, beginning):
-                return failure
-            beginning = [index for index in beginning if index not in pulling and not self._is_missed(job, index, now)]
-            if not self._fits_instead(job, beginning):
-                return None
-        return self._replaced(job, beginning, stops_first=False) if beginning else None
+        return serving[: max(0, job.rollout.max_unavailable - under_way - len(idle))]
 
     def _is_finished(self, job: Job, survey: _Survey) -> bool:
         """Return whether a rollout without outdated replicas is over. A replica that fits nowhere does not delay it."""
