@@ -6,7 +6,9 @@ list their sandboxes, and `choose` matches the two.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Container, Iterable, Mapping, Sequence, Set
+from typing import Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -58,6 +60,14 @@ class Source(Struct, frozen=True):
     attempt: AttemptId
     node: NodeId
     workdir: str | None
+
+
+class Gap(Struct, frozen=True):
+    """Tasks whose results cannot be copied, for one cause."""
+
+    indices: list[int]
+    problem: str
+    code: Literal["unsuccessful", "unreachable", "expired"]
 
 
 class Times(Struct, frozen=True):
@@ -173,6 +183,27 @@ def choose(plan: CollectionPlan, kept: Mapping[NodeId, Iterable[Kept]], *, any_o
                 workdir = workdir_of_task(run.workdir, run.divided, each.index)
                 chosen[each.index] = Source(AttemptId(ReplicaId(each.job, each.index), each.attempt), node, workdir)
     return chosen
+
+
+def gaps_in(plan: CollectionPlan, found: Set[int], silent: Mapping[NodeId, str], *, any_outcome: bool) -> list[Gap]:
+    """Explain each task that is not `found`. `silent` has the problem of each node that has listed no sandboxes."""
+    wanted = {index: run for run in plan.runs for index in ranges.members(run.succeeded)}
+    if any_outcome:  # a failed task on a silent node is worth waiting for
+        newest = plan.runs[0]
+        wanted = {index: newest for index, (_, node) in newest.placed.items() if node in silent} | wanted
+    unsuccessful = [index for index in ranges.members(plan.unsuccessful) if index not in found and index not in wanted]
+    gaps = [Gap(unsuccessful, "no attempt has succeeded", "unsuccessful")] if unsuccessful else []
+
+    by_causes = defaultdict(list)
+    for index in sorted(wanted.keys() - found):
+        last = wanted[index].placed.get(index)
+        # If the state no longer has the task's node, any silent node may have its sandbox.
+        causes = tuple(why for node, why in silent.items() if last is None or last[1] == node)
+        by_causes[causes].append(index)
+    for causes, indices in by_causes.items():
+        problem = f"no reachable node has the sandbox ({'; '.join(causes[:3]) or 'it has expired'})"
+        gaps.append(Gap(indices, problem, "unreachable" if causes else "expired"))
+    return gaps
 
 
 def with_tasks(runs: Sequence[Run], times: Mapping[NodeId, Mapping[JobId, Times]]) -> tuple[Run, ...]:

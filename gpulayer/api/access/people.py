@@ -1,4 +1,10 @@
-"""List the people of the cluster, and describe one. person_access.py changes their access."""
+"""List the people of the cluster, and describe one. person_access.py changes their access.
+
+A *person* is a name that owns tokens or jobs, or that has signed in. Their *logins* are their tokens for the API, and
+their *belongings* are their jobs, files, schedules and secrets. For example, before an admin removes alice, her
+description shows what that would affect, and which ways into the cluster would stay open. core/views/people.py
+collects the facts.
+"""
 
 import math
 import os
@@ -26,7 +32,7 @@ from gpulayer.model.access.owners import USER_PATTERN
 from gpulayer.model.access.standing import extension_hint
 from gpulayer.model.access.token_counts import Spent
 from gpulayer.model.errors import NotFound
-from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import format_time
 from gpulayer.wire.api.fields import shown
 from gpulayer.wire.api.responses.people import (
@@ -199,9 +205,9 @@ def _open_ways(name: str, view: PersonView) -> list[str]:
 
 def _belongings(state: ClusterState, name: str, view: PersonView) -> BelongingsJson:
     jobs = [job for job in view.jobs if job.stands_in_for is None]
-    live = [job for job in jobs if job.is_live and job.stopping is None]
+    live = [job for job in jobs if _goes_on(job)]
     own = [job for job in live if not serves_others(job)]
-    ended = [job for job in jobs if not job.is_live or job.stopping is not None]
+    ended = [job for job in jobs if not _goes_on(job)]
     with_files = [job for job in ended if job.attempts and not job.retention.is_empty]
     return {
         "jobs": _some(job.name for job in own),
@@ -213,6 +219,11 @@ def _belongings(state: ClusterState, name: str, view: PersonView) -> BelongingsJ
         "schedules": _some(each.name for each in state.schedules.values() if each.owner == name),
         "secrets": _some(state.secrets.get(name, {})),
     }
+
+
+def _goes_on(job: Job) -> bool:
+    """A job that is being stopped counts as ended."""
+    return job.is_live and job.stopping is None
 
 
 def _some(names: Iterable[str]) -> list[str]:

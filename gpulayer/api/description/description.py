@@ -1,4 +1,15 @@
-"""Make the cluster match a description."""
+"""Make the cluster match a description.
+
+A *set* is the cluster's record of the objects that one directory of files has created, its *members*. A *leftover* is a
+member that the files no longer describe, and `prune` removes it. In a *handover*, a pruned service stays until the one
+that takes over its model's name is ready, which may take several requests (description_handovers.py).
+
+For example, the files of the set lab had the services web and old, and now have web with two replicas:
+
+1. The description becomes a list of *wanted* objects. With `prune`, that includes the removal of old.
+2. Every *change* is tried on a copy of the state. If one is refused, nothing is committed. A dry run ends here.
+3. The changes are committed one by one. If time runs out, the response says how many remain, and the client repeats.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
@@ -119,8 +130,9 @@ async def apply(request: Request, body: ApplyBody) -> AppliedJson:
     _check_size(state, set_name, len(members.members))
 
     may_hand_over = body.hand_over and state.feature_level >= level_of("ChangeServices")
-    removals = [each._replace(is_replaced=may_hand_over and _is_exposed(state, each)) for each in members.leftovers]
-    wanted = with_inner_routes_first([*described, *removals] if body.prune else described)
+    leftovers = _as_removals(state, members.leftovers, may_hand_over=may_hand_over)
+    removals = leftovers if body.prune else []
+    wanted = with_inner_routes_first([*described, *removals])
 
     # Try all changes, also those that have to wait for a handover.
     try:
@@ -129,11 +141,12 @@ async def apply(request: Request, body: ApplyBody) -> AppliedJson:
         error.hint = _hint_from_set(state, error, described, members) or error.hint
         raise
     after = found[-1].state if found else state
-    handed_over = removals if body.prune and may_hand_over else []
-    steps = steps_of(request, state, after, [JobId(each.id) for each in handed_over if each.kind == "services"])
+    removed_services = [JobId(each.id) for each in removals if each.kind == "services"]
+    steps = steps_of(request, state, after, removed_services if may_hand_over else [])
 
-    done = found
+    # Of the changes that were `found`, some are `due` now, and as many of those are `done` as time allows.
     due = found
+    done = found
     if not body.dry_run:
         if steps:
             due = await _tried(request, state, wanted_now(state, wanted, steps), is_dry_run=False)
@@ -141,13 +154,12 @@ async def apply(request: Request, body: ApplyBody) -> AppliedJson:
         done = await _committed(node, set_name, record, list(entries_of(due, steps)))
         if len(done) == len(due):
             await _finish(node, set_name, without_removed(node.cluster.state, record, described), steps)
-        if any(each.wanted.kind == "routes" for each in done):
-            await wait_for_gateways(request)
+        await _wait_for_routes(request, done)
     return {
         "set": body.set,
         "changes": _changes_json(node, done, members, steps, is_done=not body.dry_run),
         "unchanged": len(wanted) - len({each.wanted.path for each in found}),
-        "leftovers": [] if body.prune else [each.path for each in removals],
+        "leftovers": [] if body.prune else [each.path for each in leftovers],
         "remaining": len(due) - len(done),
         "spared": [{"path": each.path, "reason": each.reason} for each in members.spared],
         "adoptable": members.adoptable,
@@ -156,6 +168,17 @@ async def apply(request: Request, body: ApplyBody) -> AppliedJson:
         "handovers": [step_to_json(node.cluster.state, each, wanted) for each in steps],
         "awaited": [] if body.dry_run else _awaited(node, state, described, done),
     }
+
+
+def _as_removals(state: ClusterState, leftovers: Iterable[Wanted], *, may_hand_over: bool) -> list[Wanted]:
+    """Mark the exposed services among the leftovers as replaced, so that others may take their names."""
+    return [each._replace(is_replaced=may_hand_over and _is_exposed(state, each)) for each in leftovers]
+
+
+async def _wait_for_routes(request: Request, done: Iterable[Change]) -> None:
+    """Wait until the gateways have the changed routes, so that the caller can use them at once."""
+    if any(each.wanted.kind == "routes" for each in done):
+        await wait_for_gateways(request)
 
 
 async def _finish(node: NodeFacade, set_name: str, members: Mapping[str, SetMember], steps: Sequence[Step]) -> None:

@@ -1,6 +1,11 @@
 """Stream a job's output, merged by time across its replicas.
 
 This works without a leader too, for the jobs that this node knows from its log replica or from gossip.
+
+For example, `gpulayer job logs web --tail 10 --follow` asks for a *selection*: every replica of web. `_find` locates
+the log of each replica's attempt, on this node or on another. A `_Reader` merges their last ten lines by time
+(api/logs), and `_lines` then polls for more. When a replica gets a newer attempt, that log is added. The stream ends
+after the job's last line.
 """
 
 import time
@@ -240,19 +245,7 @@ async def _find(
     node: NodeFacade, owners: ReplicaOwners, job: Job, asked: _Selection, numbers: Mapping[int, Iterable[int]]
 ) -> list[SelectedLog]:
     """Locate the given attempts that are running or whose logs are kept. `numbers` is by replica index."""
-    where: dict[AttemptId, NodeId] = {}
-    others: list[AttemptId] = []
-    for index, attempts in numbers.items():
-        replica = job.replica(index)
-        for attempt in sorted(attempts):
-            each = AttemptId(ReplicaId(job.id, index), attempt)
-            attempt_key = replica.instance(attempt)
-            if attempt_key is not None:
-                where[each] = attempt_key.node
-            elif attempt == replica.shown_attempt and replica.last_node is not None:
-                where[each] = replica.last_node
-            else:
-                others.append(each)
+    where, others = _recorded_nodes(job, numbers)
     wanted: dict[NodeId, list[AttemptId]] = {}
     for each, owner in where.items():
         wanted.setdefault(owner, []).append(each)
@@ -265,16 +258,16 @@ async def _find(
     found = []
     # A running attempt is included even if its node is unreachable: the reader then gets a line that says so.
     for each in kept if asked.previous else {**where, **kept}:
-        attempt_key = job.replica(each.replica.index).instance(each.attempt)
+        instance = job.replica(each.replica.index).instance(each.attempt)
         owner = where[each] if each in where else kept[each].node
         revision = None
-        if attempt_key is not None:
-            revision = attempt_key.revision
+        if instance is not None:
+            revision = instance.revision
         elif each in kept:
             revision = kept[each].revision
         log = node.replicas.supervisor.log_dir(each) if owner == node.node_id else RemoteLog(each, owner)
         has_no_log = each not in kept and owner in responded
-        if has_no_log and attempt_key is None and _has_run(job.replica(each.replica.index)):
+        if has_no_log and instance is None and _has_run(job.replica(each.replica.index)):
             log = RemoteLog(each, owner)
             why = f"its sandbox on {owners.name_of(owner)} was pruned or deleted"
             log.missing("pruned", f"the output of {job.name}.{each.replica.index} is gone: {why}", time.time())
@@ -285,10 +278,28 @@ async def _find(
                 where=log,
                 run=asked.run,
                 revision=revision,
-                has_ended=attempt_key is None,
+                has_ended=instance is None,
             )
         )
     return sorted(found, key=lambda wanted: wanted.attempt_key)
+
+
+def _recorded_nodes(job: Job, numbers: Mapping[int, Iterable[int]]) -> tuple[dict[AttemptId, NodeId], list[AttemptId]]:
+    """Return the node of each attempt for which the replicated state has one, and the remaining attempts."""
+    where: dict[AttemptId, NodeId] = {}
+    others: list[AttemptId] = []
+    for index, attempts in numbers.items():
+        replica = job.replica(index)
+        for attempt in sorted(attempts):
+            each = AttemptId(ReplicaId(job.id, index), attempt)
+            instance = replica.instance(attempt)
+            if instance is not None:
+                where[each] = instance.node
+            elif attempt == replica.shown_attempt and replica.last_node is not None:
+                where[each] = replica.last_node
+            else:
+                others.append(each)
+    return where, others
 
 
 def _has_run(replica: Replica) -> bool:

@@ -1,6 +1,11 @@
 """Reach into a replica through any node: run a command, attach to its terminal, copy files, or connect to a port.
 
 The receiving node finds the replica's node, and relays the request to it with the attempt in a header.
+
+For example, `gpulayer job exec web.2 -- ls` reaches gpu1, and web.2 runs on gpu3. gpu1 asks the leader for the job,
+checks that the caller may enter it, and resolves web.2 to a *place*: attempt 4 on gpu3. It relays the request there.
+gpu3 runs the same handler, finds the place in the header, and starts the command (api/sessions). A download also finds
+the directories of ended and earlier attempts.
 """
 
 import json
@@ -448,7 +453,11 @@ async def _locate(
     source: str | None,
     wanted: int | None = None,
 ) -> _Place:
-    """Ask the leader, which also knows ended jobs. Without one, use the nodes' records. Checks the owner."""
+    """Return the place of a replica, if the caller may enter its job.
+
+    `source` is the path of a download, and None for any other request. `wanted` is an attempt.
+    """
+    # The leader also knows ended jobs. Without one, the nodes' records have the running ones.
     try:
         job = await _job_from_leader(current, text, index, caller, needs_workdir)
     except Unreachable:
@@ -460,11 +469,18 @@ async def _locate(
         raise not_own(caller, job.name, job.principal.owner)
     if index is None:
         index = _default_replica(job, source)
+    return await _place_in(current, job, index, wanted, is_download=source is not None)
+
+
+async def _place_in(
+    current: ClusterView, job: _FoundJob, index: int, wanted: int | None, *, is_download: bool
+) -> _Place:
+    """Return the place of the `wanted` attempt, or else of the attempt that has the replica's current directory."""
     hint = f"see gpulayer job status {job.name}"
     if wanted is None and index in job.waiting:
         # During a move, the new attempt's directory is a placeholder: it lacks the files, and the copy replaces it.
         wanted, host = job.waiting[index]
-        if source is None:
+        if not is_download:
             message = f"{job.name}.{index} is not running in its directory on {host} now, so that can only be read"
             raise Refused(message, hint=f"try again when it is ready; {hint}")
     # A replica that was scaled away, or that waits for a node, still has its earlier directories.
@@ -475,20 +491,27 @@ async def _locate(
     replica = ReplicaId(job.id, index)
     attempt, node = job.replicas[index]
     # The record of a task may have been dropped. A replica that is back in the queue still has files to download.
-    if node is None and attempt and (job.is_array or source is not None):
-        candidates = [AttemptId(replica, each) for each in range(attempt, 0, -1)[:ATTEMPTS_KEPT]]
-        if kept := await _holders(current, candidates):
-            # An older run may have finished the task, after a newer one was stopped for it.
-            successful = await successful_attempts(current.node, replica) if job.is_array and len(kept) > 1 else []
-            chosen = max(kept, key=lambda each: (each in successful, each))
-            attempt = chosen.attempt
-            node = kept[chosen]
+    if node is None and attempt and (job.is_array or is_download):
+        attempt, node = await _kept_attempt(current, job, AttemptId(replica, attempt)) or (attempt, None)
     if node is None or not attempt:
         raise Refused(f"{job.name}.{index} is not on any node of the cluster", hint=hint)
     if wanted is not None and wanted != attempt:
         return await _other_attempt(current, job, AttemptId(replica, wanted))
     workdir = workdir_of_task(job.workdir, job.divided, index)
     return _Place(attempt=AttemptId(replica, attempt), name=f"{job.name}.{index}", node=node, workdir=workdir)
+
+
+async def _kept_attempt(current: ClusterView, job: _FoundJob, newest: AttemptId) -> tuple[int, NodeId] | None:
+    """Return the latest attempt whose sandbox a node still has, with that node. One that has succeeded comes first."""
+    replica = newest.replica
+    candidates = [AttemptId(replica, each) for each in range(newest.attempt, 0, -1)[:ATTEMPTS_KEPT]]
+    kept = await _holders(current, candidates)
+    if not kept:
+        return None
+    # An older run may have finished the task, after a newer one was stopped for it.
+    successful = await successful_attempts(current.node, replica) if job.is_array and len(kept) > 1 else []
+    chosen = max(kept, key=lambda each: (each in successful, each))
+    return chosen.attempt, kept[chosen]
 
 
 async def _job_from_leader(

@@ -1,5 +1,14 @@
-"""Node maintenance: cordon, uncordon, drain, block, unblock and remove."""
+"""Node maintenance: cordon, uncordon, drain, block, unblock and remove.
 
+A *cordon* keeps new replicas off a node. A *drain* also moves its services away, and waits for its batch jobs. A
+*block* is like a cordon, but ends by itself and may cover a single GPU. *Removal* takes a node out of the cluster.
+
+For example, `gpulayer node drain gpu3` commits the drain and returns at once. The response lists the replicas that are
+still `left` on gpu3, each with what it waits for, such as a free GPU elsewhere. The client repeats `drained` until that
+list is empty.
+"""
+
+from collections.abc import Iterator
 from typing import Annotated
 
 import trio
@@ -20,7 +29,7 @@ from gpulayer.model.access.principal import Principal
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.meter import transfer_in
-from gpulayer.model.nodes.node import BLOCK_REASON_CHARS_MAX, BLOCK_SECONDS, BLOCK_SECONDS_MAX
+from gpulayer.model.nodes.node import BLOCK_REASON_CHARS_MAX, BLOCK_SECONDS, BLOCK_SECONDS_MAX, Node
 from gpulayer.model.nodes.node_view import NodeView, Table
 from gpulayer.model.reasons.checkpoints import CHECKPOINT_UNAVAILABLE, SAVING
 from gpulayer.model.reasons.nodes import NODE_LOST
@@ -247,47 +256,12 @@ def _checkpoint_here(current: ClusterView, job: Job, index: int) -> Reason:
 def _document(current: ClusterView, named: NodeId, gpu: str = "") -> NodeCareJson:
     """Describe a node's restrictions and the replicas that remain on it."""
     node = current.state.nodes[named]
-    left: list[RemainingReplica] = []
-    for job in current.state.job_table.active.values():
-        here: dict[int, bool] = {}
-        for instance in (
-            instance for replica in job.replicas for instance in replica.instances if instance.node == named
-        ):
-            here[instance.replica.index] = here.get(instance.replica.index, True) and instance.withdrawn is not None
-        if not here:
-            continue
-        for view in current.view(job).replicas:
-            if view.index in here:
-                draining = (each.reason for each in view.draining if each.node == node.name)
-                own = (
-                    view.reason
-                    if view.node == node.name and view.reason and view.reason.code == DRAINING.code
-                    else None
-                )
-                saving = _saving(current, job, view.index, named)
-                waits = own or next(draining, None) or saving or current.reason_to_move(job, view.index)
-                left.append(
-                    {
-                        "job": job.id,
-                        "name": job.name,
-                        "replica": view.index,
-                        "kind": job.spec.kind,
-                        "stopping": here[view.index],
-                        "waits_for": reason_to_json(waits),
-                    }
-                )
+    left = [each for job in current.state.job_table.active.values() for each in _remaining(current, job, node)]
+    # A replica also remains until its checkpoint has been copied to another node.
     for job, replica in checkpoints.left_on(current.state, named):
         if checkpoints.targets(current.state, job, replica):
-            left.append(
-                {
-                    "job": job.id,
-                    "name": job.name,
-                    "replica": replica.index,
-                    "kind": job.spec.kind,
-                    "stopping": True,
-                    "waits_for": reason_to_json(_checkpoint_here(current, job, replica.index)),
-                }
-            )
+            waits_for = _checkpoint_here(current, job, replica.index)
+            left.append(_remaining_json(job, replica.index, waits_for, is_stopping=True))
     left.sort(key=lambda each: (each["name"], each["replica"]))
     return {
         "name": node.name,
@@ -298,4 +272,32 @@ def _document(current: ClusterView, named: NodeId, gpu: str = "") -> NodeCareJso
         "stops_at_utc": node.drained_by_utc,
         "left": left,
         "directories": directories_on(current.state, named),
+    }
+
+
+def _remaining(current: ClusterView, job: Job, node: Node) -> Iterator[RemainingReplica]:
+    """Yield the job's replicas that have an instance on the node. One is stopping if all its instances there are."""
+    instances = [instance for replica in job.replicas for instance in replica.instances if instance.node == node.id]
+    if not instances:
+        return
+    present = {instance.replica.index for instance in instances}
+    staying = {instance.replica.index for instance in instances if instance.withdrawn is None}
+    for view in current.view(job).replicas:
+        if view.index not in present:
+            continue
+        own_drain = view.reason if view.node == node.name and DRAINING.matches(view.reason) else None
+        other_drains = (each.reason for each in view.draining if each.node == node.name)
+        saving = _saving(current, job, view.index, node.id)
+        waits_for = own_drain or next(other_drains, None) or saving or current.reason_to_move(job, view.index)
+        yield _remaining_json(job, view.index, waits_for, is_stopping=view.index not in staying)
+
+
+def _remaining_json(job: Job, index: int, waits_for: Reason | None, *, is_stopping: bool) -> RemainingReplica:
+    return {
+        "job": job.id,
+        "name": job.name,
+        "replica": index,
+        "kind": job.spec.kind,
+        "stopping": is_stopping,
+        "waits_for": reason_to_json(waits_for),
     }

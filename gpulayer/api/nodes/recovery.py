@@ -63,40 +63,48 @@ async def recover(request: Request, body: RecoverBody) -> RecoveredJson:
     if log is not None and (digest := caller_of_request(request).digest):
         caller_of(digest, node)  # no leader can confirm the token, but this log may have its revocation
     others = await _others(node)
-    # A real leader has every committed entry. One with a shorter log was rolled back, perhaps to a VM snapshot.
-    own_last = (log.last_term, log.last_index) if log is not None else (0, 0)
-    leading = (each.name for each in others if each.leads and each.last >= own_last)
-    leader = node.node_name if node.cluster.leads else next(leading, None)
-    if leader is not None:
-        raise Refused(f"{leader} is the leader, so there is nothing to recover", hint="see gpulayer cluster status")
+    _refuse_if_led(node, (0, 0) if log is None else (log.last_term, log.last_index), others)
+    with_log = [each.name for each in others if not each.why and each.last > (0, 0)]
     if log is None or not log.last_index:
-        with_log = ", ".join(each.name for each in others if not each.why and each.last > (0, 0))
         raise Refused(
             f"{node.node_name} has no replica of the log",
-            hint=f"run it on {with_log}" if with_log else "run it on a voter or a standby",
+            hint=f"run it on {', '.join(with_log)}" if with_log else "run it on a voter or a standby",
         )
     _refuse_if_shorter(node, log, others)
     last_change_utc = node.cluster.state.time_utc
     if body.confirmed:
         await node.cluster.recover()
-        with trio.move_on_after(LEADS_SECONDS_MAX):
-            while not node.cluster.leads:
-                await node.changes.wait(node.changes.version)
-        if not node.cluster.leads:
-            raise Unreachable(
-                f"{node.node_name} is now the only voter, but has not become leader after {LEADS_SECONDS_MAX:g}s",
-                hint="see gpulayer cluster status and the daemon's log",
-            )
+        await _wait_until_leading(node)
     return {
         "node": node.node_name,
         "last_index": log.last_index,
         "last_term": log.last_term,
         "last_change_utc": last_change_utc,
         "missing": {each.name: each.why for each in others if each.why},
-        "giving_up": [each.name for each in others if not each.why and each.last > (0, 0)],
+        "giving_up": with_log,
         "is_recovered": body.confirmed,
         "generation": node.cluster.state.generation,
     }
+
+
+def _refuse_if_led(node: NodeFacade, own_last: tuple[int, int], others: Sequence[_PeerLog]) -> None:
+    """Raise Refused if there is a leader. `own_last` is the term and the index of this node's last entry."""
+    # A real leader has every committed entry. One with a shorter log was rolled back, perhaps to a VM snapshot.
+    leading = (each.name for each in others if each.leads and each.last >= own_last)
+    leader = node.node_name if node.cluster.leads else next(leading, None)
+    if leader is not None:
+        raise Refused(f"{leader} is the leader, so there is nothing to recover", hint="see gpulayer cluster status")
+
+
+async def _wait_until_leading(node: NodeFacade) -> None:
+    with trio.move_on_after(LEADS_SECONDS_MAX):
+        while not node.cluster.leads:
+            await node.changes.wait(node.changes.version)
+    if not node.cluster.leads:
+        raise Unreachable(
+            f"{node.node_name} is now the only voter, but has not become leader after {LEADS_SECONDS_MAX:g}s",
+            hint="see gpulayer cluster status and the daemon's log",
+        )
 
 
 def _refuse_if_shorter(node: NodeFacade, log: LogStatus, others: list[_PeerLog]) -> None:

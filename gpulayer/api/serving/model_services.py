@@ -97,6 +97,7 @@ def _is_same_model(stored: Reference, planned: Reference) -> bool:
 def _check_not_in_the_way(
     state: ClusterState, caller: Caller, spec: JobSpec, other: Job, *, is_own_model: bool
 ) -> None:
+    """Raise Refused if the other job has the name of the planned job, or one of its models' names."""
     shared = next((name for name in other.spec.models if name in spec.models), None)
     # A URL has the job's name, so an exposed job keeps it from every owner.
     has_name = other.name == spec.name and (
@@ -107,18 +108,8 @@ def _check_not_in_the_way(
     if other.stopping is not None:
         hint = f"wait until it has stopped: gpulayer job wait {other.id}"
         raise Refused(f"the earlier job {other.name} is still stopping", hint=hint, code="job_stopping")
-    whose = "your job" if _is_own(other, caller) else f"{other.owner or 'another owner'}'s job"
-    how_to_update = ""
-    precedence = caller.principal.precedence_of(other.principal)
-    is_callers = precedence is Precedence.SELF
-    if other.agent is not None and not is_callers:
-        whose = f"an agent of {other.owner}, in the job"
-    if precedence is Precedence.OWN_AGENT:
-        how_to_update = f"it ends with the agent's token, so cancel {other.name} first to keep the model; "
-    elif (other.agent or caller.agent) and not is_callers and shared is not None:
-        how_to_update = f"a job can call it with --uses {shared}; "
-    if caller.role == "admin" and other.owner not in ("", caller.name) and is_served_model(other.spec):
-        how_to_update = f"to change that job, use --owner {other.owner} --name {other.name}; "
+    whose = _whose(caller, other)
+    how_to_update = _how_to_reach(caller, other, shared)
     if shared is None:
         kind = "which serve has not made" if _is_own(other, caller) else "which serve does not change"
         raise Refused(
@@ -131,6 +122,25 @@ def _check_not_in_the_way(
     if is_own_model:
         hint = f"to see or change that job, use --name {other.name}; {hint}"
     raise Refused(f"{shared} is already served by {whose} {other.name}", hint=hint, code="name_in_use")
+
+
+def _whose(caller: Caller, other: Job) -> str:
+    """Return the words that precede the job's name in a refusal."""
+    if other.agent is not None and caller.principal.precedence_of(other.principal) is not Precedence.SELF:
+        return f"an agent of {other.owner}, in the job"
+    return "your job" if _is_own(other, caller) else f"{other.owner or 'another owner'}'s job"
+
+
+def _how_to_reach(caller: Caller, other: Job, shared: str | None) -> str:
+    """Return the start of a hint on how the caller can change or use the job in the way, or an empty string."""
+    if caller.role == "admin" and other.owner not in ("", caller.name) and is_served_model(other.spec):
+        return f"to change that job, use --owner {other.owner} --name {other.name}; "
+    precedence = caller.principal.precedence_of(other.principal)
+    if precedence is Precedence.OWN_AGENT:
+        return f"it ends with the agent's token, so cancel {other.name} first to keep the model; "
+    if (other.agent or caller.agent) and precedence is not Precedence.SELF and shared is not None:
+        return f"a job can call it with --uses {shared}; "
+    return ""
 
 
 def dropped_settings(job: Job, spec: JobSpec, request: Mapping[str, object]) -> list[Dropped]:

@@ -1,4 +1,9 @@
-"""List batch jobs by number, requeue them and signal them, for Slurm's commands inside and outside a job."""
+"""List batch jobs by number, requeue them and signal them, for Slurm's commands inside and outside a job.
+
+Slurm knows a job by its *number*, and a task of an array as NUMBER_INDEX. For example, `squeue` in a job asks for the
+list, and gets only that job's *siblings* (core/job_rights.py). Each listed job has *parts*, which describe its tasks.
+`scancel --signal` reaches the leader, which forwards the signal to the node of each running instance.
+"""
 
 import json
 from bisect import bisect_right
@@ -24,7 +29,7 @@ from gpulayer.model.errors import InvalidRequest, PermissionDenied, Refused
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.job_numbers import numbers_of
 from gpulayer.model.jobs.replica import Assignment
-from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import share
 from gpulayer.runtime.process.job_socket import connect_to_steps
 from gpulayer.runtime.process.sandbox.sandboxes import attempt_id
@@ -55,18 +60,7 @@ async def batches(request: Request, query: _ListQuery) -> BatchesJson:
     """List the batch jobs that have a number, oldest first, with the state of each task."""
     current = view_of(request)
     caller = caller_of_request(request)
-    jobs = current.state.jobs.values() if query.state == "all" else current.state.live_jobs()
-    found = [job for job in jobs if job.number and job.spec.kind == "batch" and job.submitted_at_index > query.cursor]
-    if caller.job is not None:
-        found = [job for job in found if is_sibling(current.state.jobs[caller.job.replica.job], job)]
-    if query.id is not None:
-        found = [job for job in found if job.id == query.id]
-    if query.mine:
-        found = [job for job in found if caller.owns(job)]
-    if query.numbers is not None:
-        wanted = ranges.of(sorted(set(map(int, query.numbers.split(",")))))
-        found = [job for job in found if _has_any(wanted, numbers_of(job))]
-    found.sort(key=lambda job: job.submitted_at_index)
+    found = _selected(current.state, caller, query)
     page = list[NumberedBatchJson]()
     parts = 0
     for job in found:
@@ -76,6 +70,22 @@ async def batches(request: Request, query: _ListQuery) -> BatchesJson:
         if is_full and job is not found[-1]:
             return {"jobs": page, "next": str(job.submitted_at_index)}
     return {"jobs": page, "next": None}
+
+
+def _selected(state: ClusterState, caller: Caller, query: _ListQuery) -> list[Job]:
+    """Return the jobs after the cursor that match the query, oldest first. A job sees only its siblings."""
+    jobs = state.jobs.values() if query.state == "all" else state.live_jobs()
+    found = [job for job in jobs if job.number and job.spec.kind == "batch" and job.submitted_at_index > query.cursor]
+    if caller.job is not None:
+        found = [job for job in found if is_sibling(state.jobs[caller.job.replica.job], job)]
+    if query.id is not None:
+        found = [job for job in found if job.id == query.id]
+    if query.mine:
+        found = [job for job in found if caller.owns(job)]
+    if query.numbers is not None:
+        wanted = ranges.of(sorted(set(map(int, query.numbers.split(",")))))
+        found = [job for job in found if _has_any(wanted, numbers_of(job))]
+    return sorted(found, key=lambda job: job.submitted_at_index)
 
 
 def _has_any(wanted: ranges.Ranges, block: range) -> bool:

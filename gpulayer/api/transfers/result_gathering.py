@@ -2,6 +2,10 @@
 
 The leader says which run has each task's result, every node lists its sandboxes of those runs, and then each node in
 turn sends its share in one stream.
+
+For example, a sweep has 10 tasks, and a rerun has repaired task 3. The *plan* has both *runs*, and takes only task 3
+from the rerun. gpu1 lists the sandboxes of tasks 0 to 7, and gpu2 is *silent*: it does not respond. The receiver gets
+eight trees, and for tasks 8 and 9 a problem that names gpu2. When it asks again, it lists the eight as `present`.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ from gpulayer.api.http.to_leader import ask_leader, ask_node
 from gpulayer.api.transfers.result_streams import ReadRequest, Sink, peer_head, read_from
 from gpulayer.api.transfers.task_spans import with_spans
 from gpulayer.core.job_ends import end_of
-from gpulayer.core.results import CollectionPlan, Kept, Source, choose, plan_of
+from gpulayer.core.results import CollectionPlan, Kept, Source, choose, gaps_in, plan_of
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model import ranges
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
@@ -109,25 +113,20 @@ async def collect(
     any_outcome: bool = False,
 ) -> None:
     """Emit a tree or a problem for every task, except those that the receiver has from the same job."""
-    wanted = {index: run for run in plan.runs for index in ranges.members(run.succeeded)}
-    total = len(wanted) + ranges.count(plan.unsuccessful)
-    had = {index for index, run in wanted.items() if ranges.contains((present or {}).get(run.job, ()), index)}
+    # 1. Announce what is to come.
+    succeeded = {index: run for run in plan.runs for index in ranges.members(run.succeeded)}
+    total = len(succeeded) + ranges.count(plan.unsuccessful)
+    had = {index for index, run in succeeded.items() if ranges.contains((present or {}).get(run.job, ()), index)}
     jobs = {run.job: ranges.formatted(run.succeeded)[:200] for run in plan.runs if run.succeeded}
     await sink.emit([Frame.of(Kind.PLAN, {"name": plan.name, "tasks": total, "present": len(had), "jobs": jobs})])
+
+    # 2. Find the sandboxes, and report the tasks that have none.
     kept, silent = await _list_everywhere(node, frozenset(run.job for run in plan.runs))
     chosen = choose(plan, kept, any_outcome=any_outcome)
-    if any_outcome:  # a failed task on a silent node is worth waiting for
-        placed = plan.runs[0].placed
-        wanted = {index: plan.runs[0] for index in placed if placed[index][1] in silent} | wanted
-    unsuccessful = (index for index in ranges.members(plan.unsuccessful) if index not in chosen and index not in wanted)
-    await _report(sink, unsuccessful, "no attempt has succeeded", "unsuccessful")
-    lost = defaultdict(list)
-    for index in wanted.keys() - chosen.keys() - had:
-        last = wanted[index].placed.get(index)
-        lost[tuple(why for id, why in silent.items() if last is None or last[1] == id)].append(index)
-    for whys, indices in lost.items():
-        problem = f"no reachable node has the sandbox ({'; '.join(whys[:3]) or 'it has expired'})"
-        await _report(sink, indices, problem, "unreachable" if whys else "expired")
+    for gap in gaps_in(plan, chosen.keys() | had, silent, any_outcome=any_outcome):
+        await _report(sink, gap.indices, gap.problem, gap.code)
+
+    # 3. Copy from one node after another.
     by_node = defaultdict(list)
     for index in sorted(chosen.keys() - had):
         by_node[chosen[index].node].append(chosen[index])
