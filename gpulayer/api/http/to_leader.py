@@ -132,6 +132,12 @@ def _ago(seconds: float) -> str:
     return format_duration(max(1, round(seconds)))
 
 
+def own_post(path: str, json_body: bytes, *, user: str = "") -> RequestHead:
+    """Return a POST that this node sends with its own rights. `user` only names the person for whom it acts."""
+    headers = (("content-type", "application/json"),)
+    return RequestHead(method="POST", path=path, query="", headers=headers, role="node", body=json_body, user=user)
+
+
 async def ask_leader(node: NodeFacade, head: RequestHead, *, is_patient: bool = False) -> bytes:
     """Send a request to the leader, following a change of leadership. Returns the body, or raises its error.
 

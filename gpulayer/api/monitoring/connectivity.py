@@ -21,7 +21,7 @@ from starlette.requests import Request
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
-from gpulayer.api.http.to_leader import ask_node
+from gpulayer.api.http.to_leader import ask_node, own_post
 from gpulayer.api.jobs.replica_owner import LOCAL_PREFIX
 from gpulayer.core.diagnosis.backups import needs_backup
 from gpulayer.model.errors import GpulayerError, Unreachable
@@ -34,7 +34,6 @@ from gpulayer.runtime.net.tcp_probe import probe_tcp
 from gpulayer.runtime.observe.logging_setup import recent_errors
 from gpulayer.wire.api.jobs import reason_to_json
 from gpulayer.wire.api.responses.diagnosis import PEERS_MAX, ConnectivityJson, Health, PeerPaths, ProbedPaths
-from gpulayer.wire.peer.messages import RequestHead
 
 PROBE_PATH = LOCAL_PREFIX + "probe"
 # Long enough for one lost SYN, which is sent again after a second.
@@ -129,8 +128,7 @@ async def _probed_by(node: NodeFacade, seen: NodeView, ports: list[int]) -> Peer
     )
     nonce = token_hex(32)
     body = json.dumps({"node": node.node_id, "ports": ports, "nonce": nonce}).encode()
-    headers = (("content-type", "application/json"),)
-    head = RequestHead(method="POST", path=PROBE_PATH, query="", headers=headers, role="node", body=body)
+    head = own_post(PROBE_PATH, body)
     with trio.move_on_after(PEER_SECONDS_MAX), node.peers.expect_datagram(nonce.encode()) as arrived:
         try:
             sent_at = time.time()

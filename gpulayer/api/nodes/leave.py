@@ -18,7 +18,7 @@ from gpulayer.api.http.caller import ACTOR
 from gpulayer.api.http.ndjson import KEEPALIVE, KEEPALIVE_SECONDS, Item, Stream
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import node_of
-from gpulayer.api.http.to_leader import ask_leader
+from gpulayer.api.http.to_leader import ask_leader, own_post
 from gpulayer.api.services.staying_files import files_here, require_no_stateful_files
 from gpulayer.api.transfers.bundle_copies import is_handed_over
 from gpulayer.core.bundle_holders import needed_bundles
@@ -33,7 +33,6 @@ from gpulayer.model.units import counted
 from gpulayer.wire.api.directories import StayingFilesJson
 from gpulayer.wire.api.fields import Json, dump
 from gpulayer.wire.api.schema import doc
-from gpulayer.wire.peer.messages import RequestHead
 
 PATH = "/v1/local/leave"
 # How long the leader holds a request while there is no progress.
@@ -227,8 +226,7 @@ def _others_stay(node: NodeFacade) -> bool:
 async def _ask(node: NodeFacade, asked: LeaveBody) -> Json:
     abandons = {"abandon_files": True} if asked.abandon_files else {}  # a leader before 0.7.0 does not know the key
     body = dump({"node": node.node_id, "stop_all": asked.stop_all, **abandons})
-    headers = (("content-type", "application/json"),)
-    head = RequestHead(method="POST", path=PATH, query="", headers=headers, role="node", body=body, user=ACTOR.get())
+    head = own_post(PATH, body, user=ACTOR.get())
     step: Json = json.loads(await ask_leader(node, head))
     return step
 

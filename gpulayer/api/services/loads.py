@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.feature_gate import require_level
-from gpulayer.api.http.to_leader import ask_leader
+from gpulayer.api.http.to_leader import ask_leader, own_post
 from gpulayer.api.services.moves import chosen_replica
 from gpulayer.core.cluster.commands import RestartWithFiles
 from gpulayer.core.placement.load_target import nodes_for_load
@@ -25,7 +25,6 @@ from gpulayer.model.jobs.name_lists import NODE_NAME_PATTERN
 from gpulayer.model.state.cluster import Job, Replica
 from gpulayer.wire.api.directories import RestoredJson
 from gpulayer.wire.api.schema import doc
-from gpulayer.wire.peer.messages import RequestHead
 
 
 class LoadTargetBody(Struct, frozen=True, kw_only=True):
@@ -49,14 +48,7 @@ async def find_load_target(node: NodeFacade, job: JobId, body: LoadTargetBody) -
     """Ask the leader, as this node. The caller has checked the job's owner."""
     if node.cluster.leads:
         return choose_target(node, job, body.replica)
-    head = RequestHead(
-        method="POST",
-        path=f"/v1/jobs/{job}/directories/load-target",
-        query="",
-        headers=(("content-type", "application/json"),),
-        role="node",
-        body=msgspec.json.encode(body),
-    )
+    head = own_post(f"/v1/jobs/{job}/directories/load-target", msgspec.json.encode(body))
     return cast(StagingNodeJson, json.loads(await ask_leader(node, head)))
 
 

@@ -20,7 +20,7 @@ import structlog
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.to_leader import ask_leader
+from gpulayer.api.http.to_leader import ask_leader, own_post
 from gpulayer.api.sessions.copy_stream import CopyStream, in_thread
 from gpulayer.core.cluster.commands import HoldReplica
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
@@ -32,7 +32,6 @@ from gpulayer.runtime.process.run_pause import PauseFailed
 from gpulayer.runtime.process.sandbox.inherited_directories import holder_of
 from gpulayer.runtime.process.sandbox.placed_files import placed_bundle
 from gpulayer.wire.api.fields import Json
-from gpulayer.wire.peer.messages import RequestHead
 
 log = structlog.get_logger()
 
@@ -85,14 +84,7 @@ async def _release(node: NodeFacade, replica: ReplicaId) -> None:
         if node.cluster.leads:
             await node.cluster.propose(HoldReplica(job=replica.job, replica=replica.index, held=False))
             return
-        head = RequestHead(
-            method="POST",
-            path=f"/v1/jobs/{replica.job}/release",
-            query="",
-            headers=(("content-type", "application/json"),),
-            role="node",
-            body=msgspec.json.encode({"replica": replica.index}),
-        )
+        head = own_post(f"/v1/jobs/{replica.job}/release", msgspec.json.encode({"replica": replica.index}))
         await ask_leader(node, head, is_patient=True)
     except GpulayerError as error:
         log.warning("save.not_released", job=replica.job, replica=replica.index, reason=error.message)

@@ -18,7 +18,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import ACTOR, Caller
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ClusterView, body_of, caller_of_request, node_of, view_of
-from gpulayer.api.http.to_leader import ask_node
+from gpulayer.api.http.to_leader import ask_node, own_post
 from gpulayer.core.cluster.commands import RequeueAttempts
 from gpulayer.core.job_rights import is_sibling
 from gpulayer.core.views.batch_parts import Part, parts_of
@@ -36,7 +36,6 @@ from gpulayer.runtime.process.sandbox.sandboxes import attempt_id
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.responses.batches import BatchesJson, BatchPartJson, NumberedBatchJson, ReachedJson
 from gpulayer.wire.api.schema import doc
-from gpulayer.wire.peer.messages import RequestHead
 
 # A page ends after this many jobs, or after the job with which it has this many parts.
 JOBS_PER_PAGE_MAX, PARTS_PER_PAGE_MAX = 1000, 5000
@@ -171,15 +170,7 @@ async def send_signal(request: Request, body: SignalBody) -> ReachedJson:
         if instance.node == current.node.node_id:
             await _signal_here(current.node, instance.id, body)
             continue
-        head = RequestHead(
-            method="POST",
-            path=f"{_SIGNAL_PATH}/{instance.id}",
-            query="",
-            headers=(("content-type", "application/json"),),
-            role="node",
-            body=body_of(request),
-            user=caller_of_request(request).name,
-        )
+        head = own_post(f"{_SIGNAL_PATH}/{instance.id}", body_of(request), user=caller_of_request(request).name)
         await ask_node(current.node.peers, instance.node, head)
     return {"id": job.id, "name": job.name, "replicas": [instance.replica.index for instance in instances]}
 
