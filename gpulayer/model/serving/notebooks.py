@@ -7,13 +7,12 @@ from hashlib import sha256
 
 from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.features import LEVEL_OF_0_8
 
 SECRET = "gpulayer.notebook"
 SECRET_REFERENCE = f"{SECRET}=NOTEBOOK_SEED"
 # With the prefix and the digest, a name then has 63 characters.
 _READABLE_CHARS_MAX = 42
-# From this feature level, a spent budget and the end of its owner's access bound a notebook's GPUs.
-BOUNDS_LEVEL = 7
 
 
 def notebook_name(owner: str) -> str:
@@ -48,7 +47,7 @@ def kept_milli(job: Job) -> int:
 
 def notebook_to_park(state: ClusterState, owner: str) -> Job | None:
     """Return the notebook that the owner's end date or removal would park."""
-    job = live_notebook(state, owner) if state.feature_level >= BOUNDS_LEVEL else None
+    job = live_notebook(state, owner) if state.feature_level >= LEVEL_OF_0_8 else None
     return job if job is not None and kept_milli(job) else None
 
 

@@ -32,6 +32,12 @@ class Feature(Struct, frozen=True, kw_only=True):
     """
 
 
+LEVEL_OF_0_8 = 7
+"""For the rules of release 0.8.0 that add no format, and so have no name for `level_of`.
+
+All nodes must compute the same state from the log, so a changed rule also waits for the level.
+"""
+
 _ROWS: tuple[Feature, ...] = (
     # Not gated: these are written only when every member has pinned the level (core/cluster/nodes/feature_levels.py).
     Feature(level=0, name="raising the level", formats=("CreateCluster.feature_level", "RaiseFeatureLevel")),
@@ -516,9 +522,8 @@ _ROWS: tuple[Feature, ...] = (
     ),
     Feature(level=7, name="a record that files were loaded", formats=("Job.has_loaded_files",)),
     Feature(level=7, name="giving results away", formats=("GiveResults",)),
-    # It adds no format, and changes what `apply` computes (BOUNDS_LEVEL in model/serving/notebooks.py).
+    # These two add no format, and change what `apply` computes (LEVEL_OF_0_8).
     Feature(level=7, name="bounding notebooks by budgets and end dates", formats=()),
-    # It also changes only what `apply` computes (LEVEL in core/cluster/services/rollbacks.py).
     Feature(level=7, name="retaining earlier weights, and narrow automatic rollbacks", formats=()),
     Feature(
         level=7,

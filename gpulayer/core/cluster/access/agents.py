@@ -17,11 +17,11 @@ from gpulayer.model.ids import TokenId
 from gpulayer.model.jobs.save_time import SAVE_SECONDS_MAX
 from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.state.cluster import ClusterState, Job, Replica, Token
+from gpulayer.model.state.features import LEVEL_OF_0_8, level_of
 
 # A cancellation has up to three events, and an entry keeps 1,000.
 JOBS_PER_ENTRY = 250
-_STOP_LIMIT_LEVEL = 7
-_EXTENSION_LEVEL = 7
+_EXTENSION_LEVEL = level_of("ExtendAgent")
 
 
 def create_agent(state: ClusterState, command: cmd.CreateAgent) -> Applied:
@@ -127,7 +127,7 @@ def end_agent(state: ClusterState, command: cmd.EndAgent) -> Applied:
 
 def _with_stop_limits(state: ClusterState, id: TokenId) -> ClusterState:
     """A drain, a pre-stop command, a grace period and a save each have a limit, but would add up."""
-    if state.feature_level < _STOP_LIMIT_LEVEL:
+    if state.feature_level < LEVEL_OF_0_8:
         return state
     limited = []
     for job in state.job_table.active.values():

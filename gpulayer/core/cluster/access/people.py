@@ -17,7 +17,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
-from gpulayer.core.cluster.access.person_access import REMOVAL_HOLDS_LEVEL, end_suspension, has_room_for, with_holds
+from gpulayer.core.cluster.access.person_access import end_suspension, has_room_for, with_holds
 from gpulayer.core.cluster.access.secrets import set_secret
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.serving.model_access import is_removed
@@ -35,6 +35,7 @@ from gpulayer.model.access.standing import extension_hint, record_of, signed_in_
 from gpulayer.model.jobs.schedule import Schedule
 from gpulayer.model.state.cluster import ClusterState, Token
 from gpulayer.model.state.event import Event
+from gpulayer.model.state.features import LEVEL_OF_0_8
 from gpulayer.model.units import counted
 
 T = TypeVar("T")
@@ -228,7 +229,7 @@ def remove_person(state: ClusterState, command: cmd.RemovePerson) -> Applied:
         removed[name] = replace(unrestricted, removed_at_utc=state.time_utc)
     people = _without(state.people, name)
     changed = replace(state, tokens=tokens, schedules=schedules, people=people, removed_people=removed)
-    if command.is_complete and state.feature_level >= REMOVAL_HOLDS_LEVEL:
+    if command.is_complete and state.feature_level >= LEVEL_OF_0_8:
         changed = with_holds(changed, name)
     what = f"removed, with {ended_tokens} of their tokens and keys, and {counted(ended_schedules, 'schedule')}"
     return Applied(state=changed, result=Accepted(name=name), events=(_event(state, "person.removed", name, what),))

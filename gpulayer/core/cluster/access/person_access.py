@@ -20,11 +20,10 @@ from gpulayer.model.ids import TokenId
 from gpulayer.model.serving.notebooks import notebook_to_park, parking_hint
 from gpulayer.model.shared_map import shared
 from gpulayer.model.state.cluster import ClusterState, Job, Token
-from gpulayer.model.state.features import level_of
+from gpulayer.model.state.features import LEVEL_OF_0_8, level_of
 from gpulayer.model.units import counted, format_time
 
 LEVEL = level_of("SuspendPerson")
-REMOVAL_HOLDS_LEVEL = 7
 ACTIVITY_STEP_SECONDS = 60.0
 
 
@@ -185,7 +184,7 @@ def _is_kept_out(state: ClusterState, name: str) -> bool:
     if record_of(state, name).is_barred:
         return True
     is_removed = standing_of(state, name).without_token(state.time_utc).is_removed
-    return is_removed and state.feature_level >= REMOVAL_HOLDS_LEVEL
+    return is_removed and state.feature_level >= LEVEL_OF_0_8
 
 
 def _with_held(state: ClusterState, jobs: Iterable[Job]) -> ClusterState:

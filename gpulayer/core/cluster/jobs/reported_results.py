@@ -21,10 +21,9 @@ from gpulayer.model.jobs.reported import (
 from gpulayer.model.scheduling.gpu_time import gpu_hours
 from gpulayer.model.scheduling.quota import milli_of
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
-from gpulayer.model.state.features import level_of
+from gpulayer.model.state.features import LEVEL_OF_0_8, level_of
 
 LEVEL = level_of("Job.reported")
-_CLUSTER_BOUND_LEVEL = 7
 
 
 def recorded(before: ClusterState, applied: Applied, command: ReplicaEnded) -> Applied:
@@ -64,7 +63,7 @@ def _has_ended_it(job: Job, before: Replica, command: ReplicaEnded) -> bool:
 
 def _bytes_allowed(state: ClusterState, stored: StoredResults) -> int:
     """Return how large one job's results may become. Old sweeps never take the place of a training's only result."""
-    if state.feature_level < _CLUSTER_BOUND_LEVEL:
+    if state.feature_level < LEVEL_OF_0_8:
         return STORED_BYTES_MAX
     left_bytes = max(0, CLUSTER_BYTES_MAX - state.job_table.reported_bytes)
     return min(STORED_BYTES_MAX, max(ALWAYS_STORED_BYTES, stored.size + left_bytes))

@@ -16,9 +16,8 @@ from gpulayer.model.reasons.batches import RETRYING
 from gpulayer.model.reasons.nodes import NODE_LOST
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
+from gpulayer.model.state.features import LEVEL_OF_0_8
 from gpulayer.model.units import format_duration
-
-_REFUND_LEVEL = 7
 
 
 def retried(state: ClusterState, job: Job) -> tuple[Job, tuple[Event, ...]]:
@@ -58,7 +57,7 @@ def refunded(state: ClusterState, job: Job, replica: Replica, returned: Assignme
 
     The attempt's own outcome counts again. Without the refund, its failure would use a second retry.
     """
-    if state.feature_level < _REFUND_LEVEL or job.spec.kind != "batch":
+    if state.feature_level < LEVEL_OF_0_8 or job.spec.kind != "batch":
         return replica
     # Losses use --retry-max-attempts first. After one loss has used a retry, every later loss therefore does.
     has_used_a_retry = NODE_LOST.matches(replica.last_failure)

@@ -19,8 +19,6 @@ from gpulayer.model.jobs.options import Setting
 from gpulayer.model.serving.engine_keys import admits_more_keys, has_engine_key
 from gpulayer.model.state.cluster import ClusterState, Job, PastRevision
 
-# From this feature level, `apply` retains the earlier weights, and an automatic rollback uses `without_wider_access`.
-LEVEL = 7
 SCALING_OPTIONS = tuple(name for name, each in OPTIONS.items() if each.group == "autoscaling")
 _AUDIENCES = ("public", "shared", "private")
 _NEED_EXPOSURE = (*SCALING_OPTIONS, "hold_timeout_seconds", "max_wait_seconds")

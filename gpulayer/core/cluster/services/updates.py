@@ -66,7 +66,7 @@ from gpulayer.model.scheduling.autoscaling import within_range
 from gpulayer.model.scheduling.pool import keeps_proven_revision, may_postpone
 from gpulayer.model.state.cluster import ClusterState, Job, PastRevision, Replica, Rollout
 from gpulayer.model.state.event import Event
-from gpulayer.model.state.features import level_of
+from gpulayer.model.state.features import LEVEL_OF_0_8, level_of
 from gpulayer.model.units import counted
 
 # In addition to the revisions that still have instances, and the last one with other weights.
@@ -369,7 +369,7 @@ def rolled_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tup
     back_to = job.rollout.back_to
     spec = replace(job.spec_of(back_to), replicas=job.spec.replicas)
     why = failed
-    if state.feature_level >= rollbacks.LEVEL:
+    if state.feature_level >= LEVEL_OF_0_8:
         # The restriction of a failed update stays, because its author may already rely on it.
         restored = rollbacks.without_wider_access(state, job, spec)
         if kept := rollbacks.note_on_access(restored, spec):
@@ -532,7 +532,7 @@ def _remembered(state: ClusterState, job: Job) -> tuple[PastRevision, ...]:
     used = {instance.revision for replica in job.replicas for instance in (*replica.instances, *replica.lost)}
     may_return_to = [] if job.revisions.open_rollout is None else job.revisions.open_rollout.other_revisions
     used.update(may_return_to)
-    if state.feature_level >= rollbacks.LEVEL:
+    if state.feature_level >= LEVEL_OF_0_8:
         # An update that fails must not cost the restored revision its own earlier weights.
         earlier = (rollbacks.with_other_weights(job, revision) for revision in (job.revision, *may_return_to))
         used.update(past.number for past in earlier if past is not None)

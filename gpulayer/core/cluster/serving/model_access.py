@@ -13,10 +13,8 @@ from gpulayer.model.jobs.used_models import UsedModel
 from gpulayer.model.reasons.batches import DEPENDENCY_FAILED
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState, Job
-from gpulayer.model.state.features import level_of
+from gpulayer.model.state.features import LEVEL_OF_0_8, level_of
 
-# From this level on, a person's models and jobs come before those of her agents.
-PERSON_FIRST_LEVEL = 7
 _NAMES_SHOWN = 8
 _JOBS_SHOWN = 20
 
@@ -44,9 +42,9 @@ def _newest_names(model: Job) -> tuple[str, ...]:
 
 
 def precedence_for_models(state: ClusterState, asker: Principal, job: Job) -> Precedence:
-    """Below PERSON_FIRST_LEVEL, `apply` does not tell a person from her agents."""
+    """Below LEVEL_OF_0_8, `apply` does not tell a person from her agents."""
     precedence = asker.precedence_of(job.principal)
-    if state.feature_level < PERSON_FIRST_LEVEL and precedence is not Precedence.OTHER_OWNER:
+    if state.feature_level < LEVEL_OF_0_8 and precedence is not Precedence.OTHER_OWNER:
         return Precedence.SELF
     return precedence
 

@@ -15,6 +15,7 @@ from gpulayer.model.access.closed_services import is_closed
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.access_options import ACCESS_OPTIONS
 from gpulayer.model.jobs.declarations import OPTIONS
+from gpulayer.model.state.features import LEVEL_OF_0_8
 from tests.core.cluster.exposed_services import WEB, update
 from tests.core.cluster.states import CANCELLED, Cluster, admit, service, submit
 
@@ -23,7 +24,7 @@ VALUES = {"models": [(), ("m",)], "expose_port": [None, 9000, 9001]}
 A, B, C = (f"hf://org/{name}@{'0' * 40}" for name in "abc")
 
 
-def started(level=rollbacks.LEVEL, **options):
+def started(level=LEVEL_OF_0_8, **options):
     cluster = Cluster(admit("a"), cmd.RaiseFeatureLevel(level=level, nodes=frozenset({"n-a"})))
     cluster.do(submit(service(spread="any", **options)))
     return cluster
@@ -104,7 +105,7 @@ def test_a_replaced_key_of_the_engine_does_not_open_the_model_again(earlier, cur
     assert rollbacks.without_wider_access(cluster.state, job, replace(spec, **earlier)).public == stays_public
 
 
-@pytest.mark.parametrize(("level", "port"), [(rollbacks.LEVEL - 1, 9000), (rollbacks.LEVEL, None)])
+@pytest.mark.parametrize(("level", "port"), [(LEVEL_OF_0_8 - 1, 9000), (LEVEL_OF_0_8, None)])
 def test_a_failed_update_reopens_a_port_only_beside_older_nodes(level, port):
     cluster = started(level, expose=True, expose_port=9000)
     cluster.do(update(cluster, expose_port=None, argv=("v2",)), cmd.EndRollout(job=WEB, revision=2, failed=CANCELLED))
@@ -119,7 +120,7 @@ def change(cluster, *weights, failed=None, **options):
     cluster.do(cmd.EndRollout(job=WEB, revision=cluster.job().revision))
 
 
-@pytest.mark.parametrize("level", [rollbacks.LEVEL - 1, rollbacks.LEVEL])
+@pytest.mark.parametrize("level", [LEVEL_OF_0_8 - 1, LEVEL_OF_0_8])
 def test_the_earlier_weights_outlast_options_engines_and_a_failed_update(level):
     cluster = started(level, weights=(A,))
     change(cluster, B)
@@ -129,7 +130,7 @@ def test_the_earlier_weights_outlast_options_engines_and_a_failed_update(level):
     change(cluster, C, failed=CANCELLED)
     job = cluster.job()
     is_retained = any(A in spec.requirements.weights for spec in live_specs(job))
-    assert is_retained == (level == rollbacks.LEVEL)
+    assert is_retained == (level == LEVEL_OF_0_8)
     if is_retained:
         assert rollbacks.with_other_weights(job, job.revision).number == 1
         assert len(job.past) == REVISIONS_KEPT + 1
