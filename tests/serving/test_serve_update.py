@@ -161,3 +161,20 @@ def test_an_idle_model_answers_while_its_update_waits_for_a_gpu(node):
     node.client().job(training).cancel()
     update(node)
     assert (spec_of(node, "llm")["gpus"], node.job("llm")["rollout"]) == (1, None)
+
+
+def test_a_merge_keeps_the_plan_only_for_the_same_model_and_name(node, hub):
+    hub.add("org/Other", chat_model())
+    serve(node, "--name", "llm", "--detach")
+
+    def merge(model="org/Tiny-1.5", **more):
+        body = {"model": model, "update": True, "merge": True, "options": {"name": "llm"}} | more
+        return node.call("POST", "/v1/model-plans", body)
+
+    def is_kept(plan):
+        return plan["explanation"][0].endswith("as planned for the job llm")
+
+    assert [is_kept(each) for each in (merge(), merge(name="m"), merge("org/Other"))] == [True, False, False]
+    assert merge("llm")["service"]["id"] == node.job("llm")["id"]
+    other = merge("org/Other", options={"name": "new"})
+    assert (other["service"], other["notes"][-1]) == (None, "you have no model's job named new, so this is a new one")

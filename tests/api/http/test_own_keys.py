@@ -1,5 +1,7 @@
 """Users manage the keys of their own services, and nothing else."""
 
+from unittest.mock import ANY
+
 import pytest
 
 SERVICE = {"kind": "service", "command": ["true"], "gpus": 64, "expose": True}
@@ -52,3 +54,22 @@ def test_a_user_cannot_lift_the_limits_that_an_admin_has_set(daemon):
 )
 def test_a_contradiction_is_refused_with_its_cause(daemon, path, body, cause):
     assert cause in daemon.ask("POST", path, body).json["message"]
+
+
+@pytest.mark.parametrize(
+    ("role", "body", "differences"),
+    [
+        (None, {"role": "read", "label": "wall"}, {"label": "wall"}),
+        (None, {"role": "consumer", "user": "carol", "max_gpus": 2}, {"user": "carol", "max_gpus": 2}),
+        (
+            "bob",
+            {"role": "invoke", "scope": "own_models"},
+            {"user": "bob", "manages": False, "opens": [], "notes": ["this key opens nothing yet"]},
+        ),
+    ],
+)
+def test_a_new_token_has_only_the_fields_of_its_role(daemon, role, body, differences):
+    new = daemon.ask("POST", "/v1/tokens", body, role=role).json
+    assert daemon.ask("DELETE", f"/v1/tokens/{new['id']}").status == 204
+    unset = dict.fromkeys(("job", "user", "max_gpus", "expires_at_utc", "manages", "opens", "login_url"))
+    assert new == unset | {"id": ANY, "token": ANY, "role": body["role"], "label": "", "notes": []} | differences

@@ -382,3 +382,40 @@ def test_leaving_with_stop_all_ends_everything_and_then_the_daemon(own_daemon: D
     assert told[-1] == {"state": "left"}
     assert own_daemon.process.wait(60) == 0
     assert not own_daemon.socket_path.exists()
+
+
+def test_a_rerun_of_the_failed_tasks_includes_the_cancelled_ones(daemon: Daemon) -> None:
+    job = daemon.submit("true", name="swept", completions=3, labels={"nowhere": "1"})
+    assert daemon.ask("POST", f"/v1/jobs/{job}/stop", {"replica": 1}).status == 202
+    daemon.ask("POST", f"/v1/jobs/{job}/cancel")
+    daemon.wait_for_end(job)
+    refusal = daemon.ask("POST", f"/v1/jobs/{job}/restart").json
+    assert (refusal["message"], refusal["hint"]) == (
+        "swept is a batch job, and only services can be restarted",
+        "run it again with gpulayer job rerun swept",
+    )
+    again = daemon.ask("POST", f"/v1/jobs/{job}/rerun", {"failed": True}).json
+    daemon.ask("POST", f"/v1/jobs/{again['id']}/cancel")
+    assert (again["name"], again["rerun_of"], again["tasks"]) == ("swept", job, 3)
+
+
+def test_a_job_in_a_workdir_is_neither_restarted_nor_given_a_bundle(daemon: Daemon) -> None:
+    job = daemon.submit("true", name="shares", workdir="/srv/app", labels={"nowhere": "1"})
+    assert daemon.ask("POST", "/v1/jobs/shares.0/restart").json["message"] == (
+        "shares.0 cannot be restarted: it is a batch job, and no retry of it waits for a node's daemon"
+    )
+    conflict = daemon.ask("POST", "/v1/jobs/shares.0/restart", {"replicas": [1]})
+    assert (conflict.status, conflict.json["hint"]) == (400, "remove one of them")
+    daemon.ask("POST", f"/v1/jobs/{job}/cancel")
+    daemon.wait_for_end(job)
+    refusal = daemon.ask("POST", f"/v1/jobs/{job}/rerun", {"bundle": "0" * 64})
+    assert (refusal.status, refusal.json["message"]) == (
+        409,
+        "job shares runs in a --workdir, so it cannot have a bundle",
+    )
+
+
+def test_a_cluster_with_a_leader_is_not_recovered(daemon: Daemon) -> None:
+    node = daemon.ask("GET", "/v1/whoami").json["node"]
+    refusal = daemon.ask("POST", "/v1/cluster/recover", {})
+    assert (refusal.status, refusal.json["message"]) == (409, f"{node} is the leader, so there is nothing to recover")

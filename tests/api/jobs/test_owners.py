@@ -234,3 +234,30 @@ def test_a_user_cannot_kill_the_job_of_another(daemon):
     job = submit(daemon, "bob").json["id"]
     assert daemon.ask("POST", f"/v1/jobs/{job}/cancel", {"force": True}, role="alice").status == 403
     assert daemon.ask("POST", f"/v1/jobs/{job}/cancel", {"force": True}, role="bob").json["state"] == "cancelled"
+
+
+def test_the_list_of_batch_jobs_is_filtered_by_owner_and_by_id(daemon):
+    hers, his = (submit(daemon, role).json["id"] for role in ("alice", "bob"))
+
+    def listed(query):
+        return {each["id"] for each in daemon.ask("GET", f"/v1/batches?{query}", role="alice").json["jobs"]}
+
+    assert [listed(query) & {hers, his} for query in ("", "mine=true")] == [{hers, his}, {hers}]
+    assert listed(f"id={his}") == {his}
+
+
+def test_a_person_has_own_jobs_shared_services_and_no_files_of_a_job_that_never_ran(daemon):
+    daemon.tokens["dora"] = daemon.ask("POST", "/v1/tokens", {"role": "user", "user": "dora"}).json["token"]
+    submit(daemon, "dora", name="waits")
+    submit(daemon, "dora", name="team", kind="service", expose=True, shared=True)
+    daemon.ask("POST", f"/v1/jobs/{submit(daemon, 'dora').json['id']}/cancel")
+    assert daemon.ask("GET", "/v1/people/dora").json["belongings"] == {
+        "jobs": ["waits"],
+        "job_count": 1,
+        "held_jobs": 0,
+        "shared_services": ["team"],
+        "ended_jobs": [],
+        "ended_job_count": 0,
+        "schedules": [],
+        "secrets": [],
+    }

@@ -3,10 +3,10 @@
 import pytest
 
 from gpulayer.core.cluster import commands as cmd
-from gpulayer.core.cluster.gateway.token_counts import last_use_of_key
+from gpulayer.core.cluster.gateway.token_counts import WORKER_HOURS, last_use_of_key
 from gpulayer.core.gateway.limits import Limiter
 from gpulayer.core.gateway.shared_limits import SharedLimits
-from gpulayer.model.access.keys import Batch
+from gpulayer.model.access.keys import Batch, KeyRules, Limits
 from gpulayer.model.state.features import features_needed
 from tests.core.cluster.states import Cluster
 
@@ -45,3 +45,20 @@ def test_a_key_from_before_the_upgrade_shows_the_day_of_its_last_tokens():
     batch = Batch("w", 1, {("t-a", "", "m", "j"): (1, 1, 0, 1, 0)})
     cluster.do(cmd.CountTokens(batches=(batch,)), seconds_later=100_000)
     assert last_use_of_key(cluster.state, "t-a") == 86400
+
+
+def test_a_spent_budget_is_announced_once():
+    rules = KeyRules(owner="ann", limits=Limits(budget_tokens=10))
+    cluster = with_keys()
+    cluster.do(cmd.CreateToken(token="t-c", role="invoke", digest="c" * 64, rules=rules))
+    rows = {("t-c", "ann", "m", "j"): (1, 5, 0, 0, 0)}
+    counted = [cluster.do(cmd.CountTokens(batches=(Batch("w", number, rows),))) for number in (1, 2, 3)]
+    assert [[event.kind for event in each.events] for each in counted] == [[], ["key.budget_spent"], []]
+
+
+@pytest.mark.parametrize(("hours", "workers"), [(WORKER_HOURS, ["new", "old"]), (WORKER_HOURS + 1, ["new"])])
+def test_a_worker_is_forgotten_after_a_week_of_silence(hours, workers):
+    cluster = with_keys()
+    cluster.do(cmd.CountTokens(batches=(Batch("old", 1, {}),)))
+    cluster.do(cmd.CountTokens(batches=(Batch("new", 1, {}),)), seconds_later=hours * 3600)
+    assert sorted(cluster.state.token_ledger.workers) == workers

@@ -5,7 +5,10 @@ import json
 import msgspec
 import pytest
 
+from gpulayer.core.serving.command import Part
+from gpulayer.core.serving.plan import with_adapter_first
 from gpulayer.model.errors import Refused
+from gpulayer.model.serving.plan_record import BASE_SUFFIX
 from tests.core.serving.adapters import adapter, planned
 from tests.core.serving.corpus import described
 from tests.fakes.hub import chat_model
@@ -102,3 +105,15 @@ def test_a_model_that_may_get_a_tokenizer_elsewhere_is_planned():
         {"model": WITHOUT_TOKENIZER | {"config.json": json.dumps(config).encode()}},
     ):
         assert planned(**{"model": WITHOUT_TOKENIZER} | options).task == "completion"
+
+
+@pytest.mark.parametrize(("base", "names"), [("a" + BASE_SUFFIX, ["a", "a" + BASE_SUFFIX]), ("m", ["m", "a"])])
+def test_an_adapter_is_the_jobs_model_if_its_base_is_only_named_after_it(base, names):
+    plan = planned(adapter(), arguments=("--served-model-name", base))
+    plan = with_adapter_first(plan, [Part("a", "hf://org/a", described(adapter()))])
+    assert (plan.model, plan.job["model"]) == (names[0], names)
+
+
+def test_a_users_own_setup_gets_no_other_build():
+    assert planned().builds is not None
+    assert (planned(setup="pip install vllm").builds, planned(setup="pip install vllm").others) == (None, [])

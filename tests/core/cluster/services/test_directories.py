@@ -16,6 +16,7 @@ from gpulayer.core.placement.plan import obstacle
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.replica import Outcome
 from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.state.features import SUPPORTED_LEVEL
 from tests.core.cluster.states import Cluster, admit, batch, ended, failed, gpu, service, submit, succeeded
 
 STOPPED = Outcome(result="cancelled", reason=Reason(code="moved"))
@@ -433,3 +434,59 @@ def test_no_sequence_of_events_starts_a_stateful_replica_without_its_latest_file
                 cluster.plan()
         for replica in cluster.job().replicas:
             assert sum(each.withdrawn is None for each in replica.instances) <= 1
+
+
+def test_a_replica_does_not_move_before_it_has_its_loaded_files():
+    cluster = started(stateful=True)
+    current = cluster.job().replica(0).directory
+    cluster.do(cmd.RestartWithFiles(job=WEB, replica=0, current=current, source=None, node="n-a", load="1" * 32))
+    before = cluster.job()
+    assert move(cluster, "n-b").result.message == "web.0 has not started with its loaded files yet"
+    assert cluster.job() == before
+
+
+def test_a_whole_rollback_may_take_the_declaration_back():
+    cluster = started()
+    update(cluster, stateful=True)
+    cluster.do(cmd.UpdateJob(job=WEB, spec=cluster.job().spec_of(1), revision=2, back_to=1))
+    assert (cluster.job().revision, cluster.job().spec.stateful) == (3, False)
+
+
+@pytest.mark.parametrize(
+    ("changes", "stage"), [({}, "returned"), ({"node": "n-b"}, None), ({"held": True}, None), ({"leaving": True}, None)]
+)
+def test_a_trial_returns_only_on_the_same_node_and_only_if_nothing_else_concerns_the_instance(changes, stage):
+    cluster = started(1, directory_trials.LEVEL)
+    maintain(cluster)
+    after_failed_starts(cluster)
+    instance = replace(own(cluster), **changes)
+    job = replace(cluster.job(), replicas=(replace(cluster.job().replica(0), assignment=instance),))
+    trial = directory_trials.next_trial(cluster.state, job, instance, is_requested=False)
+    assert (trial and trial.stage) == stage
+
+
+@pytest.mark.parametrize("stateful", [True, False])
+def test_only_a_stateful_replica_keeps_a_directory_that_has_filled_the_disk(stateful):
+    cluster = started(1, SUPPORTED_LEVEL, stateful=stateful)
+    directory = cluster.job().replica(0).directory
+    cluster.do(replace(ended(failed()), filled_disk=True))
+    assert cluster.job().replica(0).directory == (directory if stateful else None)
+
+
+def test_an_instance_that_must_not_run_twice_is_stopped_if_it_returns_on_a_drained_node():
+    cluster = started(1, stop_after_seconds=60)
+    attempts = lose(cluster)
+    cluster.do(cmd.DrainNode(node="n-a"))
+    bring_back(cluster, attempts)
+    [returned] = cluster.job().replica(0).instances
+    assert (own(cluster), returned.withdrawn.code, returned.leaving) == (None, "moved", False)
+
+
+@pytest.mark.parametrize(("spec", "expires"), [(service(), True), (batch("web", retry_max_attempts=3), False)])
+def test_only_the_losses_of_a_service_expire(spec, expires):
+    cluster = hosts(1)
+    cluster.do(submit(spec))
+    settle(cluster)
+    lose(cluster)
+    replica = cluster.job().replica(0)
+    assert (replica.losses, replica.losses_at(math.inf)) == (1, 0 if expires else 1)

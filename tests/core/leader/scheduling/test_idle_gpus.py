@@ -5,7 +5,9 @@ import pytest
 from gpulayer.core.cluster.commands import ParkJob, ScaleJob, SetPolicy
 from gpulayer.core.leader.scheduling.idle_gpus import IdleGpus
 from gpulayer.core.views.stateful import reason_of_parked
+from gpulayer.model.jobs.replica import DeviceShare
 from gpulayer.model.nodes.activity import Activity, GpuUse
+from tests.core import sketch
 from tests.core.cluster.states import batch, service
 from tests.core.placement.shared_cluster import Shared
 
@@ -75,3 +77,11 @@ def test_a_stateful_service_is_parked_and_not_ended(own):
     cluster.do(ScaleJob(job=job.id, replicas=1))
     cluster.do(ParkJob(job=job.id))
     assert "unused" not in reason_of_parked(cluster.job("j-a")).text
+
+
+@pytest.mark.parametrize(("awaits_files", "warnings"), [(False, 1), (True, 0)])
+def test_a_gpu_is_not_idle_while_the_jobs_files_are_on_their_way(awaits_files, warnings):
+    instance = {"awaits_files": awaits_files, "devices": (DeviceShare(uuid="g", milli=1000),)}
+    waiting = sketch.job(batch(gpus=1, idle_timeout_seconds=10), "a", instance=instance)
+    activity = {"a": Activity(gpus=(GpuUse(uuid="g", idle_since_utc=0),))}
+    assert len(IdleGpus().due(sketch.state(waiting), activity, sketch.NOW)) == warnings
