@@ -319,7 +319,8 @@ class World:
         return [each for id, each in self.instances.items() if id.replica.job == job and each.status.state == "ready"]
 
     def _dispatch(self, job):
-        ready = self._ready(job) or self._ready(getattr(self.state.jobs[job], "stand_in_job", None))
+        stand_in = getattr(self.state.jobs[job], "stand_in", None)
+        ready = self._ready(job) or self._ready(stand_in and stand_in.job)
         for request in self._held.pop(job, ()) if ready else ():
             instance = min(ready, key=lambda each: len(each.requests))
             request.sent_at = self.now
