@@ -6,7 +6,7 @@ from tests.house.sources import PACKAGE, nodes_of, python_files
 
 # The other files that may compare two agents or two Unix accounts, and why.
 ALLOWED = {
-    "api/access/tokens.py": "a key that an agent has created is no job",
+    "api/access/token_rights.py": "a key that an agent has created is no job",
     "api/access/user_jobs.py": "a bundle belongs to an account",
     "api/jobs/origins.py": "a shell's variables belong to an account",
     "core/cluster/applied.py": "names clash across owners too",

@@ -1,7 +1,5 @@
 """Users manage the keys of their own services, and nothing else."""
 
-from unittest.mock import ANY
-
 import pytest
 
 SERVICE = {"kind": "service", "command": ["true"], "gpus": 64, "expose": True}
@@ -70,6 +68,7 @@ def test_a_contradiction_is_refused_with_its_cause(daemon, path, body, cause):
 )
 def test_a_new_token_has_only_the_fields_of_its_role(daemon, role, body, differences):
     new = daemon.ask("POST", "/v1/tokens", body, role=role).json
-    assert daemon.ask("DELETE", f"/v1/tokens/{new['id']}").status == 204
+    assert daemon.ask("DELETE", f"/v1/tokens/{new.pop('id')}").status == 204
+    assert new.pop("token").startswith("gpl_")
     unset = dict.fromkeys(("job", "user", "max_gpus", "expires_at_utc", "manages", "opens", "login_url"))
-    assert new == unset | {"id": ANY, "token": ANY, "role": body["role"], "label": "", "notes": []} | differences
+    assert new == unset | {"role": body["role"], "label": "", "notes": []} | differences
