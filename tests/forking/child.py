@@ -9,10 +9,12 @@ import resource
 import runpy
 import sys
 import tempfile
+import termios
 import time
 from contextlib import suppress
 from pathlib import Path
 
+from gpulayer.runtime import failpoints
 from tests.forking.process import NAMESPACES
 
 _exit_code = None
@@ -44,6 +46,8 @@ def run(link, request, received):
     with link:
         link.send(b"%d" % os.getpid())
     _place(received, request.descriptors)
+    if request.has_terminal:
+        fcntl.ioctl(0, termios.TIOCSCTTY, 1)
     for kind, limits in request.limits.items():
         resource.setrlimit(kind, limits)
 
@@ -52,6 +56,7 @@ def run(link, request, received):
         ctypes.CDLL(None).read_environment()
     time.tzset()
     tempfile.tempdir = None
+    failpoints._armed = failpoints.parse(os.environ.get(failpoints.VARIABLE, ""))
     sys.path[:1] = [] if request.command[1] == "-P" else [request.cwd]
     try:
         _execute(request.command)

@@ -1,4 +1,7 @@
-"""Give each pytest process a fork server (process.py), from the first command that can use one."""
+"""Give each pytest process a fork server (process.py), from the first command that can use one.
+
+The summary of a run says how many starts were forked (starts.py).
+"""
 
 import os
 import socket
@@ -7,10 +10,11 @@ import sys
 import tempfile
 import threading
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
-from tests.forking import process
+from tests.forking import process, starts
 
 
 class Forking:
@@ -23,25 +27,42 @@ class Forking:
         self._starting = threading.Lock()
         self._cleanup = ExitStack()
         self._directory = self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="fork", dir="/tmp"))
-        process.enable(self._find_server)
+        self._journal = Path(self._directory, "starts")
+        self._starts_of_workers = []
+        process.enable(self._find_server, self._journal)
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item):
         self._is_wanted = item.get_closest_marker("real_start") is None
 
+    def pytest_sessionfinish(self, session):
+        if hasattr(session.config, "workeroutput"):
+            session.config.workeroutput["starts"] = starts.read(self._journal)
+
+    def pytest_testnodedown(self, node):
+        self._starts_of_workers += getattr(node, "workeroutput", {}).get("starts", [])
+
+    def pytest_terminal_summary(self, terminalreporter):
+        if found := self._starts_of_workers + starts.read(self._journal):
+            terminalreporter.write_line(starts.summary(found))
+        if warning := starts.warning(found):
+            terminalreporter.write_line(warning, yellow=True, bold=True)
+
     def pytest_unconfigure(self):
         self._cleanup.close()
 
-    def _find_server(self, request):
+    def _find_server(self, env):
         if not self._is_wanted:
-            return None
-        preloaded = request.env.get("LD_PRELOAD")
+            raise process.Unforkable(starts.MARKED)
+        preloaded = env.get("LD_PRELOAD")
         library = preloaded if preloaded in process.LIBRARIES else ""
         with self._starting:
             # The server must not inherit what this test has changed, such as an ignored signal.
             if library not in self._servers and process.start_conditions(self._env) == self._conditions:
                 self._servers[library] = self._start(library)
-        return self._servers.get(library)
+        if library not in self._servers:
+            raise process.Unforkable(starts.NO_SERVER)
+        return self._servers[library]
 
     def _start(self, library):
         env = self._env | ({"LD_PRELOAD": library} if library else {})
@@ -50,7 +71,7 @@ class Forking:
             listener.bind(f"{self._directory}/socket{len(self._servers)}")
             listener.listen()
             started = subprocess.Popen(
-                [sys.executable, "-m", "tests.forking.server", str(listener.fileno()), room],
+                [sys.executable, "-m", "tests.forking.server", str(listener.fileno()), self._journal, room],
                 cwd=process.ROOT,
                 env=env | {"ROOM": room},
                 stdin=subprocess.PIPE,

@@ -89,7 +89,7 @@ def serve(listener):
 def main():
     listener = socket.socket(fileno=int(sys.argv[1]))
     server = process.Server(listener.getsockname(), process.start_conditions(os.environ))
-    process.enable(lambda _: server)
+    process.enable(lambda _: server, journal=sys.argv[2])
     gc.disable()
     preload()
     gc.freeze()

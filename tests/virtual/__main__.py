@@ -16,6 +16,7 @@ from pathlib import Path
 
 import trio
 
+from tests.forking.process import use_lent_server
 from tests.virtual import edges
 
 PR_SET_CHILD_SUBREAPER = 36
@@ -56,6 +57,7 @@ def main():
         del os.environ[name]
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # shims stay descendants
     gc.set_threshold(100_000)  # few of the daemons' objects are in cycles
+    use_lent_server()
     edges.install()
     from gpulayer.runtime.observe.logging_setup import configure_logs
     from gpulayer.shim import tree

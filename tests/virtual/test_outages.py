@@ -1,11 +1,14 @@
 """P13 to P17 on whole daemons. A failure prints the arguments of `python -m tests.virtual` that repeat its event."""
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+from tests.forking.process import lend_server
 
 ROOT = Path(__file__).parents[2]
 
@@ -13,7 +16,8 @@ ROOT = Path(__file__).parents[2]
 def run(tmp_path, *arguments):
     with open(tmp_path / "daemons.log", "w") as log:
         command = [sys.executable, "-m", "tests.virtual", *arguments]
-        done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=log, text=True)
+        env = os.environ | lend_server()
+        done = subprocess.run(command, cwd=ROOT, env=env, stdout=subprocess.PIPE, stderr=log, text=True)
     assert done.returncode == 0, done.stdout + (tmp_path / "daemons.log").read_text()[-3000:]
 
 

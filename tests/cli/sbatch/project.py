@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import subprocess
 from pathlib import Path
@@ -10,6 +11,8 @@ from typing import Any
 from tests.integration.local_cluster import Hosts
 
 CONFIG = '[resources]\ncpus = 8\n\n[[accelerators]]\nkind = "cuda"\nmodel = "A100"\nmemory = "40GiB"\ncount = 2\n'
+# One command, in which a shell would only split the words.
+_PLAIN_COMMAND = re.compile(r"gpulayer [\w ./:=,+@%-]*")
 
 
 class Project:
@@ -20,10 +23,12 @@ class Project:
         self.env = self.daemon.env | {"GPULAYER_DATA_DIR": str(self.daemon.data_dir)}
 
     def shell(self, line: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
-        script = f'gpulayer() {{ {shlex.join(self.daemon.command)} "$@"; }}\n{line}'
-        return subprocess.run(
-            ["bash", "-c", script], cwd=self.directory, env=self.env, input=stdin, capture_output=True, text=True
-        )
+        if _PLAIN_COMMAND.fullmatch(line):  # without bash, it can be forked (tests/forking)
+            command = [*self.daemon.command, *line.split()[1:]]
+        else:
+            command = ["bash", "-c", f'gpulayer() {{ {shlex.join(self.daemon.command)} "$@"; }}\n{line}']
+        env = self.env | {"PWD": str(self.directory)}
+        return subprocess.run(command, cwd=self.directory, env=env, input=stdin, capture_output=True, text=True)
 
     def with_commands(self) -> Project:
         """Put Slurm's commands on the PATH, as a user does."""
