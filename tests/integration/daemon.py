@@ -54,7 +54,7 @@ def wait_for(predicate: Callable[[], T], seconds: float = WAIT_SECONDS, what: st
                 f"timed out after {seconds:g} s{f': {detail}' if detail else ''}; last: {value!r:.2000}"
             )
         # Back off, because each poll costs the daemon a few milliseconds and other tests run in parallel.
-        time.sleep(min(max(0.02, waited / 4), LOOKS_SECONDS_MAX))
+        time.sleep(min(max(0.03, waited / 2), LOOKS_SECONDS_MAX))
 
 
 class Answered(Exception):

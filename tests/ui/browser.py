@@ -29,6 +29,8 @@ def chromium(program: str | None = CHROMIUM, local_names: str = "*.localhost") -
     # Only loopback resolves, so that the browser sends nothing elsewhere.
     rules = f"MAP {local_names} 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost"
     flags = [f"--host-resolver-rules={rules}", "--disable-quic", "--no-proxy-server"]
+    if not suite.IS_FULL:
+        flags.append("--disable-gpu")  # an emulated GPU costs CPU time, and the web UI needs none
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=program, args=flags)
         try:
