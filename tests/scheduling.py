@@ -1,10 +1,13 @@
 """Distribute test files over pytest-xdist workers (`--dist loadfile`), so that two cores stay busy until the end.
 
-Process tests mostly wait. They run on at most three workers, one file at a time, slow files first. Pure tests only
-compute. They all run on one more worker, which takes no process tests afterwards.
+Process tests mostly wait, so more of them run than there are cores. Each worker takes one file at a time, and long
+files start first. Pure tests only compute. They all run on one worker, which shares their caches, and which takes
+files of process tests afterwards.
 """
 
 from __future__ import annotations
+
+import math
 
 import pytest
 from xdist.remote import Producer
@@ -12,24 +15,10 @@ from xdist.scheduler import LoadFileScheduling
 from xdist.workermanage import WorkerController
 
 from tests import suite
+from tests.executed import concerns
 
-PROCESS_WORKERS_MAX = 3
 PURE_FOLDERS = ("tests/house/", "tests/model/", "tests/core/", "tests/wire/", "tests/sim/")
 PURE_SCOPE = "pure"
-# Process tests start in this order. A folder that is not listed starts first, because its duration is unknown.
-START_ORDER = (
-    "tests/journeys/",
-    "tests/hosts/",
-    "tests/cli/",
-    "tests/integration/",
-    "tests/virtual/",
-    "tests/api/",
-    "tests/runtime/",
-    "tests/client/",
-    "tests/gateway/",
-    "tests/shim/",
-    "tests/node/",
-)
 
 
 def is_pure(nodeid: str) -> bool:
@@ -37,19 +26,13 @@ def is_pure(nodeid: str) -> bool:
     return nodeid.startswith(PURE_FOLDERS)
 
 
-def start_rank(scope: str) -> int:
-    """Return the position of a unit of work in the start order; lower starts earlier."""
-    if scope == PURE_SCOPE:
-        return -2
-    return next((rank for rank, prefix in enumerate(START_ORDER) if scope.startswith(prefix)), -1)
-
-
 class Scheduler(LoadFileScheduling):
-    """Assign all pure tests to one worker and each file of process tests to one of three others."""
+    """Assign all pure tests to one worker, and each file of process tests to the next free worker."""
 
     def __init__(self, config: pytest.Config, log: Producer) -> None:
         super().__init__(config, log)
-        self._process_workers: set[WorkerController] = set()
+        # These are the gate's durations, which say nothing about the full suite.
+        self._seconds = {} if suite.IS_FULL else concerns.read().seconds
 
     def _split_scope(self, nodeid: str) -> str:
         if not is_pure(nodeid):
@@ -57,14 +40,11 @@ class Scheduler(LoadFileScheduling):
         # A part of the full suite may have only pure tests, which one worker would run on one core.
         return nodeid.partition("[")[0] if suite.IS_FULL else PURE_SCOPE
 
+    def _expected_seconds(self, scope: str) -> float:
+        """A file that has no recorded duration may be long, so it starts early."""
+        return self._seconds.get(scope, math.inf)
+
     def _assign_work_unit(self, node: WorkerController) -> None:
-        scope = min(self.workqueue, key=start_rank)
-        if scope != PURE_SCOPE:
-            others = self._process_workers.intersection(self.nodes) - {node}
-            if len(others) >= PROCESS_WORKERS_MAX:
-                # The worker first finishes the tests that it already has.
-                node.shutdown()
-                return
-            self._process_workers.add(node)
+        scope = PURE_SCOPE if PURE_SCOPE in self.workqueue else max(self.workqueue, key=self._expected_seconds)
         self.workqueue.move_to_end(scope, last=False)
         super()._assign_work_unit(node)
