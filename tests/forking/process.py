@@ -25,6 +25,8 @@ from typing import NamedTuple
 from tests.forking import starts
 
 ROOT = Path(__file__).parents[2]
+# The first response waits for the server's imports, which compete with those of every other worker.
+RESPONSE_SECONDS_MAX = 300
 MESSAGE_BYTES_MAX = 128 * 1024
 # The server reserves this much for the arguments, and as much for the environment.
 TEXT_BYTES_MAX = 32 * 1024
@@ -155,7 +157,7 @@ class ForkingPopen(subprocess.Popen):
         streams = (given["p2cread"], given["c2pwrite"], given["errwrite"])
         sent = [number if fd == -1 else fd for number, fd in enumerate(streams)]
         self._link = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._link.settimeout(60)
+        self._link.settimeout(RESPONSE_SECONDS_MAX)
         with _namespaces_of(request.wrapper) as namespaces:
             self._link.connect(server.address)
             socket.send_fds(self._link, [pickle.dumps(request)], [*sent, *given["pass_fds"], *namespaces])
