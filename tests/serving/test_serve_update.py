@@ -174,7 +174,8 @@ def test_a_merge_keeps_the_plan_only_for_the_same_model_and_name(node, hub):
     def is_kept(plan):
         return plan["explanation"][0].endswith("as planned for the job llm")
 
-    assert [is_kept(each) for each in (merge(), merge(name="m"), merge("org/Other"))] == [True, False, False]
+    plans = (merge(), merge(name="m"), merge("org/Other"), merge("org/Tiny-1.5@main"))
+    assert [is_kept(each) for each in plans] == [True, False, False, False]
     assert merge("llm")["service"]["id"] == node.job("llm")["id"]
     other = merge("org/Other", options={"name": "new"})
     assert (other["service"], other["notes"][-1]) == (None, "you have no model's job named new, so this is a new one")

@@ -72,3 +72,13 @@ def test_a_new_token_has_only_the_fields_of_its_role(daemon, role, body, differe
     assert new.pop("token").startswith("gpl_")
     unset = dict.fromkeys(("job", "user", "max_gpus", "expires_at_utc", "manages", "opens", "login_url"))
     assert new == unset | {"role": body["role"], "label": "", "notes": []} | differences
+
+
+def test_a_token_for_a_removed_persons_name_warns_the_admin(daemon):
+    body = {"role": "consumer", "user": "erin"}
+    assert daemon.ask("POST", "/v1/tokens", body).json["notes"] == []
+    assert daemon.ask("DELETE", "/v1/people/erin").status == 200
+    assert daemon.ask("POST", "/v1/tokens", body).json["notes"][0] == (
+        "erin had been removed, and this token has the jobs, files and secrets of that name; "
+        "give a different person another name"
+    )

@@ -419,3 +419,30 @@ def test_a_cluster_with_a_leader_is_not_recovered(daemon: Daemon) -> None:
     node = daemon.ask("GET", "/v1/whoami").json["node"]
     refusal = daemon.ask("POST", "/v1/cluster/recover", {})
     assert (refusal.status, refusal.json["message"]) == (409, f"{node} is the leader, so there is nothing to recover")
+
+
+def test_a_node_lists_a_replica_as_stopping_once_its_job_is_cancelled(daemon: Daemon) -> None:
+    job = daemon.submit("sh", "-c", "trap '' TERM; echo deaf; sleep 60", name="deaf", stop_grace_seconds=60)
+    daemon.wait_for_output(job, "deaf")
+    node = daemon.ask("GET", "/v1/whoami").json["node"]
+
+    def left() -> list[Any]:
+        return [each for each in daemon.ask("GET", f"/v1/nodes/{node}/drain").json["left"] if each["job"] == job]
+
+    running = {"job": job, "name": "deaf", "replica": 0, "kind": "batch", "stopping": False, "waits_for": None}
+    assert left() == [running]
+    daemon.ask("POST", f"/v1/jobs/{job}/cancel")
+    assert left() == [running | {"stopping": True}]
+    daemon.ask("POST", f"/v1/jobs/{job}/cancel", {"force": True})
+
+
+def test_a_dry_run_of_apply_awaits_nothing(daemon: Daemon) -> None:
+    body = {"set": "tried", "description": {"services": {"tried": {"spec": service()}}}, "dry_run": True}
+    answer = daemon.ask("POST", "/v1/apply", body)
+    assert answer.status == 200, answer
+    applied = answer.json
+    assert [(each["path"], each["action"], each["job_id"]) for each in applied.pop("changes")] == [
+        ("services.tried", "create", None)
+    ]
+    empty = ("leftovers", "spared", "adoptable", "adopted", "paused", "handovers", "awaited")
+    assert applied == {"set": "tried", "unchanged": 0, "remaining": 0} | {key: [] for key in empty}

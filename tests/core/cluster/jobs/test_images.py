@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.apply import Accepted
 from gpulayer.core.cluster.commands import DrainNode, EndBackoff, ParkJob, ScaleJob, StopJob, UpdateJob
+from gpulayer.core.cluster.services.updates import update_job
 from gpulayer.core.leader.jobs.backoffs import Backoffs
 from gpulayer.core.orders.changes import all_orders, bytes_of, order_changes
 from gpulayer.core.placement.explainer import Explainer
@@ -15,6 +16,7 @@ from gpulayer.model.jobs.replica import ReplicaStatus
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.wire.codec import decode, encode
+from tests.core import sketch
 from tests.core.cluster.engines import UNKNOWN, UNREACHABLE, A, B, cluster_of, node, pulled, refusal, update
 from tests.core.cluster.states import CANCELLED, batch, service, submit
 
@@ -274,3 +276,12 @@ def test_after_an_engine_failure_the_nodes_with_the_same_driver_are_avoided_too(
 
 def test_a_pin_keeps_its_content_only_once_every_voter_would():
     assert placed(pin=replace(A, content="c")).job().spec.image_pin == A
+
+
+@pytest.mark.parametrize(("keys", "is_pinned"), [({}, True), ({"renews": True}, False), ({"back_to": 1}, False)])
+def test_only_an_ordinary_update_keeps_the_digest_of_its_image(keys, is_pinned):
+    spec = service(image="example.org/web:1")
+    pinned = ImagePin(id="sha256:" + "a" * 64)
+    before = sketch.state(sketch.job(replace(spec, image_pin=pinned)))
+    command = UpdateJob(job="j-web", spec=replace(spec, argv=("new",)), revision=1, **keys)
+    assert update_job(before, command).state.jobs["j-web"].spec.image_pin == (pinned if is_pinned else None)
