@@ -2,6 +2,9 @@
 
 The replicated state says in which run a task succeeded, but keeps the node of only a few tasks. The nodes therefore
 list their sandboxes, and `choose` matches the two.
+
+For example, task 3 of a sweep has failed, and a rerun has repaired it. The *plan* has two *runs*: the rerun provides
+task 3, and the first job all others. Each task's *source* is an attempt on a node. A task without one is a *gap*.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Read a description into the objects that it wants, and match them with those that exist."""
+"""Read a description into the objects that it wants, and match them with those that exist.
+
+Each entry of a section becomes a `Wanted`, whose *path* is the section and the entry's *label*. For example, the entry
+services.web means the job that this *set* of files has created under that path, or else the owner's live service of
+that name. That job keeps its owner, and the commits of its weights unless the entry names others. Without such a job,
+the entry wants a new one. Nothing is changed here: description.py makes the changes.
+"""
 
 from __future__ import annotations
 

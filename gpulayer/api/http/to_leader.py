@@ -1,6 +1,11 @@
 """Forward requests to the leader, at most one hop, and send this node's own requests to other nodes.
 
 Forwarded responses are not buffered: a slow client slows the leader's handler, and a disconnect cancels it.
+
+For example, a submit reaches gpu2, which does not lead. `forward` sends it to the leader with the caller's identity.
+If that leader dies before it responds, the request is repeated at the next one, but only if it has an Idempotency-Key.
+Otherwise the job could be submitted twice. `ask_leader` and `ask_node` are for a node's own requests, and return whole
+bodies.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Take this node out of its cluster: stop its replicas, remove it from the replicated state, then end its daemon.
 
 The leaving node polls the leader, which performs one step per request. An interrupted leave can be repeated.
+
+For example, gpu3 leaves with `--stop-all`. If it leads, it first transfers its leadership. Each *step* (`peer_leave`)
+keeps new replicas off gpu3, stops its jobs, and has its checkpoints and bundles copied. Once it has no replica and no
+vote, the leader removes it. The last node of a cluster, and one that was removed already, only stop what they run.
 """
 
 import json

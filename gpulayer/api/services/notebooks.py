@@ -1,4 +1,9 @@
-"""Show, start and open the caller's notebook. The rules are in core/serving/notebooks.py."""
+"""Show, start and open the caller's notebook. The rules are in core/serving/notebooks.py.
+
+A *notebook* is a person's private JupyterLab, which runs as an ordinary service. For example, alice's first request
+stores a random *seed* as one of her secrets, and submits the service. A later request with other GPUs updates it. Her
+*link* has a new key for the gateway, and Jupyter's own token, which is derived from the seed.
+"""
 
 import json
 from contextlib import suppress

@@ -1,4 +1,9 @@
-"""Update a running service, roll it back, and list its revisions."""
+"""Update a running service, roll it back, and list its revisions.
+
+A *revision* is one numbered specification. For example, `gpulayer job update web --env A=1` sends a *patch*, which is
+merged into web's specification and committed as revision 2. A rollback commits the specification of revision 1 again,
+as revision 3. Both respond at the commit. core/leader/services/rollout.py then replaces the replicas.
+"""
 
 from collections.abc import Mapping
 from typing import Annotated, TypeAlias

@@ -2,6 +2,10 @@
 
 A save's frames are an ENTRY for each path that is left out, a PLAN with the size of the files, and then the archive as
 DATA. Only the result in END says that the archive is complete.
+
+The files must not change meanwhile. For example, if the client has *held* db.0, its command stops first, and the
+directory is saved *at rest*. If that client disconnects, this node releases the hold. A replica that still runs is
+*paused* for the save instead.
 """
 
 from __future__ import annotations
