@@ -156,6 +156,15 @@ def test_both_keep_models_on_another_disk(node, ollama):
     wait_for(lambda: chat(node).is_success)
 
 
+def test_serve_names_the_lines_of_a_real_modelfile(shared_node, ollama):
+    ollama.create("pirate", MODEL, "SYSTEM You are a pirate.", "PARAMETER top_k 5")
+    lines = ollama.cli("show", "--modelfile", "pirate").stdout.splitlines()
+    blob = next(line.removeprefix("FROM ") for line in lines if line.startswith("FROM "))
+    said = run(shared_node, "serve", blob, "--model", "pirate", "--dry-run")
+    assert re.search(r"pirate:latest \(SYSTEM, PARAMETER [\w ]*temperature top_k", said), said
+    ollama.cli("rm", "pirate")
+
+
 def test_an_update_and_the_removal(node, ollama, hub):
     newer = hub.add(REPOSITORY, {"small-f16.gguf": smollm2.model_path().read_bytes(), "README.md": b"new"})
     run(node, "serve", f"{MODEL}@main", "--update")
@@ -166,11 +175,3 @@ def test_an_update_and_the_removal(node, ollama, hub):
     run(node, "model", "remove", MODEL)
     ollama.cli("rm", MODEL)
     assert MODEL not in ollama.cli("list").stdout
-
-
-def test_serve_names_the_lines_of_a_real_modelfile(shared_node, ollama):
-    ollama.create("pirate", MODEL, "SYSTEM You are a pirate.", "PARAMETER top_k 5")
-    lines = ollama.cli("show", "--modelfile", "pirate").stdout.splitlines()
-    blob = next(line.removeprefix("FROM ") for line in lines if line.startswith("FROM "))
-    said = run(shared_node, "serve", blob, "--model", "pirate", "--dry-run")
-    assert re.search(r"pirate:latest \(SYSTEM, PARAMETER [\w ]*temperature top_k", said), said

@@ -247,7 +247,9 @@ def test_a_job_that_misses_a_later_training_is_warned(node, tmp_path):
     assert "tuned has the weights of another train" in evaluate(node, "--after", "train")
     assert "not those of a later train" in node.cli("job", "rerun", reader).stderr
     assert "tuned keeps the weights" in node.cli("job", "rerun", "train").stderr
-    assert "serve train:out --update" in node.cli("serve", "--update", "tuned", "--env", "A=1").stderr
+    served = node.call("GET", "/v1/jobs/tuned/spec")["weights"]
+    assert node.cli("serve", "--update", "tuned", "--env", "A=1").returncode == 0
+    assert node.call("GET", "/v1/jobs/tuned/spec")["weights"] == served
 
 
 @pytest.mark.full
