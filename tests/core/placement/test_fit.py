@@ -12,7 +12,7 @@ from gpulayer.core.placement.refusal import Refusal, code_of, is_permanent
 from gpulayer.core.placement.refusal_text import explain
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.job import Requirements
-from gpulayer.model.nodes.node import Accelerator, Capabilities, Node
+from gpulayer.model.nodes.node import Accelerator, Block, Capabilities, Node
 from gpulayer.model.units import parse_size
 from tests.core.cluster.states import GIB, capabilities, gpu
 from tests.wording import pin
@@ -354,3 +354,9 @@ def test_a_multi_gpu_replica_gets_mig_instances_only_if_its_model_pattern_asks_f
     for refusal in (refused(needs(8), on), refused(needs(2), node(*slices))):
         assert is_permanent(refusal)
         pin(explain(refusal))
+
+
+def test_a_blocked_gpu_is_skipped_and_the_others_of_its_node_are_not() -> None:
+    on = replace(node(gpu("a"), gpu("b")), blocks=(Block(gpu="a", since_utc=0.0, until_utc=60.0),))
+    assert chosen(needs(1), on) == [("b", 1000)]
+    assert not is_permanent(refused(needs(2), on))
