@@ -1,9 +1,14 @@
-from gpulayer.model.state import job_views
+"""Test that the views of a job cover its fields."""
+
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.job_views import queueing, results, revisions, scaling, serving
 
+# `Job` itself has the methods for these.
+IDENTITY = ("id", "name", "number", "submitted_at_utc", "submitted_at_index")
+PROGRESS = ("replicas", "tasks", "stopping", "outcome", "ended_at_utc", "skipped_attempts", "outlasts_outages")
+ACCESS = ("owner", "agent", "declared_access", "closes_by_access", "gets_created_account")
+
 
 def test_each_field_of_a_job_belongs_to_one_subject():
-    subjects = [view.FIELDS for view in (queueing, results, revisions, scaling, serving)]
-    subjects += [job_views.IDENTITY, job_views.PROGRESS, job_views.ACCESS]
+    subjects = [IDENTITY, PROGRESS, ACCESS, *(view.FIELDS for view in (queueing, results, revisions, scaling, serving))]
     assert sorted(name for fields in subjects for name in fields) == sorted(Job.__struct_fields__)

@@ -52,7 +52,7 @@ def running(name):
 
 
 def section(title, status, usual):
-    """The JSON has more than 100 keys, so only those stand here that differ from the running job's in test_json."""
+    """The JSON has more than 100 keys, so only those stand here that differ from the JSON of a running job."""
     changed = [f"    {path} = {value}\n" for path, value in leaves(status).items() if usual.get(path) != value]
     text = printed(print_status, status, len(status["replicas"]))
     return f"=== {title}\n{text}\n{''.join(changed)}\n"
@@ -72,18 +72,18 @@ def test_every_state_of_a_job_has_an_example():
 
 
 @pytest.mark.parametrize("name", ["train", "web"])
-def test_json(name, snapshot):
+def test_the_whole_json_of_a_running_job(name, snapshot):
     assert json.dumps(running(name), indent=2) + "\n" == snapshot
 
 
-def test_jobs(snapshot):
+def test_each_state_of_a_job(snapshot):
     usual = {name: leaves(running(name)) for name in ("train", "web")}
     statuses = {title: build().status() for title, build in JOBS.items()}
     assert "".join(section(title, status, usual[status["name"]]) for title, status in statuses.items()) == snapshot
 
 
 @pytest.mark.parametrize("subject", catalog.SUBJECTS, ids=lambda subject: subject.__name__.rpartition(".")[2])
-def test_reasons(subject, snapshot):
+def test_each_state_of_a_reason(subject, snapshot):
     usual = {name: leaves(running(name)) for name in ("train", "web")}
     codes = [kind.code for kind in catalog.declared_in(subject)]
     sections = []
