@@ -34,6 +34,7 @@ class Forking:
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item):
         self._is_wanted = item.get_closest_marker("real_start") is None
+        os.environ[process.ROOT_TEST_VARIABLE] = "1" if item.get_closest_marker("root") else ""
 
     def pytest_sessionfinish(self, session):
         if hasattr(session.config, "workeroutput"):

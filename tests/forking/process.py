@@ -37,6 +37,14 @@ WITH_TERMINAL = ("setsid", "--ctty")
 UNSUPPORTED_OPTIONS = ("executable", "preexec_fn", "uid", "gid", "gids")
 LIMITS = (resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE, resource.RLIMIT_AS, resource.RLIMIT_CORE)
 NAMESPACES = ("net", "mnt")
+# These switch to a job's account, which may be unable to read Python's files. A fork would hide a late import.
+ACCOUNT_HELPERS = (
+    "gpulayer.api.remote.result_reader",
+    "gpulayer.api.sessions.account_copy",
+    "gpulayer.runtime.process.account_child",
+    "gpulayer.runtime.process.code_child",
+)
+ROOT_TEST_VARIABLE = "IN_ROOT_TEST"
 LENT_VARIABLE = "LENT_FORK_SERVER"
 _IMPORTED_NAMES = sys.stdlib_module_names | {"gpulayer"}
 _WRAPPERS = set()
@@ -241,6 +249,8 @@ def _split(words):
     entry_point = command[2:4] if command[1:3] == ["-P", "-m"] else command[1:3]
     if len(entry_point) < 2 or not _is_entry_point(*entry_point):
         raise Unforkable(starts.OTHER_OPTIONS)
+    if entry_point[1] in ACCOUNT_HELPERS and os.environ.get(ROOT_TEST_VARIABLE):
+        raise Unforkable(starts.ACCOUNT_HELPER)
     return wrapper, command
 
 

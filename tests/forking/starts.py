@@ -11,6 +11,7 @@ from contextlib import suppress
 FORKED = "forked"
 # The causes of a real start. Each completes a phrase such as "12 ...".
 MARKED = "marked real_start"
+ACCOUNT_HELPER = "helpers in root tests"
 OTHER_PROGRAM = "through another program"
 OTHER_OPTIONS = "with unsupported options"
 OTHER_DIRECTORY = "in an unusable directory"
@@ -44,7 +45,7 @@ def summary(starts):
 
 def warning(starts):
     """Return a warning if many starts were real although their tests did not ask for that."""
-    files = Counter(file for how, file in starts if how not in (FORKED, MARKED))
+    files = Counter(file for how, file in starts if how not in (FORKED, MARKED, ACCOUNT_HELPER))
     if files.total() <= max(REAL_STARTS_TOLERATED, REAL_FRACTION_MAX * len(starts)):
         return None
     return (

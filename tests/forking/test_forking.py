@@ -1,5 +1,6 @@
 """A forked command behaves like one that has started in the ordinary way."""
 
+import importlib.util
 import os
 import signal
 import subprocess
@@ -9,7 +10,7 @@ import pytest
 
 from tests.configs import clean_environment
 from tests.forking import starts
-from tests.forking.process import ROOT, WITH_TERMINAL, ForkingPopen
+from tests.forking.process import ACCOUNT_HELPERS, ROOT, ROOT_TEST_VARIABLE, WITH_TERMINAL, ForkingPopen
 from tests.integration.daemon import GPULAYER, children, environment, read, wait_for
 
 PIPES = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
@@ -72,6 +73,14 @@ def test_a_helper_that_inherits_only_the_locale_and_the_repositorys_path_is_fork
     env = {name: value for name, value in os.environ.items() if name.startswith(("LANG", "LC_"))}
     subprocess.run([*GPULAYER, "--version"], cwd="/", env=env | {"PYTHONPATH": str(ROOT)}, check=True)
     assert [how for how, _ in starts.read(journal)] == [starts.FORKED]
+
+
+def test_a_helper_that_may_change_its_account_is_really_started_in_a_root_test(journal, monkeypatch):
+    assert all(map(importlib.util.find_spec, ACCOUNT_HELPERS))
+    monkeypatch.setenv(ROOT_TEST_VARIABLE, "1")
+    with subprocess.Popen([sys.executable, "-P", "-m", ACCOUNT_HELPERS[0]], **PIPES) as started:
+        started.kill()
+    assert [how for how, _ in starts.read(journal)] == [starts.ACCOUNT_HELPER]
 
 
 def test_a_forked_command_can_have_a_controlling_terminal(journal):
