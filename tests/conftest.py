@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 from xdist.remote import Producer
 from xdist.workermanage import WorkerController
 
@@ -67,6 +68,15 @@ def pytest_collection() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+def pytest_collection_finish() -> None:
+    """Keep the literals that hypothesis has found in the imported modules, and let it look for no more.
+
+    It draws them as examples, which would otherwise depend on the tests that a worker happens to have run before.
+    """
+    assert providers._get_local_constants, "hypothesis has renamed this function"
+    providers._get_local_constants = lambda: providers._local_constants
 
 
 @pytest.hookimpl(tryfirst=True)
