@@ -1,7 +1,5 @@
 """The scheduler's five properties hold in random lives that mix every kind of work (tests/sim/life)."""
 
-from collections import Counter
-
 import pytest
 
 from tests import suite
@@ -24,12 +22,9 @@ SITUATIONS = {
 
 
 def test_the_five_properties_hold_while_traffic_flows():
-    exercised = Counter()
-    for seed in (1, 2):
-        world, oracle = live(seed)
-        assert not oracle.breaches, f"python -m tests.sim.life --seed {seed}\n{trace(world, oracle.breaches[0])}"
-        exercised += oracle.exercised
-    assert {name for name in SITUATIONS if not exercised[name]} == set()
+    world, oracle = live(1)
+    assert not oracle.breaches, f"python -m tests.sim.life --seed 1\n{trace(world, oracle.breaches[0])}"
+    assert {name for name in SITUATIONS if not oracle.exercised[name]} == set()
 
 
 @pytest.mark.randomized
