@@ -15,7 +15,8 @@ from typing import NamedTuple
 
 from gpulayer.model.jobs.job_end import NOT_YET_UTC, JobEnd, Visit
 from gpulayer.model.jobs.snapshot_paths import has_independent_tasks
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 
 # The latest ones are kept. A file from before them gets only a warning.
 VISITS_MAX = 200

@@ -35,8 +35,9 @@ from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.job import JobSpec, Requirements
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.nodes.node import Accelerator, Capabilities, Node
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.node.leader.planning import PLACEMENTS_CHECKED_MAX
+from tests.bench.moved_names import Replica
 
 # (milli-GPUs, milli-CPUs, MiB, count) of the most frequent requests in the trace that openb.py replays.
 USUAL = (

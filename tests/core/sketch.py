@@ -9,8 +9,10 @@ from gpulayer.model.nodes.node import Node
 from gpulayer.model.nodes.node_view import NodeView, Table
 from gpulayer.model.nodes.record import NodeFacts
 from gpulayer.model.scheduling.autoscaling import Autoscaling, Use
-from gpulayer.model.state.cluster import Claim, ClusterState, Job, Replica, Reservation, Tasks
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import SUPPORTED_LEVEL
+from gpulayer.model.state.replicas import Replica, Tasks
+from gpulayer.model.state.stored_job import Claim, Reservation
 from tests.core.cluster.states import batch, capabilities, gpu, service, succeeded
 
 HOUR = 3600

@@ -188,6 +188,10 @@ def release_notes() -> str:
     )
 
 
+def _linked_from_reference(text: str) -> str:
+    return text.replace("](", "](../").replace("](../reference/", "](")
+
+
 def reasons_page() -> str:
     blocks = [
         "# Reason codes",
@@ -200,7 +204,10 @@ def reasons_page() -> str:
         ),
     ]
     for subject in catalog.SUBJECTS:
-        rows = [f"| `{kind.code}` | {kind.headline} | {kind.meaning} |" for kind in catalog.declared_in(subject)]
+        rows = [
+            f"| `{kind.code}` | {kind.headline} | {_linked_from_reference(kind.meaning)} |"
+            for kind in catalog.declared_in(subject)
+        ]
         blocks += [f"## {subject.TITLE}", "\n".join(["| code | headline | meaning |", "| --- | --- | --- |", *rows])]
     return _page(*blocks)
 

@@ -12,6 +12,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from gpulayer.model.errors import BY_CODE
+from gpulayer.model.reasons.catalog import KINDS
 from gpulayer.node import config_sources
 from gpulayer.runtime.accelerators import declared
 from gpulayer.wire.api.errors import _STATUS_OF_CODE
@@ -162,7 +163,7 @@ def test_every_error_code_is_listed() -> None:
             if isinstance(call, ast.Call) and getattr(call.func, "id", "") in classes:
                 values = [keyword.value for keyword in call.keywords if keyword.arg == "code"]
                 codes.update(value.value for value in values if isinstance(value, ast.Constant))
-    assert not codes - codes_listed_under("Error codes") - codes_listed_under("Reason codes")
+    assert not codes - codes_listed_under("Error codes") - KINDS.keys()
 
 
 def test_every_dependency_is_in_its_decision_record() -> None:

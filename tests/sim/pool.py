@@ -64,17 +64,6 @@ class Instance:
     is_stopping: bool = False
 
 
-def _drain_seconds(job, copy):
-    """The benchmark of a week also runs this module on release 0.5.0, which has one time for all instances."""
-    revisions = _revisions(job)
-    return revisions.drain_seconds_for(copy) if hasattr(revisions, "drain_seconds_for") else job.spec.drain_seconds
-
-
-def _revisions(job):
-    """A benchmark runs this simulation with a release, whose `Job` has these methods itself."""
-    return getattr(job, "revisions", job)
-
-
 class World:
     """`sizes` are the nodes' GPU counts. The autoscaler decides every `tick_seconds`, which a benchmark may raise."""
 
@@ -248,7 +237,7 @@ class World:
         instance.copy = copy
         if copy.withdrawn is not None and instance.drain is None:
             was_ready = instance.status.state == "ready"
-            timeout = _drain_seconds(job, copy) if _revisions(job).is_draining(copy) and was_ready else 0.0
+            timeout = job.revisions.drain_seconds_for(copy) if job.revisions.is_draining(copy) and was_ready else 0.0
             instance.drain = drain.begin(timeout, self.now, is_yield=copy.has_yielded)
             self._set_status(instance, state="stopping")
             self.after(instance.drain.settled_at - self.now if timeout else 0, self._stop_if_drained, instance)

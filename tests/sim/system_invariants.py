@@ -40,7 +40,8 @@ from gpulayer.core.replica.messages import AttemptEffect, Order, StartRun, StopR
 from gpulayer.core.replicated_state import PlanMade
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.nodes.member import TCP_IMPAIRED, Member
-from gpulayer.model.state.cluster import ClusterState, Replica
+from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import MILLI
 from tests.core.cluster.batch_invariants import BatchInvariants
 from tests.sim.raft_cluster import read_entry

@@ -20,8 +20,9 @@ from gpulayer.model import ranges
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.jobs.job import JobSpec, git_state_of
 from gpulayer.model.jobs.snapshot_paths import as_in_project, divided_snapshot, workdir_of_task
-from gpulayer.model.state.cluster import Job, Replica
+from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import Replica
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.jobs import JobStatusJson, ReportedValues, command_line
 from gpulayer.wire.api.responses.reported_results import ResultRowJson, ResultRowsJson

@@ -16,7 +16,8 @@ from gpulayer.api.jobs.replica_owner import NODES_AT_A_TIME_MAX, STATUS_SECONDS_
 from gpulayer.core.views.reported_results import OnNode, ShownResult, may_be_only_on_node, shown_result
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, JobId, NodeId
-from gpulayer.model.state.cluster import Job, Replica
+from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.replicas import Replica
 from gpulayer.runtime.process.sandbox.result_file import read_result
 from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes, attempt_id, has_exited_well
 

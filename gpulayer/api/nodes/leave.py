@@ -32,7 +32,8 @@ from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.reasons.commands import CANCELLED
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import counted
 from gpulayer.wire.api.directories import StayingFilesJson
 from gpulayer.wire.api.fields import Json, dump

@@ -36,7 +36,8 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.limits import REPLICAS_MAX, TOGETHER_MAX
 from gpulayer.model.scheduling.pool import first_instance
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import MILLI, counted
 from gpulayer.wire.api.job_spec import parse_submit
 from gpulayer.wire.api.jobs import devices_to_json, reason_to_json

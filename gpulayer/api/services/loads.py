@@ -22,7 +22,8 @@ from gpulayer.model.errors import Refused
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.limits import REPLICAS_MAX
 from gpulayer.model.jobs.name_lists import NODE_NAME_PATTERN
-from gpulayer.model.state.cluster import Job, Replica
+from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.replicas import Replica
 from gpulayer.wire.api.directories import RestoredJson
 from gpulayer.wire.api.schema import doc
 

@@ -21,8 +21,9 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.limits import REPLICAS_MAX
 from gpulayer.model.jobs.name_lists import NODE_NAME_PATTERN
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.hosts import required_directory, required_node
+from gpulayer.model.state.replicas import Replica
 from gpulayer.wire.api.responses.job_actions import MovedJson
 from gpulayer.wire.api.schema import doc
 

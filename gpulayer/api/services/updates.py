@@ -38,7 +38,8 @@ from gpulayer.model.errors import NotFound, Refused
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.reasons.engines import BUILD_REPLACED
-from gpulayer.model.state.cluster import Job, PastRevision
+from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.stored_job import PastRevision
 from gpulayer.model.trees.job_paths import is_job_path
 from gpulayer.wire.api.fields import Json, merged
 from gpulayer.wire.api.job_spec import spec_from_json, spec_to_json

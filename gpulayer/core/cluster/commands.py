@@ -39,8 +39,9 @@ from gpulayer.model.scheduling.owner_limits import OUTSIDE_BUDGET
 from gpulayer.model.scheduling.queue_view import RecordedView
 from gpulayer.model.serving.model_route import ModelRoute
 from gpulayer.model.state.applied_set import SetMember
-from gpulayer.model.state.cluster import Claim, Reservation, Role
+from gpulayer.model.state.cluster import Role
 from gpulayer.model.state.notification import Destination
+from gpulayer.model.state.stored_job import Claim, Reservation
 
 
 class CreateCluster(Struct, frozen=True, kw_only=True):

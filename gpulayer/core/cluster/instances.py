@@ -12,8 +12,9 @@ from gpulayer.model import ranges
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.replica import Assignment, Outcome
 from gpulayer.model.reasons.reason import Reason
-from gpulayer.model.state.cluster import ClusterState, FailedPlacement, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
+from gpulayer.model.state.replicas import FailedPlacement, Replica
 from gpulayer.model.units import counted
 
 # The moves of one failing replica within FAILED_PLACEMENTS_SECONDS.

@@ -17,7 +17,8 @@ from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.jobs.setup_cache import is_cached
 from gpulayer.model.jobs.snapshot_paths import of_task
 from gpulayer.model.shared_map import differences
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 
 # An allowance for field names, ids and devices. A plain order encodes to about 400 bytes.
 ORDER_BYTES = 600

@@ -34,8 +34,10 @@ from gpulayer.model.jobs.requirements import Requirements
 from gpulayer.model.nodes.accounts import reuse_key
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.reasons.containers import ENGINE_FAILED
-from gpulayer.model.state.cluster import Claim, ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.hosts import required_node
+from gpulayer.model.state.replicas import Replica
+from gpulayer.model.state.stored_job import Claim
 from gpulayer.model.units import MILLI
 from gpulayer.model.versions import accepts
 

@@ -19,7 +19,8 @@ from gpulayer.core.placement.owners import Owners
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment, DeviceShare
 from gpulayer.model.scheduling.quota import is_exempt
-from gpulayer.model.state.cluster import Claim, ClusterState, Job
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.stored_job import Claim
 
 
 class Room(NamedTuple):

@@ -35,8 +35,9 @@ from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.limits import TOGETHER_MAX
 from gpulayer.model.jobs.replica import Assignment, DeviceShare
 from gpulayer.model.scheduling.pool import first_instance, has_weights, yields_between_runs
-from gpulayer.model.state.cluster import Claim, Job, without_claims
+from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.hosts import required_node
+from gpulayer.model.state.stored_job import Claim, without_claims
 
 # A plan is one log entry, which is limited to 1 MiB and 1,000 events (one per placement).
 PLACEMENTS_MAX = TOGETHER_MAX

@@ -27,7 +27,8 @@ from gpulayer.core.placement.search import Scope, Search, cheapest_place
 from gpulayer.core.placement.site import Site
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment
-from gpulayer.model.state.cluster import Claim, Job, Reservation
+from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.stored_job import Claim, Reservation
 
 # How often a search is repeated because the instances that it would move do not all fit elsewhere.
 MOVE_TRIES_MAX = 3

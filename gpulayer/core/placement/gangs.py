@@ -16,7 +16,8 @@ from typing import NamedTuple, TypeVar
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.nodes.node import Node
-from gpulayer.model.state.cluster import Claim, ClusterState, Job
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.stored_job import Claim
 
 RACK_LABEL = "rack"
 T = TypeVar("T")

@@ -5,7 +5,8 @@ from __future__ import annotations
 from gpulayer.model.ids import NodeId
 from gpulayer.model.reasons.exits import EXIT_NONZERO, OUT_OF_MEMORY, SIGNAL
 from gpulayer.model.reasons.kind import codes_of
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 
 # A program that fails this often on one node tries another.
 FAILURES_MAX = 2

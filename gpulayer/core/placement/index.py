@@ -42,7 +42,8 @@ from gpulayer.model.nodes.node import Node
 from gpulayer.model.scheduling.policy import UNITS_PER_MILLI, faded
 from gpulayer.model.scheduling.quota import LIMITED, Limited, amount_of, milli_of
 from gpulayer.model.shared_map import differences
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import MILLI
 
 # The caches of verdicts and rankings are cleared when they exceed these sizes.

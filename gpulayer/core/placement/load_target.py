@@ -15,8 +15,9 @@ from gpulayer.core.placement.allowed_nodes import refusal_by_options
 from gpulayer.core.placement.fit import Choice, fit, free_of, without_weights
 from gpulayer.core.placement.refusal import is_permanent
 from gpulayer.model.ids import NodeId
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.hosts import required_node
+from gpulayer.model.state.replicas import Replica
 
 
 def nodes_for_load(state: ClusterState, job: Job, replica: Replica, alive: Container[NodeId]) -> list[NodeId]:

@@ -43,7 +43,8 @@ from gpulayer.core.placement.reservations import PlannedReservation
 from gpulayer.core.placement.site import Site
 from gpulayer.model.ids import JobId
 from gpulayer.model.scheduling.pool import backoff_ends_utc
-from gpulayer.model.state.cluster import Job, Reservation
+from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.stored_job import Reservation
 
 # How many needs of one plan may search without making room. This bounds its cost.
 SEARCHES_MAX = 32

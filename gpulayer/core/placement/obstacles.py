@@ -21,7 +21,8 @@ from gpulayer.model.reasons.queue import BLOCKED, NO_CAPACITY, QUOTA
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.quota import command_to_allow, limits_of
 from gpulayer.model.serving.notebooks import is_notebook
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import counted, format_gpus
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from gpulayer.core.placement.releases import HANDOVER_SECONDS, UNKNOWN, Release
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import DeviceShare
-from gpulayer.model.state.cluster import Claim
+from gpulayer.model.state.stored_job import Claim
 
 # A plan counts a time limit from its own time, and the next plan from that of the commit. HANDOVER_SECONDS covers this.
 ROUNDING_SECONDS = 2.0

@@ -34,7 +34,8 @@ from gpulayer.core.placement.view import View
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.reasons.reason import Reason
-from gpulayer.model.state.cluster import Claim, ClusterState
+from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.state.stored_job import Claim
 
 # The planner's version. Increase it whenever the same state can yield another plan or digest: versions may be mixed.
 RULES = 22

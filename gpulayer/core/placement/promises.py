@@ -16,7 +16,8 @@ from gpulayer.core.placement.places import ROUNDING_SECONDS, Place, start_by_utc
 from gpulayer.core.placement.releases import HANDOVER_SECONDS, UNKNOWN, Release
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.save_time import extra_seconds
-from gpulayer.model.state.cluster import Claim, ClusterState, Job, Reservation
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.stored_job import Claim, Reservation
 
 # After this long, a reservation that leaves room idle is announced to the jobs concerned.
 ANNOUNCE_SECONDS = 3600.0

@@ -47,7 +47,8 @@ from gpulayer.model.scheduling import pool
 from gpulayer.model.scheduling.outlook import How
 from gpulayer.model.scheduling.queue_view import YieldOffer
 from gpulayer.model.scheduling.quota import Limited, amount_of, milli_of
-from gpulayer.model.state.cluster import Job, Replica
+from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import MILLI
 
 UNKNOWN = math.inf

@@ -34,7 +34,8 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.scheduling.pool import surplus
 from gpulayer.model.scheduling.quota import Limited
-from gpulayer.model.state.cluster import Claim, Job
+from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.stored_job import Claim
 
 # A place that is free only later is chosen among this many of the most promising nodes. Its loss can still be reduced
 # when its time comes, by the search for places that are free at once, which visits every node.

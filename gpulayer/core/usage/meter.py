@@ -20,7 +20,8 @@ from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.scheduling.idle_holds import idle_holds, is_refund_due
 from gpulayer.model.shared_map import differences
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 
 UNKNOWN = "unknown"
 Held: TypeAlias = tuple[tuple[Account, int], ...]

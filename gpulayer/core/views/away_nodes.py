@@ -34,7 +34,8 @@ from gpulayer.model.reasons.nodes import (
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.service_files import AWAITS_HOST
 from gpulayer.model.reasons.starts import STARTING
-from gpulayer.model.state.cluster import Job, Replica
+from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import format_duration
 
 _KIND_BY_NODE_STATE: Mapping[NodeState, ReasonKind] = {

@@ -15,7 +15,8 @@ from gpulayer.model import ranges
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.replica import Exit, ReplicaStatus
 from gpulayer.model.reasons.queue import QUEUED
-from gpulayer.model.state.cluster import Job, Replica
+from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.replicas import Replica
 
 PartState: TypeAlias = Literal["waiting", "running", "stopping", "succeeded", "failed", "cancelled", "lost"]
 Statuses: TypeAlias = Mapping[AttemptId, ReplicaStatus]

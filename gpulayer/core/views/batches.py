@@ -19,7 +19,8 @@ from gpulayer.model.reasons.commands import CANCELLED, HELD_BY_USER, held_for_ow
 from gpulayer.model.reasons.queue import GPU_HOURS_SPENT, PREEMPTED, deferred_until
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.serving.notebooks import is_notebook
-from gpulayer.model.state.cluster import Job, Replica
+from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import counted
 
 _NAMED_MAX = 3

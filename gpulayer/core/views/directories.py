@@ -11,7 +11,8 @@ from gpulayer.core.cluster.services.left_files import copy_command, held_directo
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.left_files import LeftFiles
-from gpulayer.model.state.cluster import Job, Replica
+from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.replicas import Replica
 
 DirectoryState: TypeAlias = Literal["current", "waiting", "lost", "unreported", "kept", "released"]
 

@@ -16,7 +16,8 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.limits import REPLICAS_MAX
 from gpulayer.model.nodes.node_view import NodeView, Table
 from gpulayer.model.nodes.record import ReplicaRecord
-from gpulayer.model.state.cluster import ClusterState, Job, Replica, Tasks
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica, Tasks
 
 
 class KnownReplica(Struct, frozen=True, kw_only=True):

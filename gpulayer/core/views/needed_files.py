@@ -34,7 +34,8 @@ from gpulayer.core.disk.needs import Need, Place
 from gpulayer.core.results import plan_of
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Saved
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 
 SANDBOX_PATH = re.compile(r"/(j-[a-z0-9]{1,32})\.[0-9*]")
 

@@ -23,7 +23,8 @@ from gpulayer.model.nodes.node_view import NodeState
 from gpulayer.model.reasons.catalog import kind_of
 from gpulayer.model.reasons.checkpoints import SAVING
 from gpulayer.model.reasons.kind import Situation
-from gpulayer.model.state.cluster import Job, Replica
+from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import format_duration
 
 

@@ -24,8 +24,9 @@ from gpulayer.model.reasons.queue import BLOCKED, NEVER_FITS, NO_CAPACITY
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.service_files import AWAITS_HOST, FILES_UNAVAILABLE
 from gpulayer.model.reasons.starts import HOST_FAULT_REASONS
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.problem import Problem
+from gpulayer.model.state.replicas import Replica
 
 # For nodes and for jobs each, so that neither hides the other.
 PROBLEMS_MAX = 50

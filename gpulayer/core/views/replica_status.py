@@ -49,7 +49,8 @@ from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.services import DRAINING
 from gpulayer.model.reasons.starts import HOST_FAULT_REASONS, STARTING, last_starts_failed
 from gpulayer.model.scheduling.pool import backoff_ends_utc
-from gpulayer.model.state.cluster import Job, Replica
+from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import MILLI, format_size, format_time
 
 # Reasons for an ended or failed run that are caused by the host, the daemon or a user.

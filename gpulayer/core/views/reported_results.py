@@ -10,7 +10,8 @@ from gpulayer.model import ranges
 from gpulayer.model.jobs.reported import ResultFile
 from gpulayer.model.scheduling.gpu_time import gpu_hours
 from gpulayer.model.scheduling.quota import milli_of
-from gpulayer.model.state.cluster import Job, Replica
+from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.replicas import Replica
 
 
 class OnNode(Struct, frozen=True, kw_only=True):

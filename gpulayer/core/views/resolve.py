@@ -15,7 +15,8 @@ from gpulayer.model.ids import JobId, NodeId, name_from_host
 from gpulayer.model.jobs.job_numbers import TASK_NUMBER, find_number, parse_number
 from gpulayer.model.nodes.node import Accelerator, Node
 from gpulayer.model.serving.plan_record import record_in
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 
 CANDIDATES_SHOWN = 5
 # Limit on the names searched for suggestions, live jobs first. Each comparison costs about 20 µs.

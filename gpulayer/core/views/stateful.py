@@ -16,7 +16,8 @@ from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.service_files import FILES_KEPT, awaits_host, back_in_earlier_directory, in_new_directory
 from gpulayer.model.reasons.services import IDLE_TIMEOUT, MOVED, PARKED
 from gpulayer.model.serving.notebooks import is_notebook
-from gpulayer.model.state.cluster import Job, Replica
+from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.replicas import Replica
 
 
 def reason_of_parked(job: Job) -> Reason:

@@ -24,7 +24,7 @@ from gpulayer.model.jobs.weight_sources import GotRevision, WeightSource
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.starts import SETTING_UP
 from gpulayer.model.scheduling.gpu_time import LowBudget
-from gpulayer.model.state.cluster import Interruption, Overlap, Reservation, Rollout
+from gpulayer.model.state.stored_job import Interruption, Overlap, Reservation, Rollout
 
 JobState: TypeAlias = Literal[
     "waiting",

@@ -11,7 +11,7 @@ TITLE = "Batch jobs, sweeps and gangs"
 DEPENDENCY = ReasonKind(
     code="dependency",
     headline="Waiting for another job",
-    meaning="A job or task that the job [depends on](batch.md#dependencies) has not ended yet.",
+    meaning="A job or task that the job [depends on](reference/batch.md#dependencies) has not ended yet.",
     states=("waiting", "job"),
     hint=NO_ACTION,
     next_steps={"waiting": "joins the queue after this wait, and fails if a job that it needs has failed"},
@@ -31,7 +31,7 @@ DEPENDENCY_FAILED = ReasonKind(
 RETRYING = ReasonKind(
     code="retrying",
     headline="Failed, and about to be retried",
-    meaning="The replica failed, and waits up to 30 s before a [retry](batch.md#retries).",
+    meaning="The replica failed, and waits up to 30 s before a [retry](reference/batch.md#retries).",
     states=("waiting", "stopping"),
     hint="see `gpulayer job logs TASK` for the failed attempt",
     next_steps={"waiting": return_to_queue, "stopping": return_to_queue},
@@ -41,7 +41,7 @@ RETRYING = ReasonKind(
 REQUEUED = ReasonKind(
     code="requeued",
     headline="Going back to the queue",
-    meaning="The job has been [requeued](slurm-commands.md#requeue), and starts again.",
+    meaning="The job has been [requeued](reference/slurm-commands.md#requeue), and starts again.",
     states=("waiting", "stopping"),
     hint=NO_ACTION,
     next_steps={"waiting": end_of_backoff, "stopping": end_of_backoff},
@@ -52,7 +52,8 @@ SUPERSEDED = ReasonKind(
     code="superseded",
     headline="A retry has taken over",
     meaning=(
-        "A retry has started in [the same directory](batch.md#retries-in-a-shared-directory), so this attempt is "
+        "A retry has started in [the same directory](reference/batch.md#retries-in-a-shared-directory), "
+        "so this attempt is "
         "stopped."
     ),
     states=("stopping",),
@@ -67,7 +68,7 @@ def superseded_by(attempt: int) -> Reason:
 TASKS_FAILED = ReasonKind(
     code="tasks_failed",
     headline="Some tasks have failed",
-    meaning="Tasks of an [array](batch.md#arrays) failed.",
+    meaning="Tasks of an [array](reference/batch.md#arrays) failed.",
     states=("stopping", "ended", "job"),
     hint="see `gpulayer job status JOB`; `gpulayer job rerun JOB --failed` runs the rest again",
 )
@@ -90,7 +91,8 @@ GANG_RESTART = ReasonKind(
     code="gang_restart",
     headline="Restarting on all of its nodes",
     meaning=(
-        "The job runs on several nodes, as a [gang](batch.md#gangs) or a [group](groups.md), and its part on another "
+        "The job runs on several nodes, as a [gang](reference/batch.md#gangs) or a "
+        "[group](reference/groups.md), and its part on another "
         "node must start again."
     ),
     states=("stopping",),

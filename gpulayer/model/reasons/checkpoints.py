@@ -12,7 +12,7 @@ _WHEN_FETCHED = "starts when a node can get its checkpoint"
 SAVING = ReasonKind(
     code="saving",
     headline="Saving its checkpoint",
-    meaning="The replica is stopping, and [writes its checkpoint](checkpoints.md#time-to-save).",
+    meaning="The replica is stopping, and [writes its checkpoint](reference/checkpoints.md#time-to-save).",
     states=("stopping",),
     hint=NO_ACTION,
 )
@@ -25,7 +25,7 @@ def saving_before(stop: Reason) -> Reason:
 RESTORING = ReasonKind(
     code="restoring",
     headline="Restoring its checkpoint",
-    meaning="The replica is fetching its [checkpoint](checkpoints.md).",
+    meaning="The replica is fetching its [checkpoint](reference/checkpoints.md).",
     states=("starting",),
     hint=NO_ACTION,
     next_steps={"starting": "starts when its checkpoint has arrived"},
@@ -35,7 +35,8 @@ CHECKPOINT_UNAVAILABLE = ReasonKind(
     code="checkpoint_unavailable",
     headline="Waiting for its checkpoint",
     meaning=(
-        "The node that has the job's [checkpoint](checkpoints.md) is down, or no disk has enough space for the "
+        "The node that has the job's [checkpoint](reference/checkpoints.md) is down, or no disk has "
+        "enough space for the "
         "checkpoint."
     ),
     states=("waiting", "assigned", "stopping", "ended"),

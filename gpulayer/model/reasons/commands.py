@@ -24,7 +24,7 @@ HELD = ReasonKind(
     headline="On hold",
     meaning=(
         "A batch job is kept out of the queue, or a service's replica is [held for "
-        "debugging](debugging.md#hold-a-replica)."
+        "debugging](reference/debugging.md#hold-a-replica)."
     ),
     states=("waiting", "unready", "stopping"),
     hint="debug it with `gpulayer job shell JOB`; `gpulayer job release JOB` starts it again",

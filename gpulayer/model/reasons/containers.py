@@ -11,7 +11,7 @@ TITLE = "Containers"
 PULLING = ReasonKind(
     code="pulling",
     headline="Downloading its image",
-    meaning="The replica's node is [pulling the image](containers.md#pulls-and-digests).",
+    meaning="The replica's node is [pulling the image](reference/containers.md#pulls-and-digests).",
     states=("starting",),
     hint=NO_ACTION,
     next_steps={"starting": "starts when the image has been pulled"},
@@ -20,7 +20,7 @@ PULLING = ReasonKind(
 IMAGE_UNAVAILABLE = ReasonKind(
     code="image_unavailable",
     headline="Its image was not found",
-    meaning="The registry does not know the [image](containers.md#failures), or denies access.",
+    meaning="The registry does not know the [image](reference/containers.md#failures), or denies access.",
     states=("waiting", "backing_off", "stopping", "ended"),
     hint=(
         "check the reference, including its registry; for a private image, run `podman login` or `docker login` on "

@@ -46,7 +46,7 @@ BUILD_REPLACED = ReasonKind(
 BUILD_FAILED = ReasonKind(
     code="build_failed",
     headline="No build of its engine works",
-    meaning="No [build of the engine](engines.md#if-a-build-does-not-start) passed its probe.",
+    meaning="No [build of the engine](reference/engines.md#if-a-build-does-not-start) passed its probe.",
     states=("stopping", "ended", "job"),
     hint="choose another build with --engine or --image",
 )

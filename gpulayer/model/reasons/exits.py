@@ -38,7 +38,7 @@ SIGNAL = ReasonKind(
 OUT_OF_MEMORY = ReasonKind(
     code="out_of_memory",
     headline="Out of memory",
-    meaning="The kernel killed one of the replica's processes, normally at its [limit](jobs.md#limits).",
+    meaning="The kernel killed one of the replica's processes, normally at its [limit](reference/jobs.md#limits).",
     states=("backing_off", "stopping", "ended"),
     hint="raise --memory-limit, or make the job use less memory",
     slurm_state="OUT_OF_MEMORY",
@@ -76,7 +76,7 @@ BACKGROUND_WORK = ReasonKind(
     headline="Still working in the background",
     meaning=(
         "The command of `run` has exited, but [its background processes are still "
-        "computing](run.md#background-processes)."
+        "computing](reference/run.md#background-processes)."
     ),
     states=("ready",),
     hint=NO_ACTION,

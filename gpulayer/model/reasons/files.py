@@ -13,7 +13,10 @@ _WHEN_ARRIVED = "starts when its files have arrived"
 FETCHING = ReasonKind(
     code="fetching",
     headline="Fetching its files",
-    meaning="A node is [fetching the replica's weights](weights.md#how-they-reach-a-node), or installing its engine.",
+    meaning=(
+        "A node is [fetching the replica's weights](reference/weights.md#how-they-reach-a-node), or "
+        "installing its engine."
+    ),
     states=("waiting", "starting", "job"),
     hint=NO_ACTION,
     next_steps={"waiting": "starts when its weights have arrived", "starting": _WHEN_ARRIVED},
@@ -22,7 +25,7 @@ FETCHING = ReasonKind(
 BUNDLE_UNAVAILABLE = ReasonKind(
     code="bundle_unavailable",
     headline="Its code is not available",
-    meaning="No reachable node has an intact copy of the [bundle](code-and-data.md).",
+    meaning="No reachable node has an intact copy of the [bundle](reference/code-and-data.md).",
     states=("starting", "backing_off", "stopping", "ended"),
     hint="start the nodes that are down, or upload the same files again with --bundle",
     next_steps={"starting": _WHEN_ARRIVED},
@@ -40,7 +43,7 @@ INPUTS_UNAVAILABLE = ReasonKind(
 WEIGHTS_UNAVAILABLE = ReasonKind(
     code="weights_unavailable",
     headline="Its weights are not available",
-    meaning="A transfer of [weights](weights.md) has failed, and is retried.",
+    meaning="A transfer of [weights](reference/weights.md) has failed, and is retried.",
     states=("waiting", "assigned", "backing_off", "stopping", "ended", "job"),
     hint="`gpulayer model list` shows the transfers of weights",
     next_steps={"waiting": "starts when its weights have arrived", "assigned": BACK_TO_QUEUE},
@@ -60,8 +63,9 @@ SANDBOX_FULL = ReasonKind(
     code="sandbox_full",
     headline="It has used too much disk space",
     meaning=(
-        "The replica's sandbox exceeded the owner's [limit](owner-limits.md#disk-space), or was [filling the node's "
-        "disk](disk.md#a-replica-that-fills-the-disk)."
+        "The replica's sandbox exceeded the owner's [limit](reference/owner-limits.md#disk-space), or "
+        "was [filling the node's "
+        "disk](reference/disk.md#a-replica-that-fills-the-disk)."
     ),
     states=("stopping", "ended"),
     hint="write large files to a volume, or reserve the space with --disk; see `gpulayer policy show`",

@@ -53,7 +53,7 @@ def device_lost(gpu: str, *, node: str, fault: str) -> Reason:
 GPU_BROKEN = ReasonKind(
     code="gpu_broken",
     headline="Failed on a broken GPU",
-    meaning="The replica failed, and its GPU then [failed a test](../operate/testing-gpus.md#automatic-tests).",
+    meaning="The replica failed, and its GPU then [failed a test](operate/testing-gpus.md#automatic-tests).",
     states=("backing_off", "stopping", "ended", "warning"),
     hint="that GPU takes no work until it passes the test; if the job has ended, `RERUN` gets another GPU",
 )
@@ -78,7 +78,7 @@ def devices_not_clear(text: str) -> Reason:
 GPU_SHARED = ReasonKind(
     code="gpu_shared",
     headline="Another process uses its GPU",
-    meaning="A [foreign process](gpus.md#foreign-processes) uses the replica's GPU.",
+    meaning="A [foreign process](reference/gpus.md#foreign-processes) uses the replica's GPU.",
     states=("warning",),
     hint="the job has only the memory that is left; if it needs more, ask that process's owner to stop it",
 )
@@ -112,7 +112,7 @@ NO_GPU_INDEX = ReasonKind(
     headline="GPU numbers are not available",
     meaning=(
         "The job needs GPU numbers instead of UUIDs, but the node [cannot be sure which number means which "
-        "GPU](environment.md#when-an-index-is-provable)."
+        "GPU](reference/environment.md#when-an-index-is-provable)."
     ),
     states=("backing_off", "stopping", "ended", "warning"),
     hint="use --gpu-ids uuid if the program accepts UUIDs",
@@ -137,8 +137,7 @@ DRIVER_TOO_OLD = ReasonKind(
     code="driver_too_old",
     headline="The GPU driver is too old",
     meaning=(
-        "PyTorch is [too new for the NVIDIA driver](../operate/testing-gpus.md#automatic-tests), and cannot use the "
-        "GPU."
+        "PyTorch is [too new for the NVIDIA driver](operate/testing-gpus.md#automatic-tests), and cannot use the GPU."
     ),
     states=("warning",),
     hint="upgrade the node's NVIDIA driver, or install a PyTorch for an older CUDA version",

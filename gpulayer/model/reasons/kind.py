@@ -44,7 +44,7 @@ class ReasonKind(Struct, frozen=True, kw_only=True):
     headline_with_gpus: str = ""
     """Replaces the headline for a job that asks for GPUs."""
     meaning: str
-    """The row in the manual. Its links are relative to docs/reference."""
+    """The row in the manual. Its links are relative to docs/."""
     states: tuple[Place, ...]
     hint: str
     """What a user can do, unless the reason has a hint of its own. core/views/hints.py explains the placeholders."""

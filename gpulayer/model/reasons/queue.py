@@ -50,7 +50,9 @@ BLOCKED = ReasonKind(
 QUOTA = ReasonKind(
     code="quota",
     headline="Waiting for its owner's limit",
-    meaning="Starting the job would exceed its owner's [limit](owner-limits.md#quotas) on GPUs, CPUs or memory.",
+    meaning=(
+        "Starting the job would exceed its owner's [limit](reference/owner-limits.md#quotas) on GPUs, CPUs or memory."
+    ),
     states=("waiting", "job"),
     hint=(
         "wait for the owner's other jobs to end, or ask an administrator to raise the limit with `gpulayer policy set "
@@ -62,7 +64,7 @@ QUOTA = ReasonKind(
 GPU_HOURS_SPENT = ReasonKind(
     code="gpu_hours_spent",
     headline="No GPU-hours are left",
-    meaning="The job's owner has used this month's [GPU-hours](owner-limits.md#a-budget-of-gpu-hours).",
+    meaning="The job's owner has used this month's [GPU-hours](reference/owner-limits.md#a-budget-of-gpu-hours).",
     states=("waiting", "job"),
     hint="wait, or ask an administrator to raise the budget with `gpulayer policy set --gpu-hours`",
     next_steps={"waiting": "joins the queue when its owner has GPU-hours again"},
@@ -96,7 +98,7 @@ PREEMPTING = ReasonKind(
 PREEMPTED = ReasonKind(
     code="preempted",
     headline="Stopped for a more urgent job",
-    meaning="The job was [stopped](batch.md#preemption) for a job of higher priority.",
+    meaning="The job was [stopped](reference/batch.md#preemption) for a job of higher priority.",
     states=("waiting", "stopping"),
     hint=NO_ACTION,
 )

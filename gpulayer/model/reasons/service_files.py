@@ -16,7 +16,8 @@ AWAITS_HOST = ReasonKind(
     code="awaits_host",
     headline="Waiting for the host that has its files",
     meaning=(
-        "The replica is stateful, and [waits for the host](service-files.md#when-its-host-is-down) that has its files."
+        "The replica is stateful, and [waits for the "
+        "host](reference/service-files.md#when-its-host-is-down) that has its files."
     ),
     states=("waiting", "unready", "warning"),
     hint="bring the host back; `gpulayer job move TASK --empty` starts it elsewhere without its files",
@@ -40,7 +41,7 @@ AWAITS_RESTORE = ReasonKind(
     headline="Waiting for a choice of its files",
     meaning=(
         "The cluster was restored, and the stateful replica [waits for the other nodes, or for your "
-        "choice](../operate/recovery.md#stateful-services-after-a-restore) of a directory."
+        "choice](operate/recovery.md#stateful-services-after-a-restore) of a directory."
     ),
     states=("waiting",),
     hint="see `gpulayer status` and `gpulayer job files JOB`",
@@ -60,7 +61,8 @@ FILES_KEPT = ReasonKind(
     code="files_kept",
     headline="Some files were not replaced or moved",
     meaning=(
-        "An update has [not replaced files](service-files.md#updates) that the service had changed, or a move has "
+        "An update has [not replaced files](reference/service-files.md#updates) that the service had "
+        "changed, or a move has "
         "left some out."
     ),
     states=("warning",),
@@ -72,7 +74,7 @@ MOVE_FAILED = ReasonKind(
     headline="Its move has failed",
     meaning=(
         "The directory could not be copied, so the stateful replica [stays on its "
-        "node](service-files.md#move-to-another-node)."
+        "node](reference/service-files.md#move-to-another-node)."
     ),
     states=("warning",),
     hint="fix the cause, and run `gpulayer job move` again",
@@ -91,7 +93,7 @@ NEW_DIRECTORY = ReasonKind(
     headline="Started without its earlier files",
     meaning=(
         "The replica could not start in the directory that it had inherited, and has [tried a new "
-        "one](service-files.md#if-it-cannot-start-in-its-directory)."
+        "one](reference/service-files.md#if-it-cannot-start-in-its-directory)."
     ),
     states=("warning",),
     hint="see `gpulayer job files JOB`",

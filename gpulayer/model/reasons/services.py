@@ -43,7 +43,7 @@ MOVED = ReasonKind(
 DRAINING = ReasonKind(
     code="draining",
     headline="Finishing its requests",
-    meaning="The replica is [finishing its requests](services.md#draining).",
+    meaning="The replica is [finishing its requests](reference/services.md#draining).",
     states=("stopping",),
     hint="wait for its requests to end; `gpulayer job update JOB --drain-timeout 0` stops it now",
     next_steps={"stopping": _end_of_drain},
@@ -73,7 +73,7 @@ IDLE = ReasonKind(
 YIELDED = ReasonKind(
     code="yielded",
     headline="Giving its GPUs to another job",
-    meaning="The replica [gave its GPUs](pool.md) to another job.",
+    meaning="The replica [gave its GPUs](reference/pool.md) to another job.",
     states=("stopping",),
     hint="a request starts it again; with --min-replicas 1, one replica always keeps its GPUs",
 )
@@ -81,7 +81,7 @@ YIELDED = ReasonKind(
 IDLE_TIMEOUT = ReasonKind(
     code="idle_timeout",
     headline="Stopped because its GPUs were idle",
-    meaning="The replica's GPUs were [unused for too long](pool.md#idle-timeout).",
+    meaning="The replica's GPUs were [unused for too long](reference/pool.md#idle-timeout).",
     states=("stopping", "ended"),
     hint="if it needs longer pauses, raise --idle-timeout, or turn that off with 0",
 )
@@ -99,8 +99,8 @@ PARKED = ReasonKind(
     code="parked",
     headline="Stopped until it is resumed",
     meaning=(
-        "A user, an [idle timeout](pool.md#idle-timeout) or the [departure of a notebook's "
-        "owner](../operate/users.md#the-notebook-of-a-person-who-has-left) scaled the service to zero."
+        "A user, an [idle timeout](reference/pool.md#idle-timeout) or the [departure of a notebook's "
+        "owner](operate/users.md#the-notebook-of-a-person-who-has-left) scaled the service to zero."
     ),
     states=("stopping", "job"),
     hint="resume it with `gpulayer job scale JOB 1`",
@@ -109,7 +109,7 @@ PARKED = ReasonKind(
 OPEN_PORT = ReasonKind(
     code="open_port",
     headline="Open without a key",
-    meaning="Other machines can reach the service [without a key](closed-ports.md).",
+    meaning="Other machines can reach the service [without a key](reference/closed-ports.md).",
     states=("job",),
     hint="see `gpulayer audit`",
 )

@@ -57,7 +57,7 @@ BAD_WORKDIR = ReasonKind(
 NO_ACCOUNT = ReasonKind(
     code="no_account",
     headline="No account for it on the node",
-    meaning="A node has no [usable Unix account](accounts.md#which-account-a-job-gets) for the job.",
+    meaning="A node has no [usable Unix account](reference/accounts.md#which-account-a-job-gets) for the job.",
     states=("backing_off", "stopping", "ended", "job"),
     hint="ask an administrator for a Unix account on the node, or for `gpulayer policy set --create-accounts`",
 )
@@ -74,7 +74,8 @@ SECRET_UNAVAILABLE = ReasonKind(
     code="secret_unavailable",
     headline="A secret is not available",
     meaning=(
-        "The node cannot decrypt one of the job's [secrets](secrets.md#use-a-key-file), or has lost the variables of "
+        "The node cannot decrypt one of the job's [secrets](reference/secrets.md#use-a-key-file), or "
+        "has lost the variables of "
         "a job from `run`."
     ),
     states=("backing_off", "stopping", "ended"),

@@ -17,8 +17,9 @@ from gpulayer.model.scheduling.autoscaling import START_SECONDS, Use, replica_ra
 from gpulayer.model.scheduling.outlook import Outlook
 from gpulayer.model.scheduling.policy import ClusterPolicy
 from gpulayer.model.serving.stand_in import cpu_sizes_of
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.trees.weights import key_of
 
 # A request after this much silence begins a session.

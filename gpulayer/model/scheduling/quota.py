@@ -16,7 +16,8 @@ from typing import Literal, TypeAlias
 
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.scheduling.owner_limits import GPUS, LIMITS, command_to_set
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import MILLI
 
 Limited: TypeAlias = Literal["gpus_milli", "cpus_milli", "memory_mib"]

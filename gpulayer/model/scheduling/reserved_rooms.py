@@ -8,7 +8,8 @@ from msgspec import Struct
 
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import DeviceShare
-from gpulayer.model.state.cluster import Claim, ClusterState, Job
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.stored_job import Claim
 
 
 class ReservedRoom(Struct, frozen=True, kw_only=True):

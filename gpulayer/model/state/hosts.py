@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.directories import Directory
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 
 
 def required_directory(job: Job, replica: Replica) -> Directory | None:

@@ -35,7 +35,7 @@ from gpulayer.model.ids import JobId, NodeId, TokenId
 from gpulayer.model.jobs.replica import DeviceShare, Outcome
 from gpulayer.model.nodes.node import Accelerator
 from gpulayer.model.reasons.reason import Reason
-from gpulayer.model.state.cluster import Replica
+from gpulayer.model.state.replicas import Replica
 from tests.core.cluster.states import (
     CANCELLED,
     Act,

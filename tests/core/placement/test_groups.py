@@ -23,8 +23,8 @@ from gpulayer.core.views.groups import as_listed
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.jobs.replica import Endpoint, Outcome, ReplicaStatus
 from gpulayer.model.reasons.reason import Reason
-from gpulayer.model.state.cluster import Claim
 from gpulayer.model.state.features import features_needed
+from gpulayer.model.state.stored_job import Claim
 from tests.core.cluster.states import admit, batch, gpu, service, succeeded
 from tests.sim.pool import World, model
 

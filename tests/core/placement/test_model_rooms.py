@@ -8,7 +8,7 @@ from gpulayer.core.placement.model_rooms import MODEL_ROOMS_LEVEL, ModelRooms
 from gpulayer.model.jobs.origin import Origin
 from gpulayer.model.jobs.used_models import ModelPin
 from gpulayer.model.reasons.reason import Reason
-from gpulayer.model.state.cluster import PastRevision, Rollout
+from gpulayer.model.state.stored_job import PastRevision, Rollout
 from gpulayer.model.trees.weights import key_of
 from tests.core.cluster.states import batch, gpu, service
 from tests.core.sketch import DAY, HOUR, NOW, claim, job, model, node, reserved, state

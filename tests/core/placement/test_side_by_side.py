@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.jobs.dependencies import pending_for
 from gpulayer.core.placement.side_by_side import Arrangement, obstacle_to_use
 from gpulayer.model.jobs.used_models import ModelPin
-from gpulayer.model.state.cluster import PastRevision, Rollout
+from gpulayer.model.state.stored_job import PastRevision, Rollout
 from tests.core.cluster.states import gpu
 from tests.core.sketch import ENDED, model, node, state, user
 

@@ -11,7 +11,7 @@ from gpulayer.core.views.needed_files import needed_files
 from gpulayer.core.views.shared_files import shared_files
 from gpulayer.model.jobs.inputs import Input
 from gpulayer.model.jobs.replica import Saved
-from gpulayer.model.state.cluster import Tasks
+from gpulayer.model.state.replicas import Tasks
 from tests.core.cluster.states import batch, service
 from tests.core.sketch import ENDED, NOW, job, node, state
 

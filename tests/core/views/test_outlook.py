@@ -15,7 +15,7 @@ from gpulayer.model.scheduling.autoscaling import Autoscaling, Measurements, Sta
 from gpulayer.model.scheduling.outlook import InTheWay, Outlook
 from gpulayer.model.scheduling.pool import expected_wait_seconds
 from gpulayer.model.scheduling.reserved_rooms import reserved_rooms, rooms_held_by
-from gpulayer.model.state.cluster import Claim, Reservation
+from gpulayer.model.state.stored_job import Claim, Reservation
 from gpulayer.wire.api.nodes import gpu_capacity, node_to_json, resources_to_json
 from gpulayer.wire.api.outlook import outlook_to_json
 from tests.core.cluster.states import Cluster, admit, batch, gpu, service, submit

@@ -16,8 +16,9 @@ from gpulayer.model.access.logins import expiry_of
 from gpulayer.model.ids import TokenId
 from gpulayer.model.jobs.save_time import SAVE_SECONDS_MAX
 from gpulayer.model.reasons.commands import CANCELLED
-from gpulayer.model.state.cluster import ClusterState, Job, Replica, Token
+from gpulayer.model.state.cluster import ClusterState, Job, Token
 from gpulayer.model.state.features import LEVEL_OF_0_8, level_of
+from gpulayer.model.state.replicas import Replica
 
 # A cancellation has up to three events, and an entry keeps 1,000.
 JOBS_PER_ENTRY = 250

@@ -26,7 +26,8 @@ from gpulayer.model.access.people import ROLES_WITH_JOBS
 from gpulayer.model.access.standing import record_of
 from gpulayer.model.scheduling.quota import amount_of, command_to_allow, limits_of
 from gpulayer.model.shared_map import differences
-from gpulayer.model.state.cluster import ClusterState, Job, Rollout
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.stored_job import Rollout
 
 
 def give_job(state: ClusterState, command: GiveJob) -> Applied:

@@ -21,9 +21,10 @@ from gpulayer.model.nodes.node import Node
 from gpulayer.model.reasons.checkpoints import CHECKPOINT_LOST, CHECKPOINT_UNAVAILABLE
 from gpulayer.model.reasons.kind import codes_of
 from gpulayer.model.reasons.reason import Reason
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import Replica
 
 REFUSALS = codes_of(CHECKPOINT_UNAVAILABLE, CHECKPOINT_LOST)
 # By the number of recent failures. The first is short, because another node may have the disk space.

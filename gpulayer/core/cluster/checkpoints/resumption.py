@@ -15,7 +15,8 @@ from gpulayer.core.cluster.commands import SubmitJob
 from gpulayer.model import ranges
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.replica import Saved
-from gpulayer.model.state.cluster import TASK_CHECKPOINTS_MAX, ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import TASK_CHECKPOINTS_MAX, Replica
 
 _START_OVER = "omit --resume to start from the beginning"
 

@@ -8,7 +8,8 @@ from gpulayer.core.cluster.instances import with_grace_limit, with_job, with_rep
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.scheduling import pool
-from gpulayer.model.state.cluster import Claim, ClusterState, Job
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.stored_job import Claim
 
 # From a SIGKILL to the next placement.
 _RELEASE_SECONDS = 5.0

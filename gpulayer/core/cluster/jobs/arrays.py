@@ -15,9 +15,10 @@ from gpulayer.model.jobs.replica import Outcome, Saved
 from gpulayer.model.reasons.batches import TASKS_FAILED
 from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.reasons.exits import EXIT_ZERO
-from gpulayer.model.state.cluster import TASK_CHECKPOINTS_MAX, ClusterState, Job, Replica, Tasks
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import TASK_CHECKPOINTS_MAX, Replica, Tasks
 from gpulayer.model.units import counted
 
 # The records of this many failed tasks are kept, and as many of the others.

@@ -14,7 +14,9 @@ from gpulayer.model.jobs.pending_weights import PendingWeights, sources_of
 from gpulayer.model.jobs.replica import Outcome
 from gpulayer.model.reasons.batches import DEPENDENCY, DEPENDENCY_FAILED, TASKS_FAILED
 from gpulayer.model.reasons.exits import EXIT_ZERO
-from gpulayer.model.state.cluster import AwaitedTasks, ClusterState, Job, Replica, Tasks
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica, Tasks
+from gpulayer.model.state.stored_job import AwaitedTasks
 
 
 def with_dependent(state: ClusterState, id: JobId, dependent: JobId) -> ClusterState:

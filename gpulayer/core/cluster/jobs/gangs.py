@@ -25,7 +25,8 @@ from gpulayer.model.jobs.replica import Assignment, Gang, Outcome, Saved
 from gpulayer.model.reasons.batches import GANG_RESTART, REPLICA_ENDED
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.services import DRAIN_REASONS
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 
 
 def master_port_of(instance: Assignment) -> int:

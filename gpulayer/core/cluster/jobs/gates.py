@@ -23,8 +23,9 @@ from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.jobs.directories import KEPT_FILES_MAX
 from gpulayer.model.jobs.replica import Assignment, Saved
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import Replica
 
 _LEVEL = level_of("Assignment.gate")
 

@@ -8,10 +8,11 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.instances import with_job
 from gpulayer.model.ids import JobId
-from gpulayer.model.state.cluster import ClusterState, Interruption
+from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
 from gpulayer.model.state.notification import TEXT_MAX
+from gpulayer.model.state.stored_job import Interruption
 
 KEPT_MAX = 3
 _LEVEL = level_of("Job.interruptions")

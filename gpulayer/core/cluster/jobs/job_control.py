@@ -23,8 +23,9 @@ from gpulayer.model.jobs.replica import Outcome
 from gpulayer.model.reasons.commands import CANCELLED, RESTART_REQUESTED
 from gpulayer.model.reasons.services import REPLACED
 from gpulayer.model.shared_map import shared
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import counted, format_duration
 
 

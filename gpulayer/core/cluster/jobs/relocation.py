@@ -29,9 +29,10 @@ from gpulayer.model.reasons.health import UNHEALTHY
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.services import MOVED
 from gpulayer.model.reasons.starts import BAD_COMMAND, BAD_WORKDIR, SECRET_UNAVAILABLE, SPAWN_FAILED
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import Replica
 
 # A start that fails with one of these codes has executed nothing.
 _NEVER_EXECUTED = (

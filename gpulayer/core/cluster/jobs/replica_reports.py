@@ -41,9 +41,10 @@ from gpulayer.model.nodes.node import Accelerator
 from gpulayer.model.reasons.batches import REPLICA_ENDED, REQUEUED, RETRYING, SUPERSEDED
 from gpulayer.model.reasons.gpus import DEVICE_UNAVAILABLE
 from gpulayer.model.reasons.services import MOVED
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import Replica
 
 
 def replica_ended(state: ClusterState, command: cmd.ReplicaEnded) -> Applied:

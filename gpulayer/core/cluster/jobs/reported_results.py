@@ -20,8 +20,9 @@ from gpulayer.model.jobs.reported import (
 )
 from gpulayer.model.scheduling.gpu_time import gpu_hours
 from gpulayer.model.scheduling.quota import milli_of
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import LEVEL_OF_0_8, level_of
+from gpulayer.model.state.replicas import Replica
 
 LEVEL = level_of("Job.reported")
 

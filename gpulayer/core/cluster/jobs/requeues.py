@@ -15,8 +15,9 @@ from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.replica import Assignment, Saved
 from gpulayer.model.reasons.batches import REQUEUED
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
+from gpulayer.model.state.replicas import Replica
 
 _ON_REQUEST = REQUEUED.reason("requeued on request")
 # By the number of earlier requeues: the least time from one placement to the next. It slows a script that always fails.

@@ -14,9 +14,10 @@ from gpulayer.model.jobs import backoff
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.reasons.batches import RETRYING
 from gpulayer.model.reasons.nodes import NODE_LOST
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import LEVEL_OF_0_8
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import format_duration
 
 

@@ -15,8 +15,9 @@ from gpulayer.core.cluster.jobs import shared_directory
 from gpulayer.model.jobs.replica import Assignment, Saved
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.services import MOVED
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import Replica
 
 _LEVEL = level_of("FilesFound")
 

@@ -18,8 +18,10 @@ from gpulayer.core.cluster.instances import node_name, with_instance, with_repli
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.reasons.batches import RETRYING, superseded_by
-from gpulayer.model.state.cluster import ClusterState, Job, Overlap, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import Replica
+from gpulayer.model.state.stored_job import Overlap
 
 # An attempt that has dropped out of `Replica.unstarted_attempts` counts as started, which is the safe side.
 UNSTARTED_MAX = 32

@@ -47,9 +47,11 @@ from gpulayer.model.jobs.save_time import save_seconds_max
 from gpulayer.model.jobs.used_models import NOT_LOADED
 from gpulayer.model.scheduling.autoscaling import within_range
 from gpulayer.model.shared_map import shared
-from gpulayer.model.state.cluster import AwaitedTasks, ClusterState, IdempotentResult, Job, Replica, Tasks
+from gpulayer.model.state.cluster import ClusterState, IdempotentResult, Job
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import Replica, Tasks
+from gpulayer.model.state.stored_job import AwaitedTasks
 from gpulayer.model.units import counted
 
 # The options that can change while a batch job is live.

@@ -18,8 +18,9 @@ from gpulayer.model.jobs.replica import Assignment, Outcome
 from gpulayer.model.jobs.retention import PROTECTED_DAYS
 from gpulayer.model.reasons.batches import DEPENDENCY_FAILED, REPLICA_ENDED
 from gpulayer.model.reasons.exits import EXIT_ZERO
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
+from gpulayer.model.state.replicas import Replica
 
 
 def with_instances_on(

@@ -28,7 +28,8 @@ from gpulayer.model.jobs.replica import Assignment, Outcome
 from gpulayer.model.nodes.node import Block, Node
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.services import MOVED
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 
 
 def is_leaving(job: Job, instance: Assignment, node: Node) -> bool:

@@ -30,9 +30,10 @@ from gpulayer.model.jobs.replica import BY_SHUTDOWN, Assignment
 from gpulayer.model.reasons.batches import RETRYING
 from gpulayer.model.reasons.gpus import GPU_BROKEN
 from gpulayer.model.reasons.reason import Reason
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import Replica
 
 _DISK_LEVEL = level_of("RemoveResults")
 _REBOOT_LEVEL = level_of("Job.interruptions")

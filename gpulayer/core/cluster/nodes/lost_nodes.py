@@ -43,8 +43,9 @@ from gpulayer.model.nodes.node import Node
 from gpulayer.model.reasons.batches import REPLICA_ENDED
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.services import MOVED, REPLACED
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import counted
 
 # Only a replica's most recent lost instances are remembered.

@@ -26,9 +26,10 @@ from gpulayer.model.jobs.replica import Assignment, Outcome
 from gpulayer.model.jobs.save_time import extra_seconds
 from gpulayer.model.reasons.nodes import NODE_LOST
 from gpulayer.model.reasons.reason import Reason
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import format_duration
 
 # Longer than a switch's restart or a host's reboot.

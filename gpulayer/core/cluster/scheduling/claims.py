@@ -7,8 +7,10 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from gpulayer.model.reasons.commands import RESTART_REQUESTED
-from gpulayer.model.state.cluster import Claim, ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import Replica
+from gpulayer.model.state.stored_job import Claim
 
 _LEVEL = level_of("Job.claims")
 

@@ -14,9 +14,10 @@ from gpulayer.core.cluster.scheduling.claims import with_claims
 from gpulayer.core.cluster.scheduling.moves import moved_for
 from gpulayer.core.cluster.scheduling.preemption import has_quota_after, stopped_for
 from gpulayer.model.ids import AttemptId, JobId
-from gpulayer.model.state.cluster import Claim, ClusterState, Job, Reservation
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.stored_job import Claim, Reservation
 from gpulayer.model.units import MILLI, format_duration
 
 # How many of the jobs in the way an event names.

@@ -27,10 +27,12 @@ from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.jobs.requirements import Requirements
 from gpulayer.model.nodes.node import Node, excluded_by
 from gpulayer.model.scheduling.quota import has_limits, held_by_owner, is_exempt, limits_of
-from gpulayer.model.state.cluster import ClusterState, Job, Replica, without_claims
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
 from gpulayer.model.state.hosts import required_node
+from gpulayer.model.state.replicas import Replica
+from gpulayer.model.state.stored_job import without_claims
 from gpulayer.model.units import MILLI, format_gpus
 
 _OWN_PORT_LEVEL = level_of("Assignment.master_port")

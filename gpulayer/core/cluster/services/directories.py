@@ -29,9 +29,11 @@ from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.reasons.files import FILLING_DISK, SANDBOX_FULL
 from gpulayer.model.reasons.services import MOVED
 from gpulayer.model.shared_map import differences
-from gpulayer.model.state.cluster import Claim, ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
 from gpulayer.model.state.hosts import required_directory
+from gpulayer.model.state.replicas import Replica
+from gpulayer.model.state.stored_job import Claim
 
 LEVEL = level_of("Replica.directory")
 

@@ -25,8 +25,9 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Assignment, ReplicaStatus
 from gpulayer.model.reasons.services import MOVED
 from gpulayer.model.reasons.starts import START_FAILURES
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import Replica
 
 LEVEL = level_of("TryOtherDirectory")
 

@@ -17,9 +17,11 @@ from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.service_files import FILES_UNAVAILABLE, move_failed
 from gpulayer.model.shared_map import differences
-from gpulayer.model.state.cluster import Claim, ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
 from gpulayer.model.state.hosts import required_node
+from gpulayer.model.state.replicas import Replica
+from gpulayer.model.state.stored_job import Claim
 
 LEVEL = level_of("Assignment.may_return")
 

@@ -25,9 +25,10 @@ from gpulayer.model import ranges
 from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.left_files import LeftFiles
 from gpulayer.model.shared_map import differences
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import format_bytes
 
 LEVEL = level_of("Replica.left")

@@ -28,9 +28,10 @@ from gpulayer.model.jobs.restores import FOUND_MAX, FoundDirectory, Restore, Res
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.service_files import AWAITS_RESTORE
 from gpulayer.model.shared_map import differences
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import Replica
 
 LEVEL = level_of("NoteDirectories")
 NEWER_MAX = 10

@@ -32,9 +32,10 @@ from gpulayer.core.cluster.services.directories import directory_of
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.reasons.services import MOVED
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import Replica
 
 _LEVEL = level_of("FilesFound")
 # A replacement that has served for no longer than this has little work, compared with an original that has any.

@@ -17,7 +17,8 @@ from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.options import Setting
 from gpulayer.model.serving.engine_keys import admits_more_keys, has_engine_key
-from gpulayer.model.state.cluster import ClusterState, Job, PastRevision
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.stored_job import PastRevision
 
 SCALING_OPTIONS = tuple(name for name, each in OPTIONS.items() if each.group == "autoscaling")
 _AUDIENCES = ("public", "shared", "private")

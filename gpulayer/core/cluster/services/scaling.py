@@ -34,7 +34,8 @@ from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.services import MOVED, scaled_down
 from gpulayer.model.scheduling.autoscaling import replica_range
 from gpulayer.model.scheduling.pool import keeps_proven_revision
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import counted
 
 

@@ -64,9 +64,11 @@ from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.services import MOVED
 from gpulayer.model.scheduling.autoscaling import within_range
 from gpulayer.model.scheduling.pool import keeps_proven_revision, may_postpone
-from gpulayer.model.state.cluster import ClusterState, Job, PastRevision, Replica, Rollout
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import LEVEL_OF_0_8, level_of
+from gpulayer.model.state.replicas import Replica
+from gpulayer.model.state.stored_job import PastRevision, Rollout
 from gpulayer.model.units import counted
 
 # In addition to the revisions that still have instances, and the last one with other weights.

@@ -35,7 +35,8 @@ from gpulayer.model.reasons.batches import DEPENDENCY_FAILED
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.autoscaling import within_range
 from gpulayer.model.serving.plan_record import waiting_request
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 
 _SUPERSEDED = DEPENDENCY_FAILED.reason("a later update has replaced it")
 

@@ -28,8 +28,9 @@ from gpulayer.model.scheduling import pool
 from gpulayer.model.scheduling.queue_view import Demand, Usage, YieldOffer
 from gpulayer.model.serving.gateway import ServiceLoad
 from gpulayer.model.shared_map import differences
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import Instant
 
 # A shorter gap is a client between two requests.

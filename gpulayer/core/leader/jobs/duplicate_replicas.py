@@ -14,7 +14,8 @@ from gpulayer.core.leader.services.readiness import Readiness
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.shared_map import differences
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import NEVER, Duration, Instant
 
 _Key: TypeAlias = tuple[JobId, int]

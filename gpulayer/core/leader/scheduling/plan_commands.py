@@ -20,7 +20,8 @@ from gpulayer.core.placement.score import written
 from gpulayer.core.placement.view import View
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.scheduling.pool import is_settled, may_preempt
-from gpulayer.model.state.cluster import Claim, ClusterState
+from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.state.stored_job import Claim
 
 # A plan that has read more of the view records only what concerns its stops, and other nodes do not check it.
 RECORDED_MAX = 64

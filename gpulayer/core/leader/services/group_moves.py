@@ -14,7 +14,8 @@ from gpulayer.core.leader.services.rollout import RETRY_SECONDS, ROOM_SECONDS
 from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.shared_map import differences
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import NEVER, Instant
 
 

@@ -26,7 +26,8 @@ from gpulayer.core.placement.plan import Plan
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.state.cluster import Claim, ClusterState, Job
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.stored_job import Claim
 
 _FIRST = int(OPTIONS["priority"].most)
 

@@ -38,7 +38,8 @@ from gpulayer.model.reasons.queue import QUOTA
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.pool import may_postpone, measured_start
 from gpulayer.model.scheduling.quota import amount_of, limits_of
-from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import NEVER, Duration, Instant
 
 # Planning takes milliseconds. A replacement that is still unplaced after this needs the old instance's resources.

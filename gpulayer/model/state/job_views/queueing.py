@@ -8,7 +8,7 @@ by its owner's budget. Then it is in the queue, where it may collect room: a `re
 from __future__ import annotations
 
 from itertools import islice
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import Literal, TypeAlias
 
 from msgspec import Struct
 
@@ -18,9 +18,8 @@ from gpulayer.model.jobs.batch import PARALLELISM_MAX
 from gpulayer.model.jobs.limits import TOGETHER_MAX
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.reasons.containers import IMAGE_FAILURES
-
-if TYPE_CHECKING:
-    from gpulayer.model.state.cluster import Job, Replica
+from gpulayer.model.state.replicas import Replica
+from gpulayer.model.state.stored_job import StoredJob
 
 FIELDS = (
     "awaited",
@@ -43,7 +42,7 @@ Hold: TypeAlias = Literal["none", "by_user", "for_owner"]
 
 
 class Queueing(Struct, frozen=True):
-    job: Job
+    job: StoredJob
 
     @property
     def hold(self) -> Hold:

@@ -5,12 +5,9 @@ For example, `job keep train` marks the job in `retention`, and the cluster then
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from msgspec import Struct
 
-if TYPE_CHECKING:
-    from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.stored_job import StoredJob
 
 FIELDS = (
     "retention",
@@ -29,7 +26,7 @@ FIELDS = (
 
 
 class Results(Struct, frozen=True):
-    job: Job
+    job: StoredJob
 
     @property
     def is_kept(self) -> bool:

@@ -7,8 +7,6 @@ weights is `pending`, and the update of a service without replicas is a `paused_
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -16,9 +14,7 @@ from gpulayer.model.jobs.image import WantedImage
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.jobs.weight_sources import WeightSource, sources_at
-
-if TYPE_CHECKING:
-    from gpulayer.model.state.cluster import Job, Rollout
+from gpulayer.model.state.stored_job import Rollout, StoredJob
 
 FIELDS = (
     "revision",
@@ -35,7 +31,7 @@ FIELDS = (
 
 
 class Revisions(Struct, frozen=True):
-    job: Job
+    job: StoredJob
 
     @property
     def newest_revision(self) -> int:

@@ -6,14 +6,13 @@ starts it again. If the autoscaler has stopped its last replica, it is idle, and
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import Literal, TypeAlias
 
 from msgspec import Struct
 
 from gpulayer.model.scheduling.autoscaling import StartFailure
-
-if TYPE_CHECKING:
-    from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.job_views.revisions import Revisions
+from gpulayer.model.state.stored_job import StoredJob
 
 FIELDS = ("is_parked", "is_idle", "autoscaling", "recovering")
 ScaleState: TypeAlias = Literal["sized", "parked", "idle"]
@@ -21,7 +20,7 @@ ScaleState: TypeAlias = Literal["sized", "parked", "idle"]
 
 
 class Scaling(Struct, frozen=True):
-    job: Job
+    job: StoredJob
 
     @property
     def state(self) -> ScaleState:
@@ -37,7 +36,7 @@ class Scaling(Struct, frozen=True):
             return False
         decision = None if job.autoscaling is None else job.autoscaling.decision
         is_requested = decision is not None and decision.cause == "request"
-        is_wanted = is_requested or job.revisions.postponed_revision is not None
+        is_wanted = is_requested or Revisions(job).postponed_revision is not None
         return is_wanted and all(replica.assignment is None for replica in job.replicas)
 
     @property

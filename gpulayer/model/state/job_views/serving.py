@@ -6,14 +6,10 @@ and `chat` has a `pin`, which keeps it loaded. While a model waits for a GPU, it
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from msgspec import Struct
 
 from gpulayer.model.ids import JobId
-
-if TYPE_CHECKING:
-    from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.stored_job import StoredJob
 
 FIELDS = (
     "stand_in",
@@ -30,7 +26,7 @@ FIELDS = (
 
 
 class Serving(Struct, frozen=True):
-    job: Job
+    job: StoredJob
 
     @property
     def is_placeholder(self) -> bool:

@@ -8,7 +8,8 @@ from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Outcome
 from gpulayer.model.reasons.reason import Reason
-from gpulayer.model.state.cluster import ClusterState, Replica
+from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import NEVER, Instant
 from tests.core.cluster.states import Cluster, admit, batch, ended, gpu, service, submit
 from tests.wording import pin

@@ -10,8 +10,8 @@ from gpulayer.core.cluster.nodes.shutdowns import has_ended_quorum, note_shutdow
 from gpulayer.model.jobs.replica import BY_SHUTDOWN, Exit, Outcome
 from gpulayer.model.nodes.node import Shutdown
 from gpulayer.model.reasons.reason import Reason
-from gpulayer.model.state.cluster import FailedPlacement
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.replicas import FailedPlacement
 from tests.core.cluster.states import batch, service
 from tests.core.sketch import NOW, job, node, state
 

@@ -17,7 +17,7 @@ from gpulayer.core.cluster.commands import (
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.reasons.reason import Reason
-from gpulayer.model.state.cluster import LOSSES_COUNT_SECONDS, Replica
+from gpulayer.model.state.replicas import LOSSES_COUNT_SECONDS, Replica
 from tests.core.cluster.states import CANCELLED, Cluster, admit, batch, ended, gpu, refused, service, submit, succeeded
 from tests.core.orders.reference import orders_of
 

@@ -22,7 +22,7 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Outcome
 from gpulayer.model.reasons.reason import Reason
-from gpulayer.model.state.cluster import Replica
+from gpulayer.model.state.replicas import Replica
 from tests.core.cluster.states import Cluster, admit, batch, ended, gpu, refused, service, submit, succeeded
 
 N1, N2, N3 = NodeId("n-n1"), NodeId("n-n2"), NodeId("n-n3")

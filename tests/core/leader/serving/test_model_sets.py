@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from gpulayer.core.leader.serving.model_sets import EXAMINED_MAX, ModelSets
 from gpulayer.model.jobs.used_models import ModelPin
 from gpulayer.model.reasons.reason import Reason
-from gpulayer.model.state.cluster import PastRevision, Rollout
+from gpulayer.model.state.stored_job import PastRevision, Rollout
 from tests.core.cluster.states import batch, service, succeeded
 from tests.core.sketch import job, model, node, reserved, state, user
 

@@ -18,7 +18,7 @@ from gpulayer.model.jobs.used_models import NOT_LOADED, ModelPin
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.autoscaling import Autoscaling, StartFailure
 from gpulayer.model.scheduling.pool import BACKOFF_SECONDS
-from gpulayer.model.state.cluster import PastRevision, Rollout
+from gpulayer.model.state.stored_job import PastRevision, Rollout
 from gpulayer.model.units import NEVER
 from tests.core.cluster.states import batch, succeeded
 from tests.core.sketch import ENDED, NOW, job, model, node, reserved, state, user
