@@ -35,7 +35,6 @@ from gpulayer.model.nodes.node_view import Table
 from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.reasons.health import TOO_BUSY
 from gpulayer.model.state.cluster import ClusterState, Job
-from gpulayer.wire.api.fields import shown
 from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.responses.job_actions import (
     CancelledJson,
@@ -125,7 +124,7 @@ def _named_replicas(job: Job, index: int | None, body: RestartBody) -> tuple[int
     if index is None:
         return listed
     if listed is not None and listed != (index,):
-        message = f"replicas: {shown(list(listed))} conflicts with {job.name}.{index}"
+        message = f"replicas: the list has other replicas than {job.name}.{index}, which the path names"
         raise InvalidRequest(message, hint="remove one of them")
     return (index,)
 

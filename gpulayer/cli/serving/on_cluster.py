@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from gpulayer.cli.errors import Interrupted
 from gpulayer.cli.gateway.urls import open_port_lines, url_lines
@@ -30,6 +29,7 @@ from gpulayer.wire.api.job_spec import spec_from_json
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson
     from gpulayer.wire.api.responses.access import ListedToken
+    from gpulayer.wire.api.responses.job_actions import UpdatedJson
     from gpulayer.wire.api.responses.models import ModelPlanJson, ServedModelJson
 
 _KEY_LABEL = "gpulayer serve"
@@ -95,9 +95,10 @@ def warn_of_dropped(plan: ModelPlanJson, source: str, owner: str | None) -> None
 def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request: JobRequest) -> Change:
     before = job.status()
     arguments = update_for(service, request)
+    client.on_upload = UploadPrinter()
     if arguments is not None and request.spec.requirements.has_job_paths:
         note(f"{job.name} stays as it is until the new weights are there")
-        _updated(client, job, arguments)
+        job.update(**arguments, min_healthy=0.0)
         return Change(before)
     if service["changes"]:
         note_changes(service, "updating")
@@ -110,7 +111,8 @@ def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request
     if stops_first:
         job.scale(0)
     try:
-        revision = 0 if arguments is None else _updated(client, job, arguments)
+        # A model is proven once it passes its check, which it does only when it is loaded.
+        revision = 0 if arguments is None else _new_revision(job.update(**arguments, min_healthy=0.0))
     except GpulayerError:
         if stops_first:
             with suppress(GpulayerError):
@@ -127,11 +129,8 @@ def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request
     return Change(before, revision, is_started=True)
 
 
-def _updated(client: Client, job: Job, arguments: Mapping[str, Any]) -> int:
-    """Update the model. Return its new revision, or 0 if nothing has changed."""
-    client.on_upload = UploadPrinter()
-    # A model is proven once it passes its check, which it does only when it is loaded.
-    response = job.update(**arguments, min_healthy=0.0)
+def _new_revision(response: UpdatedJson) -> int:
+    """Return 0 if the update has changed nothing."""
     return response["revision"] if response["revision"] != response["was"] else 0
 
 

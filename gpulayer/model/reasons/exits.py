@@ -58,7 +58,7 @@ INTERRUPTED = ReasonKind(
     code="interrupted",
     headline="Interrupted",
     meaning="The host shut down, or the replica's *shim*, the process that supervises its command, was told to exit.",
-    states=("backing_off", "stopping", "ended"),
+    states=("assigned", "backing_off", "stopping", "ended"),
     hint="if the job does not start again by itself and is still needed, run `RERUN`",
 )
 

@@ -11,6 +11,7 @@ from gpulayer.model.units import format_duration
 TITLE = "The files of a service"
 
 WHEN_HOST_IS_BACK = "starts again with its files when its host is back"
+_WHEN_CHOSEN = "starts when those nodes are back, or when its owner has chosen a directory"
 
 AWAITS_HOST = ReasonKind(
     code="awaits_host",
@@ -43,9 +44,9 @@ AWAITS_RESTORE = ReasonKind(
         "The cluster was restored, and the stateful replica [waits for the other nodes, or for your "
         "choice](operate/recovery.md#stateful-services-after-a-restore) of a directory."
     ),
-    states=("waiting",),
+    states=("waiting", "starting"),
     hint="see `gpulayer status` and `gpulayer job files JOB`",
-    next_steps={"waiting": "starts when those nodes are back, or when its owner has chosen a directory"},
+    next_steps={"waiting": _WHEN_CHOSEN, "starting": _WHEN_CHOSEN},
 )
 
 FILES_UNAVAILABLE = ReasonKind(

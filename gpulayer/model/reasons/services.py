@@ -28,7 +28,7 @@ REPLACED = ReasonKind(
     code="replaced",
     headline="Replaced by a new instance",
     meaning="A new instance is ready and takes over.",
-    states=("stopping",),
+    states=("stopping", "ended"),
     hint=NO_ACTION,
 )
 

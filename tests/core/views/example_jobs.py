@@ -19,7 +19,7 @@ from tests.core.views.example_reasons import EXIT_1, NOW
 RUNNING = {"run": 1, "pid": 4242, "started_at_utc": NOW - 40}
 ENDPOINT = Endpoint(address="10.0.0.1", port=20000)
 # The other reasons of an ended replica are failures.
-RESULTS = {"cancelled": "cancelled", "replica_ended": "cancelled", "idle_timeout": "cancelled", "node_lost": "lost"}
+RESULTS = dict.fromkeys(("cancelled", "replica_ended", "idle_timeout", "replaced"), "cancelled") | {"node_lost": "lost"}
 # The rule that raises one of these also sets the time at which the replica stops waiting.
 WITH_RETRY_TIME = (batches.RETRYING.code, nodes.NODE_UNREACHABLE.code)
 WITH_CHECK = (health.CHECK_PENDING.code, health.CHECK_FAILED.code, health.UNHEALTHY.code)
