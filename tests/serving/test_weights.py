@@ -283,6 +283,7 @@ def test_a_gated_model_is_only_for_owners_with_access(hub):
             assert (found, is_written) == (checksum(files), "no")
             refused = bob.cli("submit", "--weights", f"hf://org/private@{repository.commit}", "--", "true")
             assert "is gated" in refused.stderr
+            assert "is gated" in bob.cli("serve", "org/private", "--dry-run").stderr
             assert bob.run(f"test -e {directory} || echo hidden") == ["hidden"]
             assert json.loads(bob.cli("model", "list", "--json").stdout) == {"weights": []}
             assert "cannot install" in bob.cli("submit", "--weights", "env://evil==1", "--", "true").stderr

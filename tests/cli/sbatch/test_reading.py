@@ -111,6 +111,10 @@ def test_a_line_that_the_job_may_not_need_gets_a_note(body: str) -> None:
     assert translated("", body=body).notes[0].startswith("job.sh, line 3")
 
 
+def test_the_note_names_what_scontrol_cannot_show() -> None:
+    assert "gpulayer has no scontrol show node" in translated("", body="scontrol show node gpu1").notes[0]
+
+
 @pytest.mark.parametrize(
     "body",
     [

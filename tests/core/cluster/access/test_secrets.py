@@ -10,12 +10,14 @@ from gpulayer.core.cluster.commands import (
     RemoveSecret,
     ReplaceReplicas,
     ScaleJob,
+    SetSchedule,
     SetSecret,
     StopJob,
     UpdateJob,
 )
 from gpulayer.core.orders.changes import all_orders, bytes_of, order_changes
 from gpulayer.model.jobs import secret
+from gpulayer.model.jobs.schedule import Schedule
 from gpulayer.model.jobs.secret import Sealed
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
@@ -123,6 +125,16 @@ def test_names_belong_to_their_owner():
     cluster.do(stored(b"bob's", owner="bob"))
     assert cluster.do(RemoveSecret(owner="bob", name="hf")).result == Accepted(name="hf")
     assert values(cluster) == [b"one"]
+
+
+@pytest.mark.parametrize(
+    ("owner", "secrets", "is_refused"), [("ann", ("hf",), True), ("ann", (), False), ("bob", ("hf",), False)]
+)
+def test_only_its_owners_schedule_that_uses_a_secret_keeps_it(owner, secrets, is_refused):
+    cluster = Cluster(stored(b"one"), stored(b"two", owner="bob"))
+    nightly = Schedule(owner=owner, spec=batch(secrets=secrets), cron="0 3 * * *", timezone="UTC", next_utc=1e9)
+    assert isinstance(cluster.do(SetSchedule(schedule=nightly)).result, Accepted)
+    assert (cluster.do(REMOVE).result != Accepted(name="hf")) == is_refused
 
 
 def test_a_request_cannot_choose_a_version():
