@@ -7,7 +7,7 @@ import os
 import stat
 import threading
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, redirect_stderr
+from contextlib import AbstractContextManager, nullcontext, redirect_stderr, suppress
 from functools import partial
 
 from gpulayer.cli.run.output_queue import OutputQueue
@@ -39,7 +39,7 @@ def _input_kind() -> str:
 
 def terminal_size() -> tuple[int, int]:
     for fd in (1, 2, 0):
-        if os.isatty(fd):
+        with suppress(OSError):  # it is no terminal, or has just been closed
             columns, rows = console.size(fd)
             return rows, columns
     return 24, 80
@@ -107,8 +107,8 @@ class OutputWriter:
                 os.dup2(nothing.fileno(), fd)
 
     def guarding_notes(self) -> AbstractContextManager[object]:
-        """Within the block, a message of our own does not end this process if the ssh connection has dropped."""
-        if not self._ssh.is_remote:
+        """Within the block, our own messages do not end this process once its terminal or ssh connection is gone."""
+        if not (self._ssh.is_remote or 2 in self._terminals):
             return nullcontext()
         return redirect_stderr(_Notes(partial(self._write, NOTE)))
 

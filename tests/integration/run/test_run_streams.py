@@ -5,6 +5,7 @@ import random
 import signal
 import socket
 import subprocess
+import sys
 import termios
 
 import pytest
@@ -158,6 +159,40 @@ def test_a_closed_terminal_harms_no_command_with_redirected_output(project, daem
     assert daemon.wait_ended("kept")["state"] == "succeeded"
     if redirection == "> log":
         wait_for(lambda: project.wait_file("log") == "1\n2\n3\n")
+
+
+CLOSES_AT_THE_LAST_MOMENT = """
+import os
+from gpulayer.cli.run.streams import terminal_size
+
+window, terminal = os.openpty()
+os.dup2(terminal, 2)
+real_size = os.get_terminal_size
+
+def size_after_closing(fd):
+    if fd == 2:
+        os.close(window)
+    return real_size(fd)
+
+os.get_terminal_size = size_after_closing
+print(*terminal_size())
+"""
+
+
+def test_a_terminal_may_close_while_the_client_asks_for_its_size():
+    done = subprocess.run([sys.executable, "-c", CLOSES_AT_THE_LAST_MOMENT], capture_output=True, input=b"")
+    assert (done.returncode, done.stdout) == (0, b"24 80\n")
+
+
+def test_a_client_that_gets_no_signal_from_its_closed_terminal_still_fills_the_file(project, daemon):
+    """The client has notes to write, here about a retry. After `disown` or `setsid`, no SIGHUP announces the loss."""
+    script = f"echo ready >&2; {UNTIL_GO}; test -e failed || {{ touch failed; exit 1; }}; echo second"
+    screen = project.screen(f"setsid -w $GL run --name kept --retries 1 sh -c '{script}' > log; true")
+    screen.expect("ready")
+    screen.hang_up()
+    project.go()
+    assert daemon.wait_ended("kept")["state"] == "succeeded"
+    assert project.wait_file("log") == "second\n"
 
 
 def test_the_keyboard_stays_with_the_shell_for_pasted_lines_and_in_the_background(project):
