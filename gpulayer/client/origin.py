@@ -24,7 +24,7 @@ from gpulayer.client.named_snapshots import named_snapshots
 from gpulayer.client.programs import files_to_execute
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.transport import Transport
-from gpulayer.files.jobs.project import NO_OPTIONS, Sharing, project_of, settings_of, sharing_of
+from gpulayer.files.jobs.project import NO_OPTIONS, Sharing, declared_torchrun_variables, sharing_of
 from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused, Unreachable
 from gpulayer.model.jobs.code import Code
 from gpulayer.model.jobs.job import JobSpec
@@ -83,12 +83,8 @@ def with_project_defaults(request: JobRequest) -> JobRequest:
     """Fill in the job options that [tool.gpulayer] has, and the request lacks."""
     if request.spec.torchrun_variables is not None:
         return request
-    directory = os.path.realpath(request.spec.workdir or "")
-    try:
-        settings = settings_of(project_of(directory), directory)
-    except InvalidRequest:
-        return request  # the choice of a snapshot reports this, and `--no-snapshot` works in spite of it
-    return replace(request, spec=replace(request.spec, torchrun_variables=settings.torchrun_variables))
+    declared = declared_torchrun_variables(request.spec.workdir or "")
+    return replace(request, spec=replace(request.spec, torchrun_variables=declared))
 
 
 def with_snapshot_options(

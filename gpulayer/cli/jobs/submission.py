@@ -22,6 +22,7 @@ from gpulayer.client.calls import files_of
 from gpulayer.client.internal import is_on_job_socket
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
+from gpulayer.files.jobs.project import declared_torchrun_variables
 from gpulayer.model import ranges
 from gpulayer.model.access.headers import AGENT_PREFIX
 from gpulayer.model.errors import GpulayerError, InvalidRequest
@@ -100,6 +101,7 @@ def submit(
         from gpulayer.cli.jobs.job_file import with_file
 
         keys = with_file(file, keys, takes_times=True)
+    keys = _project_defaults(keys) | keys
     if keys.keys() & {"begin", "cron", "timezone"}:
         from gpulayer.cli.jobs.later import submit_later
 
@@ -117,6 +119,15 @@ def submit(
         return submit_request(request, connection, client, wait_seconds, detach=detach, dry_run=dry_run, json=json)
     except GpulayerError as error:
         raise SubmitFailed(error, is_attached_batch=is_attached_batch) from error
+
+
+def _project_defaults(keys: dict[str, Any]) -> dict[str, Any]:
+    """Return the options that [tool.gpulayer] gives a batch. Its project is where its code is, or else here."""
+    if keys.get("service"):
+        return {}
+    directory = keys.get("bundle") or keys.get("workdir") or "."
+    declared = declared_torchrun_variables(str(directory))
+    return given_keys({"torchrun_variables": declared})
 
 
 def _for_terminal(request: JobRequest, *, is_attached: bool) -> JobRequest:

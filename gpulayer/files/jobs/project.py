@@ -1,4 +1,4 @@
-"""Find the project around a directory, and read its settings for `gpulayer run`. Blocks."""
+"""Find the project around a directory, and read its settings for `gpulayer run` and `submit`. Blocks."""
 
 from __future__ import annotations
 
@@ -73,6 +73,15 @@ def settings_of(project: Project, directory: str) -> Settings:
         if each == project.root:
             break
     return Settings()
+
+
+def declared_torchrun_variables(directory: str) -> TorchrunVariables | None:
+    """Return the default of the project that has this directory."""
+    directory = os.path.realpath(directory)
+    try:
+        return settings_of(project_of(directory), directory).torchrun_variables
+    except InvalidRequest:
+        return None  # the choice of a snapshot reports this, and a job without one works in spite of it
 
 
 def sharing_of(directory: str, is_private: bool, links: Iterable[str], outputs: Iterable[str]) -> Sharing:

@@ -34,6 +34,8 @@ def test_a_project_declares_it_and_a_job_overrides_that(project):
     assert "ms-swift" not in project.run("--gpus", "2", "--dry-run", "./swift", "sft")[2]
     assert project.run("--gpus", "1", *SHOW)[1] == WITHOUT
     assert project.run("--gpus", "1", "--torchrun-variables", "all", *SHOW)[1].endswith(b" 0 1 1\n")
+    assert project.cli("submit", "--gpus", "1", "--bundle", ".", *SHOW)[1] == WITHOUT
+    assert project.cli("submit", "--gpus", "1", "--torchrun-variables", "all", *SHOW)[1].endswith(b" 0 1 1\n")
 
     settings.write_text("[tool.gpulayer]\ntorchrun-variables = false\n")
     code, _, errors = project.run("--gpus", "1", *SHOW)
