@@ -168,7 +168,7 @@ async def _dry_run(node: NodeFacade, caller: Caller, spec: JobSpec, *, name_is_d
     in_use = None if name_is_derived else name_in_use(node.cluster.state, spec, caller.name, caller.agent)
     if in_use is not None:
         raise error_of(in_use)
-    # The state's own time stands still while nothing is committed.
+    # The state's own time advances only with a commit, so it may be far in the past.
     if (refusal := refusal_of_use(node.cluster.state, caller.name, spec, node.cluster.time_utc())) is not None:
         raise error_of(refusal)
     require_level(node, spec, node.cluster.state.feature_level)

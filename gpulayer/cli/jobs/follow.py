@@ -136,9 +136,10 @@ def _rolled_back(job: Job, status: JobStatusJson, back: RolledBack) -> JobEnded:
             "not name keep their values, and --unset OPTION resets one"
         )
     else:
-        serves = all(replica["state"] == "ready" for replica in status["replicas"])
+        # It may be ready and yet have no URL, because a rollback never widens access.
+        is_ready = all(replica["state"] == "ready" for replica in status["replicas"])
         hint = (
-            f"the previous revision is {'still serving' if serves else 'restored'}; "
+            f"the previous revision is {'still running' if is_ready else 'restored'}; "
             f"see gpulayer job history {job.name} and gpulayer job logs --previous {job.name}"
         )
     return JobEnded(

@@ -93,6 +93,7 @@ def warn_of_dropped(plan: ModelPlanJson, source: str, owner: str | None) -> None
 
 
 def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request: JobRequest) -> Change:
+    """Give a model's existing service the requested options, and start it if it must prove them or was stopped."""
     before = job.status()
     arguments = update_for(service, request)
     client.on_upload = UploadPrinter()
@@ -106,8 +107,9 @@ def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request
             note(f"note: {text}")
 
     was_stopped = before["state"] in ("idle", "parked")
+    is_failing = not (before["ready"] or was_stopped or _is_waking(before))
     # A rolling update would wait for replicas that serve nothing, and might roll back to them.
-    stops_first = service["restarts"] and not before["ready"] and not was_stopped and not _is_waking(before)
+    stops_first = service["restarts"] and is_failing
     if stops_first:
         job.scale(0)
     try:
@@ -118,12 +120,15 @@ def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request
             with suppress(GpulayerError):
                 job.scale(_least_replicas(before))
         raise
-    if revision and not service["changes"]:
+    has_only_new_files = bool(revision) and not service["changes"]
+    if has_only_new_files:
         note(f"updating {job.name}, because its local files have changed")
-    has_new_processes = bool(revision) and (service["restarts"] or not service["changes"])
+
+    has_new_processes = has_only_new_files or (bool(revision) and service["restarts"])
     # An idle model that has worked stays unloaded, because loading it could displace another.
     may_rest = before["state"] == "idle" and has_been_ready(before) and not has_new_processes
-    if may_rest or not (was_stopped or stops_first):
+    is_at_zero = was_stopped or stops_first
+    if may_rest or not is_at_zero:
         return Change(before, revision)
     job.scale(_replicas_at_start(request.spec))
     return Change(before, revision, is_started=True)

@@ -57,6 +57,7 @@ from gpulayer.model.reasons.starts import STARTING
 from gpulayer.model.scheduling.pool import measured_start
 from gpulayer.model.serving.conda_title import title_in
 from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import format_duration
 
 
@@ -81,25 +82,21 @@ def job_view(
 
     def waiting_reason(index: int) -> Reason | None:
         found = waiting_reasons.get((job.id, index)) if isinstance(waiting_reasons, Mapping) else waiting_reasons(index)
-        if found is not None and job.stand_in is not None:
-            meanwhile = "answers on a CPU" if job.serving.stand_in_job else f"cannot use a CPU: {job.stand_in.problem}"
-            found = replace(found, text=f"{found.text}; meanwhile it {meanwhile}")
-        if found is None or found.code not in (NO_CAPACITY.code, NEVER_FITS.code) or not suggest_explain:
-            return found
-        return replace(found, hint=f"{hint_of(found)}; `gpulayer job explain JOB` has details")
+        if found is None:
+            return None
+        found = _with_stand_in(found, job)
+        return _with_pointer_to_explain(found) if suggest_explain else found
 
-    statuses = _with_whole_groups(job, statuses, seen) if job.spec.has_groups else statuses
-    replicas = tuple(
-        with_node_warning(
-            replica_view(job, replica, statuses, waiting_reason, node_names, nodes, now_utc),
-            job,
-            replica,
-            seen,
-            now_utc,
-        )
-        for replica in map(as_shown, shown_replicas(job, also))
-        if replica is not None
-    )
+    def view_of(replica: Replica) -> ReplicaView:
+        view = replica_view(job, replica, statuses, waiting_reason, node_names, nodes, now_utc)
+        return with_node_warning(view, job, replica, seen, now_utc)
+
+    if job.spec.has_groups:
+        statuses = _with_whole_groups(job, statuses, seen)
+    shown = map(as_shown, shown_replicas(job, also))
+    replicas = tuple(view_of(replica) for replica in shown if replica is not None)
+
+    # A replica that is left over from a larger size says nothing about the job's state.
     wanted = without_other_ranks(job.spec.kind, (view for view in replicas if not view.is_surplus))
     state = _job_state(job, wanted)
     reason = _job_reason(job, state, wanted)
@@ -139,6 +136,21 @@ def job_view(
         spent_budget=job.spent_budget,
         reservation=job.reservation if job.reservation is not None and job.queueing.waiting_replicas() else None,
     )
+
+
+def _with_stand_in(reason: Reason, job: Job) -> Reason:
+    """Say whether a model that waits for GPUs answers on a CPU until then."""
+    if job.stand_in is None:
+        return reason
+    meanwhile = "answers on a CPU" if job.serving.stand_in_job else f"cannot use a CPU: {job.stand_in.problem}"
+    return replace(reason, text=f"{reason.text}; meanwhile it {meanwhile}")
+
+
+def _with_pointer_to_explain(reason: Reason) -> Reason:
+    is_about_room = NO_CAPACITY.matches(reason) or NEVER_FITS.matches(reason)
+    if not is_about_room:
+        return reason
+    return replace(reason, hint=f"{hint_of(reason)}; `gpulayer job explain JOB` has details")
 
 
 def _with_hint_of_job(reason: Reason, job: Job, replicas: Iterable[ReplicaView]) -> Reason:

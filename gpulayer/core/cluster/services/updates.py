@@ -500,33 +500,46 @@ def _has_revision(replica: Replica, revision: int) -> bool:
 def _with_revision(replica: Replica, job: Job, alike: Collection[int], proven_up_to: int) -> Replica:
     """Adopt the replica's equivalent instances into the new revision, and stop other pending replacements.
 
-    An ended replica is requeued, unless the new revision would run it unchanged.
+    `job` already has the new revision, and `alike` has the earlier ones whose processes would be the same. For example,
+    an update of only the priority restarts nothing: each instance gets the new number. An ended replica is requeued,
+    unless the new revision would run it unchanged.
     """
     why = MOVED.reason(f"superseded by revision {job.revision} of {job.name}")
 
-    def judge(instance: Assignment) -> Assignment:
-        if instance.withdrawn is None and instance.revision in alike:
-            return replace(
-                instance, revision=job.revision, was_adopted=instance.was_adopted or instance.revision <= proven_up_to
-            )
-        return instance
+    def adopted_if_alike(instance: Assignment) -> Assignment:
+        if instance.withdrawn is not None or instance.revision not in alike:
+            return instance
+        is_proven = instance.was_adopted or instance.revision <= proven_up_to
+        return replace(instance, revision=job.revision, was_adopted=is_proven)
 
     if replica.directory is not None and replica.directory.revision in alike:
         replica = replace(replica, directory=replace(replica.directory, revision=job.revision))
-    if (start := replica.next_start) is not None and start.node is not None:
-        is_running = replica.assignment is not None and replica.assignment.gate == "open"
-        if is_running and (not job.spec.stateful or job.spec.node_names != job.spec_of(job.revision - 1).node_names):
-            replica = replace(replica, next_start=None)  # the new options overrule a move that has not begun
+    if _overrules_move(job, replica):
+        replica = replace(replica, next_start=None)
     if replica.retry_at_utc:  # the backoff was for the previous revision's image
         replica = replace(replica, retry_at_utc=0.0)
-    own = judge(replica.assignment) if replica.assignment is not None else None
-    others = tuple(judge(other) for other in replica.others)
+
+    others = tuple(map(adopted_if_alike, replica.others))
     others = tuple(other if other.revision == job.revision else stopped(other, why) for other in others)
-    if replica.retired or (replica.outcome is not None and job.revision - 1 in alike):
-        return replace(replica, others=others)
-    if replica.outcome is not None:
-        return reset_replica(replace(replica, assignment=own, others=others))
-    return replace(replica, assignment=own, others=others)
+    replica = replace(replica, others=others)
+
+    has_ended = replica.outcome is not None
+    would_run_unchanged = job.revision - 1 in alike
+    if replica.retired or (has_ended and would_run_unchanged):
+        return replica
+    if replica.assignment is not None:
+        replica = replace(replica, assignment=adopted_if_alike(replica.assignment))
+    return reset_replica(replica) if has_ended else replica
+
+
+def _overrules_move(job: Job, replica: Replica) -> bool:
+    """Return whether the new revision cancels a `job move` that has not begun. A stateful service keeps its move,
+    unless the update names other nodes."""
+    is_to_move = replica.next_start is not None and replica.next_start.node is not None
+    is_still_running = replica.assignment is not None and replica.assignment.gate == "open"
+    if not (is_to_move and is_still_running):
+        return False
+    return not job.spec.stateful or job.spec.node_names != job.spec_of(job.revision - 1).node_names
 
 
 def _remembered(state: ClusterState, job: Job) -> tuple[PastRevision, ...]:
