@@ -1,7 +1,10 @@
 """Render errors as a message and a hint on stderr, and as an exit code.
 
-The exit codes are 0 success, 1 failure, 2 usage error, 3 no daemon or no leader, 4 not found, 5 refused, 124 timeout,
-130 interrupted and 141 output closed. For an attached batch, 125 replaces 1 to 5, because those belong to the job.
+The exit codes are 0 success, 1 failure, 2 usage error, 3 no daemon or no leader, 4 not found, 5 refused,
+6 differences found, 124 timeout, 130 interrupted and 141 output closed.
+
+Some commands are *attached*: they pass on a job's exit code, as `run`, `job exec` and `submit` of a batch do. For
+these, 125 replaces 1 to 5, because those belong to the job.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Literal, TextIO, get_args, get_origin
 
-from gpulayer.cli.argv import TAKE_A_COMMAND, asks_for_json, is_attached_batch, with_globals_last
+from gpulayer.cli.argv import TAKE_A_COMMAND, asks_for_json, command_place, is_attached_batch, with_globals_last
 from gpulayer.cli.command_tree import command_meant, command_names, instead_of_command
 from gpulayer.model.errors import (
     GpulayerError,
@@ -38,6 +41,7 @@ DIFFERS = 6
 """Only for `apply --dry-run --exit-code`."""
 TIMED_OUT = 124
 NO_JOB_EXIT_CODE = 125
+"""gpulayer itself has failed, or the job has no exit code."""
 INTERRUPTED = 128 + 2
 OUTPUT_CLOSED = 128 + 13
 """The code that a shell reports for SIGPIPE."""
@@ -146,7 +150,10 @@ def _discard(stream: TextIO) -> None:
 
 
 def _report(error: GpulayerError, attached: bool, *, as_json: bool) -> int:
-    sys.stdout.flush()
+    try:
+        sys.stdout.flush()
+    except OSError:
+        _discard(sys.stdout)  # the error matters more than the output before it
     try:
         print(f"gpulayer: {escaped(error.message)}", file=sys.stderr)
         if error.hint:
@@ -172,8 +179,8 @@ def _as_invalid(error: CycloptsError, arguments: Sequence[str]) -> InvalidReques
     name = " ".join(error.command_chain or ())
     see_help = f"see {f'gpulayer {name}'.strip()} --help"
     if name == "secret set" and not isinstance(error, cyclopts.MissingArgumentError):
-        return value_as_argument()  # the parser's errors quote arguments
-    if name == "submit" and any(argument.partition("=")[0] == "--port" for argument in arguments):
+        return value_as_argument()  # the parser's message could quote the secret
+    if name == "submit" and _has_own_option(arguments, "--port"):
         return InvalidRequest(
             "submit has no option --port", hint="gpulayer chooses the port and sets $PORT; drop --port"
         )
@@ -200,6 +207,12 @@ def _as_invalid(error: CycloptsError, arguments: Sequence[str]) -> InvalidReques
                 hint = f"did you mean {meant}? The choices are {', '.join(choices)}"
             return InvalidRequest(f"{option}: {value!r} is unknown", hint=hint, field=option.lstrip("-"))
     return InvalidRequest(" ".join(str(error).split()).rstrip("."), hint=see_help)
+
+
+def _has_own_option(arguments: Sequence[str], option: str) -> bool:
+    """Return whether an option precedes the job's command, which may have one of the same name."""
+    typed = with_globals_last(arguments)
+    return any(argument.partition("=")[0] == option for argument in typed[: command_place(typed)])
 
 
 def _unknown_command(argument: str, arguments: Sequence[str]) -> InvalidRequest:

@@ -75,6 +75,27 @@ def test_an_error_is_one_line_and_its_hint_another(code_after, capsys, hint, pri
     assert capsys.readouterr().err == printed
 
 
+def test_an_error_is_reported_although_the_output_before_it_cannot_be_written(capsys, monkeypatch):
+    def command():
+        print("part of a table")
+        raise errors.NotFound("x")
+
+    with open("/dev/full", "w") as full:
+        monkeypatch.setattr(sys, "stdout", full)
+        assert guarded(["status"], command) == 4
+    assert capsys.readouterr().err == "gpulayer: x\n"
+
+
+@pytest.mark.parametrize(
+    ("line", "is_about_port"), [("submit --port 80 a", True), ("submit --gpsu 1 -- python a.py --port 80", False)]
+)
+def test_only_submits_own_port_option_gets_the_hint_about_ports(code_after, capsys, line, is_about_port):
+    error = CycloptsError(msg="x")
+    error.command_chain = ["submit"]
+    code_after(error, line)
+    assert ("has no option --port" in capsys.readouterr().err) == is_about_port
+
+
 def test_a_removed_working_directory_is_a_usage_error(code_after, tmp_path, monkeypatch):
     (tmp_path / "gone").mkdir()
     monkeypatch.chdir(tmp_path / "gone")

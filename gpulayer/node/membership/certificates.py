@@ -1,9 +1,10 @@
 """Renew this node's certificate before it expires, and when the node's names change.
 
-The leader issues certificates; the node that bootstraps a cluster issues its own. A renewal keeps the key pair.
+The leader issues certificates; a sole voter issues its own as it starts. Only that renewal changes the key pair.
 
 After an absence or a clock error, peers refuse the certificate, and there may be no leader until they accept one. A
-node with the log has the CA's key, and so renews its own. Any other node asks on the path for joining.
+node with the log has the CA's key, and so renews its own. Any other node sends a signed JoinRequest to a peer,
+which needs no valid certificate.
 """
 
 from __future__ import annotations
@@ -124,12 +125,15 @@ class Certificates:
         self._context.send(leader, wanted)
 
     async def make_valid(self) -> Trust | None:
-        """Replace a certificate that is outside its dates, or set `problem`. Return the credentials if they stay."""
+        """Replace a certificate that is outside its dates, or set `problem`.
+
+        Return the credentials, or None if they have just been replaced or cannot be read.
+        """
         try:
             read = partial(self.files.read, self._node)
             held = self._held = self._held or await trio.to_thread.run_sync(read)
             if not x509.is_valid(held.certificate_pem):
-                await self.take(CertificateGiven(certificate_pem=await self._reissued(held)))
+                await self._install(await self._reissued(held))
             self.problem = None
         except GpulayerError as error:
             text = f"this node has no certificate that is valid on {datetime.now(UTC):%Y-%m-%d}: {error.message}"
@@ -140,6 +144,8 @@ class Certificates:
         return self._held
 
     async def _reissued(self, held: Trust) -> str:
+        if x509.days_left(held.issuer_pem) <= 0:
+            raise Refused("its cluster's CA has expired by then", hint="create a new cluster")
         if not x509.is_valid(held.issuer_pem):
             raise Refused("that is before its cluster's CA was made", hint="wait until the CA's date")
         state = self._context.raft.last_known
@@ -204,12 +210,15 @@ class Certificates:
     async def take(self, given: CertificateGiven) -> None:
         """Install a certificate that the leader has issued."""
         try:
-            async with self._changing:
-                await trio.to_thread.run_sync(self.files.replace_certificate, given.certificate_pem)
-                await self._use()
-            log.info("certificate.renewed", names=x509.names_of(given.certificate_pem))
+            await self._install(given.certificate_pem)
         except GpulayerError as error:
             log.warning("certificate.not_taken", reason=error.message)
+
+    async def _install(self, certificate_pem: str) -> None:
+        async with self._changing:
+            await trio.to_thread.run_sync(self.files.replace_certificate, certificate_pem)
+            await self._use()
+        log.info("certificate.renewed", names=x509.names_of(certificate_pem))
 
     async def trust(self, leader: NodeId, given: TrustGiven) -> None:
         """Follow a step of the CA's rotation. The leader repeats it until the response shows that it is complete."""
