@@ -1,11 +1,14 @@
 """Build a node's components, connect them, and start and stop them in order.
 
 Start: open the log and the peer links, adopt the running replicas, then serve. Stop: notify the peers, stop serving,
-and leave the replicas running. A crash in any task ends the daemon; the shims and their replicas survive it.
+and leave the replicas running, unless the host shuts down, the node has left or `--stop-replicas` was given. A crash in
+any task ends the daemon; the shims and their replicas survive it.
+
 startup.py creates the daemon, and components/ implements the API's interfaces to it.
 
 `Daemon.__init__` only connects the parts, and `Daemon.run` is the daemon's whole life. The *context* has what all parts
-share, the *host* runs this node's replicas, and the *mesh* is its links and gossip. A private node has no mesh.
+share, the *host* runs this node's replicas, and the *mesh* is its links and gossip. A *private node* is the child
+of one `submit --target local`, and ends with that command (private.py). It has no mesh.
 """
 
 from __future__ import annotations
@@ -434,8 +437,8 @@ class Daemon:
         """Tell systemd and the peers that this daemon stops, and hand over what cannot wait for its return."""
         if not self.is_moving:
             notifier.send("STOPPING=1")
-        stops_replicas = self._config.stop_replicas or self._lifecycle.has_left
-        left_running = [] if stops_replicas else [order.spec for order in self._context.orders.values()]
+        do_replicas_stop_anyway = self._config.stop_replicas or self._lifecycle.has_left
+        left_running = [] if do_replicas_stop_anyway else [order.spec for order in self._context.orders.values()]
         if mesh is not None and not self.is_moving and await host_shutdown.is_host_stopping(notifier):
             await host_shutdown.shut_down(
                 self._context, self._host, mesh, self._checkpoint_upkeep, notifier, stops_replicas=bool(left_running)
@@ -500,6 +503,7 @@ class Daemon:
         """Start Raft, the leader session and the peer links. Return whether the stored assignments are intact."""
         raft = self._context.raft
         if (noted := membership(self._data.path)) is not None and noted.is_needless:
+            # This log was restored from a backup, but the original cluster is still running.
             raise cluster_lives()
         nursery.start_soon(raft.run)
         if self._context.raft.is_alone:

@@ -26,18 +26,18 @@ T = TypeVar("T")
 NODES = 3
 # Generous, so that the demo also works on a busy laptop.
 READY_SECONDS_MAX = 60.0
-NOTICE_SECONDS_MAX = 60.0
+WAIT_SECONDS_MAX = 60.0
 LEAVE_SECONDS_MAX = 15.0
 # The environment variable by which the demo recognizes its daemons, gateways and replicas.
 _MARK = "DEMO_OF_GPULAYER"
 
 
 def wait_for(what: Callable[[], T], description: str) -> T:
-    deadline = time.monotonic() + NOTICE_SECONDS_MAX
+    deadline = time.monotonic() + WAIT_SECONDS_MAX
     while not (found := what()):
         if time.monotonic() > deadline:
             raise GpulayerError(
-                f"timed out after {NOTICE_SECONDS_MAX:g}s waiting for {description}", hint="report this as a bug"
+                f"timed out after {WAIT_SECONDS_MAX:g}s waiting for {description}", hint="report this as a bug"
             )
         time.sleep(0.02)
     return found
@@ -87,7 +87,7 @@ def _is_inherited(variable: str) -> bool:
 class Node:
     """One daemon of the demo."""
 
-    def __init__(self, directory: Path, name: str, tables: str, *more: str, token: str = "") -> None:
+    def __init__(self, directory: Path, name: str, tables: str, *up_options: str, token: str = "") -> None:
         self.name = name
         self.data_dir = directory / name
         self.log = directory / f"{name}.log"
@@ -97,7 +97,7 @@ class Node:
         config.write_text(f"[env]\n{_MARK} = {mark}\n{tables.format(node=name)}", encoding="utf-8")
         arguments = ("up", "--data-dir", str(self.data_dir), "--config", str(config), "--name", name)
         ports = ("--api-port", "0", "--peer-port", "0", "--gateway-port", "0")
-        self._command = [sys.executable, "-m", "gpulayer", *arguments, *ports, *more]
+        self._command = [sys.executable, "-m", "gpulayer", *arguments, *ports, *up_options]
         self._environment = {key: value for key, value in os.environ.items() if _is_inherited(key)}
         self._environment[_MARK] = str(directory)
         if token:

@@ -1,14 +1,14 @@
 """Reconcile this node's attempts with its assignments, and repeat each report until it is committed.
 
 Pure. core/replica/lifecycle.py runs each attempt. The caller provides the assignments whenever they change, the
-sandboxes found at startup, and the supervisor's events.
+sandboxes found at startup, and the supervisor's events. An `Order` is an assignment with its job's spec.
 
-Invariants:
+Invariants (P4 and P10 are guarantees in docs/contributing/architecture.md):
 - Nothing is started, stopped or discarded before both the first OrdersChanged and AttemptsFound. With only one of them,
   the agent could start a duplicate or stop a wanted replica.
 - Stale assignments start and stop nothing (P4): a replica may have been rescheduled or reinstated since. Running
-  replicas are still adopted, and services restart according to their policy (P10). After ServeAlone, that includes
-  the services that ended with the host.
+  replicas are still adopted, and services restart according to their policy (P10). If no leader is expected soon,
+  the caller sends ServeAlone. The agent then also restarts the services that ended with the host.
 - Other attempts found at startup are left alone, and their events tracked, until the assignments are current.
 - A stop is final. Only a log that has gone back in time, as after a restore, asks for a stopped attempt again. A
   service's attempt is then refused, so the leader places a new one. A batch's is never executed again (P4).
@@ -494,7 +494,10 @@ def _closed(life: Lifecycle) -> _Closed:
 
 
 def _may_serve_alone(order: msg.Order, last: msg.FoundRun | None) -> bool:
-    """A partition would have left exactly these running. The ranks of a group start only together."""
+    """Return whether a service may restart without a leader: it would also have kept running through a partition.
+
+    The ranks of a group start only together, so they wait.
+    """
     spec = order.spec
     may_run_twice = spec.kind == "service" and spec.restart != "never" and spec.stop_after_seconds is None
     has_ended_with_host = last is not None and not last.is_setup and last.exit is not None and last.exit.is_by_host

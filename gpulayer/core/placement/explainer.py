@@ -43,7 +43,8 @@ class Verdict(Struct, frozen=True, kw_only=True):
 class ReplicaExplained(Struct, frozen=True, kw_only=True):
     """A replica's current or proposed node (None if it fits nowhere), with each node's verdict.
 
-    For a placed replica, the verdicts reflect the current state with its own resources released.
+    For a placed replica, the verdicts reflect the current state with its own resources released. A waiting replica that
+    fits has only the verdict of its proposed node.
     """
 
     replica: int
@@ -54,7 +55,11 @@ class ReplicaExplained(Struct, frozen=True, kw_only=True):
 
 
 class Explainer:
-    """Uses the index of a Planner, so creating one costs nothing."""
+    """Answers questions about placement without changing the state. It uses a Planner's index, and so costs nothing.
+
+    `closed_nodes` has the reason for each node that takes no replicas now. A *turn* is a job's chance to place replicas
+    (turns.py), and a *claim* keeps freed resources for one job (claims.py).
+    """
 
     def __init__(self, planner: Planner) -> None:
         self._planner = planner
@@ -167,7 +172,10 @@ class Explainer:
         placed_before: int,
         view: View | None = None,
     ) -> tuple[Verdict, ...]:
-        """Replay the plan for `state` up to placement `placed_before`, and return each verdict on `job`."""
+        """Return each node's verdict on `job` at the time of a past placement, which the log does not record.
+
+        `state` is the state on which that plan was based. Its first `placed_before` placements are replayed.
+        """
         with self._planner.draft(state, closed_nodes, view, placements_max=placed_before) as draft:
             draft.place_claimed()
             has_claimed_room = job in state.jobs and any(not each.awaited for each in draft.claims.of(state.jobs[job]))

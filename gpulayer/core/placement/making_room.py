@@ -9,6 +9,8 @@ A *need* is the next replica of a waiting job, or all ranks of a gang. A *place*
 run, with the *releases* that free them: for each instance in the way, when it can go and at what loss. To *claim* a
 place is to hold it while those instances stop. To *reserve* one is to wait for it, and to *promise* the job a start
 time. Work that uses a reserved place meanwhile is a *borrower*. A *mover* can make way by going to another node.
+A place is *due* once every instance in its way is stopping, or may be stopped now. It has one *spot* for each rank, or
+none while the need waits for room in its owner's limits.
 
 For example, a training needs 4 GPUs. On gpu1 it could preempt a batch job, which would lose three hours of work. On
 gpu2 a job reaches its time limit in ten minutes. Waiting costs less, so the training reserves gpu2. Each later plan
@@ -20,7 +22,8 @@ A `RoomMaker` lasts for one plan, and changes only that plan's model of the clus
 Invariants:
 
 - Nothing is stopped unless the need fits once it has gone. Only borrowers and movers go in advance.
-- A reserved place only shrinks. It is given up when its job starts, gets a cheaper one now, or cannot have it.
+- A reserved place only shrinks. It is given up when its job starts, gets a cheaper one now, or cannot have it. If its
+  wait was a guess, it also gives way to a place with a known wait and less than half of its cost.
 - Plans over an unchanged cluster settle, and then write nothing to the log.
 """
 

@@ -198,14 +198,14 @@ class ModelCapacity(TypedDict):
     vendor: str
     memory_mib: Mib
     idle: Count
-    all: Count
+    all: Annotated[Count, doc("The sum of idle, held, reserved, foreign, unhealthy and blocked.")]
     held: Count
     reserved: Annotated[Count, doc("GPUs that no replica holds, and that are kept for waiting jobs.")]
     foreign: Count
     unhealthy: Count
-    blocked: Count
+    blocked: Annotated[Count, doc("Unused GPUs that are blocked, or whose node accepts no new replicas.")]
     away: Annotated[Count, doc("GPUs on nodes that are not alive. They are not included in `all`.")]
-    share_open: Share
+    share_open: Annotated[Share, doc("The free part of shared GPUs. A GPU of which 0.25 is held adds 0.75.")]
     largest_idle_on_one_node: Count
     node: Annotated[str | None, doc("The node with the most idle GPUs of this model.")]
 
@@ -222,5 +222,5 @@ class NodeCapacity(NodeFacts):
 
 class ResourcesJson(TypedDict):
     models: list[ModelCapacity]
-    nodes: list[NodeCapacity]
+    nodes: Annotated[list[NodeCapacity], doc("Every node that has not left, including those in `away`.")]
     away: list[AwayNodeJson]

@@ -4,7 +4,11 @@
     UpdateJob ──> pending, beside what serves ────── SettleWeights ──> the next revision, or dropped
 
 A job has at most one pending specification. No node is ever assigned one with a job:// reference.
-missing_updates.py has the state after a drop.
+After a drop, `dropped_update` has the reason. If the weights have failed to arrive, `missing_update` also keeps the
+request, so that a rerun of the training can renew it (missing_updates.py).
+
+A *user* of a model is a job that names it with `--uses`. If `eval` was submitted for the pending revision 4, then
+dropping that revision fails `eval`.
 """
 
 from __future__ import annotations
@@ -112,6 +116,7 @@ def _postpone(state: ClusterState, job: Job, command: UpdateJob) -> Applied:
 
 
 def settle_weights(state: ClusterState, command: SettleWeights) -> Applied:
+    """Apply the specification with its real weights, give it up, or record why it still waits."""
     job = state.jobs.get(command.job)
     if job is None or job.stopping is not None or job.pending is None:
         return rejected(state, "refused", f"job {command.job} waits for no weights")

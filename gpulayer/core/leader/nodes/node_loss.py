@@ -4,8 +4,9 @@ Once gossip suspects a node, the leader and two other members probe its host eve
 - Any response, even a refused connection, means that only the daemon is down. Its replicas are lost after `lost_after`.
 - If gossip declares the node dead and no probe is answered, the host is silent. Services with a port are lost at once,
   and everything else after `lost_after_silent`.
-- A batch may keep its assignment for longer than that, although its node is lost (core/cluster/nodes/outages.py).
-  If its retry would share its directory, only the time for which the host has been silent counts.
+- A batch keeps its assignment for longer, although its node is lost, because starting over would cost its work. This
+  *patience* is 5 minutes by default (core/cluster/nodes/outages.py). If its retry would share its directory, only the
+  time for which the host has been silent counts.
 - A host that was shut down needs no probes. A service with files there waits for it (core/cluster/nodes/shutdowns.py).
 
 A firewall can block a node that gossip never declares dead: one that sends but does not receive stays suspect, and one
@@ -19,7 +20,7 @@ Safeguards against false failovers:
 - A leader that reaches fewer than half of the members declares nothing lost.
 - Many nodes going silent together suggests a partition, so failover pauses for a minute (the brake) and then proceeds
   one node at a time.
-- A leader that was stalled has missed messages, and discards its evidence.
+- A leader that was stalled has missed messages, so it pauses and probes each suspect afresh.
 """
 
 from __future__ import annotations
@@ -208,7 +209,7 @@ class _Suspect:
     """The probe state of a node that is suspect, dead or without TCP."""
 
     since: Instant
-    try_at: Instant
+    probe_at: Instant
     asked: frozenset[NodeId] = frozenset()
     """The probers of this round. It ends with a response, when all have failed, or when the next round starts."""
     unanswered: set[NodeId] = field(default_factory=set)
@@ -228,9 +229,9 @@ class LossDetector:
         self._woke_at: Instant = Instant(-NEVER)
         self._state = ClusterState()
         self._follows_shutdowns = False
-        """The cluster was switched off in good order before this term."""
+        """Most voters were shut down before this term, so the log may lack the shutdowns of other hosts."""
         self._members: Mapping[NodeId, MemberView] = {}
-        self._doubts: dict[NodeId, _Suspect] = {}
+        self._suspects: dict[NodeId, _Suspect] = {}
         self._answering: set[NodeId] = set()
         """Suspect or dead nodes whose host has responded."""
         self._silent: set[NodeId] = set()
@@ -253,11 +254,11 @@ class LossDetector:
 
     @property
     def deadline(self) -> Instant:
-        return min(self._due_at, min((doubt.try_at for doubt in self._doubts.values()), default=NEVER))
+        return min(self._due_at, min((suspect.probe_at for suspect in self._suspects.values()), default=NEVER))
 
     def step(self, event: LossEvent, now: Instant) -> list[LossEffect]:
         if now > self.deadline + LATE_WAKE:
-            self._doubts = {}
+            self._suspects = {}
             self._woke_at = now
         match event:
             case StateAdvanced(state=state):
@@ -270,7 +271,7 @@ class LossDetector:
             case MembersObserved(members=members):
                 self._members = members
             case HostProbed():
-                self._tried(event, now)
+                self._record_probe(event, now)
             case LeaseAsked(node=node, serial=serial):
                 known = self._state.nodes.get(node)
                 if known is None or known.lost_at_utc is not None or node in self._in_flight:
@@ -285,8 +286,8 @@ class LossDetector:
                 pass
             case _:
                 assert_never(event)
-        self._doubt(now)
-        effects: list[LossEffect] = [*self._try(now), *self._check_brake(now), *self._judge_hosts()]
+        self._update_suspects(now)
+        effects: list[LossEffect] = [*self._send_probes(now), *self._check_brake(now), *self._judge_hosts()]
         return [*effects, *self._give_up(now)]
 
     def host_answers(self, node: NodeId) -> bool:
@@ -295,16 +296,16 @@ class LossDetector:
 
     def check(self) -> None:
         """Assert the invariants that hold between steps."""
-        for node, doubt in self._doubts.items():
+        for node, suspect in self._suspects.items():
             assert node != self._own, "the leader suspects itself"
-            assert (doubt.silent_since != NEVER) == (doubt.rounds >= SILENT_ROUNDS), "silent without evidence"
-            assert doubt.unanswered < doubt.asked or not doubt.asked, "a finished round is still open"
+            assert (suspect.silent_since != NEVER) == (suspect.rounds >= SILENT_ROUNDS), "silent without evidence"
+            assert suspect.unanswered < suspect.asked or not suspect.asked, "a finished round is still open"
 
     # --- evidence -------------------------------------------------------------------------------------------------
 
     def _state_of(self, node: NodeId) -> MemberState:
-        sight = self._members.get(node)
-        return sight.state if sight is not None else "dead"
+        view = self._members.get(node)
+        return view.state if view is not None else "dead"
 
     def _is_away(self, node: NodeId) -> bool:
         """Return whether a peer is suspect, dead or without TCP."""
@@ -317,21 +318,21 @@ class LossDetector:
 
     def _last_seen(self, node: NodeId) -> Instant:
         """Return when a dead node was last heard. For one that is blocked or never seen, return when it was missed."""
-        sight = self._members.get(node)
-        return sight.last_seen if sight is not None and sight.state == "dead" else self._doubts[node].since
+        view = self._members.get(node)
+        return view.last_seen if view is not None and view.state == "dead" else self._suspects[node].since
 
-    def _doubt(self, now: Instant) -> None:
+    def _update_suspects(self, now: Instant) -> None:
         for node in self._state.nodes.values():
             if node.lost_at_utc is None:
                 self._given_up.discard(node.id)
-            elif node.id not in self._given_up and not self._of(node.id):
+            elif node.id not in self._given_up and not self._assignments_on(node.id):
                 self._given_up.add(node.id)
             if not self._is_away(node.id) or (node.id in self._given_up and self._is_settled(node.id)):
-                self._doubts.pop(node.id, None)
-            elif node.id not in self._doubts:
-                self._doubts[node.id] = _Suspect(since=now, try_at=now)
-        for gone in self._doubts.keys() - self._state.nodes.keys():
-            del self._doubts[gone]
+                self._suspects.pop(node.id, None)
+            elif node.id not in self._suspects:
+                self._suspects[node.id] = _Suspect(since=now, probe_at=now)
+        for gone in self._suspects.keys() - self._state.nodes.keys():
+            del self._suspects[gone]
         away = {node for node in self._state.nodes if self._is_away(node)}
         self._answering &= away
         self._blocked &= away
@@ -352,51 +353,51 @@ class LossDetector:
     def _dead_of(self, nodes: Iterable[NodeId]) -> frozenset[NodeId]:
         return frozenset(node for node in nodes if self._state_of(node) == "dead")
 
-    def _try(self, now: Instant) -> list[LossEffect]:
+    def _send_probes(self, now: Instant) -> list[LossEffect]:
         wanted: list[LossEffect] = []
-        for node, doubt in sorted(self._doubts.items()):
-            if doubt.try_at > now:
+        for node, suspect in sorted(self._suspects.items()):
+            if suspect.probe_at > now:
                 continue
-            if node not in self._members and not self._of(node):
-                doubt.try_at = Instant(now + TRY_INTERVAL)  # it may be joining, with no known address
+            if node not in self._members and not self._assignments_on(node):
+                suspect.probe_at = Instant(now + TRY_INTERVAL)  # it may be joining, with no known address
                 continue
-            if self._own in doubt.unanswered:
-                self._unanswered_round(node, doubt, now)  # a helper that does not report counts as no response
+            if self._own in suspect.unanswered:
+                self._unanswered_round(node, suspect, now)  # a helper that does not report counts as no response
             helpers = [id for id in sorted(self._members) if self._is_reachable(id)]
-            doubt.asked = frozenset({self._own, *helpers[:HELPERS]})
-            doubt.unanswered = set()
-            doubt.try_at = Instant(now + TRY_INTERVAL)
-            wanted += [ProbeHost(node=node, by=by) for by in sorted(doubt.asked)]
+            suspect.asked = frozenset({self._own, *helpers[:HELPERS]})
+            suspect.unanswered = set()
+            suspect.probe_at = Instant(now + TRY_INTERVAL)
+            wanted += [ProbeHost(node=node, by=by) for by in sorted(suspect.asked)]
         return wanted
 
-    def _tried(self, tried: HostProbed, now: Instant) -> None:
-        doubt = self._doubts.get(tried.node)
-        if doubt is None:
+    def _record_probe(self, probe: HostProbed, now: Instant) -> None:
+        suspect = self._suspects.get(probe.node)
+        if suspect is None:
             return
-        if tried.has_answered:
-            doubt.rounds = 0
-            doubt.confirmed_rounds = 0
-            doubt.silent_since = NEVER
-            doubt.asked, doubt.unanswered = frozenset(), set()
-            self._silences.pop(tried.node, None)
-            self._answering.add(tried.node)
-            self._silent.discard(tried.node)
-            self._blocked.discard(tried.node)
-        elif tried.by in doubt.asked:
-            doubt.unanswered.add(tried.by)
-            if doubt.unanswered == doubt.asked:
-                self._unanswered_round(tried.node, doubt, now)
+        if probe.has_answered:
+            suspect.rounds = 0
+            suspect.confirmed_rounds = 0
+            suspect.silent_since = NEVER
+            suspect.asked, suspect.unanswered = frozenset(), set()
+            self._silences.pop(probe.node, None)
+            self._answering.add(probe.node)
+            self._silent.discard(probe.node)
+            self._blocked.discard(probe.node)
+        elif probe.by in suspect.asked:
+            suspect.unanswered.add(probe.by)
+            if suspect.unanswered == suspect.asked:
+                self._unanswered_round(probe.node, suspect, now)
 
-    def _unanswered_round(self, node: NodeId, doubt: _Suspect, now: Instant) -> None:
-        has_enough_witnesses = len(doubt.unanswered) >= min(2, len(doubt.asked))
+    def _unanswered_round(self, node: NodeId, suspect: _Suspect, now: Instant) -> None:
+        has_enough_witnesses = len(suspect.unanswered) >= min(2, len(suspect.asked))
         if has_enough_witnesses:
-            doubt.confirmed_rounds += 1
-        if doubt.confirmed_rounds >= BLOCKED_ROUNDS:
+            suspect.confirmed_rounds += 1
+        if suspect.confirmed_rounds >= BLOCKED_ROUNDS:
             self._blocked.add(node)
-        doubt.asked, doubt.unanswered = frozenset(), set()
-        doubt.rounds += 1
-        if doubt.rounds == SILENT_ROUNDS:
-            doubt.silent_since = now
+        suspect.asked, suspect.unanswered = frozenset(), set()
+        suspect.rounds += 1
+        if suspect.rounds == SILENT_ROUNDS:
+            suspect.silent_since = now
             self._answering.discard(node)
             self._silent.add(node)
         if node in self._state.nodes and self._state.nodes[node].lost_at_utc is None:
@@ -420,7 +421,7 @@ class LossDetector:
                 f"afterwards, one node fails over every {format_duration(BRAKED_INTERVAL)}"
             )
             return [FailoverPauseChanged(is_on=True, text=text)]
-        if self._braked_until is not None and self._braked_until <= now and not self._doubts:
+        if self._braked_until is not None and self._braked_until <= now and not self._suspects:
             self._braked_until = None
             return [
                 FailoverPauseChanged(
@@ -445,35 +446,38 @@ class LossDetector:
 
     def _give_up(self, now: Instant) -> list[LossEffect]:
         self._due_at = NEVER
-        if not self._doubts or not self._reaches_half():
+        if not self._suspects or not self._reaches_half():
             return []
         found: list[LossEffect] = []
-        for node, doubt in sorted(self._doubts.items()):
+        for node, suspect in sorted(self._suspects.items()):
             if node in self._in_flight:
                 continue
             not_before = max(self._may_from(), self._retry_at.get(node, now))
-            held = [(max(not_before, self._due(doubt, each, spec)), each) for each, spec in self._of(node)]
+            held = [
+                (max(not_before, self._unassign_at(suspect, each, spec)), each)
+                for each, spec in self._assignments_on(node)
+            ]
             if self._state.nodes[node].lost_at_utc is None:
-                specs: list[JobSpec | None] = [spec for _, spec in self._of(node)]
-                lost_at = max(not_before, min(self._lost_at(node, doubt, spec) for spec in specs or [None]))
+                specs: list[JobSpec | None] = [spec for _, spec in self._assignments_on(node)]
+                lost_at = max(not_before, min(self._lost_at(node, suspect, spec) for spec in specs or [None]))
             else:
                 lost_at = min((at for at, _ in held), default=NEVER)
             if lost_at > now:
                 self._due_at = min(self._due_at, lost_at)
                 continue
-            found += self._proposals(node, doubt, [instance for at, instance in held if at <= now], now)
+            found += self._proposals(node, suspect, [instance for at, instance in held if at <= now], now)
             self._due_at = min([self._due_at, *(at for at, _ in held if at > now)])
             self._last_loss_at = now
         return found
 
-    def _due(self, doubt: _Suspect, instance: Assignment, spec: JobSpec) -> Instant:
+    def _unassign_at(self, suspect: _Suspect, instance: Assignment, spec: JobSpec) -> Instant:
         """Return when an instance loses its assignment."""
-        lost_at = self._lost_at(instance.node, doubt, spec)
-        sight = self._members.get(instance.node)
-        if sight is not None and instance.id in sight.outcomes:
+        lost_at = self._lost_at(instance.node, suspect, spec)
+        view = self._members.get(instance.node)
+        if view is not None and instance.id in view.outcomes:
             return lost_at
         node = self._state.nodes[instance.node]
-        may_be_unrecorded = self._follows_shutdowns and sight is None
+        may_be_unrecorded = self._follows_shutdowns and view is None
         if seconds := shutdowns.wait_seconds(node, spec, instance, may_be_unrecorded=may_be_unrecorded):
             # The hosts that have just made a quorum may have been switched on together with this one.
             return max(lost_at, Instant(max(self._last_seen(instance.node), self._began) + seconds))
@@ -483,38 +487,38 @@ class LossDetector:
         if shared_directory.may_meet_a_retry(self._state, job, replica, instance):
             # The host counts as answering until probes say otherwise, so that a new leader waits for its own.
             given_up_at = self._last_seen(instance.node) + max(patience, shared_directory_seconds(job))
-            return max(lost_at, Instant(min(given_up_at, doubt.silent_since + patience)))
+            return max(lost_at, Instant(min(given_up_at, suspect.silent_since + patience)))
         return max(lost_at, Instant(self._last_seen(instance.node) + patience)) if patience else lost_at
 
-    def _lost_at(self, node: NodeId, doubt: _Suspect, spec: JobSpec | None) -> Instant:
-        """Return when a replica with this spec is lost on the node. `spec` is None for a node without replicas."""
-        lost_at = self._lost_without_lease(node, doubt, spec)
+    def _lost_at(self, node: NodeId, suspect: _Suspect, spec: JobSpec | None) -> Instant:
+        """Return when this spec allows the node to be declared lost. `spec` is None for a node without replicas."""
+        lost_at = self._lost_without_lease(node, suspect, spec)
         if spec is None or spec.stop_after_seconds is None:
             return lost_at
         # Wait for the lease to expire. The previous leader may have granted one up to this election. A replica started
         # from current assignments has an implicit lease, granted no later than when the node became suspect.
-        leased_at = max(self._leased_at.get(node, self._began), self._began, doubt.since)
+        leased_at = max(self._leased_at.get(node, self._began), self._began, suspect.since)
         lasts = spec.stop_after_seconds + spec.stop_grace_seconds
         return max(lost_at, Instant(leased_at + LEASE_FACTOR * lasts + LEASE_MARGIN))
 
-    def _lost_without_lease(self, node: NodeId, doubt: _Suspect, spec: JobSpec | None) -> Instant:
+    def _lost_without_lease(self, node: NodeId, suspect: _Suspect, spec: JobSpec | None) -> Instant:
         is_dead = self._state_of(node) == "dead"
         lost_after = spec.lost_after_seconds if spec is not None else LOST_AFTER_SECONDS
-        silent_since = doubt.silent_since if self._state.nodes[node].shutdown is None else doubt.since
+        silent_since = suspect.silent_since if self._state.nodes[node].shutdown is None else suspect.since
         if silent_since != NEVER and (is_dead or node in self._blocked):
             lost_at = silent_since + (spec.silent_host_grace_seconds if spec is not None else 0.0)
-            booted_at = doubt.since + (0.0 if node in self._members else min(BOOT_SECONDS, lost_after))
+            booted_at = suspect.since + (0.0 if node in self._members else min(BOOT_SECONDS, lost_after))
             return Instant(max(lost_at, booted_at))
         return Instant(self._last_seen(node) + (lost_after if is_dead else max(lost_after, BLOCKED_LOST_AFTER)))
 
-    def _proposals(self, node: NodeId, doubt: _Suspect, due: Iterable[Assignment], now: Instant) -> list[LossEffect]:
+    def _proposals(self, node: NodeId, suspect: _Suspect, due: Iterable[Assignment], now: Instant) -> list[LossEffect]:
         """Propose the outcomes in the node's record, and declare the other attempts lost."""
         known = self._state.nodes[node]
-        sight = self._members.get(node)
-        outcomes = sight.outcomes if sight is not None else {}
+        view = self._members.get(node)
+        outcomes = view.outcomes if view is not None else {}
         quiet = format_duration(max(1, round(now - self._last_seen(node))))
-        what = "the host is not responding" if doubt.silent_since != NEVER else "the daemon is down"
-        if sight is not None and sight.has_lost_address:
+        what = "the host is not responding" if suspect.silent_since != NEVER else "the daemon is down"
+        if view is not None and view.has_lost_address:
             what = "its host no longer has its advertised address"
         elif self._state_of(node) == "suspect":
             what = "the host is down, or a firewall blocks it"
@@ -531,13 +535,13 @@ class LossDetector:
         for node, command in list(self._in_flight.items()):
             known = self._state.nodes.get(node)
             if known is None or known.generation >= command.generation:
-                held = {instance.id for instance, _ in self._of(node)} if known is not None else set()
+                held = {instance.id for instance, _ in self._assignments_on(node)} if known is not None else set()
                 if held.isdisjoint(command.attempts):
                     del self._in_flight[node]
 
     # --- assignments ----------------------------------------------------------------------------------------------
 
-    def _of(self, node: NodeId) -> list[tuple[Assignment, JobSpec]]:
+    def _assignments_on(self, node: NodeId) -> list[tuple[Assignment, JobSpec]]:
         if self._held is None:
             self._held = {}
             for job in self._state.job_table.active.values():
