@@ -1,4 +1,12 @@
-"""Keep the overview of a large cluster current by rebuilding only the rows whose inputs changed."""
+"""Keep the overview of a large cluster current by rebuilding only the rows whose inputs changed.
+
+The *overview* is one JSON document with a *row* for each node and job, which api/monitoring/overview.py streams to its
+clients. It has all started jobs, the WAITING_MAX waiting ones with the highest priority, and the ENDED_MAX that ended
+last. For example, when a replica on gpu1 becomes ready, the rows of gpu1 and of the jobs on gpu1 are rebuilt.
+
+A *holder* is an attempt that has resources on a node. A row's `fingerprint` changes with the full status of its node or
+job, so that a client knows when to request that status again.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +56,7 @@ class OverviewBuilder:
         self._jobs: dict[JobId, _JobRow] = {}
         self._gpu_use: dict[NodeId, tuple[Activity, dict[str, GpuUseJson]]] = {}
         self._selected: tuple[object, list[Job], int] = (None, [], 0)
+        """The state's `jobs` at the last selection, the selected jobs, and how many waiting ones were left out."""
         self._rows_built = 0
 
     async def build(self, current: ClusterView) -> OverviewJson:

@@ -8,6 +8,9 @@
 For example, alice has the role user, and her token expires on Friday. She asks for a key that lasts a month. Its rules
 name her as the owner, and open only her own services and shared ones. It expires on Friday too, because otherwise she
 could outlast her access by creating keys. The response lists the models that the key opens.
+
+That limit does not apply to an admin. If alice uses single sign-on, her key keeps its own expiry too, and is instead
+refused once she has not signed in for too long.
 """
 
 import math

@@ -1,6 +1,13 @@
 """Give a model to another owner, or pass the request on to given_results.py.
 
 The rules for models are in core/cluster/access/owner_changes.py. This module asks the nodes and the hub.
+
+For example, an admin runs `gpulayer job give llm bob`. Before the commit, this module checks that llm's nodes have a
+Unix account for bob, and that bob can download its weights from the model hub. An ended job or a notebook is given as
+*results*: its files become bob's, and nothing restarts.
+
+A job's *owner* is the name under which it is recorded. Its *user* (`Requirements.user`) selects its Unix account: the
+owner's own for the role user, and None for the account that the roles admin and submit share.
 """
 
 import trio
@@ -156,7 +163,7 @@ async def _user_for(request: Request, job: Job, body: GiveBody) -> str | None:
 
 
 async def _require_nodes(request: Request, job: Job, spec: JobSpec, owner: str) -> None:
-    """On a full cluster an old instance stops first, so its node must be able to start the new one."""
+    """Refuse unless the job's nodes can run it as `owner`, because on a full cluster an old instance stops first."""
     state = node_of(request).cluster.state
     instances = (each for replica in job.replicas for each in replica.instances if each.withdrawn is None)
     hosts = {each.node for each in instances}

@@ -4,6 +4,9 @@ A *person* is a name that owns tokens or jobs, or that has signed in. Their *log
 their *belongings* are their jobs, files, schedules and secrets. For example, before an admin removes alice, her
 description shows what that would affect, and which ways into the cluster would stay open. core/views/people.py
 collects the facts.
+
+A *way in* is a kind of credential that works: a sign-in, a token, a Unix account or a gateway key. The *local admin* is
+root or the daemon's own account. In `tokens_today` and similar fields, a token is a model's unit of text.
 """
 
 import math
@@ -156,7 +159,7 @@ def _listed(node: NodeFacade, name: str, view: PersonView) -> ListedOwner:
         "live_jobs": sum(job.is_live for job in view.jobs),
         "max_gpus": quota_of(state, name),
         "can_be_locked_out": bool(USER_PATTERN.fullmatch(name)) and not is_local_admin(name),
-        "notes": _open_ways(name, view) + _early_end_of_role(name, view, now_utc),
+        "notes": _notes_on_open_ways(name, view) + _early_end_of_role(name, view, now_utc),
     }
     if has_no_access(listed):
         listed["notes"] += notes_on_departed(state, name)
@@ -188,7 +191,7 @@ def _early_end_of_role(name: str, view: PersonView, now_utc: float) -> list[str]
     return [f"the role {role} of {name} ends at {until}, and the role {view.role(until_utc)} remains"]
 
 
-def _open_ways(name: str, view: PersonView) -> list[str]:
+def _notes_on_open_ways(name: str, view: PersonView) -> list[str]:
     """Name the ways in that a suspension or a removal has not closed."""
     notes = []
     if view.runs_daemons and (view.record.is_restricted or view.was_removed):
@@ -210,14 +213,14 @@ def _belongings(state: ClusterState, name: str, view: PersonView) -> BelongingsJ
     ended = [job for job in jobs if not _goes_on(job)]
     with_files = [job for job in ended if job.attempts and not job.retention.is_empty]
     return {
-        "jobs": _some(job.name for job in own),
+        "jobs": _first_names(job.name for job in own),
         "job_count": len(own),
         "held_jobs": sum(job.is_held_for_owner for job in own),
-        "shared_services": _some(job.name for job in live if serves_others(job)),
-        "ended_jobs": _some(job.name for job in with_files),
+        "shared_services": _first_names(job.name for job in live if serves_others(job)),
+        "ended_jobs": _first_names(job.name for job in with_files),
         "ended_job_count": len(with_files),
-        "schedules": _some(each.name for each in state.schedules.values() if each.owner == name),
-        "secrets": _some(state.secrets.get(name, {})),
+        "schedules": _first_names(each.name for each in state.schedules.values() if each.owner == name),
+        "secrets": _first_names(state.secrets.get(name, {})),
     }
 
 
@@ -226,5 +229,5 @@ def _goes_on(job: Job) -> bool:
     return job.is_live and job.stopping is None
 
 
-def _some(names: Iterable[str]) -> list[str]:
+def _first_names(names: Iterable[str]) -> list[str]:
     return sorted(names)[:NAMES_MAX]

@@ -1,4 +1,13 @@
-"""Extend, suspend, restore, remove and link a person, and set their end date."""
+"""Extend, suspend, restore, remove and link a person, and set their end date.
+
+Access can end in two ways. Each *login* (an API token) has its own expiry. A person's *end date* covers all their
+credentials, and acts as a suspension from then on. An extension postpones both, whereas setting an end date changes no
+token. A suspension deletes nothing, but a removal permanently ends the tokens, keys and schedules. A *link* renames a
+person from single sign-on, such as alice-2, to an existing owner, such as alice.
+
+Each operation needs the role admin, and checks its request before it proposes a command. The rules are in
+core/cluster/access/person_access.py, and the states in model/access/standing.py.
+"""
 
 import math
 import time

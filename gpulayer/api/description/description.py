@@ -1,4 +1,4 @@
-"""Make the cluster match a description.
+"""Make the cluster match a *description*: the services, schedules, routes and settings that `gpulayer apply` sends.
 
 A *set* is the cluster's record of the objects that one directory of files has created, its *members*. A *leftover* is a
 member that the files no longer describe, and `prune` removes it. In a *handover*, a pruned service stays until the one
@@ -136,7 +136,7 @@ async def apply(request: Request, body: ApplyBody) -> AppliedJson:
 
     # Try all changes, also those that have to wait for a handover.
     try:
-        found = await _tried(request, state, wanted, is_dry_run=body.dry_run)
+        found = await _checked_changes(request, state, wanted, is_dry_run=body.dry_run)
     except (NotFound, Refused) as error:
         error.hint = _hint_from_set(state, error, described, members) or error.hint
         raise
@@ -149,9 +149,9 @@ async def apply(request: Request, body: ApplyBody) -> AppliedJson:
     done = found
     if not body.dry_run:
         if steps:
-            due = await _tried(request, state, wanted_now(state, wanted, steps), is_dry_run=False)
+            due = await _checked_changes(request, state, wanted_now(state, wanted, steps), is_dry_run=False)
         record = stored(state, members.members, _plans_in(after, described))
-        done = await _committed(node, set_name, record, list(entries_of(due, steps)))
+        done = await _commit_changes(node, set_name, record, list(entries_of(due, steps)))
         if len(done) == len(due):
             await _finish(node, set_name, without_removed(node.cluster.state, record, described), steps)
         await _wait_for_routes(request, done)
@@ -230,7 +230,9 @@ def _files_of(body: ApplyBody, reader: DescriptionReader, caller: Caller) -> App
     )
 
 
-async def _tried(request: Request, state: ClusterState, wanted: Sequence[Wanted], *, is_dry_run: bool) -> list[Change]:
+async def _checked_changes(
+    request: Request, state: ClusterState, wanted: Sequence[Wanted], *, is_dry_run: bool
+) -> list[Change]:
     """Return the changes, if the caller may make all of them."""
     caller = caller_of_request(request)
     found = list[Change]()
@@ -296,7 +298,7 @@ def _plans_in(after: ClusterState, described: Iterable[Wanted]) -> dict[str, Pla
     }
 
 
-async def _committed(
+async def _commit_changes(
     node: NodeFacade, set_name: str, record: Mapping[str, SetMember], entries: Sequence[ChangeGroup]
 ) -> list[Change]:
     """Commit as many changes as time allows. The record comes first, so that an interruption loses no member."""
@@ -333,7 +335,10 @@ async def _record(node: NodeFacade, set_name: str, members: Mapping[str, SetMemb
 def _awaited(
     node: NodeFacade, before: ClusterState, described: Iterable[Wanted], done: Iterable[Change]
 ) -> list[AwaitedJson]:
-    """What an earlier apply has left unfinished is included, so that a repeated wait does not succeed too early."""
+    """Return the services that the client should wait for, each with the revision that it must reach.
+
+    What an earlier apply has left unfinished is included, so that a repeated wait does not succeed too early.
+    """
     serving = {id.replica.job for id, status in node.peers.statuses().items() if status.state == "ready"}
     revisions = {}
     for job in filter(None, (before.jobs.get(JobId(each.id)) for each in described if each.kind == "services")):

@@ -4,6 +4,11 @@ Each entry of a section becomes a `Wanted`, whose *path* is the section and the 
 services.web means the job that this *set* of files has created under that path, or else the owner's live service of
 that name. That job keeps its owner, and the commits of its weights unless the entry names others. Without such a job,
 the entry wants a new one. Nothing is changed here: description.py makes the changes.
+
+A description is the JSON form of the TOML files that `gpulayer apply` reads, and a *table* is an entry as those files
+have it. `Whose` is the `owner` or `user` that an entry, or the whole description, names. A user's job also runs under
+that user's Unix account. A model's *declaration* is a digest of its table. While the digest is unchanged, the job keeps
+the *derived* options that planning has chosen for it.
 """
 
 from __future__ import annotations
@@ -78,7 +83,7 @@ def object_count(description: Json) -> int:
     return sum(len(each) for key, each in description.items() if key in SECTIONS and isinstance(each, dict))
 
 
-def _named_in(whose: Whose) -> str | None:
+def _owner_named_in(whose: Whose) -> str | None:
     if whose.user and whose.owner:
         raise invalid("owner", "cannot be combined with user", "remove it: the user is also the owner")
     return whose.user or whose.owner
@@ -94,7 +99,7 @@ class DescriptionReader:
         self._is_dry_run = is_dry_run
         self.state = self._node.cluster.state
         self.set_name = set_name if self._caller.user is None else f"{self._caller.user}/{set_name}"
-        self.set_owner = _named_in(whose) or self._caller.name
+        self.set_owner = _owner_named_in(whose) or self._caller.name
         if self._caller.user not in (None, self.set_owner):
             message = f"these files belong to {self.set_owner}, and the role user can apply only its own"
             raise PermissionDenied(message, hint="ask an admin to apply them", field="user" if whose.user else "owner")
@@ -174,7 +179,7 @@ class DescriptionReader:
 
     def service_named(self, label: str, name: str, whose: Whose) -> Job | None:
         """Return the live service that a table means. Raises Refused if another job has its name."""
-        given = _named_in(whose)
+        given = _owner_named_in(whose)
         job = self.state.jobs.get(JobId(self.member_at(f"services.{label}").id))
         if job is None or not job.is_live or job.name != name or given not in (None, job.owner):
             job = namesake_of(self.state, name, given or self.set_owner)
@@ -209,7 +214,7 @@ class DescriptionReader:
             owner,
             body.declaration,
             is_paused=body.paused,
-            names_owner=_named_in(whose) is not None,
+            names_owner=_owner_named_in(whose) is not None,
             plan_request=body.plan_request,
         )
 
@@ -217,7 +222,7 @@ class DescriptionReader:
         spec = spec_from_json({"name": label, **body.spec})
         whose = Whose(body.owner, body.user)
         old = self.state.schedules.get(self.member_at(f"schedules.{label}").id)
-        given = _named_in(whose)
+        given = _owner_named_in(whose)
         if old is None or old.name != spec.name or given not in (None, old.owner):
             old = schedule_named(self.state, spec.name, given or self.set_owner)
         owner, spec = await self._owned(whose, spec, None if old is None else (old.owner, old.spec))
@@ -244,7 +249,7 @@ class DescriptionReader:
         Neither can change, so the set's owner counts only for a new job.
         """
         caller = self._caller
-        given = _named_in(whose)
+        given = _owner_named_in(whose)
         if old is None:
             owner = given or self.set_owner
             user = (whose if given else self._whose).user or caller.user

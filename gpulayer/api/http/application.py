@@ -2,6 +2,11 @@
 
 The credential is checked before the body is read. It is plain ASGI, because one layer of Starlette's
 BaseHTTPMiddleware costs more than a whole handler. problems.py converts the errors that handlers raise.
+
+An *operation* is a handler with its declaration (operations.py), whose `served_by` says which node responds. The *log*
+is the Raft log, which only some nodes have. For example, a submit that reaches gpu2 is forwarded to the leader, whereas
+`job exec` is handled by gpu2 itself. A caller's *standing* says whether that person is suspended, removed or past their
+end date (standings.py). The three `make_*` functions differ in how they authenticate and limit streams.
 """
 
 from __future__ import annotations
@@ -206,39 +211,45 @@ def make_app(node: NodeFacade, *, trusted: bool, over_tls: bool = False) -> ASGI
     """
     tokens = TokenValidator(node)
     if trusted:  # server.py limits the connections of each account
-        return _Application(node, tokens, partial(_at_socket, node, tokens), streams=None)
-    return _Application(node, tokens, partial(_by_token, tokens, over_tls=over_tls), streams=FairSlots(STREAMS_MAX))
+        return _Application(node, tokens, partial(_authenticate_at_socket, node, tokens), streams=None)
+    return _Application(
+        node, tokens, partial(_authenticate_by_token, tokens, over_tls=over_tls), streams=FairSlots(STREAMS_MAX)
+    )
 
 
 def make_job_app(node: NodeFacade) -> ASGIApp:
     """Return the application for the sockets of all attempts. server.py limits the connections of each."""
     tokens = TokenValidator(node)
-    return _Application(node, tokens, partial(_at_job_socket, node, tokens), streams=None)
+    return _Application(node, tokens, partial(_authenticate_at_job_socket, node, tokens), streams=None)
 
 
 def make_peer_app(node: NodeFacade) -> ASGIApp:
     """Return the application for requests that other nodes send or forward."""
-    return _Application(node, TokenValidator(node), partial(_of_peer, node), streams=FairSlots(STREAMS_MAX))
+    return _Application(node, TokenValidator(node), partial(_authenticate_peer, node), streams=FairSlots(STREAMS_MAX))
 
 
 # --- authentication ---------------------------------------------------------------------------------------------------
 
 
-async def _at_socket(node: NodeFacade, tokens: TokenValidator, scope: Scope, headers: Headers) -> Caller:
+async def _authenticate_at_socket(node: NodeFacade, tokens: TokenValidator, scope: Scope, headers: Headers) -> Caller:
     account = await local_caller(scope["state"]["uid"], scope["state"]["user_gid"])
     if scope["path"] in _PUBLIC_PATHS:
         return account
     return await token_or_account(node, tokens, headers, account, is_read=scope["method"] == "GET")
 
 
-async def _at_job_socket(node: NodeFacade, tokens: TokenValidator, scope: Scope, headers: Headers) -> Caller:
+async def _authenticate_at_job_socket(
+    node: NodeFacade, tokens: TokenValidator, scope: Scope, headers: Headers
+) -> Caller:
     # A job inherits $GPULAYER_TOKEN from a shell, and must still be itself at its own socket.
     if is_token_required(headers):
         return await tokens.validate(digest_in(headers))
     return local_job_caller(node, scope["state"]["attempt"])
 
 
-async def _by_token(tokens: TokenValidator, scope: Scope, headers: Headers, *, over_tls: bool) -> Caller | None:
+async def _authenticate_by_token(
+    tokens: TokenValidator, scope: Scope, headers: Headers, *, over_tls: bool
+) -> Caller | None:
     if not over_tls:
         _check_host(headers.get("host", ""))
     if scope["path"] in _PUBLIC_PATHS or is_page_request(scope, headers):
@@ -246,7 +257,7 @@ async def _by_token(tokens: TokenValidator, scope: Scope, headers: Headers, *, o
     return await tokens.validate(digest_in(headers))
 
 
-async def _of_peer(node: NodeFacade, scope: Scope, headers: Headers) -> Caller:
+async def _authenticate_peer(node: NodeFacade, scope: Scope, headers: Headers) -> Caller:
     """Authenticate a request from a node that the link has verified. A forwarded token is checked here."""
     head: RequestHead = scope[PEER_REQUEST]
     if head.role in ("node", "admin"):
@@ -320,7 +331,7 @@ class _Application:
         body, has_more = await _read_body(headers, receive, operation)
         if operation.is_duplex:
             body, _, rest = body.partition(b"\n")
-            receive = _after({"type": "http.request", "body": rest, "more_body": has_more}, receive)
+            receive = _with_message_put_back({"type": "http.request", "body": rest, "more_body": has_more}, receive)
         scope[VIEWS] = self._views
         scope[BODY] = body
         # After the body, so that a slow one does not outlast a suspension.
@@ -526,7 +537,7 @@ def _too_large(length: str) -> InvalidRequest:
     )
 
 
-def _after(first: Message, receive: Receive) -> Receive:
+def _with_message_put_back(first: Message, receive: Receive) -> Receive:
     """Return `receive` with one message put back."""
     pending = [first]
 

@@ -1,4 +1,13 @@
-"""Give handlers access to their node, the request body and a consistent view of the cluster."""
+"""Give handlers access to their node, the request body and a consistent view of the cluster.
+
+For example, a handler calls `view_of(request).view_for(caller, job)`. That combines the job's replicated record with
+the statuses that the nodes report, and with the reason why its replicas wait.
+
+A *plan* is one pass of the scheduler over the queue, which is expensive. An *outlook* predicts when a waiting job
+starts. A *reserved room* is capacity on a node that is kept for a waiting job; a node without the Raft log must be
+given the leader's (`rooms_of_leader`). `closed_nodes` gives the reason why each node is excluded from placement, or ""
+if it is not.
+"""
 
 from __future__ import annotations
 
@@ -185,7 +194,7 @@ class ClusterView:
 
     def _with_transfer(self, job: JobId, reason: Reason | None, *, is_public: bool) -> Reason | None:
         """Show the progress or the failure of a transfer that the job is waiting for."""
-        # The room or the quota that the job seems to lack may be that of its own probe.
+        # The room or the quota that the job seems to lack may be held by its own probe, a trial start of its engine.
         if reason is not None and self.node.weight_directory.probing:
             reason = self.node.weight_directory.probing.get((job, self.state.jobs[job].revision), reason)
         if reason is not None and (progress := self.node.prefetching.reported(job)):

@@ -146,7 +146,8 @@ def own_post(path: str, json_body: bytes, *, user: str = "") -> RequestHead:
 async def ask_leader(node: NodeFacade, head: RequestHead, *, is_patient: bool = False) -> bytes:
     """Send a request to the leader, following a change of leadership. Returns the body, or raises its error.
 
-    A patient request must be idempotent. It also outlasts the election after a leader's death.
+    By default, the request is repeated only after a `no_leader` error. With `is_patient`, it is also repeated if the
+    leader dies or is replaced before it responds, so it must be idempotent.
     """
     deadline = trio.current_time() + ELECTION_SECONDS
     asked: NodeId | None = None
@@ -166,7 +167,7 @@ async def ask_leader(node: NodeFacade, head: RequestHead, *, is_patient: bool = 
 
 
 async def _ask_until_replaced(node: NodeFacade, leader: NodeId, head: RequestHead) -> bytes:
-    failure: GpulayerError = _replaced()
+    failure: GpulayerError = _leader_changed_error()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_give_up_when_replaced, node, leader, trio.Event(), nursery.cancel_scope)
         try:
@@ -287,18 +288,18 @@ async def _relay(node: NodeFacade, leader: NodeId, head: RequestHead, send: Send
         is_replaced = waiting.cancelled_caught
         has_started.set()
     if is_replaced:
-        raise _replaced()
+        raise _leader_changed_error()
     return True
 
 
 def _begin(has_started: trio.Event, waiting: trio.CancelScope) -> None:
     """Commit to this response, unless the wait for it was cancelled at the same moment."""
     if waiting.cancel_called:
-        raise _replaced()
+        raise _leader_changed_error()
     has_started.set()
 
 
-def _replaced() -> Unreachable:
+def _leader_changed_error() -> Unreachable:
     return Unreachable("the leader changed during the request", code="no_answer")
 
 

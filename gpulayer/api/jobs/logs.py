@@ -6,6 +6,10 @@ For example, `gpulayer job logs web --tail 10 --follow` asks for a *selection*: 
 the log of each replica's attempt, on this node or on another. A `_Reader` merges their last ten lines by time
 (api/logs), and `_lines` then polls for more. When a replica gets a newer attempt, that log is added. The stream ends
 after the job's last line.
+
+An *attempt* is a replica's stay on one node, and has one log. A *run* is one execution of the command within an
+attempt, so a restart begins a new run in the same log. Each line has an *offset*, with which a client resumes
+(`after`).
 """
 
 import time
@@ -131,13 +135,13 @@ async def logs(request: Request, query: _Query) -> Response:
         message = f"cannot check who owns the job, because {why_no_leader(node.peers.table())}"
         raise NoLeader(message, hint="try again, or use --url with a node that is a voter")
     job, index = resolve_job_or_replica(_state(node), request.path_params["job"], also_past=True)
-    asked = _asked(request, query, job, index)
+    asked = _selection_of(request, query, job, index)
     # Copy the statuses, because the trio thread changes them while other threads read.
     statuses = dict(node.peers.statuses())
     if asked.previous:
-        asked = replace(asked, running=_running(job, asked.replicas, statuses))
+        asked = replace(asked, running=_current_runs(job, asked.replicas, statuses))
     owners = views_of(request).owners
-    first = await _first(node, owners, job, asked)
+    first = await _initial_logs(node, owners, job, asked)
     reached = {index: job.replica(index).attempts for index in asked.replicas}
     return Stream(request, _lines(node, owners, asked, first, reached))
 
@@ -146,7 +150,7 @@ def _state(node: NodeFacade) -> ClusterState:
     return node.cluster.state if node.cluster.has_log else as_cluster_state(known_jobs(node.peers.table()))
 
 
-def _asked(request: Request, query: _Query, job: Job, index: int | None) -> _Selection:
+def _selection_of(request: Request, query: _Query, job: Job, index: int | None) -> _Selection:
     named = query.replica
     if named is not None and index is not None and named != index:
         raise InvalidRequest(f"replica: {named} conflicts with {job.name}.{index}", hint="remove one of them")
@@ -188,7 +192,7 @@ def _every_index(job: Job) -> tuple[int, ...]:
     return tuple(sorted([*(replica.index for replica in every), *ranges.members(ranges.joined(sets))]))
 
 
-def _running(
+def _current_runs(
     job: Job, replicas: Sequence[int], statuses: Mapping[AttemptId, ReplicaStatus]
 ) -> dict[tuple[int, int], int]:
     """Return the current run of each attempt that is starting or running."""
@@ -202,15 +206,15 @@ def _running(
     return found
 
 
-def _on(replica: Replica) -> set[int]:
+def _current_attempts(replica: Replica) -> set[int]:
     """Return the running attempts (several during an update or a move), or else the last one."""
     return {replica.shown_attempt, *(attempt_key.attempt for attempt_key in replica.instances)} - {0}
 
 
-def _numbers(replica: Replica, asked: _Selection) -> set[int]:
+def _requested_attempts(replica: Replica, asked: _Selection) -> set[int]:
     """Return the requested attempts, whether or not their logs are still kept."""
     newest = replica.attempts
-    every = {*range(max(1, newest - ATTEMPTS_KEPT), newest + 1), *_on(replica)} - {0}
+    every = {*range(max(1, newest - ATTEMPTS_KEPT), newest + 1), *_current_attempts(replica)} - {0}
     if replica.restored is not None:  # the restore has skipped the numbers after these
         last = replica.restored.known_attempts
         every |= {*range(max(1, last - ATTEMPTS_KEPT), last + 1), *(each.attempt for each in replica.left)}
@@ -221,13 +225,15 @@ def _numbers(replica: Replica, asked: _Selection) -> set[int]:
     if asked.previous:
         return {each for each in every if asked.running.get((replica.index, each), 2) > 1}
     # A task without a record has only an upper bound on its attempts.
-    return every if replica.last_node is None or (asked.run is None and asked.tail is None) else _on(replica)
+    return (
+        every if replica.last_node is None or (asked.run is None and asked.tail is None) else _current_attempts(replica)
+    )
 
 
-async def _first(node: NodeFacade, owners: ReplicaOwners, job: Job, asked: _Selection) -> list[SelectedLog]:
+async def _initial_logs(node: NodeFacade, owners: ReplicaOwners, job: Job, asked: _Selection) -> list[SelectedLog]:
     """Return the logs to start with, oldest first."""
     found = await _find(
-        node, owners, job, asked, {index: _numbers(job.replica(index), asked) for index in asked.replicas}
+        node, owners, job, asked, {index: _requested_attempts(job.replica(index), asked) for index in asked.replicas}
     )
     if asked.previous and not found:
         raise NotFound(
@@ -439,7 +445,7 @@ async def _go_to_newer_attempts(
             continue
         # An added replica inherits the attempt count of earlier replicas with its index.
         if before is None:
-            newer[index] = _on(replica)
+            newer[index] = _current_attempts(replica)
         else:
             is_after_gap = before <= job.skipped_attempts < replica.attempts
             newer[index] = range((job.skipped_attempts if is_after_gap else before) + 1, replica.attempts + 1)

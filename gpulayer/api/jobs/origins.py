@@ -1,6 +1,13 @@
 """Serve `gpulayer run`: find the nodes that see a shell's directory, give them its variables, and submit its job.
 
 These are three requests, so that the variables leave the client only if a node can use them, and reach only such nodes.
+
+An *origin* is the shell that a job comes from. For example, alice runs `gpulayer run python train.py` in ~/project:
+
+1. The *survey* reports what each node `lacks`, such as her account or that directory. To prove that another node sees
+   the same directory, her client puts a *marker* file into it. Without a marker, only the receiving node is surveyed.
+2. `store_origin` writes her variables to files on the suitable nodes, and returns the origin's id.
+3. `submit_run` submits the job with that id. Nodes later ask `peer_origin_uses` whether they must keep the variables.
 """
 
 import os

@@ -8,6 +8,9 @@ For example, `gpulayer job prune train --free` takes these steps:
 1. `_candidates` finds the caller's ended jobs named train, including those that were pruned earlier.
 2. `_removable` leaves out those that must stay.
 3. The leader commits that the others are forgotten. Only then are the nodes asked to delete the files.
+
+A job is *kept* after `gpulayer job keep`. A stateful service is *protected* for 30 days after its end, unless a request
+with `free` gives its id.
 """
 
 from collections.abc import Container, Mapping, Sequence

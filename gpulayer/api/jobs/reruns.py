@@ -6,6 +6,9 @@ of its own. A rerun *continues* the ended job if it runs only what has failed, o
 For example, tasks 3 and 7 of a sweep have failed. `gpulayer job rerun sweep --failed` submits a job that has only those
 two. With `--resume`, the nodes are also asked to keep the two checkpoints until the new job has fetched them. A model
 that waits for the sweep's files then waits for the rerun (core/cluster/weights/renewed_updates.py).
+
+A *placeholder* is a model's job that has never started, because its weights are files that another job has yet to
+write.
 """
 
 from contextlib import suppress
@@ -121,7 +124,7 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
         **document,
         "rerun_of": job.id,
         "tasks": ranges.count(indices or spec.task_indices) or None,
-        "awaited_by": [] if again is None else await _renewed(node, again),
+        "awaited_by": [] if again is None else await _resubmit_waiting_models(node, again),
         "not_updated": [] if again is None else [model.name for model in left_behind(node.cluster.state, again)],
     }
 
@@ -199,14 +202,14 @@ async def _commit_resumption(node: NodeFacade, job: Job, command: SubmitJob) -> 
     return document
 
 
-async def _renewed(node: NodeFacade, job: Job) -> list[str]:
+async def _resubmit_waiting_models(node: NodeFacade, job: Job) -> list[str]:
     """Submit the models again that have never started for want of an earlier run's files. Return all that wait now."""
     if job.first_run is None or job.stopping is not None:
         return []
     for placeholder, spec in placeholders_to_submit(node.cluster.state, job):
         # The rerun stands in any case. Without its model, `--uses` is refused, so nobody gets a wrong result.
         with suppress(GpulayerError):
-            following = _following(node, placeholder, spec)
+            following = _with_latest_dependencies(node, placeholder, spec)
             await commit_job(
                 node,
                 SubmitJob(job=new_job_id(), spec=following, owner=job.owner, agent=job.agent, rerun_of=placeholder.id),
@@ -214,7 +217,7 @@ async def _renewed(node: NodeFacade, job: Job) -> list[str]:
     return [model.name for model in waiting_for(node.cluster.state, job)]
 
 
-def _following(node: NodeFacade, placeholder: Job, spec: JobSpec) -> JobSpec:
+def _with_latest_dependencies(node: NodeFacade, placeholder: Job, spec: JobSpec) -> JobSpec:
     """Return the specification with the latest run of each job in its `--after`."""
     state = node.cluster.state
     after = dependencies_of_rerun(state, placeholder, spec.after, placeholder.owner)

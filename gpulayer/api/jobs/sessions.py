@@ -6,6 +6,10 @@ For example, `gpulayer job exec web.2 -- ls` reaches gpu1, and web.2 runs on gpu
 checks that the caller may enter it, and resolves web.2 to a *place*: attempt 4 on gpu3. It relays the request there.
 gpu3 runs the same handler, finds the place in the header, and starts the command (api/sessions). A download also finds
 the directories of ended and earlier attempts.
+
+A *session* is such a request: one line of JSON, and then frames in both directions (model/jobs/session.py). Each
+handler defines `begin`, which runs only on the replica's node. It makes the last checks, and returns the *work* that
+serves the stream. An *attempt* is a replica's stay on one node, and its *sandbox* is its directory there.
 """
 
 import json
@@ -180,7 +184,7 @@ async def exec_in_replica(request: Request, body: ExecBody) -> Response:
         where = await _surroundings(request, place)
         # Only the program: its arguments may be secret.
         what = "opened a terminal" if terminal else f"ran {program_name(body.command[0])[:80]!r}"
-        _announce(request, place, "replica.exec", what)
+        _report_access(request, place, "replica.exec", what)
         return partial(work.execute, body.command, where, terminal)
 
     return await _on_its_node(request, body.replica, begin)
@@ -195,7 +199,7 @@ async def attach_to_terminal(request: Request, body: AttachBody) -> Response:
         if (terminal := where.terminal) is None:
             hint = f"use gpulayer job shell {place.name}"
             raise Refused(f"{place.name} has no terminal, because it was not submitted with -it", hint=hint)
-        _announce(request, place, "replica.exec", "attached to the terminal")
+        _report_access(request, place, "replica.exec", "attached to the terminal")
         return partial(attach, terminal, body.offset, (body.rows, body.columns))
 
     return await _on_its_node(request, body.replica, begin)
@@ -207,7 +211,7 @@ async def attach_to_streams(request: Request, body: AttemptBody) -> Response:
 
     async def begin(place: _Place) -> _Work[Duplex]:
         supervisor = node_of(request).replicas.supervisor
-        _announce(request, place, "replica.exec", "attached to the command", is_frequent=True)
+        _report_access(request, place, "replica.exec", "attached to the command", is_frequent=True)
         shim = supervisor.streams_of(place.attempt)
         sandbox = supervisor.sandbox_path(place.attempt)
         return partial(relay_streams, shim, sandbox, is_relayed=PEER_REQUEST in request.scope)
@@ -222,7 +226,7 @@ async def download_files(request: Request, body: DownloadBody) -> Response:
 
     async def begin(place: _Place) -> _Work[CopyStream]:
         copy = await _prepare_copy(request, place, "download", body.path, body.exclude)
-        _announce(request, place, "replica.copied_from", f"copied {body.path[:200]!r} from the replica")
+        _report_access(request, place, "replica.copied_from", f"copied {body.path[:200]!r} from the replica")
         return copy
 
     return await _copy_on_its_node(request, body.replica, begin, attempt=body.attempt, source=body.path)
@@ -249,7 +253,7 @@ async def upload_files(request: Request, body: CopyBody) -> Response:
 
     async def begin(place: _Place) -> _Work[CopyStream]:
         copy = await _prepare_copy(request, place, "upload", body.path)
-        _announce(request, place, "replica.copied_to", f"copied files to {body.path[:200]!r} in the replica")
+        _report_access(request, place, "replica.copied_to", f"copied files to {body.path[:200]!r} in the replica")
         return copy
 
     return await _copy_on_its_node(request, body.replica, begin)
@@ -266,7 +270,7 @@ async def _begin_save(request: Request, body: SaveBody, place: _Place) -> _Work[
     where = node.replicas.supervisor.surroundings(place.attempt)
     source = saves.Source(node, place.attempt, place.name)
     await saves.require_whole(source, place.workdir if where is None else where.cwd)
-    _announce(request, place, "replica.copied_from", "saved the replica's directory")
+    _report_access(request, place, "replica.copied_from", "saved the replica's directory")
     return partial(saves.save_or_release if body.releases else saves.save, source, body.is_held)
 
 
@@ -336,7 +340,7 @@ async def forward_port(request: Request, body: ForwardBody) -> Response:
         if not node_of(request).replicas.supervisor.may_forward(place.attempt, port):
             message = f"port {port} belongs to a closed service of another account"
             raise PermissionDenied(message, hint="use that service through the gateway, with a key")
-        _announce(request, place, "replica.port_forwarded", f"forwarded port {port}", is_frequent=True)
+        _report_access(request, place, "replica.port_forwarded", f"forwarded port {port}", is_frequent=True)
         hosts = dict.fromkeys((where.env.get("GPULAYER_HOST") or node_of(request).advertise, "127.0.0.1", "::1"))
         return partial(work.forward, list(hosts), port)
 
@@ -647,5 +651,5 @@ async def _prepare_copy(
     return partial(copies.copy, asked, node.restorer.store, transfers, kept, account is not None)
 
 
-def _announce(request: Request, place: _Place, kind: str, what: str, *, is_frequent: bool = False) -> None:
+def _report_access(request: Request, place: _Place, kind: str, what: str, *, is_frequent: bool = False) -> None:
     node_of(request).replicas.report_access(place.attempt, kind, what, by=ACTOR.get(), is_frequent=is_frequent)

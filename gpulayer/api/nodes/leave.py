@@ -5,6 +5,10 @@ The leaving node polls the leader, which performs one step per request. An inter
 For example, gpu3 leaves with `--stop-all`. If it leads, it first transfers its leadership. Each *step* (`peer_leave`)
 keeps new replicas off gpu3, stops its jobs, and has its checkpoints and bundles copied. Once it has no replica and no
 vote, the leader removes it. The last node of a cluster, and one that was removed already, only stop what they run.
+
+Without `--stop-all`, the leave is refused while a job has a replica on gpu3, so drain the node first. With it, those
+jobs are cancelled as a whole, including their replicas on other nodes. In a progress line, the state "left" means that
+the node has left, whereas the key `left` counts the replicas that remain.
 """
 
 import json
@@ -165,6 +169,7 @@ async def _leave_as_removed(node: NodeFacade) -> AsyncGenerator[Sequence[Item]]:
 
 
 async def _leave_others(node: NodeFacade, body: LeaveBody, first: Json) -> AsyncGenerator[Sequence[Item]]:
+    """Repeat the steps until the leader has removed this node. `first` is the result of the first step."""
     progress = _Progress()
     step = first
     last_seen_at = trio.current_time()
@@ -207,7 +212,7 @@ async def _step(node: NodeFacade, body: LeaveBody) -> Json:
             return {"state": "stopping", "left": len(live)}
     if stop_all or not node.replicas.running:  # otherwise the leader refuses
         await node.lifecycle.close_gateway()
-    return await _ask(node, body)
+    return await _request_step(node, body)
 
 
 async def _transfer_leadership(node: NodeFacade) -> bool:
@@ -228,7 +233,7 @@ def _others_stay(node: NodeFacade) -> bool:
     return bool(node.cluster.state.nodes.keys() - {node.node_id, *node.closed_nodes.leaving()})
 
 
-async def _ask(node: NodeFacade, asked: LeaveBody) -> Json:
+async def _request_step(node: NodeFacade, asked: LeaveBody) -> Json:
     abandons = {"abandon_files": True} if asked.abandon_files else {}  # a leader before 0.7.0 does not know the key
     body = dump({"node": node.node_id, "stop_all": asked.stop_all, **abandons})
     head = own_post(PATH, body, user=ACTOR.get())
@@ -257,7 +262,7 @@ async def peer_leave(request: Request, body: _StepBody) -> Json:
             await _stop(node, live)
             await node.changes.wait(seen)
     left = len(node.cluster.state.assignments(leaving))
-    if not left and (waits := await _uncopied(node, leaving, stop_all)):
+    if not left and (waits := await _start_pending_copies(node, leaving, stop_all)):
         return {"state": "stopping", "left": 0, "copying": waits}
     if not left and not node.cluster.has_vote(leaving):
         # Another node has taken over its vote, so departed nodes never count towards the quorum.
@@ -267,7 +272,7 @@ async def peer_leave(request: Request, body: _StepBody) -> Json:
     return {"state": "stopping", "left": left}
 
 
-async def _uncopied(node: NodeFacade, leaving: NodeId, stop_all: bool) -> str:
+async def _start_pending_copies(node: NodeFacade, leaving: NodeId, stop_all: bool) -> str:
     """Have the node's checkpoints and bundles copied, and return what is still to be done."""
     state = node.cluster.state
     gone = {leaving, *node.closed_nodes.leaving()}

@@ -6,6 +6,8 @@ A *cordon* keeps new replicas off a node. A *drain* also moves its services away
 For example, `gpulayer node drain gpu3` commits the drain and returns at once. The response lists the replicas that are
 still `left` on gpu3, each with what it waits for, such as a free GPU elsewhere. The client repeats `drained` until that
 list is empty.
+
+In the handlers, `node` is this daemon, and `named` is the id of the node that the request is about.
 """
 
 from collections.abc import Iterator
@@ -88,7 +90,7 @@ async def cordon(request: Request) -> NodeCareJson:
     """Stop placing new replicas on a node."""
     node, named = _resolve(request)
     await node.cluster.propose(CordonNode(node=named))
-    return _document(view_of(request), named)
+    return _maintenance_json(view_of(request), named)
 
 
 @operation("POST", "/v1/start-services", role="admin", served_by="any_node", is_for_outages=True, errors=(409,))
@@ -102,7 +104,7 @@ async def uncordon(request: Request) -> NodeCareJson:
     """Allow placement on a node again, and end its drain."""
     node, named = _resolve(request)
     await node.cluster.propose(UncordonNode(node=named))
-    return _document(view_of(request), named)
+    return _maintenance_json(view_of(request), named)
 
 
 @operation("POST", "/v1/nodes/{node}/block", role="admin", errors=(404, 409, 507))
@@ -122,7 +124,7 @@ async def block(request: Request, body: BlockBody) -> NodeCareJson:
     await current.node.cluster.propose(
         BlockNode(node=named, gpu=gpu, until_utc=until_utc, reason=(reason or problem)[:BLOCK_REASON_CHARS_MAX])
     )
-    return _document(view_of(request), named, gpu)
+    return _maintenance_json(view_of(request), named, gpu)
 
 
 def _node_of_replica(current: ClusterView, text: str, asker: Principal) -> tuple[NodeId, str]:
@@ -143,7 +145,7 @@ async def unblock(request: Request, body: UnblockBody) -> NodeCareJson:
     node, named = _resolve(request)
     gpu = resolve_gpu(node.cluster.state.nodes[named], body.gpu) if body.gpu else ""
     await node.cluster.propose(UnblockNode(node=named, gpu=gpu))
-    return _document(view_of(request), named, gpu)
+    return _maintenance_json(view_of(request), named, gpu)
 
 
 @operation("POST", "/v1/nodes/{node}/drain", role="admin", status=202, errors=(404, 507))
@@ -152,14 +154,14 @@ async def drain(request: Request, body: DrainBody) -> NodeCareJson:
     node, named = _resolve(request)
     by_utc = node.cluster.time_utc() + body.deadline_seconds if body.deadline_seconds is not None else None
     await node.cluster.propose(DrainNode(node=named, by_utc=by_utc))
-    return _document(view_of(request), named)
+    return _maintenance_json(view_of(request), named)
 
 
 @operation("GET", "/v1/nodes/{node}/drain", role="read", users="all", errors=(404,))
 async def drained(request: Request) -> NodeCareJson:
     """Show the replicas that remain on a node, and what they wait for."""
     _, named = _resolve(request)
-    return _document(view_of(request), named)
+    return _maintenance_json(view_of(request), named)
 
 
 @operation("POST", "/v1/nodes/{node}/remove", role="admin", errors=(404, 409, 507))
@@ -168,7 +170,7 @@ async def remove_node(request: Request, body: RemovalBody) -> RemovedJson:
     node, named = _resolve(request)
     is_abandoned = body.abandon_replicas
     name = node.cluster.state.nodes[named].name
-    seen = _away(node, named, name)
+    seen = _require_down(node, named, name)
     if not body.abandon_files:
         require_no_stateful_files(node.cluster.state, named, f"node remove {name}")
     what = _may_run_on(node.cluster.state, node.peers.table(), seen) if seen is not None else ""
@@ -189,7 +191,7 @@ async def remove_node(request: Request, body: RemovalBody) -> RemovedJson:
             f"{name} is a voter, and no other node took over its vote within {VOTE_SECONDS:g}s",
             hint="gpulayer cluster status shows the voters and their state",
         )
-    seen = _away(node, named, name)  # check again after the wait
+    seen = _require_down(node, named, name)  # check again after the wait
     state = node.cluster.state
     held = state.assignments(named)
     # These would only wait for the node to return.
@@ -207,7 +209,7 @@ async def remove_node(request: Request, body: RemovalBody) -> RemovedJson:
     return {"name": name, "id": named, "files": files_on_absent_node(state, named)}
 
 
-def _away(node: NodeFacade, named: NodeId, name: str) -> NodeView | None:
+def _require_down(node: NodeFacade, named: NodeId, name: str) -> NodeView | None:
     """Return the node's entry in the node table. Raises Refused if the node is up."""
     seen = node.peers.table().nodes.get(named)
     if named == node.node_id or (seen is not None and seen.state in ("alive", "suspect")):
@@ -253,7 +255,7 @@ def _checkpoint_here(current: ClusterView, job: Job, index: int) -> Reason:
     return replace(_CHECKPOINT_HERE, text=f"{_CHECKPOINT_HERE.text}; {progress}") if progress else _CHECKPOINT_HERE
 
 
-def _document(current: ClusterView, named: NodeId, gpu: str = "") -> NodeCareJson:
+def _maintenance_json(current: ClusterView, named: NodeId, gpu: str = "") -> NodeCareJson:
     """Describe a node's restrictions and the replicas that remain on it."""
     node = current.state.nodes[named]
     left = [each for job in current.state.job_table.active.values() for each in _remaining(current, job, node)]

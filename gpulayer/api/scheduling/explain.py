@@ -1,4 +1,13 @@
-"""Explain where a job's replicas are placed, or would be, and why other nodes refuse them."""
+"""Explain where a job's replicas are placed, or would be, and why other nodes refuse them.
+
+`explain` serves `gpulayer job explain`, `dry_run` serves `submit --dry-run`, and `resources_fits` counts the replicas
+that could start. None of them changes anything. Submits and reruns also use `resolved` and `with_checked_models`, to
+check a specification before they commit it.
+
+A *verdict* is one node's result for one replica: a refusal, or a score (`price` in JSON; lower is better). An *outlook*
+predicts when a waiting job starts. `then` has the refusals at the time of placement, recomputed from the Raft log.
+`closed_nodes` gives the reason why each node is excluded from placement, or "" if it is not.
+"""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from difflib import get_close_matches
@@ -144,7 +153,7 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
     wait_text = _effect_of_dependencies(state, job) if has_to_wait else f"wait for {_first_names(unloaded)} to load"
     has_to_wait = has_to_wait or bool(unloaded)
     explained = Explainer(node.planner).explain(state, independent if has_to_wait else job, node.closed_nodes.now())
-    fits, verdict_text = _verdict(state, job, explained)
+    fits, verdict_text = _dry_run_summary(state, job, explained)
     # With `after`, the queue will be another one by the time that the job joins it.
     outlook = None if fits or has_to_wait else Explainer(node.planner).outlook(state, job, node.closed_nodes.now())
     if has_to_wait:
@@ -169,7 +178,7 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
     }
 
 
-def _verdict(state: ClusterState, job: Job, explained: Sequence[ReplicaExplained]) -> tuple[bool, str]:
+def _dry_run_summary(state: ClusterState, job: Job, explained: Sequence[ReplicaExplained]) -> tuple[bool, str]:
     """Return whether the job would start now, and that in words."""
     refused = _refusals_of_unplaced(explained)
     preempting = [each for each in refused if isinstance(each, Preempting)]

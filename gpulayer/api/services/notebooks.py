@@ -3,6 +3,9 @@
 A *notebook* is a person's private JupyterLab, which runs as an ordinary service. For example, alice's first request
 stores a random *seed* as one of her secrets, and submits the service. A later request with other GPUs updates it. Her
 *link* has a new key for the gateway, and Jupyter's own token, which is derived from the seed.
+
+A *parked* notebook is scaled to zero and keeps its files. In a response, `earlier` names an ended notebook whose files
+can be loaded into this one.
 """
 
 import json

@@ -3,6 +3,9 @@
 A *revision* is one numbered specification. For example, `gpulayer job update web --env A=1` sends a *patch*, which is
 merged into web's specification and committed as revision 2. A rollback commits the specification of revision 1 again,
 as revision 3. Both respond at the commit. core/leader/services/rollout.py then replaces the replicas.
+
+Without `to`, a rollback undoes the update that is in progress, or else returns to the last complete revision that
+differs. An update whose weights another job has yet to write is *pending*: it gets its revision only once they exist.
 """
 
 from collections.abc import Mapping
@@ -70,14 +73,14 @@ async def update(request: Request, body: UpdateBody) -> UpdatedJson:
     if job.spec.kind == "batch" and body.changes and body.changes.keys() <= set(BATCH_UPDATES) and not body.renew:
         spec = for_user(spec_from_json(document), job.spec.requirements.user)
         spec = within_bounds(node_of(request).cluster.state, caller_of_request(request).agent, spec, job.spec)
-        return await _updated_batch(node_of(request), job, spec)
+        return await _commit_batch_update(node_of(request), job, spec)
     if job.spec.kind == "batch" and job.stopping is None:
         hint = "for any other change, cancel it and submit it again"
         *others, last = (f"--{field.removesuffix('_seconds')}" for field in BATCH_UPDATES)
         raise Refused(f"{job.name} is a batch job, so only {', '.join(others)} and {last} can change", hint=hint)
     # A dependency concerns only the job's first start.
     spec = replace(spec_from_json(document), after=job.spec.after, after_any=job.spec.after_any, inputs=job.spec.inputs)
-    return await _updated(
+    return await _commit_update(
         request,
         job,
         replace(spec, git=job.spec.git) if spec.bundle == job.spec.bundle else with_git(request, spec),
@@ -89,14 +92,14 @@ async def update(request: Request, body: UpdateBody) -> UpdatedJson:
     )
 
 
-async def _updated_batch(node: NodeFacade, job: Job, spec: JobSpec) -> UpdatedJson:
+async def _commit_batch_update(node: NodeFacade, job: Job, spec: JobSpec) -> UpdatedJson:
     command = UpdateBatch(
         job=job.id, parallelism=spec.parallelism, priority=spec.priority, preemptible=spec.preemptible
     )
     if spec.timeout_seconds != job.spec.timeout_seconds:
         command = replace(command, timeout_seconds=spec.timeout_seconds or 0.0)
     await node.cluster.propose(command)
-    changed = _changed(job.spec, spec)
+    changed = _changed_keys(job.spec, spec)
     revision = job.revision
     return {"id": job.id, "name": job.name, "revision": revision, "was": revision, "changed": changed, "warning": None}
 
@@ -107,8 +110,8 @@ async def rollback(request: Request, body: RollbackBody) -> UpdatedJson:
     job = resolve_job(node_of(request).cluster.state, request.path_params["job"])
     is_plain = body.to is None and not body.weights
     if job.revisions.is_changing_owner and is_plain and caller_of_request(request).role == "admin":
-        return await _returned(node_of(request), job)
-    earlier = _with_earlier_weights(job) if body.weights and body.to is None else _earlier(job, body.to)
+        return await _return_to_former_owner(node_of(request), job)
+    earlier = _with_earlier_weights(job) if body.weights and body.to is None else _rollback_target(job, body.to)
     former_owner = job.revisions.owner_of(earlier.number)
     if body.to is None and former_owner != job.owner:
         raise Refused(
@@ -117,7 +120,7 @@ async def rollback(request: Request, body: RollbackBody) -> UpdatedJson:
         )
     wanted = with_access_and_scaling(job.spec, earlier.spec) if body.weights else earlier.spec
     restored = without_wider_access(node_of(request).cluster.state, job, wanted)
-    updated = await _updated(request, job, restored, body, back_to=earlier.number)
+    updated = await _commit_update(request, job, restored, body, back_to=earlier.number)
     updated["rollback"] = rollback_report(job, earlier.number, wanted, restored)
     return updated
 
@@ -130,7 +133,7 @@ def _with_earlier_weights(job: Job) -> PastRevision:
     return found
 
 
-async def _returned(node: NodeFacade, job: Job) -> UpdatedJson:
+async def _return_to_former_owner(node: NodeFacade, job: Job) -> UpdatedJson:
     """End a change of owner as if it had failed."""
     why = CANCELLED.reason(f"an admin has stopped giving it to {job.owner}")
     await node.cluster.propose(EndRollout(job=job.id, revision=job.revision, failed=why))
@@ -138,7 +141,7 @@ async def _returned(node: NodeFacade, job: Job) -> UpdatedJson:
     return {"id": job.id, "name": job.name, "revision": was + 1, "was": was, "changed": ["owner"], "warning": None}
 
 
-def _earlier(job: Job, number: int | None) -> PastRevision:
+def _rollback_target(job: Job, number: int | None) -> PastRevision:
     hint = f"gpulayer job history {job.name} lists the retained revisions"
     if number is not None:
         found = next((past for past in job.past if past.number == number), None)
@@ -165,7 +168,7 @@ def _earlier(job: Job, number: int | None) -> PastRevision:
     raise Refused(f"{job.name} has no earlier revision to roll back to", hint=hint)
 
 
-async def _updated(
+async def _commit_update(
     request: Request,
     job: Job,
     spec: JobSpec,
@@ -221,7 +224,7 @@ async def _updated(
         "name": job.name,
         "revision": now.revision,
         "was": job.revision,
-        "changed": _changed(job.spec, spec if spec.requirements.has_job_paths else now.spec),
+        "changed": _changed_keys(job.spec, spec if spec.requirements.has_job_paths else now.spec),
         "warning": warning_of(node, now.spec, job.name, job.owner),
     }
 
@@ -240,7 +243,7 @@ def _revision(job: Job, each: PastRevision, before: PastRevision | None) -> List
     changed = []
     if before is not None:
         # Scaling creates no revision, so the replica count is not listed as a change.
-        changed = _changed(replace(before.spec, replicas=each.spec.replicas), each.spec)
+        changed = _changed_keys(replace(before.spec, replicas=each.spec.replicas), each.spec)
         if job.revisions.owner_of(before.number) != job.revisions.owner_of(each.number):
             changed.insert(0, "owner")
     earlier = with_other_weights(job, job.revision)
@@ -265,7 +268,7 @@ def _revision_state(job: Job, revision: PastRevision) -> str:
     return "replaced" if revision.was_complete else "unfinished"
 
 
-def _changed(before: JobSpec, after: JobSpec) -> list[str]:
+def _changed_keys(before: JobSpec, after: JobSpec) -> list[str]:
     """Return the keys that differ. Variables and labels are listed individually, like env.MODEL.
 
     So is a secret whose version differs.

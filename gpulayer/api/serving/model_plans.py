@@ -11,6 +11,9 @@ or updates the job that the plan names as its `service`. A request gets one of f
 
 For example, `gpulayer serve Qwen/Qwen3-8B` always sends `update`. The first time, it gets a new plan without a
 `service`. The second time, it gets the kept plan, and a `service` without changes. With `--update`, it sends `merge`.
+
+So `update` lets the plan replace the specification of the caller's existing job, whereas `merge` keeps the options that
+the request does not name. The *hub* is the model registry, such as Hugging Face.
 """
 
 from collections.abc import Sequence

@@ -4,8 +4,9 @@ A save's frames are an ENTRY for each path that is left out, a PLAN with the siz
 DATA. Only the result in END says that the archive is complete.
 
 The files must not change meanwhile. For example, if the client has *held* db.0, its command stops first, and the
-directory is saved *at rest*. If that client disconnects, this node releases the hold. A replica that still runs is
-*paused* for the save instead.
+directory is saved *at rest*. With `save_or_release`, this node releases the hold if that client disconnects. A replica
+that still runs is instead *paused* while its files are copied to a *spool*, a temporary file in its sandbox. It
+continues before the archive is sent. api/jobs/sessions.py calls this module for `gpulayer job files --save`.
 """
 
 from __future__ import annotations
@@ -105,7 +106,7 @@ async def save(source: Source, is_held: bool, stream: CopyStream) -> Json:
         if is_held:
             await _wait_until_stopped(source)
         try:
-            users = await _users_of(source)
+            users = await _attempts_in_directory(source)
             if running := _running_among(source, users):
                 return await _save_paused(source, running, stream, stack)
             return await _save_at_rest(source, users, stream)
@@ -114,7 +115,7 @@ async def save(source: Source, is_held: bool, stream: CopyStream) -> Json:
             raise Refused(message, hint="save it again") from error
 
 
-async def _users_of(source: Source) -> dict[AttemptId, int]:
+async def _attempts_in_directory(source: Source) -> dict[AttemptId, int]:
     """Return the attempts on this node that work in the directory, each with the number of its latest run."""
     replicas = source.node.replicas
     known = {*replicas.orders(), *replicas.supervisor.running()}
@@ -136,7 +137,7 @@ def _running_among(source: Source, users: Iterable[AttemptId]) -> AttemptId | No
 
 async def _wait_until_stopped(source: Source) -> None:
     with trio.move_on_after(STOP_SECONDS_MAX):
-        while _running_among(source, await _users_of(source)):  # noqa: ASYNC110
+        while _running_among(source, await _attempts_in_directory(source)):  # noqa: ASYNC110
             await trio.sleep(POLL_SECONDS)
         return
     message = f"{source.name} has not stopped within {STOP_SECONDS_MAX:g}s"
@@ -147,7 +148,7 @@ async def _save_at_rest(source: Source, users: dict[AttemptId, int], stream: Cop
     bundle = await in_thread(partial(placed_bundle, source.sandbox))
     capture = await in_thread(partial(Capture, source.work, trio.from_thread.check_cancelled))
     await in_thread(partial(_send, capture, bundle, stream))
-    if not (await _users_of(source)).items() <= users.items():
+    if not (await _attempts_in_directory(source)).items() <= users.items():
         raise _needs_stop(source, "it has started during the copy")
     return _result(source, capture, paused_seconds=None)
 

@@ -3,6 +3,9 @@
 Slurm knows a job by its *number*, and a task of an array as NUMBER_INDEX. For example, `squeue` in a job asks for the
 list, and gets only that job's *siblings* (core/job_rights.py). Each listed job has *parts*, which describe its tasks.
 `scancel --signal` reaches the leader, which forwards the signal to the node of each running instance.
+
+A job's siblings are the batch jobs with the same owner and Unix account. A caller outside a job sees every numbered
+job.
 """
 
 import json

@@ -6,6 +6,8 @@ turn sends its share in one stream.
 For example, a sweep has 10 tasks, and a rerun has repaired task 3. The *plan* has both *runs*, and takes only task 3
 from the rerun. gpu1 lists the sandboxes of tasks 0 to 7, and gpu2 is *silent*: it does not respond. The receiver gets
 eight trees, and for tasks 8 and 9 a problem that names gpu2. When it asks again, it lists the eight as `present`.
+
+A run is thus a whole job here, and not one execution of a command. This serves `gpulayer job cp 'sweep.*:PATH'`.
 """
 
 from __future__ import annotations
@@ -74,7 +76,7 @@ async def find_plan(node: NodeFacade, asked: PlanRequest) -> CollectionPlan:
 
 
 async def find_end(node: NodeFacade, job: JobId) -> JobEnd | None:
-    """Return None for a service."""
+    """Return when a job with a --workdir ended, and which jobs shared that directory. None for any other job."""
     try:
         plan = await find_plan(node, PlanRequest(job))
     except Refused:
@@ -97,6 +99,7 @@ def _kept(sandboxes: Sandboxes, jobs: frozenset[JobId]) -> list[Kept]:
 
 
 async def successful_attempts(node: NodeFacade, replica: ReplicaId) -> list[AttemptId]:
+    """Ask every node which of a task's attempts have succeeded and still have a sandbox."""
     kept, _ = await _list_everywhere(node, frozenset({replica.job}))
     sandboxes = (each for of_node in kept.values() for each in of_node if each.index == replica.index)
     return [AttemptId(replica, each.attempt) for each in sandboxes if each.has_succeeded]
