@@ -1,6 +1,9 @@
 """Format output: tables that fit the terminal, plain lines, and JSON.
 
 Text may come from other users, so every function that prints escapes all that is not printable, including line breaks.
+
+Results go to stdout (`print_*`), and everything else to stderr (`note`). A *reason* is the daemon's explanation of a
+state, with a `code`, a `text` and a `hint`.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 cluster_calls.py and job_calls.py build the requests of the public methods. The contract is docs/reference/http-api.md.
 A response gets its type from the function that builds its request. `document` and `array` check only the outer shape,
 because a daemon of another release has fewer or more keys.
+
+For example, `find_job("web")` returns a `Call` for GET /v1/jobs/web, which both the blocking and the async client can
+send. A *name clash* means that only ended jobs of several other owners have the name. The daemon then returns the
+newest, and its handle may read but not change it.
 """
 
 from __future__ import annotations
@@ -171,7 +175,7 @@ class SubmitRetries:
 
     def pause_after(self, error: Unreachable) -> float:
         """Return the seconds until the next try, or raise `error` if there is none."""
-        # `no_response` comes from a node that forwarded the request and got no response.
+        # `no_answer` comes from a node that forwarded the request and got no response.
         self._was_sent = self._was_sent or isinstance(error, NoResponse) or error.code == "no_answer"
         delay_seconds = next(self._delays_seconds, None)
         # If no daemon ever accepted the connection, nothing was sent.

@@ -1,6 +1,14 @@
 """The one thread of an executor: it submits arrays, polls them, fetches results and carries out cancellations.
 
 Other threads only add arrays and cancel futures. The thread ends when no array is left, and starts again on demand.
+
+The *executor* (executor.py) runs Python functions on the cluster, as a concurrent.futures.Executor. For example,
+`map(f, range(100))` becomes an *array*: one batch job with 100 *tasks*, each with a future. With `chunksize`, a task
+has a *chunk* of several calls. The *stage* is the directory that ships the pickled calls, and an `Outcome` has a task's
+values or its exception.
+
+A *worker* is not a process, but one of `max_workers` slots for a task. An array is submitted once a slot is free, and
+its `parallelism` is raised as earlier arrays finish. Without `max_workers`, the executor sets no limit.
 """
 
 from __future__ import annotations
@@ -150,7 +158,7 @@ class Watcher:
         try:
             is_changed = step(array)
         except BaseException as error:  # noqa: BLE001
-            if isinstance(error, Unreachable) and array.job and not _has_lasted(array, None):
+            if isinstance(error, Unreachable) and array.job and not _is_outage_too_long(array, None):
                 return False
             self._forget(array)
             for future in array.futures.values():
@@ -178,7 +186,7 @@ class Watcher:
         """Give free workers to the arrays in their order."""
         for array in self._live.copy():
             if array.parallelism < array.unfinished and self._free_workers():
-                self._guarded(self._widen, array)
+                self._guarded(self._raise_parallelism, array)
         if not self._queued or (self._free_workers() == 0 and not _is_cancelled(self._queued[0])):
             return False
         with self._lock:
@@ -187,7 +195,7 @@ class Watcher:
         self._wake.set()
         return True
 
-    def _widen(self, array: Array) -> bool:
+    def _raise_parallelism(self, array: Array) -> bool:
         assert array.job is not None
         parallelism = min(array.unfinished, array.parallelism + (self._free_workers() or 0))
         with suppress(Refused):  # it has just ended
@@ -220,7 +228,7 @@ class Watcher:
             try:
                 response = self._client.submit_document(request, key)
             except Unreachable:
-                if not self._has_submitted or _is_cancelled(array) or _has_lasted(array, None):
+                if not self._has_submitted or _is_cancelled(array) or _is_outage_too_long(array, None):
                     raise
                 time.sleep(_POLL_SECONDS_MAX)
             else:
@@ -295,9 +303,9 @@ class Watcher:
         try:
             return self._stage.fetch(job, index)
         except GpulayerError as error:
-            death = _death(job, index, has_succeeded)
+            death = _no_result_error(job, index, has_succeeded)
             if isinstance(error, Unreachable) and death.state != "lost":
-                return Outcome((), error) if _has_lasted(array, index) else None
+                return Outcome((), error) if _is_outage_too_long(array, index) else None
             return Outcome((), error if has_succeeded and not isinstance(error, NotFound) else death)
 
 
@@ -305,13 +313,13 @@ def _is_cancelled(array: Array) -> bool:
     return all(future.cancelled() for future in array.futures.values())
 
 
-def _has_lasted(array: Array, what: int | None) -> bool:
+def _is_outage_too_long(array: Array, what: int | None) -> bool:
     """Record an outage, and return whether it has lasted too long."""
     now = time.monotonic()
     return now - array.unreachable_since.setdefault(what, now) > OUTAGE_SECONDS_MAX
 
 
-def _death(job: Job, index: int, has_succeeded: bool) -> JobEnded:
+def _no_result_error(job: Job, index: int, has_succeeded: bool) -> JobEnded:
     """Return the error for a task that left no result."""
     replica = next((each for each in job.status(task=index)["replicas"] if each["index"] == index), None)
     reason = replica["reason"] if replica else None

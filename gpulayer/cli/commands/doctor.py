@@ -1,4 +1,9 @@
-"""gpulayer doctor. The host's checks are in runtime/host/diagnosis.py, and those of --gpus in cli/doctor."""
+"""gpulayer doctor. The host's checks are in runtime/host/diagnosis.py, and those of --gpus in cli/doctor.
+
+By default, the command inspects this host, and asks its daemon about the cluster if one is running. With --gpus, it
+instead submits test jobs, so that also works from another machine. Either way the result is a list of *findings*. Each
+has a check's name, a status (such as ok, warning or error), a text and perhaps a hint.
+"""
 
 from __future__ import annotations
 

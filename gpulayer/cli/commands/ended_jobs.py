@@ -1,4 +1,12 @@
-"""gpulayer job rerun and prune."""
+"""gpulayer job rerun and prune.
+
+A *rerun* submits an ended job again as a new job. A *variant* is a rerun with another command or of a single task, and
+gets a name of its own (api/jobs/reruns.py).
+
+*Pruning* makes the cluster forget ended jobs, and with --free the nodes also delete their sandboxes
+(api/jobs/pruning.py). A *snapshot* is the copy of a project in which a job from `run --snapshot` has worked. This
+command deletes snapshots itself (client/pruned_runs.py), and a `Removal` is the result for one of them.
+"""
 
 # No `from __future__ import annotations`: add_job_options needs the evaluated signature.
 from collections import Counter

@@ -1,4 +1,12 @@
-"""gpulayer job restart, scale, stop and cancel."""
+"""gpulayer job restart, scale, stop and cancel.
+
+`stop` ends one replica or task, and `cancel` ends whole jobs. By default, `scale` and `stop` wait until the service is
+ready again (`follow_change`, which other commands that change a service use too). `restart` and `cancel` return at the
+commit.
+
+A *group* is one replica of a service that spans several nodes, and a status lists each of its *ranks* as a replica.
+`WrittenFiles` lists the replicas' files before a change, so that the command can say which of them stay behind.
+"""
 
 from __future__ import annotations
 

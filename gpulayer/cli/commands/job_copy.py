@@ -1,4 +1,13 @@
-"""gpulayer job cp."""
+"""gpulayer job cp.
+
+The arguments select one of three transfers, which the client's `Job` carries out:
+
+    job cp train:out .              download from one replica                   copy_from
+    job cp config.toml web.1:.      upload to one replica                       copy_to
+    job cp 'sweep.*:out' results    collect from every task that has succeeded  collect
+
+An *attempt* is a replica's stay on one node. Each has its own directory, so a retry leaves the earlier files behind.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""gpulayer job wait."""
+"""gpulayer job wait.
+
+By default, the command waits for all the given jobs. With --any, it waits for the first live one to end, and so misses
+a job that ends between two calls. The *cursor file* closes that gap: it records the ids of the jobs that were returned.
+For example, if lr-1 and lr-2 have ended, two calls of `job wait --any --cursor-file seen.txt 'lr-*'` return one each.
+
+`WaitingNews` and `TransferNews` report on stderr why a job has not started, and how far its transfers are.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""gpulayer job list, status, explain, events, endpoints and url."""
+"""gpulayer job list, status, explain, events, endpoints and url.
+
+These commands only read. cli/jobs/job_table.py and job_report.py format the list and the status.
+
+*Results* has two meanings here. `--sort` and `--csv` use a job's *reported result*, the JSON that it writes to
+$GPULAYER_RESULT. `--kept` and the key `results` are about its files, which `job keep` protects from deletion. An
+endpoint is *verified* if its node is alive and has checked it within the last seconds.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""gpulayer node cordon, uncordon, block, unblock, drain and remove."""
+"""gpulayer node cordon, uncordon, block, unblock, drain, remove and start-services.
+
+A *cordon* keeps new replicas off a node. A *block* does so for a limited time, and may cover a single GPU. A *drain*
+also moves the running replicas away. The leader carries it out (api/nodes/nodes.py), so it continues if this command
+ends.
+
+Most responses are a `NodeCareJson`. Its `marks` are the node's restrictions, such as cordoned. Its `left` lists the
+replicas that remain on the node, each with what it `waits_for`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""gpulayer node list and status, and the node tables that `gpulayer status` shares."""
+"""gpulayer node list and status, and the node tables that `gpulayer status` shares.
+
+Three fields describe a node's health. Its `state` is its liveness, such as alive or silent (model/nodes/node_view.py).
+Its `marks` are restrictions that the leader has recorded, such as cordoned. Its `conditions` are observed problems,
+such as disk_low. Every mark and condition keeps new replicas off it, except `isolated`, which concerns its view of
+other nodes.
+
+A node's `record` says whether its facts come from the current run of its daemon. A GPU is `foreign` if a process
+outside gpulayer uses it, and has a `parent` if it is a MIG partition.
+"""
 
 from __future__ import annotations
 

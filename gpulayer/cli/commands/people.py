@@ -1,4 +1,11 @@
-"""gpulayer cluster people, and the commands that change a person's access."""
+"""gpulayer cluster people, and the commands that change a person's access.
+
+A *person* is a name that owns tokens or jobs, or that has used single sign-on. A *login* is one of their API tokens,
+and a *key* only calls services through the gateway. Their *end date* suspends all their credentials, whatever the
+expiry of each. api/access/person_access.py makes the changes.
+
+A *class* is several names in one argument, as in alice,bob or @FILE. `_change` applies a command to each of them.
+"""
 
 from __future__ import annotations
 

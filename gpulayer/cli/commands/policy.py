@@ -1,4 +1,13 @@
-"""gpulayer policy show and set."""
+"""gpulayer policy show and set.
+
+The *policy* is the cluster's settings, together with the limits of *owners*, the names under which jobs are recorded. A
+limit applies to each owner separately. For example, after `policy set --max-gpus 8` and `policy set --owner alice
+--max-gpus 16`, alice may hold 16 GPUs, and every other owner 8. A *class* is several owners in one argument, as in
+alice,bob or @FILE.
+
+With --gateway-only or --close-exposed, the nodes *filter* direct connections to the affected replicas. `open_replicas`
+lists those that can still be reached without the gateway.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""gpulayer route list, set and remove."""
+"""gpulayer route list, set and remove.
+
+A *route* tells the gateway where to send the requests for one model name. For example, after `route set chat llm=95
+llm-new=5 --fallback llm-small`, the *targets* llm and llm-new get 95 % and 5 % of the requests for chat. The *fallback*
+has a `share` of 0, and is tried only if the targets fail. A target that no longer exists is `missing`.
+"""
 
 from __future__ import annotations
 
@@ -167,7 +172,7 @@ def _rows(route: RouteJson) -> list[tuple[tuple[str, ...], list[str]]]:
                 each["job"],
                 each["model"],
                 each.get("owner") or "-",
-                *_cells(each["traffic"]),
+                *_traffic_cells(each["traffic"]),
             ),
             shared,
         )
@@ -181,21 +186,21 @@ def _rows(route: RouteJson) -> list[tuple[tuple[str, ...], list[str]]]:
                 each["url"],
                 each["model"],
                 each["owner"] or "-",
-                *_cells(each.get("traffic")),
+                *_traffic_cells(each.get("traffic")),
             ),
             [*shared, "leaves the cluster"],
         )
         for each in route.get("urls", ())
     ]
     rows.sort(key=lambda row: row[0][1] == _share(0))
-    return rows + [((name, "missing", "-", target, "-", *_cells(None)), shared) for target in route["missing"]]
+    return rows + [((name, "missing", "-", target, "-", *_traffic_cells(None)), shared) for target in route["missing"]]
 
 
 def _share(share: float) -> str:
     return f"{100 * share:.3g}%" if share else "fallback"
 
 
-def _cells(traffic: RecentTraffic | None) -> tuple[str, ...]:
+def _traffic_cells(traffic: RecentTraffic | None) -> tuple[str, ...]:
     if traffic is None:
         return ("-",) * 5
     errors = f"{100 * traffic['errors'] / traffic['requests']:.3g}%" if traffic["requests"] else "-"

@@ -1,4 +1,13 @@
-"""gpulayer sbatch. cli/sbatch/ translates the script, and runners/slurm.py runs it on the node."""
+"""gpulayer sbatch. cli/sbatch/ translates the script, and runners/slurm.py runs it on the node.
+
+`submit` merges the command line with the script's #SBATCH *directives*, and translates them into *keys*: the options of
+`gpulayer submit`, by name. `own` has the keys that were given directly, such as --image. By default, the current
+directory is uploaded as the job's *bundle*. With --chdir, the job instead runs in a directory that the nodes must
+share.
+
+cli/slurm_commands.py also calls `submit`, with another `Manner`. The *runner* is the program that runs the script on a
+node.
+"""
 
 from __future__ import annotations
 
@@ -118,7 +127,7 @@ def submit(arguments: Sequence[str], connection: Connection, manner: Manner) -> 
     if manner.ships_ignored and "chdir" not in options:
         own.setdefault("bundle", ".")  # it may also be the job's home directory
     if "chdir" not in options:
-        script = _located(script, rest[0] if rest else "-", own, notes)
+        script = _with_path_in_bundle(script, rest[0] if rest else "-", own, notes)
     url = flags.get("url", connection.url)
     token = flags.get("token", connection.token)
     connect = cache(Connection(url, token, flags.get("data-dir", connection.data_dir)).client)
@@ -185,7 +194,7 @@ def _read_script(wrapped: str | None, rest: Sequence[str]) -> Script:
     return script
 
 
-def _located(script: Script, path: str, own: Mapping[str, Any], notes: list[str]) -> Script:
+def _with_path_in_bundle(script: Script, path: str, own: Mapping[str, Any], notes: list[str]) -> Script:
     """Run the script from the bundle if it is in there, so that a rerun with a new bundle runs the new script."""
     root = os.path.realpath(os.path.expanduser(own.get("bundle", ".")))
     if "bundle" not in own and root in (os.path.dirname(root), os.path.realpath(os.path.expanduser("~"))):

@@ -1,4 +1,14 @@
-"""gpulayer token create, list, update, suspend, restore and revoke, and gpulayer whoami."""
+"""gpulayer token create, list, update, suspend, restore and revoke, and gpulayer whoami.
+
+    kind                created with      allows
+    an API token        --role user, ...  calling the API. A person's API token is also called a *login*.
+    a key               --role invoke     only calling services through the gateway
+    an agent's token    --role agent      a coding agent to submit jobs for its creator, and to manage only those
+    a join token        --join            a host to join the cluster
+
+A token's secret is printed once, and all other commands take its id, such as t-4c1d2e3f. A *class* is several people in
+--user, as in alice,bob or @FILE. Each of them gets a token.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +42,7 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.responses.access import ListedToken, NewJoinTokenJson, NewTokenJson
 
 _NAMES_SHOWN_MAX = 8
-_DECLARATION = (
+_PRIVATE_PROJECT_EXAMPLE = (
     "[tool.gpulayer]",
     "private = true",
     'links = ["data"]    # shared with the project',
@@ -148,7 +158,7 @@ def token_create(
         return
     if role == "agent":
         _start_daemon_if_needed(client, connection)
-        _reject_job(client, "create")
+        _refuse_inside_job(client, "create")
     made = client.create_token(
         role,
         label,
@@ -206,7 +216,7 @@ def _create_logins(client: Client, names: list[str], create: Callable[[str], New
             _print_how_to_connect(client, "each person", public_url)
 
 
-def _reject_job(client: Client, verb: str) -> None:
+def _refuse_inside_job(client: Client, verb: str) -> None:
     """At the daemon's socket, an agent's job without a token would count as the person whose account it has."""
     if "GPULAYER_JOB_ID" in os.environ and client.whoami()["token"] is None:
         raise PermissionDenied(f"a job cannot {verb} an agent's token", hint=f"{verb} it in your own shell")
@@ -242,7 +252,7 @@ def _print_agent_token(made: NewTokenJson, gpu_hours: float | None) -> None:
         note(
             "note: an agent's jobs can overwrite a project's files, unless its pyproject.toml declares what they share:"
         )
-        for line in _DECLARATION:
+        for line in _PRIVATE_PROJECT_EXAMPLE:
             note(f"  {line}")
 
 
@@ -425,7 +435,13 @@ def token_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
                 "; ".join(
                     filter(
                         None,
-                        (token["label"], _left_of(token), _purpose_of(token), limits_text(token), _last_use(token)),
+                        (
+                            token["label"],
+                            _validity_text(token),
+                            _purpose_of(token),
+                            limits_text(token),
+                            _last_use(token),
+                        ),
                     )
                 ),
             )
@@ -455,7 +471,7 @@ def _last_use(token: ListedToken) -> str:
     return f"last used {ago(used_at_utc)} ago" if used_at_utc else ""
 
 
-def _left_of(token: ListedToken) -> str:
+def _validity_text(token: ListedToken) -> str:
     if suspender := token.get("suspended_by"):
         return "suspended by an admin" if suspender == "admin" else "suspended by its owner"
     if token.get("is_owner_barred"):
@@ -547,7 +563,7 @@ def token_update(
 def _extend_agent(client: Client, token_id: str, gpu_hours: float | None, lasts: str | None, *, json: bool) -> None:
     lasts_seconds = None if lasts is None else parse_duration(lasts, "--for")
     _reject_secret(token_id, "changed")
-    _reject_job(client, "extend")
+    _refuse_inside_job(client, "extend")
     token = client.extend_token(token_id, gpu_hours=gpu_hours, lasts_seconds=lasts_seconds)
     if json:
         print_json(token)
@@ -570,7 +586,7 @@ def token_suspend(token_id: _KeyId, /, *, json: Json = False, connection: Connec
 def token_restore(token_id: _KeyId, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
     """Accept a suspended gateway key again. Only an admin can undo an admin's suspension."""
     key = connection.client().restore_key(token_id)
-    print_json(key) if json else note(f"restored key {token_id}: {_left_of(key) or 'it works again'}")
+    print_json(key) if json else note(f"restored key {token_id}: {_validity_text(key) or 'it works again'}")
 
 
 @Help(

@@ -1,4 +1,12 @@
-"""gpulayer job update, rollback, give and history."""
+"""gpulayer job update, rollback, give and history.
+
+A *revision* is one numbered specification of a job. For example, `job update web --env A=1` sends only that change, and
+the leader commits revision 2 (api/services/updates.py). The command then follows the rollout until the new replicas are
+ready. In the response, `was` is the revision before the request. It equals `revision` if nothing differs, if only the
+number of replicas does, or if the update waits for another job's weights.
+
+`WrittenFiles` lists the replicas' files before a change, so that the command can say which of them stay behind.
+"""
 
 # No `from __future__ import annotations`: cyclopts would evaluate each annotation as text, which is slow.
 import shlex
@@ -132,7 +140,7 @@ def job_update(
         )
     except InvalidRequest as error:
         is_about_a_flag = replacement is None and bool(error.field)
-        if is_about_a_flag and (as_typed := _as_typed(handle, changes)) is not None:
+        if is_about_a_flag and (as_typed := _error_with_flag_names(handle, changes)) is not None:
             raise as_typed from None
         raise error from None
 
@@ -141,7 +149,7 @@ def job_update(
     else:
         _note_removed(spec, handle.spec())
         written.note_left_by_update()
-        _followed(handle, before, response, wait_seconds, detach=detach, json=json)
+        _follow_update(handle, before, response, wait_seconds, detach=detach, json=json)
 
 
 def _fitted_to(spec: "Specification", given: dict[str, Any], dropped_secrets: list[str]) -> dict[str, Any]:
@@ -209,7 +217,7 @@ def _secrets_after(spec: "Specification", dropped: list[str], added: list[str] |
     return None if added is None else merged_references(kept, added)
 
 
-def _as_typed(job: Job, changes: dict[str, Any]) -> InvalidOption | None:
+def _error_with_flag_names(job: Job, changes: dict[str, Any]) -> InvalidOption | None:
     """Repeat the daemon's validation of the combined options, so that the error names flags instead of JSON keys."""
     from gpulayer.wire.api.fields import merged
     from gpulayer.wire.api.job_spec import SPEC_KEYS, read_submit
@@ -273,7 +281,7 @@ def _repeated_options(spec: "Specification") -> Iterator[str]:
         yield from (f"--check-header {header.partition(':')[0]}" for header in check["headers"] or ())
 
 
-def _followed(
+def _follow_update(
     job: Job,
     before: "JobStatusJson",
     response: "UpdatedJson",
@@ -355,7 +363,7 @@ def job_rollback(
     _note_removed(spec, restored)
     for text in response["rollback"]["notes"] if "rollback" in response else ():  # absent before 0.8.0
         note(f"note: {text}")
-    _followed(handle, before, response, wait_seconds, detach=detach, json=json, otherwise="cancelling the renewal")
+    _follow_update(handle, before, response, wait_seconds, detach=detach, json=json, otherwise="cancelling the renewal")
 
 
 @Help(
@@ -399,7 +407,7 @@ def job_give(
     before = handle.status()
     response = handle.give(owner, trust=trust, max_unavailable=max_unavailable, min_healthy=healthy)
     if (after := handle.status())["ended_at_utc"] is None:
-        _followed(handle, before, response, wait_seconds, detach=detach, json=json)
+        _follow_update(handle, before, response, wait_seconds, detach=detach, json=json)
     else:
         _note_given_results(before, after, response, json=json)
 

@@ -1,4 +1,12 @@
-"""Convert the objects of TOML files to the description that the API takes."""
+"""Convert the objects of TOML files to the description that the API takes.
+
+A *description* is the wanted state that `gpulayer apply` sends: services, models, schedules, routes and settings. For
+example, the table [services.web] is an *entry* with the *path* services.web. A table [models.llm] becomes services.llm,
+once the cluster has planned its job. `entry.blamed()` adds the file and line to any error.
+
+sender.py first calls `convert`, which only computes the digests of local weights and of *bundles* (directories that are
+shipped with a job). After a dry run, it calls `upload` for the jobs that change.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +56,7 @@ class Converter:
         """By path: the jobs that have a bundle or weights on this machine."""
         self._digests: dict[tuple[object, ...], Json] = {}
         self._models: list[DescribedModel] = []
-        self._own_files = [_real_path(each) for each in (*files.read, *(files.unread or ()))]
+        self._description_files = [_real_path(each) for each in (*files.read, *(files.unread or ()))]
 
     def convert(self) -> None:
         size = 0
@@ -159,7 +167,11 @@ class Converter:
                 )
             # With the description in it, a change of any table would restart the service.
             root = os.path.join(os.path.realpath(bundle.directory), "")
-            inside = (each.removeprefix(root).replace(os.sep, "/") for each in self._own_files if each.startswith(root))
+            inside = (
+                each.removeprefix(root).replace(os.sep, "/")
+                for each in self._description_files
+                if each.startswith(root)
+            )
             request = replace(request, bundle=replace(bundle, without=tuple(inside)))
         if _has_local_files(request):
             self.with_files[entry.path] = request

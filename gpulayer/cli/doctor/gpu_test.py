@@ -1,4 +1,12 @@
-"""Test the free GPUs and the network of some nodes with real jobs, for `gpulayer doctor --gpus`."""
+"""Test the free GPUs and the network of some nodes with real jobs, for `gpulayer doctor --gpus`.
+
+A *probe* is a small test program that runs as an ordinary job (probe_jobs.py), and prints *facts*. core/diagnosis turns
+those into findings. `test_nodes` tests each free GPU alone, then the copies between a node's GPUs (*peers*), and then
+each GPU in a container. Meanwhile a *gang*, a job with one replica on each node, tests the network.
+
+A node is *closed*, and is not tested, if it is not alive or has a restriction (`marks`) such as a cordon. A GPU that is
+busy is skipped. `foreign` means that a process outside gpulayer uses it.
+"""
 
 from __future__ import annotations
 
@@ -180,7 +188,7 @@ def _peer_finding(node: NodeJson, probe: ProbeJob) -> Finding:
     if probe.status is None or not probe.output:
         return _not_run(probe, "peers", "copies between GPUs were")
     names = {each["uuid"]: f"GPU {each['index']}" for each in node["devices"] if each["index"] is not None}
-    return peer_finding(read_facts(GpuFacts, probe.output[0]), names, _end(probe.status["replicas"][0]))
+    return peer_finding(read_facts(GpuFacts, probe.output[0]), names, _ending_text(probe.status["replicas"][0]))
 
 
 def _gpu_results(job: _GpuJob) -> Iterator[Result]:
@@ -196,7 +204,7 @@ def _gpu_results(job: _GpuJob) -> Iterator[Result]:
     ran = {found.assigned: each for each, found in read}
     facts = {found.assigned: found for _, found in read}
     if "" in ran:
-        text = f"a replica did not run its test: {probe.problem or _end(ran[''])}"
+        text = f"a replica did not run its test: {probe.problem or _ending_text(ran[''])}"
         yield Result(Finding("gpu", "warning", text, "run the test again"), name, None, job.engine)
     slow = _slow_gpus(facts, by_uuid)
     for uuid, gpu in by_uuid.items():
@@ -208,7 +216,7 @@ def _gpu_results(job: _GpuJob) -> Iterator[Result]:
         speed = facts[uuid].copy_bytes_per_second
         in_container = job.engine is not None
         finding = failure_of(
-            facts[uuid], kind=gpu["kind"], uuid=uuid, in_container=in_container, ending=_end(ran[uuid])
+            facts[uuid], kind=gpu["kind"], uuid=uuid, in_container=in_container, ending=_ending_text(ran[uuid])
         )
         if finding is None and uuid in slow:
             text = f"copies only {speed / 1e9:.1f} GB/s from the host, and its siblings {slow[uuid] / 1e9:.1f} GB/s"
@@ -226,7 +234,7 @@ def _slow_gpus(facts: Mapping[str, GpuFacts], gpus: Mapping[str, NodeDevice]) ->
     return {uuid: usual for siblings in speeds.values() for uuid, usual in slow_ones(siblings).items()}
 
 
-def _end(replica: ReplicaJson) -> str:
+def _ending_text(replica: ReplicaJson) -> str:
     found = replica["reason"] or replica["last_exit"]
     return found["text"] if found else replica["state"]
 

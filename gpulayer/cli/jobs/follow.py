@@ -1,4 +1,12 @@
-"""Follow a job after a submit or a change: a service until it is ready, and a batch until it ends."""
+"""Follow a job after a submit or a change: a service until it is ready, and a batch until it ends.
+
+Both entry points read the job's stream of statuses, and progress.py reports the changes. For example, `gpulayer submit
+-- python train.py` calls `until_ended`. A thread copies the job's log to this process's output, and the command exits
+with the job's code.
+
+Neither function stops the job, not even after Ctrl-C or a timeout. `in_foreground` says that the caller will stop it,
+as a local run does, and only changes what is printed.
+"""
 
 from __future__ import annotations
 
@@ -275,7 +283,7 @@ def until_ended(
     """Show a batch's output, or an array's progress, until it ends.
 
     Returns its exit code, 128+n for signal n, or 125 if it has none. Raises WaitTimeout or Interrupted while the batch
-    keeps running. With `in_foreground`, Ctrl-C stops it.
+    keeps running. With `in_foreground`, the caller stops it on Ctrl-C.
     """
     output = _Output(job, prefixed=replicas > 1 or tasks is not None)
     # A local run keeps no logs, so it also shows the output of an array.

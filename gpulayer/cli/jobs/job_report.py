@@ -1,4 +1,13 @@
-"""Print the status of a job and its replicas as text."""
+"""Print the status of a job and its replicas as text.
+
+`print_status` is the output of `gpulayer job status`: lines about the whole job, and then a block for each replica.
+`found` is the daemon's response (wire/api/jobs.py). It is read with `get` wherever an older daemon lacks the key.
+
+An *array* is a batch job with one *task* for each index, and its `replicas` has only some of them. An *attempt* is a
+replica's stay on one node, and a *run* is one execution of its command there. An *outlook* predicts when a waiting job
+starts. A *wake* is the start of an idle service for a request. A replica's `result` is the JSON that it has reported,
+whereas the job's `results` are its files.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +49,7 @@ _RANGES_SHOWN_MAX = 40
 _TASKS_SHOWN_MAX = 8
 _ATTEMPTS_SHOWN_MAX = 3
 _TASK_STATES: Final = ("succeeded", "failed", "cancelled", "running", "waiting")
-_LIMITS = {
+_SCALING_LIMIT_TEXTS = {
     "max_replicas": "the service is at --max-replicas",
     "no_capacity": "it needs another replica, and no node has room for one",
     "failing": "no replica is added until one of the failing replicas is ready",
@@ -275,7 +284,7 @@ def _print_autoscaling(scaling: AutoscalingJson) -> None:
             f"requests/s; needs {counted(load['needed_replicas'], 'replica')}"
         )
         if load["limited_by"]:
-            print_line(f"  limited: {_LIMITS.get(load['limited_by'], load['limited_by'])}")
+            print_line(f"  limited: {_SCALING_LIMIT_TEXTS.get(load['limited_by'], load['limited_by'])}")
     start = scaling["start_seconds"]
     throughput = scaling["throughput"]
     start_text = "unknown" if start is None else format_duration(round(start, 1))

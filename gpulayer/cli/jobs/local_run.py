@@ -1,7 +1,11 @@
 """Run a job on this machine in the foreground, without a daemon (`submit --target local`).
 
-The command starts a private node (node/private.py) and uses it like any daemon. The node and its replicas end with the
-command.
+`submit` and `serve` also do this if they find no daemon. The command starts a *private node*: a child process that runs
+the daemon's code as a one-node cluster, in a temporary directory (node/private.py). The command uses it like any
+daemon. The node and its replicas end with the command.
+
+The main thread shows the job's output. On the first Ctrl-C, or when --wait expires, the `_Stopper` thread cancels the
+job, which gets its grace period. A second Ctrl-C kills the node and the job at once (private_node.py).
 """
 
 from __future__ import annotations
@@ -116,7 +120,7 @@ def _refuse_what_never_fits(client: Client, job: Job, warning: ReasonJson | None
             for text in node["undetected"] if wants_gpus else ():
                 if text not in reason["text"]:
                     note(f"gpulayer: not detected: {text}")
-            raise GpulayerError(reason["text"], hint=_for_here(reason["hint"]), code=reason["code"])
+            raise GpulayerError(reason["text"], hint=_without_daemon_commands(reason["hint"]), code=reason["code"])
         if not is_reported:
             is_reported = True
             at_most = format_duration(DRIVER_SECONDS_MAX)
@@ -162,8 +166,8 @@ def _follow(
         if not stopper.has_ended_its_node:
             raise
         code = 0
-    if stopper.time_is_over is not None:
-        raise stopper.time_is_over
+    if stopper.timeout_error is not None:
+        raise stopper.timeout_error
     return code if signals.first is None else 128 + signals.first
 
 
@@ -200,7 +204,7 @@ def _exit_code(status: JobStatusJson) -> int:
 def _watched_to_its_end(job: _LocalJob, stopper: _Stopper, *, shows_log: bool) -> JobStatusJson:
     """Report a ready service's new endpoints and waits until it ends, and its exits unless the log shows them."""
     sys.stdout.flush()
-    stopper.is_ready()
+    stopper.mark_ready()
     assert job.seen is not None
     reported = {replica["index"]: _state_line(replica).identity for replica in job.seen["replicas"]}
     for status in job.watch():
@@ -244,10 +248,13 @@ def _reason_for_here(reason: ReasonJson | None) -> ReasonJson | None:
     # Only this command cancels the job, and it explains that itself.
     if reason is None or reason["code"] == CANCELLED.code:
         return None
-    return {**reason, "hint": _BAD_COMMAND_HINT if reason["code"] == BAD_COMMAND.code else _for_here(reason["hint"])}
+    return {
+        **reason,
+        "hint": _BAD_COMMAND_HINT if reason["code"] == BAD_COMMAND.code else _without_daemon_commands(reason["hint"]),
+    }
 
 
-def _for_here(hint: str) -> str:
+def _without_daemon_commands(hint: str) -> str:
     """Drop the clauses of a hint that name a command for a daemon. Hints are stored as clauses joined by `; `."""
     return "; ".join(
         part for part in hint.split("; ") if "gpulayer " not in part or "gpulayer resources detect" in part
@@ -285,7 +292,7 @@ class _Stopper:
     def __init__(self, job: Job, request: JobRequest, wait_seconds: float | None, end_node: Callable[[], None]) -> None:
         self.has_stopped_it = False
         self.has_ended_its_node = False
-        self.time_is_over: WaitTimeout | None = None
+        self.timeout_error: WaitTimeout | None = None
         self._job = job
         self._spec = request.spec
         self._wait_seconds = wait_seconds
@@ -298,7 +305,7 @@ class _Stopper:
     def stop(self) -> None:
         self._requests.put("stop")
 
-    def is_ready(self) -> None:
+    def mark_ready(self) -> None:
         """Cancel the timeout, because the service is ready."""
         self._requests.put("ready")
 
@@ -315,7 +322,7 @@ class _Stopper:
             return
         self.has_stopped_it = True
         if request is None:
-            self.time_is_over = self._timeout()
+            self.timeout_error = self._timeout()
         elif not _is_output_closed():
             grace = format_duration(self._spec.stop_grace_seconds)
             if save_seconds_max(self._spec, None):
@@ -329,7 +336,7 @@ class _Stopper:
         try:
             self._job.cancel()
         except Refused:
-            self.has_stopped_it, self.time_is_over = False, None  # it has already ended
+            self.has_stopped_it, self.timeout_error = False, None  # it has already ended
         except Unreachable:
             pass  # the node has ended, and the job with it
         except GpulayerError as error:

@@ -1,4 +1,14 @@
-"""Start and stop the private node of a local run, and handle signals meanwhile."""
+"""Start and stop the private node of a local run, and handle signals meanwhile.
+
+A *local run* is a job that runs in the foreground without a daemon (local_run.py). Its *private node* is a child
+process that runs the daemon's code as a one-node cluster, for this command only (node/private.py). The child reports
+its temporary data directory and its readiness as JSON lines on stdout. Closing its stdin makes it stop the job, move
+the job's files to local-results, and exit.
+
+The first Ctrl-C raises KeyboardInterrupt during the start, cancels the job while it runs (local_run.py sets that), and
+kills the node during the shutdown. A second one always kills the node. After a kill, `_tidy_up` does the node's
+clean-up.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +46,9 @@ class Signals:
 
     def __init__(self) -> None:
         self.first: int | None = None
+        """The number of the first signal that was received."""
         self.is_urgent = False
+        """Whether a signal has asked to kill the node, without the job's grace period."""
         self.kill: Callable[[], None] = lambda: None
         """Called on the second signal."""
         self._on_first: Callable[[], None] = self.break_off

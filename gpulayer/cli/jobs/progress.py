@@ -1,4 +1,12 @@
-"""Report a job's progress on stderr while a command follows it."""
+"""Report a job's progress on stderr while a command follows it.
+
+A command such as `submit` passes each new status to `report` (follow.py). A line is *news* if it differs from the last
+one for that replica, and only news is printed. For example, "replica 0: waiting: ..." appears once. After 5 s without
+news, a thread prints the *reminder* "still waiting: ...", and repeats an unchanged one every minute.
+
+An *attempt* is a replica's stay on one node, and a *run* is one execution of its command there. During an update, a
+replica's *successor* is the new instance that takes over once it is ready.
+"""
 
 from __future__ import annotations
 
@@ -105,7 +113,7 @@ class _Progress(ABC):
         self._warnings: set[str] = set()
         self._latest: JobStatusJson | None = None
         self._news_at = time.monotonic()
-        self._is_late = False
+        self._is_past_quiet_start = False
         self._outlook = OutlookNews(self.prefix)
         self._transfers = TransferNews()
         self._bar = ProgressBar()
@@ -186,10 +194,10 @@ class _Progress(ABC):
         """Return the line that a replica's state deserves, if any."""
 
     @abstractmethod
-    def _is_held(self, replica: ReplicaJson) -> bool:
+    def _needs_reminder(self, replica: ReplicaJson) -> bool:
         """Return whether the replica belongs in a reminder."""
 
-    def _hint_for_waiting(self, held: list[ReplicaJson]) -> str:
+    def _hint_for_waiting(self, pending: list[ReplicaJson]) -> str:
         """Return the hint that follows a reminder, if any."""
         return ""
 
@@ -200,16 +208,16 @@ class _Progress(ABC):
             with self._lock:
                 if self._latest is None:
                     continue
-                if not self._is_late:
-                    self._is_late = True
+                if not self._is_past_quiet_start:
+                    self._is_past_quiet_start = True
                     self._report(self._latest)
-                held = [replica for replica in self._latest["replicas"] if self._is_held(replica)]
-                text = without_transfer(describe_replicas(held))
+                pending = [replica for replica in self._latest["replicas"] if self._needs_reminder(replica)]
+                text = without_transfer(describe_replicas(pending))
                 quiet_seconds = time.monotonic() - max(self._news_at, reminded_at)
-                if held and quiet_seconds >= (_REPEAT_SECONDS if text == reminder else _REMIND_SECONDS):
+                if pending and quiet_seconds >= (_REPEAT_SECONDS if text == reminder else _REMIND_SECONDS):
                     reminder, reminded_at = text, time.monotonic()
                     note(f"{self.prefix}still waiting: {text}")
-                    self._advise(self._hint_for_waiting(held))
+                    self._advise(self._hint_for_waiting(pending))
 
 
 def _named(indexes: Iterable[int]) -> str:
@@ -232,7 +240,7 @@ class ServiceProgress(_Progress):
         self._exits: dict[int, tuple[int, int]] = {}
         self._placed: dict[int, int] = {}
         """By replica: the attempt whose node needs no further mention."""
-        self._is_explained = False
+        self._has_shown_failure = False
         self._attempts: dict[int, int] = {}
         """By replica: the attempt from before the change."""
 
@@ -252,8 +260,8 @@ class ServiceProgress(_Progress):
                 note(f"warning: {warning['text']}")
         for replica in status["replicas"]:
             failed_run = self._ended_run(replica)
-            if failed_run and not self._is_explained:
-                self._is_explained = True
+            if failed_run and not self._has_shown_failure:
+                self._has_shown_failure = True
                 self._explain(replica, failed_run)
 
     def _ended_run(self, replica: ReplicaJson) -> int:
@@ -295,7 +303,7 @@ class ServiceProgress(_Progress):
 
     def show_successor_output(self) -> None:
         """Show the last output of a failed new instance, unless a failure has been shown already."""
-        if not self._is_explained:
+        if not self._has_shown_failure:
             lines = self._last_lines(previous=True)
             _print_output(line for line in lines if line.attempt > self._attempts.get(line.replica, 0))
 
@@ -323,7 +331,7 @@ class ServiceProgress(_Progress):
             case "waiting":
                 return self._unless_it_is_routine(waiting_line(replica))
             case "assigned" | "starting" if not reason or reason["code"] in _NORMAL_START_REASONS:
-                if not self._is_late or self._placed.get(replica["index"]) == replica["attempt"]:
+                if not self._is_past_quiet_start or self._placed.get(replica["index"]) == replica["attempt"]:
                     return ProgressLine()
                 self._placed[replica["index"]] = replica["attempt"]
                 return ProgressLine(f"placed on {replica['node']}")
@@ -365,14 +373,14 @@ class ServiceProgress(_Progress):
             return self._unless_it_is_routine(line._replace(text=f"{what}: {line.text}"))
         return ProgressLine(f"{what} placed on {successor['node']}")
 
-    def _is_held(self, replica: ReplicaJson) -> bool:
+    def _needs_reminder(self, replica: ReplicaJson) -> bool:
         # A replica that keeps failing already gets a line for each failure.
         return bool(replica["successor"]) or replica["state"] not in ("ready", "backing_off", "ended")
 
-    def _hint_for_waiting(self, held: list[ReplicaJson]) -> str:
+    def _hint_for_waiting(self, pending: list[ReplicaJson]) -> str:
         if self._in_foreground:
             return ""
-        if all((replica["successor"] or replica)["state"] != "starting" for replica in held):
+        if all((replica["successor"] or replica)["state"] != "starting" for replica in pending):
             return "Ctrl-C only stops waiting"
         return f"follow its output with: gpulayer job logs {self._job.name} -f; Ctrl-C only stops waiting"
 
@@ -424,5 +432,5 @@ class BatchProgress(_Progress):
                 f"it stays in the queue; Ctrl-C leaves it there, `gpulayer job cancel {self._job.name}` removes it"
             )
 
-    def _is_held(self, replica: ReplicaJson) -> bool:
+    def _needs_reminder(self, replica: ReplicaJson) -> bool:
         return replica["state"] == "waiting" or reason_code(replica["reason"]) == PULLING.code

@@ -1,6 +1,11 @@
 """Build a request from options or a job file, submit it, and follow the job.
 
 This module does not import cyclopts. commands/submit.py and plain_arguments.py both derive their options from `submit`.
+
+`submit` is the command `gpulayer submit`. It merges the project's defaults, the job file and the options into *keys*, a
+dict by option name, and builds the request from them. `submit_request`, which `serve` uses too, then sends it and by
+default stays *attached*: it follows a batch job to its end, and a service until it is ready. If no daemon is found, the
+job runs *locally*, in the foreground (local_run.py).
 """
 
 # No `from __future__ import annotations`: both parsers would evaluate each annotation as text, which is slow.
@@ -172,7 +177,7 @@ def submit_request(
     if dry_run:
         _check_bundle(request)
         return print_dry_run(client.dry_run(request), json=json)
-    response = _submitted(client, request, begin)
+    response = _send_request(client, request, begin)
     job = Job(client, response["id"], response["name"])
     if detach:
         code = print_detached(response, json=json)
@@ -209,6 +214,7 @@ def _announce(job: Job, response: "SubmittedJson", spec: JobSpec) -> None:
 
 
 def is_local(target: Literal["remote", "local"] | None, connection: Connection, *, detach: bool) -> bool:
+    """Return whether the job runs here without a daemon. `Client.is_local` instead means a daemon on this host."""
     if target == "local" and not IS_LINUX:
         raise needs_linux("--target local")
     if target == "local" and connection.url:
@@ -285,7 +291,7 @@ def _without_gateway(spec: JobSpec) -> JobSpec:
     return replace(spec, replicas=replicas, **defaults)
 
 
-def _submitted(client: Client, request: JobRequest, begin: "datetime | None") -> "SubmittedJson":
+def _send_request(client: Client, request: JobRequest, begin: "datetime | None") -> "SubmittedJson":
     try:
         return client.submit_document(request, begin=begin)
     except KeyboardInterrupt:

@@ -1,4 +1,10 @@
-"""Follow an interactive job: wait for its start, attach to its terminal, and reconnect after an outage."""
+"""Follow an interactive job: wait for its start, attach to its terminal, and reconnect after an outage.
+
+A job from `submit -it` has a terminal on its node, which outlives this client. After a lost connection, the client
+attaches again with the *offset* of the output that it has shown. Ctrl-] d detaches and leaves the job running, and
+`gpulayer job attach` returns to it. The node stops a job that stays *unattended*, without any client, for 15 minutes.
+If the job starts again, as after a preemption, the client attaches to that new *attempt*.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +44,11 @@ ESCAPE, DETACH = b"\x1d", b"d"  # Ctrl-] d
 
 
 class TerminalJob:
-    """With `is_new`, leaving before the job has started cancels it. A local run (`is_local`) cannot be left."""
+    """Connects this terminal to one replica's.
+
+    `is_new` means that this command has submitted the job, so leaving before the start cancels it. `is_local` means
+    that the job runs without a daemon and ends with this command, so the user cannot detach.
+    """
 
     def __init__(
         self, client: Client, job: Job, replica: int = 0, *, is_new: bool = False, is_local: bool = False
@@ -62,7 +72,7 @@ class TerminalJob:
         # nohup has set SIGHUP to be ignored, and a local run has handlers of its own.
         handled = [each for each in console.LEAVING if signal.getsignal(each) is signal.SIG_DFL]
         for each in handled:
-            signal.signal(each, self._leave)
+            signal.signal(each, self._on_exit_signal)
         try:
             return self._follow(wait_seconds)
         except OSError:  # a write to the closed terminal can precede the signal
@@ -72,7 +82,7 @@ class TerminalJob:
             for each in handled:
                 signal.signal(each, signal.SIG_DFL)
 
-    def _leave(self, number: int, _: object) -> None:
+    def _on_exit_signal(self, number: int, _: object) -> None:
         signal.signal(number, signal.SIG_IGN)  # both the shell and the kernel send SIGHUP
         try:
             self._cancel_if_unused()

@@ -1,4 +1,13 @@
-"""Build a job for this shell's directory and variables, submit it, and follow it. Does not import cyclopts."""
+"""Build a job for this shell's directory and variables, submit it, and follow it. Does not import cyclopts.
+
+This is `gpulayer run`. For example, `gpulayer run python train.py` starts the user's own daemon if no daemon responds,
+and asks which nodes see this directory. By default, the job gets one GPU, unless those nodes have no GPU or the models
+in --uses need it. The command then stays *attached*, and relays the job's streams (follow.py).
+
+*Keys* are the options by name, from the command line and the job file. A `Run` is the request together with what only
+this command has, such as the streams. A *snapshot* is a copy of the project for the job to run in. Inside another job,
+a command that could never start beside that job *borrows* its GPU instead of queueing (borrowing.py).
+"""
 
 # No `from __future__ import annotations`: both parsers would evaluate each annotation as text, which is slow.
 import os

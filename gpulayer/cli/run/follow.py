@@ -1,4 +1,13 @@
-"""Follow a job from `gpulayer run`: wait for each attempt, relay its streams, and exit as its command has."""
+"""Follow a job from `gpulayer run`: wait for each attempt, relay its streams, and exit as its command has.
+
+An *attempt* is the job's stay on one node. For example, if the job is preempted, `_Attempts` relays the output of
+attempt 1 to its end, waits in the queue, and then relays attempt 2. A lost connection is reopened. `attach` also serves
+`gpulayer job attach`, without `is_new`. A sweep has no streams to relay, so its log or its progress is shown instead.
+
+A *gap* is output that never reached this client. If the output goes to a file or a pipe (`is_exact`), a gap turns exit
+code 0 into 125, because the reader has incomplete data. A connection is *cut* if it ends, or is refused, before the end
+of the output.
+"""
 
 from __future__ import annotations
 
@@ -179,7 +188,7 @@ class _Attempts:
             if ending == "replaced":
                 self._relay.output.end_line()
                 raise GpulayerError(f"another client has attached to {self._job.name}", hint=_next_steps(self._job))
-            if self._is_over(status):
+            if self._is_attempt_over(status):
                 give_up_at = min(give_up_at, time.monotonic() + ENDED_SECONDS_MAX)
                 if ending == "cut" or time.monotonic() > give_up_at:
                     # An attempt that its node has refused, or whose setup has failed, had no streams.
@@ -212,7 +221,7 @@ class _Attempts:
             try:
                 with closing(self._job.watch(min(seconds, QUEUED_POLL_SECONDS))) as statuses:
                     for status in statuses:
-                        if self._is_due(status):
+                        if self._ends_wait(status):
                             return status
                 raise forgotten(self._job.name)
             except WaitTimeout:
@@ -231,13 +240,14 @@ class _Attempts:
             self._client.absence.lasts(seconds)
         time.sleep(RETRY_SECONDS)
 
-    def _is_due(self, status: JobStatusJson) -> bool:
+    def _ends_wait(self, status: JobStatusJson) -> bool:
+        """Report the progress, and return whether the attempt's command runs, or the attempt is over."""
         replica = status["replicas"][0]
         starts_again = _current_attempt(status) > self._relayed_attempt
         if self._relay.is_interrupted and starts_again and status["state"] not in ENDED_STATES:
             raise KeyboardInterrupt  # --retries must not undo Ctrl-C
         self.progress.report(status)
-        if self._is_over(status):
+        if self._is_attempt_over(status):
             return True
         if reason_code(replica["reason"]) != SETTING_UP.code:
             return bool(replica["pid"]) and replica["attempt"] == self._attempt
@@ -246,7 +256,7 @@ class _Attempts:
         self._is_setup_reported = True
         return False
 
-    def _is_over(self, status: JobStatusJson) -> bool:
+    def _is_attempt_over(self, status: JobStatusJson) -> bool:
         return status["state"] in ENDED_STATES or _current_attempt(status) > self._attempt
 
     def _timeout(self) -> WaitTimeout:

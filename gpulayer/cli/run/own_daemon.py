@@ -1,4 +1,17 @@
-"""Start the user's own daemon on loopback, if nothing suggests that another one is meant."""
+"""Start the user's own daemon on loopback, if nothing suggests that another one is meant.
+
+The *own daemon* is an ordinary `gpulayer up` that `gpulayer run` starts in the background, so that a workstation needs
+no setup. It outlives the command. It is not started inside a job, for a URL, or on a host that has a systemd unit or a
+cluster's configuration.
+
+    start_own_daemon      `run` or `token create --role agent` has found no daemon
+    revive_own_daemon     a later command finds that it has died (revival.py)
+    restart_own_daemon    `up --restart`, as after an upgrade
+    stop_own_daemon       a restart, or `gpulayer systemd`, replaces it
+
+`Connection.starting_daemon` returns the pid of any daemon that holds the directory's lock, whether it is starting or
+ready.
+"""
 
 from __future__ import annotations
 
@@ -165,7 +178,7 @@ def _start(connection: Connection, data_dir: Path, variables: dict[str, str]) ->
             process = None
             if not connection.starting_daemon():
                 record_variables(data_dir, variables)
-                process = _spawn(data_dir, variables | _free_ports(_config(connection, variables)))
+                process = _spawn(data_dir, variables | _port_overrides(_config(connection, variables)))
             _wait_until_ready(connect_as_account(str(data_dir)), connection, process, data_dir)
     except OSError as error:
         hint = "set GPULAYER_DATA_DIR to a directory on a local disk that you can write to"
@@ -215,7 +228,7 @@ def _is_of_the_host(path: str) -> bool:
     return os.path.isabs(path) and not any(is_environment(str(parent)) for parent in Path(path).parents)
 
 
-def _free_ports(config: Config) -> dict[str, str]:
+def _port_overrides(config: Config) -> dict[str, str]:
     """Move off the default ports that are taken, as by a colleague's own daemon. The locks on the GPUs are shared."""
     ports = {
         "GPULAYER_API_PORT": (config.api_port, API_PORT),

@@ -1,4 +1,13 @@
-"""Serve a model on a cluster: submit its job, or keep or update the one that an earlier `serve` has made."""
+"""Finish `gpulayer serve` on a cluster: update the model's job if it exists, wait for it, and print how to call it.
+
+The leader's *plan* has the job's specification, and as `service` the job that an earlier `serve` has made, if any. With
+a `service`, commands/serve.py calls `serve_again`. Otherwise it submits the job itself, and calls `follow`.
+
+An *idle* model has no replica until a request *wakes* it. A *parked* one stays at zero until it is scaled. For example,
+repeating `serve` leaves an idle model that has worked unloaded, but starts it if its processes change, to test them.
+After a failed start, `_after_failure` rolls the job back, parks it, or lets it retry. A *placeholder* is the plan for
+weights that another job has yet to write.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""Follow a served model until it is ready, or until its start has failed."""
+"""Follow a served model until it is ready, or until its start has failed.
+
+`serve` and `chat` call `ModelStart.until_ready`, which shows the *steps* of the start, such as the download and the
+loading. The cluster would restart a failing engine, but the wait ends at the first failed run. `StartFailed` then has
+the cause from the engine's output.
+
+The exception is a *build fault*, which means that this build of the engine does not work on the node. If the cluster
+has a *fallback*, which is another build or backend, it commits that as a new revision, and the wait continues
+(model/serving/fallback.py).
+"""
 
 from __future__ import annotations
 
@@ -40,9 +49,9 @@ _OUTPUT_LINES_MAX = 1000
 _FALLBACK_SECONDS_MAX = 15.0
 _POLL_SECONDS = 0.2
 # The next run does not depend on these ends of a run.
-_PASSING = codes_of(RESTART_REQUESTED, INTERRUPTED, PORT_TAKEN)
+_TRANSIENT_ENDS = codes_of(RESTART_REQUESTED, INTERRUPTED, PORT_TAKEN)
 # A transfer that has failed for one of these reasons needs no person.
-_PASSING_TRANSFER_FAILURES = ("hub_unreachable", "hub_rate_limited", "hub_listing", "unreachable", "no_leader")
+_TRANSIENT_TRANSFER_FAILURES = ("hub_unreachable", "hub_rate_limited", "hub_listing", "unreachable", "no_leader")
 # An engine is in these states for as long as it loads, and the steps show that.
 _ROUTINE = codes_of(NOT_LISTENING, CHECK_PENDING)
 # Their hints only name the log, which the error shows anyway.
@@ -163,11 +172,11 @@ class ModelStart:
                 for replica in status["replicas"]:
                     self._check_replica(replica, status)
             except StartFailed as failure:
-                if not self._is_replaced(failure.fault, status["revision"]):
+                if not self._wait_for_fallback(failure.fault, status["revision"]):
                     raise
                 self._replaced_errors = failure.error_lines
 
-    def _is_replaced(self, fault: BuildFault | None, revision: int) -> bool:
+    def _wait_for_fallback(self, fault: BuildFault | None, revision: int) -> bool:
         """Return whether the cluster tries another build or backend, and wait for that if it is about to."""
         deadline = time.monotonic() + _FALLBACK_SECONDS_MAX
         while fault is not None and time.monotonic() < deadline:
@@ -182,10 +191,10 @@ class ModelStart:
     def _check_transfers(self, revision: int) -> None:
         for weights in transfers_of(self._client, self._references):
             failures = [each["failure"] for each in weights["transfers"]]
-            lasting = [each for each in failures if each and each["code"] not in _PASSING_TRANSFER_FAILURES]
+            lasting = [each for each in failures if each and each["code"] not in _TRANSIENT_TRANSFER_FAILURES]
             if len(lasting) == len(failures):
                 fault = install_fault(lasting[0]["code"], lasting[0]["text"])
-                if conda_build_in(weights["reference"]) and self._is_replaced(fault, revision):
+                if conda_build_in(weights["reference"]) and self._wait_for_fallback(fault, revision):
                     return
                 action = "install" if weights["reference"].startswith("env://") else "fetch"
                 message = (
@@ -198,7 +207,7 @@ class ModelStart:
     def _check_replica(self, replica: ReplicaJson, status: JobStatusJson) -> None:
         reason = replica["reason"]
         last_exit = replica["last_exit"]
-        if replica["state"] == "ready" or replica["surplus"] or reason_code(reason) in _PASSING:
+        if replica["state"] == "ready" or replica["surplus"] or reason_code(reason) in _TRANSIENT_ENDS:
             return
         if replica["state"] == "waiting" and reason and reason["code"] in IMAGE_FAILURES:
             raise StartFailed(reason["text"], hint=reason["hint"], end_code=reason["code"])
