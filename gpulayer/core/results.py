@@ -5,6 +5,11 @@ list their sandboxes, and `choose` matches the two.
 
 For example, task 3 of a sweep has failed, and a rerun has repaired it. The *plan* has two *runs*: the rerun provides
 task 3, and the first job all others. Each task's *source* is an attempt on a node. A task without one is a *gap*.
+
+The API uses this to copy a job's results (api/transfers/result_gathering.py): `plan_of`, then `choose`, then `gaps_in`.
+A *sandbox* is an attempt's directory on its node, and a node is *silent* if it has not listed its sandboxes. An earlier
+array counts as a run of the same work if it has the same name, owner and command, and either the same code or code that
+a later run has fixed (`_runs_of`). A job that is not an array has only one run.
 """
 
 from __future__ import annotations

@@ -2,12 +2,18 @@
 
 - A faulty device becomes unhealthy at once, and recovers after three good readings in a row. Other devices are
   unaffected.
-- A device that the driver stops reporting stays listed as unhealthy, so a GPU never disappears silently.
+- A device that the driver stops reporting stays listed as unhealthy, so a GPU never disappears silently. Only a MIG
+  change or `forgets_missing` drops a device from the list, once no replica holds it.
 - Use by others (`foreign`) is tracked separately from health, because it needs a different remedy.
 - NVIDIA's and AMD's drivers are read separately, and a failure of one does not affect the other's devices.
 
 For example, someone starts a program on GPU 0 outside gpulayer. The next `DevicesRead` lists its pid, which belongs to
 no replica, so GPU 0 gets a `foreign` text that names the process. A device is *held* if a replica of this node has it.
+
+node/worker/replica_host.py creates the daemon's `Inventory`, whose `accelerators` are the node's assignable devices. A
+device is *detected* (`_found`) if a driver has reported it, and *declared* if the configuration lists it. A *mask* is a
+variable such as CUDA_VISIBLE_DEVICES (gpu_mask.py). A *notebook* is a set of idle foreign processes of the daemon's own
+user that hold GPU memory.
 """
 
 from __future__ import annotations

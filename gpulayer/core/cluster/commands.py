@@ -1,7 +1,16 @@
 """Define the commands of the replicated log.
 
-Commands are a wire format: new behaviour needs a new command, never a changed one. The proposer validates a command,
-and apply() validates it again, because the state may have changed in between.
+A command is one change to the cluster's state. The leader commits it in a `LogEntry`, and apply() (apply.py) computes
+the next state from it. The proposer validates a command, and apply() validates it again, because the state may have
+changed in between.
+
+Commands are a wire format, so old entries must keep their meaning. New behaviour needs a new command, or a new field
+with a default. The cluster's *feature level* says which of these all members know (model/state/features.py).
+
+A job has *replicas*. Each placement of a replica on a node is a numbered *attempt*, also called an *instance*. A
+*revision* is one numbered specification of a job. *Room* means resources on a node. A *claim* is room that is being
+freed for a job, and a *reservation* is room that a job waits for (core/placement/__init__.py). For example, a simple
+batch job goes through SubmitJob, CommitPlan, ReplicaEnded and, much later, ForgetJobs.
 """
 
 from __future__ import annotations
@@ -612,6 +621,8 @@ class FilesArrived(Struct, frozen=True, kw_only=True):
 
 
 class ModelUser(Struct, frozen=True, kw_only=True):
+    """A job with `--uses`: how far its models are secured (`stage`), and why it stays out of the queue (`waits`)."""
+
     job: JobId
     stage: UseStage = ""
     waits: Reason | None = None
@@ -619,6 +630,8 @@ class ModelUser(Struct, frozen=True, kw_only=True):
 
 
 class ModelKept(Struct, frozen=True, kw_only=True):
+    """A model that jobs use: `pin` keeps one replica loaded, which also counts in the limits of `charged_to`."""
+
     job: JobId
     pin: ModelPin | None = None
     charged_to: tuple[str, ...] = ()
@@ -1139,6 +1152,8 @@ class RewindTime(Struct, frozen=True, kw_only=True):
 
 
 class RecordSet(Struct, frozen=True, kw_only=True):
+    """Store which objects belong to a set of files that `gpulayer apply` has applied."""
+
     name: str
     members: Mapping[str, SetMember]
 
@@ -1389,4 +1404,4 @@ class LogEntry(Struct, frozen=True, kw_only=True):
     at_utc: float
     command: Command
     by: str = ""
-    """Who asked for it; empty for the cluster's own decisions. It affects only the events."""
+    """The caller, for the events and for `person_access.after_request`. Empty for the cluster's own decisions."""

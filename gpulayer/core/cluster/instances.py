@@ -1,6 +1,14 @@
 """Helpers that change, stop and describe the instances of a replica.
 
 A replica has a primary instance (`assignment`) and may have secondary ones (`others`).
+
+An *instance* (`Assignment`) is one attempt of a replica on a node. A secondary instance is stopping, or may take over,
+as the new instance of an update does. The rules in this package use these helpers, which return changed copies.
+
+Nothing here stops a process. To *stop* an instance is to set its `withdrawn` reason, on which its node acts. The
+instance keeps its resources until the node reports their *release*. It is *draining* if its reason lets it finish its
+requests first. For example, `stopped_there` makes the primary of a preempted replica a withdrawn secondary. The replica
+then has no primary, so it waits for a new placement.
 """
 
 from __future__ import annotations

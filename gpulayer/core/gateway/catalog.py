@@ -1,4 +1,14 @@
-"""Derive the gateways' catalog from the replicated state, and a node's routes from the catalog and gossip. Pure."""
+"""Derive the gateways' catalog from the replicated state, and a node's routes from the catalog and gossip. Pure.
+
+A *gateway* is a node's proxy for exposed services. The *catalog* has what gateways need from the state: those services,
+the API keys, and the model names that users have defined (`ModelRoute`). The leader builds it and sends it to every
+node (node/gateway/catalog_publisher.py).
+
+The catalog has no endpoints. Each node adds them from its gossip `Table`, with `routes_of` (node/gateway/manager.py).
+For example, the catalog lists llm, and gossip shows llm.0 ready on gpu1. The `Route` of llm then has that endpoint as
+its one *target*. Without a target, a model uses those of its *stand-in*, a job that answers for it on a CPU. A
+service's *chooser* is the gateway that picks the replica for each request.
+"""
 
 from __future__ import annotations
 
@@ -92,6 +102,7 @@ def keys_of(state: ClusterState) -> tuple[GatewayKey, ...]:
 
 
 def _within_access_of(owner: Person, key: GatewayKey) -> GatewayKey:
+    """Return the key with the earlier expiry that its owner's suspension or end date requires."""
     if owner.is_suspended:
         return _ended(key, _LONG_AGO_UTC, "owner")
     if owner.end_date_utc is not None and owner.end_date_utc < (key.expires_at_utc or math.inf):
@@ -230,6 +241,7 @@ def _check_path(job: Job) -> str:
 
 
 def _awaited(job: Job) -> tuple[tuple[int, int], ...]:
+    """Return the stopping instances whose room a replica waits for. Gateways drop them without waiting for gossip."""
     stopping = [
         instance for replica in job.replicas[:: job.spec.ranks] for instance in replica.others if instance.withdrawn
     ]

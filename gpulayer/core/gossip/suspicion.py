@@ -7,6 +7,11 @@ prove that its daemon is down and end the wait early.
 For example, gpu1's probe of gpu3 times out, which begins a suspicion. gpu2 reports the same, which confirms it. Then
 both find that gpu3 refuses connections, and it is declared dead without waiting for the timeout. A *vouch* is a
 witness's report that it has reached the suspect after all.
+
+detection.py, the failure detector, feeds `Suspicions` and declares a suspect dead at `ends_at`. T_min and T_max are
+`Profile.suspicion_bounds`. A *run* is one start of a member's daemon. The member *refutes* a suspicion by announcing a
+higher *incarnation* number. A *witness* is a member that pings the suspect after it has learned of the suspicion. A
+*table merge* is the receipt of a peer's member table, which may start a suspicion without any report.
 """
 
 from __future__ import annotations
@@ -201,6 +206,7 @@ class Suspicions:
         return len(self._own) + 1 <= most
 
     def begun(self, now: Instant) -> None:
+        """Count a suspicion that our own probe has started, for the rate limit in `may_begin`."""
         self._own.append(now)
 
     def check(self) -> None:

@@ -1,4 +1,14 @@
-"""Rank the nodes that have room for a replica now, or say why each has none. Reserved room counts only as a loan."""
+"""Rank the nodes that have room for a replica now, or say why each has none. Reserved room counts only as a loan.
+
+draft.py asks `NodeChoice` for each replica, and takes the first node of the ranking. A node's *verdict* is a `Score`,
+where lower is better, or a `Refusal`. A *loan* is the use of room that is reserved for another job (reservations.py),
+and ranks after unreserved room.
+
+`for_replica` narrows the choice in this order: the node to which the replica is bound; its *home*, which has its
+previous attempt's files (home.py); the nodes where it has not failed. `best` then prefers a node with a `--reuse`
+directory, and then one with the image. For example, a preempted training returns to gpu1, which has its checkpoint,
+although gpu2 has a better score.
+"""
 
 from __future__ import annotations
 

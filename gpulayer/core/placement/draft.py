@@ -1,4 +1,14 @@
-"""Build one plan: place each job of the queue in its turn, and let making_room.py serve those that do not fit."""
+"""Build one plan: place each job of the queue in its turn, and let making_room.py serve those that do not fit.
+
+plan.py enters a `Draft`, calls `place_claimed`, and then calls `add` for each *turn* that turns.py yields. The result
+is in `placements`, `refusals` and `rooms`. The package's docstring defines *room*, *claim*, *reservation* and *need*. A
+*gang* is the ranks of one job with `--nodes`, which are placed together. A service is *woken* if a request has raised
+it from zero replicas. A node is *closed* if it takes no new replica, and `closed_nodes` has the leader's reasons.
+
+For example, a has three waiting replicas, and two GPUs are free. Its turn places two, each on the best node
+(choosing.py), and deducts their resources from the index. The third does not fit, so `RoomMaker` may preempt other work
+or reserve a place for it.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,10 @@
 The package's docstring defines *need*, *place* and *release*. The questions differ in their *scope*: the releases that
 the search may use. For example, a training needs two GPUs. `now` may use only the releases that are due, such as the
 preemption of a batch job. `later` may also wait for a job's time limit. `reserved` checks the place that it then got.
+
+A release is *due* if its instance is stopping or may be stopped now, and *certain* if a reservation can rely on it. A
+job's *promise* is its reservation's expected start. A `Place` without spots waits only for its owner's limits, and
+keeps no node. making_room.py is the main caller.
 """
 
 from __future__ import annotations

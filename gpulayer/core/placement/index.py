@@ -2,6 +2,12 @@
 
 Two nodes are equivalent if no requirement can distinguish them: a replica fits both or neither, with the same score.
 follow() applies the changes in a newer state. The results always equal those of an index built from that state alone.
+
+For example, 100 identical empty nodes are one group, so `best` calls fit() once. A placement on one of them moves that
+node to another group. A node's *answer* to a set of requirements is its `Score`, where lower is better, or a `Refusal`.
+
+A plan (draft.py) uses the index as its scratch space. It calls `put` to deduct its placements, and `hide` to keep a
+node out of `best`, and undoes both when it ends. Amounts in *milli* are thousandths of a GPU or a CPU.
 """
 
 from __future__ import annotations
@@ -142,6 +148,7 @@ class Index:
         self._refused_users: Counter[str] = Counter()
         """How many nodes refuse each user."""
         self._worth = CapacityValue((), {})
+        """What free capacity is worth to typical jobs. Scores depend on it, so a change clears the cached answers."""
         self._usual_until = -1
         self._hidden: set[NodeId] = set()
         self._digests: dict[NodeId, int] = {}

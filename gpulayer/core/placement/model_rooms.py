@@ -3,6 +3,15 @@
 A model gives its GPUs to batch work, which never gives them back. So each plan sets aside room in which a woken model
 would find only idle GPUs, other models and preemptible work. The models that were last used together get room side by
 side, and all others share it wherever they can. Nothing about it is replicated: it follows from the state.
+
+Here a *model* is any GPU service with a minimum of zero replicas, and it is usually *in use* for three days after its
+last use (`pool.in_use_until_utc`). A room *binds* batch jobs that are not preemptible, and new services that cannot
+scale to zero. It does not bind a job with a higher priority, or one that could never run beside it. A room's `stand_in`
+is a made-up instance of the model on the room's devices.
+
+For example, gpu1 has two GPUs, and the shared model llm, which needs one, was used yesterday. A sweep gets one GPU, and
+its other tasks wait, because `binding` returns llm's room on the other GPU. With `--preemptible`, the sweep gets both.
+reservations.py deducts the rooms from what a job may use.
 """
 
 from __future__ import annotations

@@ -1,4 +1,14 @@
-"""Track what each owner holds during one plan, for the limits and the fair order."""
+"""Track what each owner holds during one plan, for the limits and the fair order.
+
+draft.py creates one `Owners` for each plan, and reports its placements with `take`. An owner's *limits* cap the GPUs,
+CPUs and memory of all their instances together. These count against a limit: the running instances, the plan's
+placements and claims, other owners' models that the owner's jobs keep loaded (*charged* models), and what is kept for
+the owner's reservations and for one model in use that is scaled to zero.
+
+For example, alice has a quota of 4 GPUs and holds 3. For her job with three replicas of one GPU, `room` is 1, and the
+`excess` of all three is 2 GPUs. Her *share* is her current plus her recent use of GPUs. turns.py serves the owner with
+the smallest share first.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +43,7 @@ class Owners:
         self._served: set[JobId] = set()
 
     def take(self, job: Job, replicas: int) -> None:
+        """Count replicas that the plan has placed. A negative number undoes that."""
         self._served.add(job.id)
         for resource in LIMITED:
             self._placed[job.owner, resource] += replicas * getattr(job.spec.requirements, resource)
@@ -202,6 +213,7 @@ class Owners:
     def _against_limits(
         self, job: Job, replicas: int, reservations: Collection[PlannedReservation]
     ) -> Iterator[OverQuota]:
+        """Yield the figures of each limit that the job needs, whether or not these replicas would exceed it."""
         model = self.spared_model(job)
         for resource, limit in self._limits_of(job.owner).items():
             if needed := getattr(job.spec.requirements, resource):

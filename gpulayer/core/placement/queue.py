@@ -3,6 +3,14 @@
 Jobs that differ only in how much CPU, memory or disk they ask for, or in their time limits, share a family. Once the
 smallest job that a family could have does not fit, a plan skips the rest of it, so a long queue costs no more than a
 short one. Every update is independent of the queue's length.
+
+For example, alice submits 1,000 jobs that each need one GPU, on a full cluster. They are one `Family`, so a plan tries
+only the first few of them. A job with a history that affects its placement, such as instances or claims, is a family of
+its own (`family_of`).
+
+index.py calls `update` for every job that changes. Besides the waiting jobs, `Queue` tracks the running jobs that a
+plan may stop (its *victims*), and the models that a request can wake. Equal digests show that two plans have seen the
+same queue.
 """
 
 from __future__ import annotations

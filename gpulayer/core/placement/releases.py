@@ -18,6 +18,10 @@ model has one replica more than its minimum. That replica *yields*: the release 
 it, and its loss is the waiting that the model's users will have. A *spare* replica is one that is only kept warm.
 
 Losses are in seconds of one GPU. Decision 0058 has the reasons, and docs/reference/pool.md the user's view.
+
+In the code, `job` is the waiting job and `other` is the instance's job. A need is *patient* for its first 5 minutes, or
+for its maximum wait if requests are held for it (`Need.patient_until_utc`). Until then no busy replica yields to it,
+unless that replica has borrowed its room. Afterwards it is *overdue*.
 """
 
 from __future__ import annotations

@@ -11,6 +11,9 @@ two GPUs. gpu1 has two preemptible jobs that have just saved, and gpu2 has one t
 gpu1 stops more jobs, but loses less, so it wins.
 
 The caller's `Scope` says which releases may be used. releases.py says when and at what loss.
+
+A spot's *cost* is the loss of its releases plus the need's wait, in seconds of one GPU. It *breaks a promise* if it
+would be free later than the start that the job's reservation has announced.
 """
 
 from __future__ import annotations
@@ -46,6 +49,8 @@ _Merit: TypeAlias = tuple[bool, float, int, tuple[float, ...]]
 
 
 class Scope(NamedTuple):
+    """The releases that one search may use, and how it treats reservations. finder.py builds the scopes."""
+
     releases: Callable[[Assignment], Iterable[Release]]
     first_stop_utc: float
     """None of them stops an instance before this time."""

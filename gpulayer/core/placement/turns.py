@@ -11,6 +11,12 @@ Among one owner's jobs, those that have waited long go first, the longest wait f
 
 A turn ahead of the fair order is for one need. A fair turn ends when another owner's share is smaller, so large jobs
 alternate. Preemptible batch work has no turn before a woken service, which would only preempt it.
+
+In a *turn*, draft.py places a job's replicas or makes room for them. A *need* is the job's next replica, task or gang.
+A job is *overdue* if it has waited for 5 minutes and has no instance, and its owner runs no GPU batch job of this
+priority that started after its submission. A *family* is a set of an owner's similar waiting jobs (queue.py). For
+example, alice holds 4 GPUs, bob holds none, and both have queued an array. bob's tasks are placed until his share
+reaches hers, and then the two alternate.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""Turn the refusals of all nodes into a waiting replica's reason, with a hint that says what to do."""
+"""Turn the refusals of all nodes into a waiting replica's reason, with a hint that says what to do.
+
+A *refusal* (refusal.py) says why one node cannot take the replica. It is *permanent* if it would hold on an empty node
+too. explainer.py passes in the refusals, and users see the `Reason` in the job's status. The first of these codes that
+applies wins: quota, preempting, never_fits, fetching, no_capacity.
+
+For example, a job needs 4 GPUs. gpu1 has only 2, which is permanent, and the 4 of gpu2 are in use, which is not. The
+reason is no_capacity, and the hint says to wait. Without gpu2, the reason is never_fits, and the hint says to change
+the request.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""The state of one attempt, and its phases. lifecycle.py has the state machine."""
+"""The state of one attempt, and its phases. lifecycle.py has the state machine.
+
+An *attempt* is one placement of a replica on this node, and `order` has its assignment and specification. A *run* is
+one execution of its command, so a service that restarts twice has three runs in one attempt. The *shim* is the process
+that supervises a run and outlives the daemon. The *shell* is the daemon's code that performs the effects. A run is
+*listed* while its endpoint is published to clients, and *gone* when none of its processes is left. A *hold* (`job
+hold`) stops the run, but keeps the sandbox and the GPUs for debugging.
+"""
 
 from __future__ import annotations
 
@@ -118,8 +125,10 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
     run_serial: int = 0
     """The restart_serial under which the latest run was started."""
     serial_wanted: int = 0
+    """The latest restart_serial, which `job restart` increases. A run with a lower serial must be replaced."""
     restarts: int = 0
     failures: int = 0
+    """The count of recent failures that sets the length of the backoff (backoff.py)."""
     timeout_at: Instant = NEVER
     """When --timeout expires, counted from the first exec. The shim stops a live run, even without a daemon; this
     deadline only unlists that run, or ends the wait for a restart."""

@@ -4,6 +4,10 @@ Pure: events in, effects out. core/agent/core.py owns one `Lifecycle` per assign
 runtime/process/supervisor.py performs the effects and reports the results. life_state.py has the state,
 and transitions/ handles the events.
 
+An *attempt* is one placement of a replica on this node, and a *run* is one execution of its command. A service's
+attempt may have many runs. The *shim* is the process that supervises a run and outlives the daemon, so a new daemon
+can `adopt` the run. P4 to P8 are guarantees in docs/contributing/architecture.md.
+
     Launching ── RunStarted ──> Starting ── listener / alive 1 s ──> Ready <──> Unready
         │                          └──────────┬───────────────────────┘
         │ StartFailed                         │ RunExited, ShimDied            StopRun was sent: Stopping

@@ -2,6 +2,15 @@
 
 The agent routes events to their attempt and tags effects with the attempt's id. runtime/process/supervisor.py performs
 the effects.
+
+The *agent* (core/agent/core.py) is a node's pure state machine. It gets the node's assignments (`Order`), and keeps one
+lifecycle for each *attempt*, which is one placement of a replica. A *run* is one execution of the attempt's command.
+The *shell* is the daemon's code that performs effects and sends events. The *shim* is the process that supervises a run
+and outlives the daemon. A new daemon learns of a run from its *marker* and its *exit note*, which are files that record
+its start and its end.
+
+For example, a batch job's attempt begins with the effect StartRun, which the event RunStarted answers. RunExited then
+leads to Report, and TreeGone to ReportReleased and Discard.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""Build the user-facing reasons and hints for ended runs."""
+"""Build the user-facing reasons and hints for ended runs.
+
+A *run* is one execution of a replica's command. The *shim*, the process that supervises it, records its end in an *exit
+note* (`Exit`). `ended_by` is "itself", "stop:CAUSE" if gpulayer has stopped the run, or another cause such as
+"timeout". transitions/endings.py calls `reason_for_exit` to get a `Reason`, which has a code, a text and a hint. For
+example, a batch job's exit code 1 gives the text "exit code 1 after 3 s", with a hint that names `gpulayer job logs`.
+JOB and RERUN in a hint are placeholders, which are filled in before a user sees it.
+"""
 
 from __future__ import annotations
 

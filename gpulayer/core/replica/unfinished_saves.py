@@ -5,7 +5,7 @@ whose names differ only in their numbers are a *series*.
 
     broken      There is proof that it is incomplete. It is always left out.
     doubtful    It is the newest of its series, and its writer was killed at it. It is left out if the previous save is
-                there. Otherwise it stays, and is reported.
+                complete, and nothing beside it was written later. Otherwise it stays, and is reported.
     settled     Every other save, including all that the attempt has not changed.
 
 A pointer such as `latest` (save_pointers.py) that was written after its save shows that the writer had finished. If

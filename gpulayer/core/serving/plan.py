@@ -11,6 +11,9 @@ For example, the order names Qwen/Qwen3-8B, and the nodes have GPUs of 24 GiB:
 3. model_job.py writes the job for each build. The first is submitted, and the others are recorded for a fallback.
 
 If the order updates an `earlier` job, the plan begins with the build that has worked for that job.
+
+api/serving/new_plans.py calls `plan_for` for `gpulayer serve`. A *declared* engine is one that the user has defined,
+and it gets no fallback. The *last resort* is a build for the CPU, which is tried if conda-forge's GPU builds fail.
 """
 
 from __future__ import annotations

@@ -3,6 +3,11 @@
 Every unhealthy state has a reason and, where something happens automatically, a description of the next step (P9).
 Pure: the caller provides the replica statuses, the waiting reasons (placement/plan.py) and the time.
 replica_status.py builds the status of each replica, from which this module derives the job's state and reason.
+
+The API calls `job_view` to show a job. For example, web has three replicas, of which two are ready and one is backing
+off. Its state is `degraded`, and its reason is "2 of 3 replicas ready", followed by the reason of the worst replica
+(`_urgency`). A service at zero replicas is `parked` if it stays there until it is scaled up, and `idle` if a request
+wakes it. A replica's *successor* is the new instance that is to replace its current one.
 """
 
 from __future__ import annotations

@@ -5,6 +5,11 @@ Invariants:
 - An issuer and a subject belong to at most one name, in `people` or in `removed_people`.
 - A new person's name ends in NAME_SUFFIX, and nothing in the state has that owner. Only LinkPerson gives another name.
 - A person has at most TOKENS_PER_PERSON_MAX tokens from sign-ins.
+
+A *person* is the record of an owner's name. For example, anna signs in for the first time. The identity provider (the
+*issuer*) identifies her by an id (the *subject*). She gets the name anna@sso, a role and a token. An admin may then
+*link* her to the existing owner anna, which renames her. A *key* is a token with the role `invoke`, for the gateway.
+Her keys *lapse* unless she signs in again within `key_seconds`.
 """
 
 from __future__ import annotations
@@ -122,6 +127,7 @@ def sign_in(state: ClusterState, command: cmd.SignIn) -> Applied:
 
 
 def withdraw_role(state: ClusterState, command: cmd.WithdrawRole) -> Applied:
+    """Take the role from a person whose sign-in has matched no rule. Their keys lapse at once."""
     name = name_of(state.people, command.issuer, command.subject)
     if name is None or state.people[name].role is None:
         return Applied(state=state, result=Accepted())

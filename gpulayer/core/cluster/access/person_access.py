@@ -2,6 +2,11 @@
 
 Nodes refuse a person's requests by the record alone. The queue has no clock, so the leader commits the passing of an
 end date (core/leader/access_ends.py), and the person's jobs are held from that entry on.
+
+A *login* is a person's API token that is neither a gateway key, an agent's token nor from single sign-on. A key
+*follows* a login if it expires only because that login does, so extending the login also extends the key. For example,
+an admin suspends bob. His running replicas continue, and his queued batch job is *held*: it stays out of the queue
+until he is restored.
 """
 
 from __future__ import annotations
@@ -106,6 +111,7 @@ def note_end_date(state: ClusterState, command: cmd.NoteEndDate) -> Applied:
 
 
 def announce_end(state: ClusterState, command: cmd.AnnounceEnd) -> Applied:
+    """Emit the event that warns admins of a coming end date or login expiry, once for each such time."""
     name = command.name
     end_utc = command.ends_at_utc
     person = record_of(state, name)
@@ -141,11 +147,13 @@ def suspend_key(state: ClusterState, command: cmd.SuspendKey) -> Applied:
 
 
 def has_room_for(state: ClusterState, name: str) -> bool:
+    """Return whether the name has a record, or could get one within PEOPLE_MAX."""
     has_record = name in state.people or name in state.removed_people
     return has_record or len(state.people) + len(state.removed_people) < PEOPLE_MAX
 
 
 def _changed(state: ClusterState, name: str, person: Person, kind: str, what: str) -> Applied:
+    """Store a person's new record, hold or release their jobs, and add the event. `what` ends the event's text."""
     if standing_of(state, name).is_removed:
         return rejected(state, "refused", f"{name} was removed", f"first run gpulayer cluster restore-person {name}")
     if not has_room_for(state, name):

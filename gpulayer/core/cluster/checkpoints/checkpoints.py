@@ -2,6 +2,14 @@
 
 A replica's checkpoint is in the sandbox of its latest attempt that passed its gate (gates.py), and may have one copy on
 another node. A replica that has a checkpoint never starts without it: it waits, or it fails.
+
+A *sandbox* is an attempt's directory on its node. An attempt passes its *gate* when its files are in place and its
+command may start. `Replica.checkpoints` is (sandbox,) or (sandbox, copy). Each entry's *writer* is the attempt that
+wrote the files. A copy is *final* if it was made after its writer had ended, so it is as new as the sandbox.
+
+For example, attempt 1 of train.0 is preempted on gpu1, and gpu2 stores a final copy. `sources` sends attempt 2 on gpu3
+to that copy first, and then to gpu1. If gpu3 cannot fetch either, it refuses the attempt, and `after_refusal` retries
+later or fails the replica.
 """
 
 from __future__ import annotations
@@ -59,6 +67,7 @@ def _is_present(nodes: Mapping[NodeId, Node], node: NodeId) -> bool:
 
 
 def copied(state: ClusterState, command: CheckpointCopied) -> Applied:
+    """Record a node's new copy of a checkpoint, unless the replica has a newer one or no longer needs any."""
     job = state.jobs.get(command.job)
     copy = command.copy
     replica = job.find_replica(command.replica) if job is not None and job.stopping is None else None
@@ -80,7 +89,7 @@ def copied(state: ClusterState, command: CheckpointCopied) -> Applied:
 
 
 def after_refusal(state: ClusterState, job: Job, instance: Assignment, reason: Reason) -> tuple[Job, tuple[Event, ...]]:
-    """Delay or fail a replica whose node could not restore its checkpoint. `job` no longer has `copy`."""
+    """Delay or fail a replica whose node could not restore its checkpoint. `job` no longer has `instance`."""
     replica = job.replica(instance.replica.index)
     if job.stopping is not None or instance.withdrawn is not None or replica.outcome is not None or replica.assignment:
         return job, ()

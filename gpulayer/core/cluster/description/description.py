@@ -1,6 +1,14 @@
 """Compute the commands that make a cluster match a description, by trying them on its state. Pure.
 
 Nothing is validated twice: a description is valid if `apply` accepts each of its commands.
+
+A *description* is the content of the files given to `gpulayer apply`: services, schedules, routes, limits and so on.
+api/description/description.py turns it into `Wanted` objects, calls `changes`, and commits the commands of each
+`Change`. A *route* is a model name that the gateway forwards to its *targets*, which are services, URLs or other
+routes.
+
+For example, the files have a new service llm, and a route chat that targets it. `changes` tries SubmitJob on the state,
+and then SetRoute on the resulting *trial state*. An object that already matches yields no change.
 """
 
 from __future__ import annotations

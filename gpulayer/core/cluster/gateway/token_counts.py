@@ -1,11 +1,15 @@
 """Add the gateways' batches to the token ledger, each exactly once, and keep the ledger small.
 
 Tokens here are those of a model's input and output. A gateway's *worker* counts them, and sends numbered *batches* of
-*rows*. A row has the counts of one *account*, which names a key and the job that has served it.
+*rows*. A row has the counts of one *account*, which is (key id, owner, model, id of the serving job).
 
 For example, batch 7 of a worker has 500 tokens of alice's key at llm. They are added to this hour's *period*, from
 which usage is reported, and to what the key and alice have *spent*, which their budgets limit. If the worker sends
 batch 7 again, it is ignored. Old hours are later merged into days, and days into months.
+
+Tokens are spent *outside* if a route has sent the request to a URL instead of a job. The ledger's `users` are not
+people: for each job, they record the last key that has called it. core/gateway/catalog.py reads there whether several
+keys share a model.
 """
 
 from __future__ import annotations

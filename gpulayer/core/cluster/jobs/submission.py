@@ -63,7 +63,10 @@ _OUTAGES_LEVEL = level_of("Job.outlasts_outages")
 
 
 def submit_by_request(state: ClusterState, command: cmd.SubmitJob) -> Applied:
-    """Submit a job whose owner sees the response. A schedule's run has nobody who could act on this refusal."""
+    """Submit a job, but refuse it if a model in its `--uses` has missed its owner's latest update of the weights.
+
+    A schedule's run skips this check, because nobody could act on the refusal.
+    """
     applied = submit_job(state, command)
     is_new = command.job in applied.state.jobs and command.job not in state.jobs
     if not is_new:

@@ -12,6 +12,11 @@ For example, gpu1 is cut off while it runs attempt 1 of web.0:
 
 A replica whose losses have reached --retry-max-attempts ends instead, or waits for its node (outages.py). A node's
 *generation* counts its losses, so that a delayed command about an earlier loss is rejected.
+
+The example shows a service. By default, a batch job keeps its assignment for the first 5 minutes of an outage, so
+MarkLost lists its attempt only later. If that attempt returns, its replacement is *recalled*: the replacement's node
+must not start it, unless it already has (rival_attempts.py). The instances of a group, or of replicas that start
+together, are not remembered, because their peers are stopped.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@ A block expires through a log entry (EndBlocks), never by a reader's clock, so t
 
 Operators can set blocks. A node or GPU on which several jobs fail to start is also blocked automatically, unless it is
 the last one available. Otherwise it would always be the emptiest, and would attract and fail every new job.
+
+For example, three different jobs fail to start on GPU 0 of gpu1 within 5 minutes. The GPU is blocked for 10 minutes,
+the next time for an hour, and then for a day. `Block.times` counts these automatic blocks, and is 0 for an operator's.
+Under an automatic block, a service's instance that has itself failed to start does move away (eviction.py).
 """
 
 from __future__ import annotations

@@ -1,4 +1,14 @@
-"""Commit a plan: validate each placement against the current state (P3, P4), and drop those that no longer hold."""
+"""Commit a plan: validate each placement against the current state, and drop those that no longer hold.
+
+The leader computes a *plan* (core/placement/plan.py) from the state at log index `based_on`, and proposes it as
+CommitPlan. Other entries may commit first. So this module checks again that no device is booked twice (P3 in
+docs/contributing/architecture.md), and that no attempt is placed twice (P4). For example, a plan places a.0 on gpu1 and
+b.0 on gpu2, and gpu2 is cordoned meanwhile. a.0 gets its instance, and b.0 is *dropped*: it waits for the next plan.
+
+A *gang*, the ranks of a job with `--nodes`, is placed whole or not at all. After the placements, `_make_room` applies
+what the plan does for waiting jobs: preemptions, *claims* on the room that these free, and *reservations* of room that
+will be free later.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +92,7 @@ def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
         return rejected(
             state, "invalid_request", f"the plan is based on index {command.based_on}, but the log is at {state.index}"
         )
-    if command.based_on < state.claimed_at:
+    if command.based_on < state.claimed_at:  # room was claimed outside a plan, and this plan may have given it away
         return Applied(state=replace(state, planned_at=command.based_on), result=Accepted(dropped=command.placements))
     state = uids.with_allotted(state, (placement.job for placement in command.placements))
     held = _held(state, {placement.node for placement in command.placements})

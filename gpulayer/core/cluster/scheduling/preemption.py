@@ -2,6 +2,14 @@
 
 A preempted replica returns to the queue, and uses up no retry. A replica that yields is removed, as by a scale-down,
 and finishes its requests first.
+
+A committed plan stops instances in two ways. `preempt` applies its plain preemptions one by one, and skips a victim
+that may no longer be stopped. `stopped_for` applies a `Clear`, whose victims are stopped all or none.
+
+A preemptible job's instance may be *preempted* if it has a lower priority, or has *borrowed* room that is reserved for
+the waiting job (`may_preempt` has the full rule). Only a replica above an autoscaled service's minimum *yields*. It is
+*spare* if it is only kept warm. For example, llm has two replicas and a minimum of one. When llm.1 yields to train, llm
+is scaled to one replica, and train *claims* the GPU, so that no other job gets it.
 """
 
 from __future__ import annotations
@@ -38,7 +46,7 @@ _HOLD_MARGIN_SECONDS = 10.0
 def preempt(
     state: ClusterState, preemptions: Iterable[Preemption], claims: Sequence[Claimed]
 ) -> tuple[ClusterState, list[Event]]:
-    """Stop a plan's victims that still consent, for the jobs that still wait."""
+    """Stop a plan's victims that may still be stopped, for the jobs that still wait."""
     events = list[Event]()
     victims = set[JobId]()
     served = set[JobId]()

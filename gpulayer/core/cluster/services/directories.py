@@ -9,6 +9,11 @@
 
 An instance that must not start without its files waits at a gate (gates.py) until it has them. `Replica.directory`
 moves only then. For example, if the copy of a move from gpu1 to gpu2 fails, the directory is still the one on gpu1.
+
+A service *may have files of its own*, as a notebook does, unless it is a model, autoscaled, movable or preemptible, or
+has groups. A `Directory` is named by its node and the attempt that created it. `next_start` is a user's pending request
+to *move* the replica to another node, to *restore* an earlier directory, or to *load* an archive. plans.py calls
+`to_inherit` for each placement, and apply() calls `recorded` after every entry.
 """
 
 from __future__ import annotations

@@ -10,6 +10,10 @@ reports the directory of attempt 2, which the backup does not know. db.0 then wa
 
 A replica that waits is placed as usual, so it keeps its GPUs. Its node holds the run back (`Assignment.restore_wait`),
 and stops no process that is already running.
+
+`restored` prepares the backup's state once, and apply() calls `followed` after every entry. Directories are named by
+attempt numbers, so the restored cluster *skips* a range of numbers. An attempt above the backup's and within that range
+must have run between the backup and the restore.
 """
 
 from __future__ import annotations

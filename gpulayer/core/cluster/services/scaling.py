@@ -5,6 +5,13 @@ resources until released. A scale-up reuses the lowest free index.
 
 A service without replicas stays live. It is either parked by a user or idle (autoscaling.py), and its rollout
 ends or pauses (updates.py).
+
+*Parked* means that the service stays at zero until a user scales it up, whereas a request wakes an *idle* one.
+`job.wanted` has the replicas that are not retired, and `job.size` counts them. For a service with `--nodes`, both count
+*groups* of ranks, each represented by its first rank, the *head*.
+
+For example, web is scaled from 3 to 2 while web.1 is not ready. web.1 is retired, and the next scale-up uses index 1
+again. `stop_replica` also cancels one task of an array, because both use StopReplica.
 """
 
 from __future__ import annotations
@@ -161,6 +168,7 @@ def cancel_task(state: ClusterState, job: Job, index: int, why: Reason) -> Appli
 
 
 def changeable(state: ClusterState, id: JobId) -> Job | Rejected:
+    """Return the job if it is a service that is neither stopping nor ended, or else the rejection."""
     job = state.jobs.get(id)
     if job is None:
         return Rejected(code="not_found", message=f"job {id} not found", hint="see gpulayer job list")
@@ -196,6 +204,7 @@ def _first_to_go(job: Job, not_ready: Collection[int]) -> list[int]:
 
 
 def without_replicas(state: ClusterState, job: Job, indexes: Collection[int], why: Reason | None = None) -> Applied:
+    """Retire these replicas and lower the count. If none is left, the service becomes idle."""
     most = job.size - len(indexes)
     why = why or scaled_down(job.name, most)
     replicas = [_retired(each, why) if job.head_of(each.index) in indexes else each for each in job.replicas]
@@ -263,6 +272,7 @@ def _scaled(state: ClusterState, before: Job, job: Job, changed: Collection[int]
 
 
 def _placed_again(state: ClusterState, job: Job, replica: Replica) -> Applied:
+    """Stop a replica's instance at a user's request. A new instance replaces it."""
     assert replica.assignment is not None
     node = node_name(state, replica.assignment.node)
     why = MOVED.reason(f"{job.name}.{replica.index} was stopped by a user, and is being replaced")

@@ -15,6 +15,10 @@ A service without replicas has no old instance to keep serving, so it gets one w
     paused --wake--> updating --no room--> postponed --old revision placed--> updating, beside the old instance
 
 The planner places only a job's current revision, so postponing and resuming each add a revision.
+
+An *adopted* instance keeps its process and only gets the new revision's number. It is *proven* (`was_adopted`) unless
+an unfinished update has started it, and the end of a proven instance causes no rollback. A rollout without `back_to` is
+itself a rollback or a postponement, and cannot be rolled back.
 """
 
 from __future__ import annotations
@@ -271,6 +275,7 @@ def end_rollout(state: ClusterState, command: EndRollout) -> Applied:
 
 
 def keep_engine(state: ClusterState, command: KeepEngine) -> Applied:
+    """Record that a model has been ready, so that no later failure replaces its inference engine."""
     job = changeable(state, command.job)
     if isinstance(job, Rejected):
         return Applied(state=state, result=job)
@@ -309,7 +314,10 @@ def _switch_revision(state: ClusterState, job: Job, spec: JobSpec, rollout: Roll
 
 
 def replace_engine(state: ClusterState, command: ReplaceEngine) -> Applied:
-    """Nothing serves yet, so every instance stops at once, and there is no revision to roll back to."""
+    """Give a model whose inference engine cannot start a revision with another one, or fail it if there is none.
+
+    Nothing serves yet, so every instance stops at once, and there is no revision to roll back to.
+    """
     job = changeable(state, command.job)
     if isinstance(job, Rejected):
         return Applied(state=state, result=job)

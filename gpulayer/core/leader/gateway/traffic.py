@@ -6,9 +6,15 @@ too, so a new leader decides as the previous one would have, once the gateways h
 
 Invariants:
 
-- A service whose clients have left has no demand, except for its first start, or one that a user asks for.
+- A service whose clients have left has no demand, except for its first start, or a start for a user or a `--uses` job.
 - A replica that is starting for waiting requests is protected, so every swap serves somebody.
 - A service whose starts fail has a demand again only after a backoff.
+
+A gateway *holds* a request while its service has no ready replica, and *refuses* it at the hold timeout. A `Demand`
+says that a service without a replica needs one now. A `YieldOffer` has the terms on which an instance gives up its
+GPUs: it is *busy* with a request, *idle* between two requests, or *unused* after UNUSED_SECONDS without any. For
+example, a request for model a is held, while model b has had none for a minute. The view has a demand for a, and offers
+b's replica as unused. planning.py owns the `Traffic`.
 """
 
 from __future__ import annotations

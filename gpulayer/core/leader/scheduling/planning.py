@@ -2,6 +2,15 @@
 
 A plan is made when its inputs change, at the time that the last plan named, and when the traffic that it read changes.
 Traffic alone writes nothing to the log, because a plan that changes nothing is not proposed.
+
+A *plan* places waiting replicas, and stops others to make room (core/placement/plan.py). It is *in flight* from its
+proposal until it commits or fails. core/leader/core.py passes in each state and report, and proposes what `due`
+returns. The *traffic* is the load on the services, which the planner reads through a `View` (gateway/traffic.py). A
+node is *closed* if the leader will not place on it for now. `closed_nodes` maps each node to the reason, and an empty
+reason means that the node is open.
+
+For example, a plan places train.0 on gpu1, which refuses it. The replica waits again, so the inputs are the same as
+before. `_tried` remembers them, and delays the same plan until REFUSED_DELAY has passed.
 """
 
 from __future__ import annotations

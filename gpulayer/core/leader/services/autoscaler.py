@@ -11,10 +11,16 @@ Invariants:
 
 - Nothing is proposed while the count, the measurements, the session and the leader stay the same.
 - No count falls before the gateways have had SETTLE_SECONDS to report to this leader.
-- No count falls for lack of load while a replica is held.
+- No count falls for lack of load while a user holds a replica for debugging (`job hold`).
 - No count rises while one of the service's replicas is unplaced, or while its replicas fail and none is ready.
+The one exception is a count outside the service's range, which is corrected at the next tick.
 
 The caller must pass every state and every node's record. A proposal that has no effect is decided again.
+
+For example, llm is *idle*, at zero replicas. A gateway holds a request for it, which *wakes* it to one. Load raises it
+to three, and it shrinks when the delay has passed. A *spare* replica is unneeded but still running, and other jobs may
+take its GPUs. A *session* is a series of requests without a pause of over two minutes. A *pinned* service keeps one
+replica, because a job with `--uses` needs it.
 """
 
 from __future__ import annotations
@@ -352,6 +358,7 @@ class Autoscaler:
         return _scale(service, within_range(service.job.spec, 1), "request", now, detail=detail)
 
     def _decide(self, service: _Service, grace_seconds: float, now: Instant) -> Autoscale | None:
+        """Return the command for one service at a tick, if any. The first rule that applies wins."""
         job = service.job
         replicas = self._replicas_of(service, now)
         _update_load(service, replicas, now)

@@ -16,6 +16,12 @@ If a service has no instance and its new revision finds no room, the update is p
 
 A rollback cannot fail. If its revision keeps crashing, the rollback ends early and stops no instance that serves. Those
 instances remain outdated, so each is replaced if a new instance gets ready beside it (cluster/eviction.py).
+
+duties.py passes in the state and the nodes' reports, and proposes what `due` returns. cluster/services/updates.py
+applies those commands. A rollout whose `back_to` is None is a rollback, unless it is postponed. An instance is *busy*
+if it listens but is too loaded to answer a probe. It counts as *serving* until it backs off, or has been neither ready
+nor busy for UNREADY_SECONDS. For example, web has three replicas at revision 1. With the defaults, web.0 gets a new
+instance, and web.1 follows when that has been ready for 5 seconds.
 """
 
 from __future__ import annotations

@@ -3,6 +3,13 @@
 Jobs that each kept a part of what they need could wait for each other for ever. So a job is admitted only if, beside
 the models of all admitted jobs, each of those jobs could run once other batch work has ended: on the nodes, and within
 its owner's limits. One of them can therefore always finish.
+
+The jobs are those with `--uses`, which call models in the cluster. used_models.py builds one `ModelSets` for each round
+of decisions. It calls `add` for the running jobs and `admit` for the others, and then *pins* the models of the admitted
+jobs, so that one replica of each stays loaded.
+
+For example, the cluster has two GPUs. The jobs a and b each need one GPU, and each uses a different model that needs
+one too. With both models loaded, neither job could run. So a is admitted, and b waits until a has released its model.
 """
 
 from __future__ import annotations
@@ -122,6 +129,7 @@ class ModelSets:
     # --- the order ------------------------------------------------------------------------------------------------
 
     def _not_its_turn(self, job: Job) -> Reason | None:
+        """Return why a job that has not been admitted before must let another job go first, or None."""
         models = self._models_of(job)
         further = [model for model in models if model.id not in self.models]
         # A backlog of jobs with a model each would otherwise fill the cluster with idle models.
@@ -154,6 +162,7 @@ class ModelSets:
     # --- the room -------------------------------------------------------------------------------------------------
 
     def _lack_of_room(self, job: Job) -> Reason | None:
+        """Return why the job and its models do not fit beside the admitted ones, or None. May add to `moves`."""
         own = self._models_of(job)
         further = [model for model in own if model.id not in self.models]
         kept = list(self.models.values())
@@ -171,7 +180,7 @@ class ModelSets:
         return _waiting("for room beside its models: services, closed nodes or limits leave too little")
 
     def _fits(self, models: Sequence[Job], jobs: Sequence[Job]) -> bool:
-        """The models that are loaded stay where they are."""
+        """Return whether each of the jobs would fit beside all these models. Those that are loaded stay in place."""
         return self._search(models).find([model for model in models if not self._instances_of(model)], jobs)
 
     def _rearrange(self, kept: Sequence[Job], further: Sequence[Job], jobs: Sequence[Job]) -> bool:
@@ -198,6 +207,7 @@ class ModelSets:
 
     @cached_property
     def _permanent(self) -> list[Assignment]:
+        """The services' instances that never yield, because they are within their service's minimum."""
         found: list[Assignment] = []
         for job in self._state.job_table.active.values():
             if job.spec.kind == "service" and job.stopping is None and job.stands_in_for is None:

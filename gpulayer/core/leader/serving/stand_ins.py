@@ -6,6 +6,13 @@
 
 Gateways hold the model's requests unless it has a problem. A request that a route's fallback takes is not held, and so
 starts nothing.
+
+A *stand-in* is a separate job that runs the model's weights on a CPU. The model's `stand_in` record names that job, or
+else the *problem* that prevents one. A gateway *holds* a request while the model has no ready replica. duties.py
+proposes what `due` returns.
+
+For example, a training has the only GPU when a request for llm arrives. After HELD_SECONDS, StartStandIn submits the
+CPU job, and the gateways send llm's requests there. EndStandIn stops it once llm is ready on a GPU.
 """
 
 from __future__ import annotations
@@ -103,6 +110,7 @@ class StandIns:
     # --- the start ------------------------------------------------------------------------------------------------
 
     def _would_be_refused(self, state: ClusterState, model: Job, now: Instant) -> bool:
+        """Return whether a held request would probably time out before the model gets a GPU."""
         held_seconds = self._traffic.held_seconds(model.id, now)
         if held_seconds < HELD_SECONDS or model.claims or now < self._traffic.known_at + HELD_SECONDS:
             return False

@@ -4,6 +4,11 @@
 
 A pinned model is woken as for a request, and one of its replicas yields only to a priority above that of its jobs.
 Everything here follows from the state, so a new leader simply computes it again.
+
+A *user* is a job with `--uses`, not a person. Its models are *charged* once they count against its owner's limits, and
+*pinned* once one replica of each must stay loaded. For example, eval uses llm, which is scaled to zero. eval stays out
+of the queue while llm is pinned and starts, and enters it when llm is ready. The pin ends with the last user. duties.py
+proposes the KeepModels that `due` returns, which has only the changes.
 """
 
 from __future__ import annotations
@@ -85,6 +90,7 @@ class UsedModels:
         return [KeepModels(users=tuple(changed[:USERS_PER_COMMAND_MAX]), models=models)] if changed or models else []
 
     def _decide(self, state: ClusterState, sets: ModelSets, now_utc: float) -> list[ModelUser]:
+        """Return each user's stage, and why it must stay out of the queue. This also fills `sets`."""
         users = []
         admitted = []
         for job in sorted((state.jobs[id] for id in self._users), key=_order):
@@ -193,6 +199,7 @@ def _obstacle(state: ClusterState, job: Job, now_utc: float) -> Reason | None:
 
 
 def _failure(model: Job | None, used: UsedModel) -> str:
+    """Return why the revision of the model that a job needs will never be ready, or an empty string."""
     if model is None:
         return "has ended"
     if model.stopping is not None:

@@ -1,4 +1,13 @@
-"""Decide what follows a run's end or its failed start: a restart, a backoff or the outcome."""
+"""Decide what follows a run's end or its failed start: a restart, a backoff or the outcome.
+
+lifecycle.py calls the `on_` functions for its events. Each returns the new state and the effects to perform. A *run* is
+one execution of an attempt's command, and it is *gone* when none of its processes is left (TreeGone). A phase is
+`cancelled` if the leader has withdrawn the attempt, so that no run follows.
+
+For example, a service's run exits with code 1. Its restart policy allows another run, so the attempt enters BackingOff.
+The next run starts when the delay has passed and the old run is gone. The same exit ends a batch job's attempt as
+failed, and any retry is a new attempt that the leader places.
+"""
 
 from __future__ import annotations
 
@@ -61,6 +70,7 @@ class _RunEnd(Struct, frozen=True, kw_only=True):
     is_host_fault: bool
     """The host was at fault, not the program. The restart policy applies, but the restart does not count."""
     waits: bool
+    """Whether a backoff precedes the next run."""
     exit: Exit | None
     ended: Instant
     ended_at_utc: float | None

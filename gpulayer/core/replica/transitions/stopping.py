@@ -1,4 +1,14 @@
-"""Drain, stop, restart or hold a run on request."""
+"""Drain, stop, restart or hold a run on request.
+
+lifecycle.py calls each `on_` function for its event, and the public `with_` functions after every step. A *run* is one
+execution of an attempt's command. A *withdrawal* ends the attempt (`cancelled`), whereas another run follows a restart.
+A *hold* (`job hold`) stops the run, and keeps its sandbox and GPUs for debugging. The *shim* supervises the run's
+processes, and the *shell* is the daemon's code that performs the effects.
+
+For example, an update withdraws a ready replica, which then *drains*. It is *unlisted*, so that gateways send it no new
+request, and its stop is deferred until `stop_at` (drain.py). StopRun then sends the stop signal. SIGKILL follows at
+`kill_at`, which a forced stop or a node drain's deadline may bring forward (`cut_at`).
+"""
 
 from __future__ import annotations
 
