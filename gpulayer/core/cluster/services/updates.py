@@ -314,7 +314,7 @@ def _switch_revision(state: ClusterState, job: Job, spec: JobSpec, rollout: Roll
 
 
 def replace_engine(state: ClusterState, command: ReplaceEngine) -> Applied:
-    """Give a model whose inference engine cannot start a revision with another one, or fail it if there is none.
+    """Replace a model's inference engine that cannot start, or fail the model if there is no other engine.
 
     Nothing serves yet, so every instance stops at once, and there is no revision to roll back to.
     """
