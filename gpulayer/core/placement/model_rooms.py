@@ -151,8 +151,8 @@ class ModelRooms:
 
     def _collect(self, model: Job) -> list[ModelRoom]:
         """Return a room that batch work still has a part of. Later jobs would otherwise take each GPU that is freed."""
-        nodes = [node for node in self._by_merit if self._is_open(model, node) and self._unpinned_milli(node)]
-        nodes.sort(key=lambda node: -self._unpinned_milli(node))
+        nodes = [node for node in self._by_merit if self._is_open(model, node) and self._obtainable_milli(node)]
+        nodes.sort(key=lambda node: -self._obtainable_milli(node))
         nodes += [node for node in self._by_merit if nodes and self._is_open(model, node) and node not in nodes]
         for domain in domains(self._state, model.spec, nodes) if _size(model)[0] > MILLI else ():
             rooms = (self._room_after_batches(model, node) for node in domain)
@@ -173,7 +173,7 @@ class ModelRooms:
         """Return a room for each rank, or none."""
         nodes = [node for node in self._by_merit if self._is_open(model, node)]
         # On a node that the model fills, its room keeps no GPU from a job, and no other node would be a tighter fit.
-        filled = {each.node for each in _instances(model) if self._unpinned_milli(each.node) <= _milli_of(each)}
+        filled = {each.node for each in _instances(model) if self._obtainable_milli(each.node) <= _milli_of(each)}
 
         def cost(node: NodeId) -> tuple[bool, bool, bool]:
             lacks_weights = not has_weights(self._state.nodes[node], model.spec)
@@ -181,7 +181,9 @@ class ModelRooms:
 
         nodes.sort(key=cost)
         for domain in domains(self._state, model.spec, nodes):
-            large_enough = (each for each in domain if self._unpinned_milli(each) >= model.spec.requirements.gpus_milli)
+            large_enough = (
+                each for each in domain if self._obtainable_milli(each) >= model.spec.requirements.gpus_milli
+            )
             rooms = (
                 self._room_on(model, node, spares_reserved=spares_reserved, beside=beside) for node in large_enough
             )
@@ -196,11 +198,11 @@ class ModelRooms:
 
         def merit(node: NodeId) -> tuple[bool, int, float, str]:
             can_empty = not self._index.occupancy(node).permanent
-            return can_empty, self._unpinned_milli(node), -used_at.get(node, 0.0), self._state.nodes[node].name
+            return can_empty, self._obtainable_milli(node), -used_at.get(node, 0.0), self._state.nodes[node].name
 
         return sorted(self._state.nodes, key=merit)
 
-    def _unpinned_milli(self, node: NodeId) -> int:
+    def _obtainable_milli(self, node: NodeId) -> int:
         occupancy = self._index.occupancy(node)
         return self._index.idle_milli[node] + occupancy.stoppable + occupancy.stopping
 

@@ -313,7 +313,7 @@ class Search:
         }
         allowed = [release for release in releases.values() if release.how != "yields"]
         counted = Counter[tuple[JobId, bool]]()
-        for release in sorted((each for each in releases.values() if each.how == "yields"), key=_by_loss):
+        for release in sorted((each for each in releases.values() if each.how == "yields"), key=_by_time_and_loss):
             if counted[release.job.id, release.is_spare] < self._may_give_up(release):
                 allowed.append(release)
             # `_may_give_up` has already deducted those that another job waits for.
@@ -347,7 +347,7 @@ class Search:
         return priority, (len(releases), *max(map(_age_rank, releases), default=()))
 
 
-def _by_loss(release: Release) -> tuple[float, float, AttemptId]:
+def _by_time_and_loss(release: Release) -> tuple[float, float, AttemptId]:
     return release.at_utc, release.loss, release.id
 
 

@@ -84,7 +84,7 @@ def _apply_end(state: ClusterState, job: Job, replica: Replica, command: cmd.Rep
     # 1. Another instance than the assignment may have finished a batch job's work. It then becomes the assignment.
     instance = replica.instance(command.attempt)
     other = next((each for each in replica.others if each.attempt == command.attempt), None)
-    if instance is not None and _is_standing_success(state, job, replica, instance, command.outcome):
+    if instance is not None and _is_winning_success(state, job, replica, instance, command.outcome):
         why = REPLICA_ENDED.reason(f"attempt {instance.attempt} has succeeded")
         replica = rival_attempts.with_only(job, replica, instance, why)
     elif other is not None:
@@ -141,23 +141,23 @@ def _counted_against_node(applied: Applied, job: Job, assignment: Assignment, co
 
 def _is_outcome_of_the_replica(job: Job, replica: Replica, instance: Assignment, outcome: Outcome) -> bool:
     """Return whether a secondary instance's outcome is final: a finished batch with no newer attempt."""
-    if job.spec.nodes is not None or _is_settled(instance):
+    if job.spec.nodes is not None or _is_outcome_ignored(instance):
         return False
     is_its_end = job.spec.kind == "batch" and outcome.result in ("succeeded", "failed")
     return is_its_end and replica.assignment is None and replica.outcome is None
 
 
-def _is_standing_success(
+def _is_winning_success(
     state: ClusterState, job: Job, replica: Replica, instance: Assignment, outcome: Outcome
 ) -> bool:
     """Return whether an attempt that had a rival has finished the batch's work, which ends any other attempt."""
     if instance is replica.assignment and instance.attempt == replica.attempts:
         return False
-    has_finished = job.spec.kind == "batch" and outcome.result == "succeeded" and not _is_settled(instance)
+    has_finished = job.spec.kind == "batch" and outcome.result == "succeeded" and not _is_outcome_ignored(instance)
     return has_finished and replica.outcome is None and rival_attempts.keeps_the_work(state, job)
 
 
-def _is_settled(instance: Assignment) -> bool:
+def _is_outcome_ignored(instance: Assignment) -> bool:
     """Return whether its outcome has been counted, or the replica starts again whatever that is."""
     return instance.withdrawn is not None and instance.withdrawn.code in (RETRYING.code, REQUEUED.code, SUPERSEDED.code)
 

@@ -220,7 +220,7 @@ class Planning:
             self._reserved_at = now
         self._tried.append((inputs, Instant(now + self._delay_before_repeating(made, inputs))))
         self._in_flight = checkable(command, made, state, view, inputs.closed_nodes, digest)
-        return [Planned(self._in_flight, self._must_be_there(made))]
+        return [Planned(self._in_flight, self._nodes_to_probe(made))]
 
     def _delay_before_repeating(self, made: Plan, inputs: _Inputs) -> float:
         """A stop is usually refused only because of a race, so it is tried again soon, and then ever more slowly."""
@@ -242,7 +242,7 @@ class Planning:
             times += now + TRAFFIC_POLL_SECONDS, self.traffic.next_change(now) + 0.001
         self._again_at = Instant(min(times))
 
-    def _must_be_there(self, made: Plan) -> frozenset[NodeId]:
+    def _nodes_to_probe(self, made: Plan) -> frozenset[NodeId]:
         """Return the nodes to probe before committing a plan.
 
         A host may have died too recently to be suspect. That would cost a batch what is usually its only attempt, and

@@ -369,7 +369,7 @@ class Autoscaler:
         if job.size != allowed_size:
             return _scale(service, allowed_size, "range", now, replicas.not_ready)
         if not job.size:
-            return self._wake(service, now) or _news(service, None, now)
+            return self._wake(service, now) or _record_if_changed(service, None, now)
         is_woken_without_room = self._has_pool and job.scaling.is_waking and not job.claims
         if is_woken_without_room:
             if self._is_abandoned(service, now):
@@ -413,7 +413,7 @@ class Autoscaler:
         service.spare = size - kept
         if is_settled and size < job.size:
             return _scale(service, size, "unneeded", now, replicas.not_ready)
-        return _news(service, self._surplus(service, need, is_settled=is_settled), now)
+        return _record_if_changed(service, self._surplus(service, need, is_settled=is_settled), now)
 
     def _surplus(self, service: _Service, need: int, *, is_settled: bool) -> Surplus | None:
         """Return the surplus that the replicated state should hold. A leader starts at most one per service."""
@@ -539,7 +539,7 @@ def _size_with_warm(job: Job, replicas: _Replicas, kept: int) -> int:
     return max(kept, warm)
 
 
-def _news(service: _Service, surplus: Surplus | None, now: Instant) -> Autoscale | None:
+def _record_if_changed(service: _Service, surplus: Surplus | None, now: Instant) -> Autoscale | None:
     """Return a command without a decision, if the replicated record lacks something that matters."""
     record = service.record
     # Between two sessions the count only fades, which needs no entry.

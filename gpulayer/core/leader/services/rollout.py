@@ -112,9 +112,9 @@ class Rollouts:
         self._fits_instead = fits_instead
         self._fits_beside = fits_beside
         self._may_ever_fit = may_ever_fit
-        self._updated: frozenset[JobId] = frozenset()
+        self._updating: frozenset[JobId] = frozenset()
         self._busy: dict[NodeId, frozenset[AttemptId]] = {}
-        self._idle: dict[NodeId, dict[AttemptId, Instant]] = {}
+        self._not_serving_from: dict[NodeId, dict[AttemptId, Instant]] = {}
         """Attempts that are neither ready nor busy, and from when each counts as not serving."""
         self._failed: dict[NodeId, Mapping[AttemptId, Reason]] = {}
         """Attempts with a run that exited or failed to start."""
@@ -135,7 +135,7 @@ class Rollouts:
     def follow(self, before: ClusterState, after: ClusterState) -> None:
         """Process a newer state."""
         if after.jobs is not before.jobs:
-            self._updated = frozenset(id for id, job in after.job_table.active.items() if job.rollout is not None)
+            self._updating = frozenset(id for id, job in after.job_table.active.items() if job.rollout is not None)
 
     def observe(
         self,
@@ -150,8 +150,8 @@ class Rollouts:
         checks: Mapping[AttemptId, CheckStatus] = MappingProxyType({}),
     ) -> None:
         """Record the attempt statuses of a live node."""
-        was_idle = self._idle.get(node, {})
-        self._idle[node] = {
+        was_idle = self._not_serving_from.get(node, {})
+        self._not_serving_from[node] = {
             attempt: now if attempt in backing_off else was_idle.get(attempt, Instant(now + UNREADY_SECONDS))
             for attempt in attempts - ready - busy
         }
@@ -162,20 +162,20 @@ class Rollouts:
 
     def forget(self, node: NodeId) -> None:
         """Discard the statuses of a node that is no longer alive."""
-        for known in (self._busy, self._idle, self._failed, self._checks, self._backing_off):
+        for known in (self._busy, self._not_serving_from, self._failed, self._checks, self._backing_off):
             known.pop(node, None)
 
     def due(self, state: ClusterState, now: Instant) -> list[_Command]:
         """Return the commands to propose now."""
         self._due_at = NEVER
         found: list[_Command] = []
-        if not self._updated:
+        if not self._updating:
             self._without_place = {}
             self._trials = {}
             self._proposed = {}
             return found
         self._still_without_place = set()
-        for id in sorted(self._updated):
+        for id in sorted(self._updating):
             job = state.jobs[id]
             if job.stopping is not None:
                 continue
@@ -185,7 +185,7 @@ class Rollouts:
             elif self._must_postpone(state, job, now):
                 command = PostponeRollout(job=job.id, revision=job.revision)
             else:
-                command = self._next(_within_quota(state, job), self._pulling(state, job, now), now)
+                command = self._next_step(_within_quota(state, job), self._pulling(state, job, now), now)
             if command is None:
                 # Capacity can change without an event here, so poll.
                 self._due_at = min(self._due_at, Instant(now + RETRY_SECONDS))
@@ -200,7 +200,7 @@ class Rollouts:
         self._without_place = {
             key: since for key, since in self._without_place.items() if key in self._still_without_place
         }
-        revisions = {(id, state.jobs[id].revision) for id in self._updated}
+        revisions = {(id, state.jobs[id].revision) for id in self._updating}
         self._trials = {key: trial for key, trial in self._trials.items() if key[:2] in revisions}
         return found
 
@@ -224,7 +224,7 @@ class Rollouts:
             return None  # another revision would void the plan that places it, and a queued job would take the room
         return command if self._fits_instead(replace(job, spec=job.revisions.intended_spec), first) else None
 
-    def _next(self, job: Job, pulling: set[int], now: Instant) -> ReplaceReplicas | EndRollout | None:
+    def _next_step(self, job: Job, pulling: set[int], now: Instant) -> ReplaceReplicas | EndRollout | None:
         """Return the next step of an update or a rollback, or None if it has to wait. The first rule that applies wins.
 
         `pulling` are the serving replicas whose node does not have the new image yet.
@@ -258,7 +258,7 @@ class Rollouts:
         assert job.rollout is not None
         survey = _Survey()
         for replica in job.wanted:
-            if replica.is_to_move and self._is_missed(job, replica.index, now):
+            if replica.is_to_move and self._is_indispensable(job, replica.index, now):
                 survey.indispensable.add(replica.index)
             if replica.outcome is not None:
                 continue
@@ -303,7 +303,9 @@ class Rollouts:
             # Such an instance stops as soon as its turn comes, so its turn waits until it could be replaced at once.
             if failure := _failed_pull(job, pulling, beginning):
                 return failure
-            beginning = [index for index in beginning if index not in pulling and not self._is_missed(job, index, now)]
+            beginning = [
+                index for index in beginning if index not in pulling and not self._is_indispensable(job, index, now)
+            ]
             if not self._fits_instead(job, beginning):
                 return None
         return self._replaced(job, beginning, stops_first=False) if beginning else None
@@ -382,7 +384,7 @@ class Rollouts:
         if own.revision == job.revision:
             return self._readiness.is_ready(own)
         if replica.index in job.rollout.moving:
-            return self._is_missed(job, replica.index, now)
+            return self._is_indispensable(job, replica.index, now)
         return any(_replacement(job, each) or each.is_to_move for each in job.wanted)  # its turn comes after theirs
 
     def _pulling(self, state: ClusterState, job: Job, now: Instant) -> set[int]:
@@ -478,9 +480,9 @@ class Rollouts:
             return False
         if now < since + AWAY_SECONDS and (job.claims or self._fits_beside(job, replica.index)):
             return False
-        return not self._is_missed(job, replica.index, now) and self._fits_instead(job, [replica.index])
+        return not self._is_indispensable(job, replica.index, now) and self._fits_instead(job, [replica.index])
 
-    def _is_missed(self, job: Job, index: int, now: Instant) -> bool:
+    def _is_indispensable(self, job: Job, index: int, now: Instant) -> bool:
         """Return whether stopping this replica would leave none serving, or too many unavailable."""
         assert job.rollout is not None
         others = [each.assignment for each in job.wanted if each.index != index and each.outcome is None]
@@ -496,7 +498,7 @@ class Rollouts:
 
     def _serves(self, instance: Assignment | None, now: Instant) -> bool:
         """Return whether an instance may be serving. Without a current report from its node, assume that it is."""
-        return instance is not None and now < self._idle.get(instance.node, {}).get(instance.id, NEVER)
+        return instance is not None and now < self._not_serving_from.get(instance.node, {}).get(instance.id, NEVER)
 
 
 def _replacement(job: Job, replica: Replica) -> Assignment | None:

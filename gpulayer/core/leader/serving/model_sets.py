@@ -68,7 +68,7 @@ class ModelSets:
         self._nodes = [node for node in state.nodes.values() if not node.closed and node.lost_at_utc is None]
         self._admitted: dict[Hashable, Job] = {}
         self._refused: dict[Hashable, Reason] = {}
-        self._passed: list[Job] = []
+        self._skipped: list[Job] = []
         """The jobs that wait for the models of others to go."""
         self._leaves_room: dict[tuple[Hashable, JobId], bool] = {}
 
@@ -142,7 +142,7 @@ class ModelSets:
                 return _waiting(f"for {other.name}, which has reserved the GPUs of its model")
         # One job after another could keep a model for ever.
         prolongs_a_pin = any(model.pin for model in models)
-        for other in (*self._passed[:EARLIER_MAX], *(self._largest_queued if prolongs_a_pin else ())):
+        for other in (*self._skipped[:EARLIER_MAX], *(self._largest_queued if prolongs_a_pin else ())):
             if _goes_before(other, job) and not self._has_room_beside(other, job):
                 return _waiting(f"for {other.name}, which came earlier and does not fit beside its models")
         return None
@@ -175,7 +175,7 @@ class ModelSets:
         if obstacle := obstacle_to_use(self._state, job):
             return obstacle
         if kept and self._search([]).find([replace(model, pin=None) for model in own], [job]):
-            self._passed.append(job)
+            self._skipped.append(job)
             return _waiting("for other jobs to release their models, beside which it would not fit")
         return _waiting("for room beside its models: services, closed nodes or limits leave too little")
 

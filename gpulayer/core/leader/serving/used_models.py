@@ -65,12 +65,12 @@ class UsedModels:
                 self._users.add(new.id)
             if new is not None and (new.pin or new.charged_to):
                 self._models.add(new.id)
-        self._look_soon(now)
+        self._decide_soon(now)
 
     def observe(self, report: NodeReported, now: Instant) -> None:
-        self._look_soon(now)
+        self._decide_soon(now)
 
-    def _look_soon(self, now: Instant) -> None:
+    def _decide_soon(self, now: Instant) -> None:
         soon = Instant(max(now, self._decided_at + PAUSE_SECONDS))
         self.deadline = min(self.deadline, soon) if self._users or self._models else NEVER
 
@@ -181,7 +181,7 @@ def _obstacle(state: ClusterState, job: Job, now_utc: float) -> Reason | None:
     """Return why loading the job's models would be of no use now, or ever."""
     for used in job.spec.used_models:
         if why := _failure(state.jobs.get(used.job), used):
-            hint = _way_on(state.jobs.get(used.job), job)
+            hint = _hint_for_weights(state.jobs.get(used.job), job)
             return DEPENDENCY_FAILED.reason(f"its model {used.name} {why}", hint=hint)
         if not may_call(state, job.owner, job.spec, state.jobs[used.job]):
             return DEPENDENCY_FAILED.reason(f"its model {used.name} is no longer open to {job.owner}")
@@ -211,7 +211,7 @@ def _failure(model: Job | None, used: UsedModel) -> str:
     return "" if has_worked else f"was rolled back: {failed.text}"
 
 
-def _way_on(model: Job | None, job: Job) -> str:
+def _hint_for_weights(model: Job | None, job: Job) -> str:
     """Return how to get the weights that a model lacks, or nothing for the usual hint."""
     if model is None or model.owner != job.owner:
         return ""

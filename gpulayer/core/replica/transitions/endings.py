@@ -105,7 +105,7 @@ def on_start_failed(life: Lifecycle, event: msg.StartFailed, now: Instant, *, en
                 )
             if life.serial_wanted > life.run_serial:
                 return preceded_by([announce], renew(life, now, gone=True))
-            return preceded_by([announce], _follow(life, end, now))
+            return preceded_by([announce], _apply_restart_policy(life, end, now))
         case Launching(cancelled=reason) if reason is not None:
             return end_cancelled(life, reason, None, gone=True)
         case Launching() | Starting() | Ready() | Unready() | Stopping() | BackingOff() | Ended():
@@ -179,7 +179,7 @@ def on_exited(life: Lifecycle, process: Process, exit: Exit, now: Instant) -> St
     if isinstance(phase, Stopping) and phase.cancelled:
         if life.spec.kind == "batch" and exit.ended_by in ("itself", "timeout"):
             # The batch finished before the stop took effect, so it keeps its outcome.
-            return preceded_by([announce], _follow(life, end, now))
+            return preceded_by([announce], _apply_restart_policy(life, end, now))
         if process.tree_gone:
             return preceded_by([announce], end_cancelled(life, phase.reason, exit, gone=True))
         return replace(life, phase=replace(phase, exit=exit, stop_at=NEVER, drain=None)), [announce]
@@ -188,7 +188,7 @@ def on_exited(life: Lifecycle, process: Process, exit: Exit, now: Instant) -> St
     is_requested = life.serial_wanted > life.run_serial or exit.ended_by == "stop:restart_requested"
     if life.spec.kind == "service" and is_requested:
         return preceded_by([announce], renew(life, now, gone=end.gone))
-    return preceded_by([announce], _follow(life, end, now))
+    return preceded_by([announce], _apply_restart_policy(life, end, now))
 
 
 def _setup_succeeded(life: Lifecycle, process: Process, exit: Exit, now: Instant) -> Step:
@@ -236,7 +236,7 @@ def _run_end(life: Lifecycle, process: Process, exit: Exit, stopped_for: Reason 
     )
 
 
-def _follow(life: Lifecycle, end: _RunEnd, now: Instant) -> Step:
+def _apply_restart_policy(life: Lifecycle, end: _RunEnd, now: Instant) -> Step:
     """Apply the restart policy to the end of a run."""
     spec = life.spec
     runs_once = spec.kind == "batch" or spec.has_groups  # core/cluster/services/groups.py restarts a group
