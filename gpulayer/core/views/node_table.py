@@ -1,5 +1,10 @@
 """Combine gossip membership, node records and the registry into one node's view of the cluster.
 
+A *member* is gossip's entry for a node, a *record* is what a node publishes about itself, and the *registry* lists the
+admitted nodes. `make_table` gives each node a state. For example, gossip declares gpu2 dead. If the leader's TCP probe
+still reaches its host, gpu2 is `unsupervised`: only its daemon is down. If the probe fails, gpu2 is `silent`. A node is
+*isolated* if it reaches no peer, and *closed* if it may get no new replicas.
+
 Pure, and cheap enough to run for every request because it decodes nothing. The caller caches the NodeRecords, and
 decodes one again (wire/peer/record.py) on RecordChanged.
 """
@@ -117,7 +122,7 @@ def make_table(
             age_seconds=max(0.0, age_seconds),
             facts=facts,
             load=record.load,
-            replicas=_without_address(record) if "address_lost" in conditions else record.replicas,
+            replicas=_replicas_at_lost_address(record) if "address_lost" in conditions else record.replicas,
             conditions=conditions,
             marks=restrictions.marks if restrictions else (),
             blocks=restrictions.blocks if restrictions else (),
@@ -131,7 +136,7 @@ def make_table(
             announced_version=0 if is_self else announced.get(node, 0),
         )
 
-    is_leader_there = leader is not None and _is_there(nodes.get(leader))
+    is_leader_there = leader is not None and _is_alive_or_suspect(nodes.get(leader))
     return Table(seen_by=own, nodes=nodes, leader=leader if is_leader_there else None)
 
 
@@ -175,13 +180,13 @@ def _liveness_of_member(
         may_refute = state == "suspect" and now - last_seen_at < _REFUTES_WITHIN_SECONDS
         if not may_refute:
             state = "silent"
-            reason = _unheard(member, now)
+            reason = _reason_while_isolated(member, now)
     # Any peer would have passed on a suspicion, so "alive" is as fresh as the last message from any peer.
     known_at = last_seen_at if state == "alive" else _quiet_since(member)
     return state, reason, now - known_at
 
 
-def _without_address(record: NodeRecord) -> Mapping[AttemptId, ReplicaRecord]:
+def _replicas_at_lost_address(record: NodeRecord) -> Mapping[AttemptId, ReplicaRecord]:
     """The node reports this itself, but its new record may not arrive, because peers pull it from the lost address."""
     if record.facts is None:
         return record.replicas
@@ -236,7 +241,7 @@ def _state_of(member: Member, now: float, *, host_answers: bool, host_is_silent:
     return "suspect" if member.state == "suspect" else "silent", f"unreachable for {quiet}"
 
 
-def _unheard(member: Member, now: float) -> str:
+def _reason_while_isolated(member: Member, now: float) -> str:
     if not member.last_seen_at:
         return "never seen; the local node cannot reach any peer"
     return f"last seen {_ago(now, member.last_seen_at)} ago; the local node cannot reach any peer"
@@ -257,5 +262,5 @@ def _conditions_of(member: Member | None) -> tuple[str, ...]:
     return tuple(word for flag, word in _CONDITIONS if member.flags & flag)
 
 
-def _is_there(seen: NodeView | None) -> bool:
+def _is_alive_or_suspect(seen: NodeView | None) -> bool:
     return seen is not None and seen.state in ("alive", "suspect")

@@ -2,6 +2,11 @@
 
 A problem is derived from the present state, so it goes when its cause does. It always has a next step.
 A queue, a model at zero, a normal start, a drain and an ended job are not problems.
+
+A node is *away* if it is unsupervised (only its daemon is down), silent (its host does not respond) or lost. A *fault*
+is a cause for which the job's program is not to blame. A job is listed for a fault, or else for a crash loop. For
+example, a service loses one of its two replicas with gpu2, and no other node has a free GPU. The service is then
+"degraded". If it has no ready replica at all, the problem has the severity `error`.
 """
 
 from __future__ import annotations
@@ -71,7 +76,7 @@ def outage_problems(node: str, outages: Iterable[Reason]) -> list[Problem]:
 def node_problems(table: Table) -> list[Problem]:
     """List the hosts that are away, and then the faults of the others. Gossip suffices for both."""
     nodes = sorted(table.nodes.values(), key=lambda node: node.name)
-    found = [_absence(node, has_leader=table.leader is not None) for node in nodes if node.state in _AWAY]
+    found = [_problem_of_away_node(node, has_leader=table.leader is not None) for node in nodes if node.state in _AWAY]
     for node in nodes:
         if node.state in ("alive", "suspect"):
             found += _faults_of_node(node)
@@ -80,7 +85,7 @@ def node_problems(table: Table) -> list[Problem]:
     return found[:PROBLEMS_MAX]
 
 
-def _absence(node: NodeView, *, has_leader: bool = True) -> Problem:
+def _problem_of_away_node(node: NodeView, *, has_leader: bool = True) -> Problem:
     name = node.name
     if node.is_shut_down:
         return Problem(code="shut_down", text=f"{name} was {node.reason}", hint=f"switch on {name}", node=name)
@@ -204,7 +209,7 @@ def _fault_of(state: ClusterState, job: Job, replica: ReplicaView, away: Mapping
         return None
     explain = f"`gpulayer job explain {job.name}` shows what the other nodes lack"
     if host is not None:
-        absence = _absence(host)
+        absence = _problem_of_away_node(host)
         text = f"no other node has room, and {absence.text}"
         return Reason(code="no_room", text=text, hint=f"{absence.hint}; {explain}")
     if _has_lost_its_node(state, job.replica(replica.index)):

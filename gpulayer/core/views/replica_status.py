@@ -4,6 +4,10 @@ The replicated state says what should run, and the node's report says what does.
 state has withdrawn the replica's *assignment*, while the node's last report may still say `ready`. The view then says
 `stopping`. During an update, a replica may also have a *successor*, the instance of the new revision that will take
 over. `replica_view` has the steps, and away_nodes.py adds what an unreachable node changes.
+
+An *instance* (or *attempt*) is one placement of a replica on a node, and a *run* is one execution of its command. A
+*group* is a service's replica that spans several nodes, and its *head* is rank 0. A view's `reason` explains its state,
+whereas its `warning` names a problem that the state does not show.
 """
 
 from __future__ import annotations
@@ -56,9 +60,11 @@ from gpulayer.model.units import MILLI, format_size, format_time
 # Reasons for an ended or failed run that are caused by the host, the daemon or a user.
 _NOT_THE_PROGRAMS_FAULT = (*HOST_FAULT_REASONS, INTERRUPTED.code, RESTART_REQUESTED.code, NO_CURRENT_ORDERS.code)
 WaitingReasons: TypeAlias = Callable[[int], Reason | None]
+"""Takes a replica's index, and returns why it has not been placed, if that is known."""
 
 
 def _build_replaced(job: Job) -> Reason | None:
+    """Return the notice that the job's previous revision was replaced because its model engine failed."""
     failed = job.past[-1].failed if job.past and job.stopping is None else None
     return failed if BUILD_REPLACED.matches(failed) else None
 
@@ -420,6 +426,7 @@ def _reason_to_wait(job: Job, replica: Replica, reasons: WaitingReasons, node_na
 
 
 def _reason_of_waking(job: Job, lack: Reason) -> Reason:
+    """Explain why a service that a request has woken from zero replicas still has no capacity."""
     if (failed := reason_of_failed_start(job)) is not None:
         at_utc = backoff_ends_utc(job)
         pause = f"no other model yields to it before {format_time(at_utc, seen_from_utc=at_utc)}"

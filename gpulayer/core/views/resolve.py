@@ -1,4 +1,12 @@
-"""Resolve a name, id or unambiguous prefix to a job, replica (`JOB.2`), node or GPU."""
+"""Resolve a name, id or unambiguous prefix to a job, replica (`JOB.2`), node or GPU.
+
+The API uses this for the names that users type. A name is not unique: several owners may have a job `train`, and ended
+jobs keep their names. The *asker* is the person or agent who sends the request, and the asker's jobs come first
+(model/access/principal.py). For example, `train` means Alice's own job to Alice, even if it has ended and Bob's still
+runs. A job is *live* until it has ended. Its *number* is a Slurm-style id, and `41_3` is task 3 of the array 41.
+
+`dependencies_of_rerun` is here because a rerun also finds jobs by name: it waits for the latest run of each dependency.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +53,7 @@ def resolve_job(state: ClusterState, text: str, asker: Principal = ANYBODY) -> J
     if (found := found or newest_named(state, text)) is not None:
         return found
     begun = _beginning_with(state, text, asker)
-    if len(begun) == 1 and not _is_numbered_otherwise(text, begun[0].name):
+    if len(begun) == 1 and not _is_numbered_sibling(text, begun[0].name):
         return begun[0]
     # A handler names no owner, and must find only what the check of its caller's rights has found.
     if asker.owner and (serving := job_of_model(state, text, asker)) is not None:
@@ -54,7 +62,7 @@ def resolve_job(state: ClusterState, text: str, asker: Principal = ANYBODY) -> J
         raise InvalidRequest(
             f"{text!r} matches {len(begun)} jobs: {_candidates(begun)}", hint="give a longer prefix, or the id"
         )
-    raise NotFound(f"job {text!r} not found", hint=_near(state, text))
+    raise NotFound(f"job {text!r} not found", hint=_hint_with_similar_names(state, text))
 
 
 def closest_to(asker: Principal, jobs: Iterable[Job]) -> list[Job]:
@@ -226,9 +234,9 @@ def check_replica(job: Job, index: int, *, also_past: bool = False) -> None:
         hint = "this rerun has only some tasks; gpulayer job list --all shows the id of the earlier job"
         last = f"the job has tasks 0 to {(job.spec.completions or 0) - 1}"
         raise NotFound(f"job {job.name} has no task {index}", hint=hint if is_rerun else last)
-    if index < len(job.replicas) and (also_past or _is_there(job.replicas[index])):
+    if index < len(job.replicas) and (also_past or _is_shown(job.replicas[index])):
         return
-    there = [replica.index for replica in job.replicas if _is_there(replica)]
+    there = [replica.index for replica in job.replicas if _is_shown(replica)]
     if not there:
         shown = "no replicas"
     elif len(there) == 1:
@@ -242,7 +250,7 @@ def check_replica(job: Job, index: int, *, also_past: bool = False) -> None:
     raise NotFound(f"job {job.name} has no replica {index}{gone}", hint=f"the job has {shown}")
 
 
-def _is_there(replica: Replica) -> bool:
+def _is_shown(replica: Replica) -> bool:
     """Return whether job_status.py shows the replica: a scaled-down one is shown while it has an instance left."""
     return not replica.retired or bool(replica.others)
 
@@ -254,7 +262,7 @@ def resolve_node(names: Mapping[NodeId, str], text: str) -> NodeId:
     if text in names and text not in names.values():
         return NodeId(text)
     found = _nodes_called(names, text)
-    if len(found) == 1 and not _is_numbered_otherwise(text, names[found[0]]):
+    if len(found) == 1 and not _is_numbered_sibling(text, names[found[0]]):
         return found[0]
     if len(found) > 1:
         ordered = sorted(f"{names[id]} ({id})" for id in found)
@@ -280,7 +288,7 @@ def _nodes_called(names: Mapping[NodeId, str], text: str) -> list[NodeId]:
     return [id for id, name in names.items() if re.fullmatch(rf"{host}(-[0-9]+)?", name)]
 
 
-def _is_numbered_otherwise(text: str, name: str) -> bool:
+def _is_numbered_sibling(text: str, name: str) -> bool:
     """Return whether `text` is probably a numbered sibling of `name` rather than an abbreviation.
 
     After gpu1 is removed, `node remove gpu1` must not match gpu10. Likewise, `job cancel train` must not match train-2.
@@ -295,7 +303,7 @@ def resolve_gpu(node: Node, text: str) -> str:
     """Return the UUID of a GPU by displayed name, unique prefix or current driver index."""
     there = [device for device in node.capabilities.accelerators if device.kind != "cpu"]
     found = [device.uuid for device in there if text in _names(node, device)] or [
-        device.uuid for device in there if _begins_so(node, device, text)
+        device.uuid for device in there if _is_abbreviation(node, device, text)
     ]
     if len(found) == 1:
         return found[0]
@@ -312,7 +320,7 @@ def _names(node: Node, device: Accelerator) -> tuple[str, ...]:
     return device.uuid, device.uuid.removeprefix(f"{node.id}-"), device.label, *by_number
 
 
-def _begins_so(node: Node, device: Accelerator, text: str) -> bool:
+def _is_abbreviation(node: Node, device: Accelerator, text: str) -> bool:
     """Match a prefix, or a name that a table abbreviated as `GPU-8f2a…1e-0b1d`."""
     beginning, _, end = text.partition("…")
     names = (device.uuid, device.uuid.removeprefix(f"{node.id}-"))
@@ -326,7 +334,7 @@ def _candidates(jobs: list[Job]) -> str:
     return f"{shown} and {more} more" if more > 0 else shown
 
 
-def _near(state: ClusterState, text: str) -> str:
+def _hint_with_similar_names(state: ClusterState, text: str) -> str:
     ordered = sorted(state.jobs.values(), key=lambda job: (not job.is_live, -job.submitted_at_index, job.id))
     names = list(dict.fromkeys(job.name for job in ordered[:NEAR_NAMES_MAX]))
     # Prefer live jobs as suggestions.

@@ -1,4 +1,9 @@
-"""Define the user-facing status of a job and of its replicas. job_status.py builds it."""
+"""Define the user-facing status of a job and of its replicas. job_status.py builds it.
+
+wire/api/jobs.py turns these views into JSON, and documents most fields of `JobView`. An *attempt* is one placement of a
+replica on a node, and a *run* is one execution of its command. A service at zero replicas is `idle` if a request would
+start it, and `parked` if not. A `degraded` job works only in part, as when one of its replicas is not ready.
+"""
 
 from __future__ import annotations
 
@@ -189,7 +194,7 @@ class JobView(Struct, frozen=True, kw_only=True):
 
 
 def without_other_ranks(kind: str, replicas: Iterable[ReplicaView]) -> tuple[ReplicaView, ...]:
-    """Leave out the ranks that the head of their group stands for."""
+    """Count a service's replica on several nodes (a group) once, by keeping only its rank 0."""
     return tuple(view for view in replicas if kind == "batch" or not view.rank)
 
 

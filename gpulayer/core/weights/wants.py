@@ -8,6 +8,11 @@ weights to where a job will run (docs/reference/weights.md):
 - An update gets them on the nodes of its old replicas.
 - A service gets a second copy, and an autoscaled one further copies, where there is space.
 - An upload exists nowhere else, so it needs two copies.
+
+*Weights* are large read-only files, usually a model, that a *reference* such as `hf://…` or `upload://…` names. A
+*want* says that one node should have one reference. A *required* want may take the disk space of *spare* copies, which
+only save a later download. *Room* means free GPUs, CPUs and memory. `closed_nodes` has the nodes that may get no new
+replicas, each with the reason. api/components/weights.py calls `Wants.of`, and node/weight_upkeep.py sends the orders.
 """
 
 from __future__ import annotations
@@ -79,7 +84,7 @@ class Wants:
         self._open = [
             node for node in state.nodes.values() if not (closed_nodes.get(node.id) or node.closed or node.lost_at_utc)
         ]
-        self._able_by_needs: dict[Hashable, list[NodeId]] = {}
+        self._capable_by_needs: dict[Hashable, list[NodeId]] = {}
         self._found: dict[tuple[str, NodeId], Want] = {}
 
     def of(self, jobs: Iterable[Job]) -> list[Want]:
@@ -116,16 +121,16 @@ class Wants:
                 # The nodes with room are among the best again, but are already meant for other replicas.
                 count += sum(isinstance(each, MissingWeights) for each in refusals)
                 want = partial(self._want, job, is_required=position < WAITING_REQUIRED_MAX)
-                want(self._best(job, self._after(job, partial(_may_displace, job)), count))
-                turning = self._after(job, lambda other: other.spec.kind == "batch" or _may_yield(other))
-                want(self._best(job, turning, count + 1) or self._best(job, self._able(job), 1))
+                want(self._best(job, self._nodes_if_freed(job, partial(_may_displace, job)), count))
+                freed_in_time = self._nodes_if_freed(job, lambda other: other.spec.kind == "batch" or _may_yield(other))
+                want(self._best(job, freed_in_time, count + 1) or self._best(job, self._capable_nodes(job), 1))
 
     def _planned_nodes(self, job: Job) -> Sequence[NodeId]:
         """Return where a waiting job has its place, or would have it if every node had its weights."""
         rooms = job.claims or (job.reservation.rooms if job.reservation is not None else ())
         if rooms:
             return [room.node for room in rooms if room.node in self._state.nodes]
-        able = self._able(job)
+        able = self._capable_nodes(job)
         weights = job.spec.requirements.weights
         lacking = (node for node in able if self._distance(job, node))
         fetching = [node for node in lacking if any((each, node) in self._fetching for each in weights)]
@@ -147,7 +152,7 @@ class Wants:
             score = index.answer(needs, node)
             return self._distance(job, node), score if isinstance(score, Score) else (), self._state.nodes[node].name
 
-        for node in sorted(lacking.intersection(self._able(job)), key=merit):
+        for node in sorted(lacking.intersection(self._capable_nodes(job)), key=merit):
             if count <= 0:
                 break
             self._want(job, [node], is_required=True)
@@ -156,7 +161,7 @@ class Wants:
         return max(0, count)
 
     def _for_instances(self, job: Job) -> None:
-        able = self._able(job) if job.rollout is not None and job.spec.requirements.weights else ()
+        able = self._capable_nodes(job) if job.rollout is not None and job.spec.requirements.weights else ()
         for instance in (instance for replica in job.replicas for instance in replica.instances):
             self._want(
                 job, [instance.node], is_required=True, references=job.spec_of(instance.revision).requirements.weights
@@ -182,30 +187,32 @@ class Wants:
         if job.spec.kind == "service" and not (job.is_parked or job.stopping) and job.spec.requirements.weights:
             count = max(WAKING_COPIES, 2 * (job.spec.max_replicas or 0)) if job.spec.is_autoscaled else COPIES
             weights = job.spec.requirements.weights
-            nodes = [node for node in self._able(job) if not any((each, node) in self._failed for each in weights)]
+            nodes = [
+                node for node in self._capable_nodes(job) if not any((each, node) in self._failed for each in weights)
+            ]
             self._want(job, self._best(job, nodes, count), is_required=False)
 
-    def _able(self, job: Job) -> list[NodeId]:
+    def _capable_nodes(self, job: Job) -> list[NodeId]:
         """Return the open nodes that could run a replica if they were empty and had the weights."""
         needs = job.spec.requirements
         key = (job.spec.requirements, restriction_of(self._state, job.spec, job.owner))
-        if key not in self._able_by_needs:
+        if key not in self._capable_by_needs:
             plain = replace(needs, weights=())
-            self._able_by_needs[key] = [
+            self._capable_by_needs[key] = [
                 node.id
                 for node in self._open
                 if is_allowed(self._state, job.spec, job.owner, node)
                 and not any(self._failed.get((each, node.id)) for each in needs.weights)
                 and isinstance(fit(plain, node, left_of(node)), Choice)
             ]
-        return self._able_by_needs[key]
+        return self._capable_by_needs[key]
 
-    def _after(self, job: Job, may_go: Callable[[Job], bool]) -> list[NodeId]:
+    def _nodes_if_freed(self, job: Job, may_go: Callable[[Job], bool]) -> list[NodeId]:
         """Return the nodes on which a replica would fit without the work that may go."""
         needs = replace(job.spec.requirements, weights=())
         jobs = self._state.jobs
         found = []
-        for id in self._able(job):
+        for id in self._capable_nodes(job):
             held = self._planner.index.held_on(id)
             staying = [
                 instance

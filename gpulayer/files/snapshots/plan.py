@@ -12,7 +12,11 @@ names it.
 
 A *snapshot* is the directory in which a job of `gpulayer run` works, so that later edits do not reach it. For example,
 a project has `train.py`, and Git ignores its `data/` and `logs/`. The snapshot gets a copy of `train.py`, a link to
-`data/` (which is thus *shared*), and an empty `logs/`. Begin with `plan_of`.
+`data/` (which is thus *shared*), and an empty `logs/`. Begin with `plan_of`, which client/run_sharing.py calls.
+
+An *output* is a directory for results, which the patterns in `outputs` match. A *declared* link is a path that the user
+lists with --link or under `links` in pyproject.toml. A *bundle* is what `submit` would ship: the files that are not
+ignored. A file is very large from 16 MiB on, and is then not copied even if it is a source file.
 """
 
 from __future__ import annotations
@@ -103,6 +107,7 @@ class Plan:
 
 
 def marked(path: str, is_directory: bool) -> str:
+    """Return the path with a trailing slash if it is a directory."""
     return f"{path}/" if is_directory else path
 
 

@@ -7,6 +7,14 @@
 | the rest of an output                                   | nothing            |
 | a cache, such as __pycache__                            | nothing            |
 | anything else                                           | a copy             |
+
+A *snapshot* is the copy of a project in which a job of `gpulayer run` works. An ordinary one (plan.py) links ignored
+directories and large files, so a job can change the originals. A *private* one copies those too. The *declaration* is
+`links` and `outputs` in pyproject.toml, or --link and --outputs: the paths to share, and the patterns of results.
+
+For example, with the link `data` and the output `runs`, `train.py --resume runs/7` gets a link to `data`, a copy of
+`runs/7` but of no other run, and a copy of everything else. client/run_sharing.py calls `private_plan_of`, which writes
+nothing. It refuses a project that needs over 1 GiB or 100,000 entries, apart from the named parts of outputs.
 """
 
 from __future__ import annotations
@@ -58,7 +66,7 @@ class _Directory(NamedTuple):
     is_in_output: bool = False
     untracked_top: str | None = None
     """The outermost directory above the entries that has no tracked file."""
-    is_announced: bool = False
+    is_in_copied_whole: bool = False
     """It lies in a directory of `Plan.copied_whole`."""
 
 
@@ -133,7 +141,7 @@ class _Planner:
         if is_directory and is_environment(entry.path):
             self.plan.share(self._root, path, is_directory=True)
         elif is_in_output and not is_tracked:
-            self._empty(path, entry, is_top=not directory.is_in_output)
+            self._leave_out_output(path, entry, is_top=not directory.is_in_output)
         elif entry.is_symlink():
             self._entry_count += 1
             self.plan.take_link(self._root, path, _destination_of(entry.path, self._root))
@@ -146,7 +154,7 @@ class _Planner:
     def _is_output(self, path: str, entry: os.DirEntry[str]) -> bool:
         return path == self._checkpoint or is_output(path, self.plan.outputs if entry.is_dir() else self._file_patterns)
 
-    def _empty(self, path: str, entry: os.DirEntry[str], *, is_top: bool) -> None:
+    def _leave_out_output(self, path: str, entry: os.DirEntry[str], *, is_top: bool) -> None:
         if entry.is_dir() and is_top:
             self.plan.directories.append(path)  # a program may expect it to exist
         if not _is_empty_directory(entry):
@@ -158,7 +166,7 @@ class _Planner:
         whole_path = marked(entry.path, is_directory)
         is_matched = directory.is_ignored or is_ignored(whole_path, directory.rules)
         is_excluded = is_matched and not is_spared(whole_path, is_tracked, directory.rules)
-        if is_excluded and not directory.is_announced:
+        if is_excluded and not directory.is_in_copied_whole:
             self.plan.copied_whole.append(marked(path, is_directory))
         untracked_top = directory.untracked_top or (None if is_tracked else marked(path, is_directory))
         # An error names this, as the path that the user would put into a list.
@@ -167,9 +175,9 @@ class _Planner:
         self._counts[group] += 1
         if is_directory:
             self.plan.directories.append(path)
-            is_announced = directory.is_announced or is_excluded
+            is_in_copied_whole = directory.is_in_copied_whole or is_excluded
             return _Directory(
-                f"{path}/", directory.rules, is_matched, directory.is_in_output, untracked_top, is_announced
+                f"{path}/", directory.rules, is_matched, directory.is_in_output, untracked_top, is_in_copied_whole
             )
         try:
             self._sizes[group] += entry.stat().st_size

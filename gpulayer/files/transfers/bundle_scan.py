@@ -2,7 +2,8 @@
 
 A *bundle* is the copy of a project that goes to the job's node. For example, a project has `train.py`, `.git`, a
 virtual environment, and `data/` in its .gitignore. `scan` returns only `train.py`, and reports `data` to `on_ignored`,
-so that the user learns why it is missing. ignore_rules.py has the patterns, and what is *spared* from them.
+so that the user learns why it is missing. ignore_rules.py has the patterns. A file that Git tracks is *spared*: only
+.gpulayerignore can exclude it.
 """
 
 from __future__ import annotations
@@ -139,7 +140,7 @@ def _walk(
             names = _names_in(reader, directory, prefix)
             rules = rules + rules_in(directory)
             if not uses_gitignore:
-                rules = _without_gits(rules)
+                rules = _without_gitignore(rules)
             for name in names:
                 path = prefix + name
                 whole_path = directory + name
@@ -153,7 +154,7 @@ def _walk(
                     continue
                 # An ignored directory is still entered if something below it is spared, such as a tracked file.
                 if is_matched and not is_spared(marked, path in tracked, rules):
-                    if not is_ignored(marked, _without_gits(rules)):
+                    if not is_ignored(marked, _without_gitignore(rules)):
                         on_ignored(path)
                     continue
                 _check_name(path)
@@ -172,7 +173,7 @@ def _names_in(reader: TreeReader, directory: str, prefix: str) -> list[str]:
     return sorted(name for name in names if not name.startswith(STAGING_PREFIX))
 
 
-def _without_gits(rules: list[Rules]) -> list[Rules]:
+def _without_gitignore(rules: list[Rules]) -> list[Rules]:
     """Return only the rules from .gpulayerignore."""
     return [each for each in rules if not each.is_of_git]
 

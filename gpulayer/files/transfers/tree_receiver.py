@@ -133,7 +133,8 @@ class TreeReceiver:
         """`name` is the only name that the sender may give the tree.
 
         `protect` selects the existing files that the files of a directory may not replace if they differ. With
-        `protects_top`, it also applies to a tree that is a single file. `is_for_its_job` is as in `frames_of`.
+        `protects_top`, it also applies to a tree that is a single file. `is_for_its_job` means that a requeued job
+        gets its own files back, so the tree stays as it is, with links that lead outside it.
 
         `resumes_in` is a staging directory on the destination's file system, which stays if the copy is interrupted.
         `passed` gets the files that the sender passes.
@@ -142,7 +143,7 @@ class TreeReceiver:
         self._has_room = has_room
         self._passed = passed
         self._is_complete = False
-        self._keeps_any_link = is_for_its_job
+        self._is_for_its_job = is_for_its_job
         self.files = self.size = 0
         self.skipped: list[str] = []
         self.warning = ""
@@ -151,7 +152,7 @@ class TreeReceiver:
         self._protect = protect
         self._protects_top = protects_top
         self._destination = os.path.abspath(destination)
-        self._is_into = os.path.isdir(destination)
+        self._is_destination_directory = os.path.isdir(destination)
         parent = directory_for(destination, must_be_directory=must_be_directory)
         with explained("write", parent):
             self._staging = resumes_in or os.path.join(os.path.realpath(parent), STAGING_PREFIX + os.urandom(6).hex())
@@ -240,7 +241,7 @@ class TreeReceiver:
 
     def _check_name(self, entry: CopiedEntry, top: str, below: list[str]) -> None:
         """Require a name that this system can store, unless the entry gets the destination's name instead."""
-        keeps_its_name = bool(below) or (self._is_into and top != ".")
+        keeps_its_name = bool(below) or (self._is_destination_directory and top != ".")
         if keeps_its_name and (problem := why_unstorable(below[-1] if below else top)):
             raise _unstorable(entry, problem)
 
@@ -281,7 +282,7 @@ class TreeReceiver:
         if entry.type == "directory":
             writer.make_directory(path, mode | 0o700)
             if below_top is None:
-                self._writer = TreeWriter(self._tree, keeps_any_link=self._keeps_any_link)
+                self._writer = TreeWriter(self._tree, keeps_any_link=self._is_for_its_job)
         elif entry.type == "link" and below_top is not None:
             writer.make_link(path, entry.target)
         elif entry.type == "file" and is_valid_file:
@@ -338,7 +339,7 @@ class TreeReceiver:
 
     def _top_for(self, name: str) -> str:
         """Return the path that a tree with this name gets."""
-        top = os.path.normpath(f"{self._destination}/{name}") if self._is_into else self._destination
+        top = os.path.normpath(f"{self._destination}/{name}") if self._is_destination_directory else self._destination
         return os.path.realpath(top) if name == "." else top
 
     def _drop_files_of_snapshot(self) -> None:
@@ -350,7 +351,7 @@ class TreeReceiver:
                 remove(path)
 
     def _commit(self, name: str) -> None:
-        if not self._keeps_any_link:  # otherwise the tree goes back to its job, as it was
+        if not self._is_for_its_job:  # otherwise the tree goes back to its job, as it was
             self._drop_files_of_snapshot()
         moves = list(_moves(self._tree, self._top_for(name)))
         if edited := [target for source, target in moves if self._is_protected(source, target)]:

@@ -1,4 +1,13 @@
-"""A placed replica: its assignment, status, endpoint and outcome."""
+"""A placed replica: its assignment, status, endpoint and outcome.
+
+A *replica* is one numbered copy of a job, such as web.1. An *attempt*, also called an *instance*, is one placement of
+it on a node, with its own directory there, the *sandbox*. A *run* is one execution of the attempt's command, under a
+parent process called the *shim*. For example, web.1 crashes and restarts on gpu1 (attempt 1, run 2), and then moves to
+gpu2 (attempt 2). A *gang* is a batch job with one replica, or *rank*, on each of several nodes.
+
+The leader commits an `Assignment` to say what should run, and the node gossips a `ReplicaStatus` to say what does. Each
+run ends with an `Exit`, and the replica with an `Outcome`. *Room* means free GPUs, CPUs and memory.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,14 @@
 """The terms on which services share GPUs: what a yield costs, how long a request waits, and who may be stopped.
 
 The leader's cores, apply() and the gateways' catalog share these rules. docs/reference/pool.md explains them.
+
+*Room* means free GPUs, CPUs and memory. A replica *yields* when it finishes its requests and stops, so that another job
+fits. Only *surplus* replicas, those above --min-replicas, yield. *Preemption* instead stops a --preemptible job. For
+example, `chat` and `coder` share one GPU. A request *wakes* `coder` from zero replicas, and the gateway *holds* that
+request. After `max_wait_seconds`, `chat` yields even if it is busy. `yield_cost` ranks the models that could yield.
+
+A model's *pin* keeps one of its replicas for the batch jobs that call it with --uses. A *claim* is room that is being
+freed for a job, and a *reservation* is the place that is kept for a waiting job. A *session* is a burst of requests.
 """
 
 from __future__ import annotations
@@ -51,6 +59,7 @@ _NOTEBOOK = re.compile(r"\b(jupyter|jupyterlab|code-server|marimo|rserver|rstudi
 
 
 def measured_start(job: Job) -> float | None:
+    """Return the measured seconds from a replica's placement to its readiness; None before the first measurement."""
     return None if job.autoscaling is None else job.autoscaling.measured.start_seconds
 
 
@@ -120,8 +129,8 @@ def is_pinned_against(job: Job, model: Job, instance: Assignment) -> bool:
     """Return whether jobs use a model's instance, and `job` does not outrank them."""
     if model.pin is None or job.spec.priority > model.pin.priority:
         return False
-    is_user = any(each.job == model.id for each in job.spec.used_models)
-    if instance.borrowed_from == job.id and job.reservation is not None and not is_user:
+    uses_the_model = any(each.job == model.id for each in job.spec.used_models)
+    if instance.borrowed_from == job.id and job.reservation is not None and not uses_the_model:
         return False
     head = first_instance(model)
     return head is None or head.replica.index == model.head_of(instance.replica.index)
@@ -187,7 +196,10 @@ def is_used_since_displaced(job: Job) -> bool:
 
 
 def leaves_room_for_models(job: Job) -> bool:
-    """Return whether a job's next replica is new work that no model could stop. A running service must answer too."""
+    """Return whether a job's next replica must stay out of the room that is kept for models (model_rooms.py).
+
+    That applies to new work that no model could stop. A service that has run is exempt, because it must answer too.
+    """
     if job.spec.kind == "batch":
         return not job.spec.preemptible
     return not job.attempts and job.spec.min_replicas != 0
@@ -210,6 +222,7 @@ def max_wait_seconds(job: Job) -> float:
 
 
 def stuck_seconds(job: Job) -> float:
+    """Return how long a start may take before it counts as stuck."""
     measured = measured_start(job)
     return STUCK_FIRST_SECONDS if measured is None else 3 * measured + STUCK_MARGIN_SECONDS
 
@@ -310,7 +323,7 @@ def may_preempt(job: Job, victim: Job, instance: Assignment, *, has_requests: bo
 
 
 def patience_with_saves(job: Job) -> float:
-    """Return how long a job can wait for a victim's save. A waking model must still start within its hold."""
+    """Return how long `job` can wait for a preempted job's checkpoint. A woken model must start within its hold."""
     if not job.scaling.is_waking:
         return math.inf
     hold_seconds = job.spec.hold_timeout_seconds

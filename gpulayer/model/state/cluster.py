@@ -1,4 +1,12 @@
-"""The replicated state: one frozen value with its log index. Only `apply` in core/cluster changes it."""
+"""The replicated state: one frozen value with its log index. Only `apply` in core/cluster changes it.
+
+The state is the result of applying the Raft log up to `index`, so every node that applies the log computes the same
+value. It says what should run. What does run is in the nodes' gossiped records (model/nodes/record.py).
+
+A job is *live* until it has an outcome, and ended jobs stay in `jobs` for a while. An *instance* is one placement of a
+replica on a node. A *plan* is a set of placements that the leader computes from one state, and commits as one entry. An
+*owner* is the name under which jobs, secrets and quotas are recorded. A *key* is a token with the role `invoke`.
+"""
 
 from __future__ import annotations
 
@@ -125,6 +133,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     jobs: Mapping[JobId, Job] = {}
     tokens: Mapping[TokenId, Token] = {}
     answers: Mapping[str, IdempotentResult] = {}
+    """By Idempotency-Key, so that a repeated request gets its first result."""
     authority: Authority | None = None
     """None in a log that predates joining. The next daemon start creates one."""
     key_ring: KeyRing = msgspec.field(default_factory=KeyRing)

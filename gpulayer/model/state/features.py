@@ -4,6 +4,10 @@ An older node drops fields that it does not know and cannot decode commands that
 uses an addition only after `ClusterState.feature_level` has reached the level declared here. Level 0 is release 0.1.0,
 and each minor release has added one.
 
+For example, `HoldJob` has level 6. While one node still runs release 0.6.0 (level 5), `features_needed` finds that
+feature in the command, and core/cluster/nodes/feature_levels.py refuses it. Other code asks `level_of` before it uses
+an addition. A row with level 0 is *not gated*: its formats may be sent at any level.
+
 To add a feature, add a row to _ROWS. A job option needs none, because its declaration has its level. A released level
 is closed: additions take the next one.
 """

@@ -2,6 +2,11 @@
 
 The rules use `Job` from cluster.py, which adds a view for each subject. To learn what a field means beside its
 neighbours, begin with job_views/.
+
+A job is a *service* or a *batch*. A *revision* is one version of its specification, and an *instance* (or *attempt*) is
+one placement of a replica. An *array* is a batch whose replicas are numbered *tasks*. With `spec.nodes`, replicas on
+several nodes start together as *ranks*: a *gang* for a batch, and a *group* for a service. *Room* means free GPUs, CPUs
+and memory. A model's *stand-in* is a job that serves it on a CPU while it waits for a GPU.
 """
 
 from __future__ import annotations
@@ -227,14 +232,17 @@ class StoredJob(Struct, frozen=True, kw_only=True):
     """The update of a service without replicas. It goes on with the next replica."""
     set_aside: tuple[SetAside, ...] = ()
     use_stage: UseStage = ""
+    """For a job with --uses: its models first count against its owner's limits, and are then pinned."""
     models_wait: Reason | None = None
     """While it is set, the job stays out of the queue because of the models that it uses."""
     pin: ModelPin | None = None
+    """Keeps one of this model's replicas for the batch jobs that call it with --uses."""
     has_served_jobs: bool = False
     """It has had a pin."""
     charged_to: tuple[str, ...] = ()
     """The other owners against whose limits one of this model's replicas counts, because their jobs use it."""
     pending: PendingWeights | None = None
+    """A specification that waits for another job's files as its weights (node/leader/job_weights.py)."""
     dropped_update: Reason | None = None
     """Why its last pending revision was given up. The next revision clears it."""
     is_on_hold: bool = False
@@ -307,7 +315,7 @@ class StoredJob(Struct, frozen=True, kw_only=True):
         return holds or self.spec.is_exposed or self.rollout is not None
 
     def assignment_on(self, node: NodeId, devices: tuple[DeviceShare, ...]) -> Assignment:
-        """Return a stand-in for an instance that is not placed yet, for calculations of capacity."""
+        """Return a hypothetical instance that is not placed yet, for calculations of capacity."""
         needs = self.spec.requirements
         return Assignment(
             replica=ReplicaId(self.id, -1),

@@ -1,4 +1,13 @@
-"""The JSON form of a job's status, and the functions that build it. Pure."""
+"""The JSON form of a job's status, and the functions that build it. Pure.
+
+`job_summary` builds an entry of a list of jobs, and `full_status` the status of one job. Both take a `JobView`
+(core/views/status_types.py). api/jobs/status_builder.py then applies `without_private` for a caller who may not read
+the job's output. Each `doc(...)` goes into the API's reference. docs/reference/glossary.md has the terms.
+
+An *attempt* is one placement of a replica on a node, with its own directory, the *sandbox*. A *run* is one execution of
+its command, and a *revision* is one version of the job's specification. *Room* means free GPUs, CPUs and memory, or
+disk space where results are concerned. A `Share` is a number of GPUs, such as 0.5. `ready` counts the ready replicas.
+"""
 
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
@@ -77,7 +86,7 @@ class ExitJson(TypedDict):
     run: Count
     code: Count | None
     signal: Count | None
-    ended_by: str
+    ended_by: str  # such as itself, timeout or stop:<why>; see Exit in model/jobs/replica.py
     ended_at_utc: Utc
     uptime_seconds: float
     oom_peak_mib: Annotated[Count | None, doc("The peak memory, if a process was killed for lack of it; 0: unknown.")]
@@ -96,7 +105,7 @@ class CheckResult(TypedDict):
 class CheckStatusJson(TypedDict):
     stage: Annotated[CheckStage, doc("trial: the check was changed and has not passed yet.")]
     failures: Annotated[Count, doc("Consecutive failures. None are counted during start-up.")]
-    restart_due: bool
+    restart_due: bool  # the check asks for a restart, which needs the leader's permit
     last: CheckResult | None
 
 
@@ -260,7 +269,7 @@ class ScalingLoad(TypedDict):
 
 class ScalingDecision(TypedDict):
     at_utc: Utc
-    was: Count
+    was: Count  # the number of replicas before the decision
     replicas: Count
     cause: Cause
     text: str
