@@ -9,6 +9,10 @@ client. After the last read, `end` charges the key and records the request. Noth
 An *upstream* is one connection to a replica, and a *pool* has the idle ones (upstream.py). The *grant* is what the
 request's keys allow (keys.py). The *tally* counts the response's tokens, and a *filter* rewrites its body.
 
+A *route* is a model name with several *targets*: services, or URLs outside the cluster. The request's *plan* holds its
+current target and the remaining ones. The base class `Intake` reads the request, and service.py's `Call` documents the
+methods that the service calls. `_plain_events` counts the events that were relayed without the tally.
+
 Invariants:
 - `end` runs once, whichever side fails, and closes the replica's connection unless its response was complete;
 - a request that was written to a replica goes to no other: it may have crashed the first. It is sent to the same one
@@ -67,13 +71,13 @@ class Exchange(Intake):
     __slots__ = (
         *("_failure", "_filter", "_first_byte_at", "_held", "_interim_heads", "_is_between_events", "_is_rechunked"),
         *("_is_responding", "_is_reused", "_plain_events", "_response", "_response_chunks", "_response_left"),
-        *("_status", "_stripped", "_tally", "_was_sent"),
+        *("_status", "_stripped_prefix", "_tally", "_was_sent"),
         *("_began_at", "_error", "_held_seconds", "_id", "_id_header", "_is_recorded", "_moves", "_reason"),
     )
 
     def __init__(self, client: Client, request: RequestHead) -> None:
         Intake.__init__(self, client, request)
-        self._stripped = b""
+        self._stripped_prefix = b""
         self._is_reused = self._was_sent = False
         # The response.
         self._response: ResponseHead | None = None
@@ -109,7 +113,7 @@ class Exchange(Intake):
     def _begin(self, plan: RequestPlan) -> None:
         self._parts = plan.prepare(self)
         destination = self._destination = plan.destination
-        self._stripped = b"" if destination.service.spec.keeps_prefix else destination.prefix
+        self._stripped_prefix = b"" if destination.service.spec.keeps_prefix else destination.prefix
         destination.service.begin(self, is_for_model=plan.inference is not None)
 
     def _start_again(self) -> None:
@@ -215,7 +219,7 @@ class Exchange(Intake):
             head = self._plan.leave_cluster(upstream.pool)
         else:
             head = rewrite.request_head(
-                request, self._destination.target, self._stripped, client.address, client.is_secure
+                request, self._destination.target, self._stripped_prefix, client.address, client.is_secure
             )
             head += self._id_header
         if service.spec.has_models and (problem := why_engines_misread(head)):
@@ -231,6 +235,7 @@ class Exchange(Intake):
             self.replica_drained()
 
     def replica_drained(self) -> None:
+        """Continue to read the client's body, now that the replica has taken all that was written to it."""
         if not self._is_reused and (self._plan is None or self._plan.body is None):
             self._drop_body()
         if self.wants_input:
@@ -238,6 +243,7 @@ class Exchange(Intake):
             self._client.rearm()
 
     def replica_ended(self) -> None:
+        """Handle the end of the replica's data. That completes a response that has neither a length nor chunks."""
         upstream = self._upstream
         if self._error is not None:
             self._stop_reading(self._error)
@@ -257,6 +263,7 @@ class Exchange(Intake):
             self._upstream.close()
 
     def replica_closed(self, upstream: Upstream) -> None:
+        """Handle a connection that has closed before its response was complete: send again, or fail the request."""
         service = self.service
         pool = upstream.pool
         waited = upstream.loop.now - self.sent_at
@@ -480,7 +487,7 @@ class Exchange(Intake):
             if problem := self.service.why_unusable(self._response, cause):
                 self._fail(upstream.pool, 502, problem)
                 return None
-        if status >= 400 and self._is_passed_over(upstream, cause):
+        if status >= 400 and self._starts_again_after_error(upstream, cause):
             self._start_again()
             return None
         return data
@@ -502,7 +509,8 @@ class Exchange(Intake):
             error.is_over = True
             self.from_replica(b"")
 
-    def _is_passed_over(self, upstream: Upstream, cause: str) -> bool:
+    def _starts_again_after_error(self, upstream: Upstream, cause: str) -> bool:
+        """Offer an error response to the plan, and return whether the request is sent again instead of failing."""
         assert self._response is not None
         status = self._response.status
         self._reason = with_cause(f"answered {status}", cause)
@@ -549,7 +557,9 @@ class Exchange(Intake):
         # The gateway answers the preflight of a request with a key, and of any request that it routes by its model.
         is_public = service.spec.is_public and self.model is not None
         allows_any_origin = b"origin" in request.fields and (self._grant.is_explicit or is_public)
-        return rewrite.response_head(request, response, self._stripped, more, allows_any_origin=allows_any_origin)
+        return rewrite.response_head(
+            request, response, self._stripped_prefix, more, allows_any_origin=allows_any_origin
+        )
 
     def _become_socket(self, upstream: Upstream) -> None:
         """Relay a WebSocket's frames in both directions from now on, until one side closes."""

@@ -5,6 +5,9 @@ A key is recognized by its prefix, so an application's own Authorization header 
 For example, a request has `Authorization: Bearer gpl_abc…` and a cookie of the application's own. `Keys.take` finds the
 key by the digest of that *secret*, and passes on only the cookie. It returns a `Grant`, which the gateway later asks
 whether the request may reach a service, and if not, what to tell the client.
+
+A *management key* may also use an engine's paths other than inference. A *job's key* is given to a batch job with
+`--uses`, and opens only those models. A `Keys` holds the cluster's keys in one gateway worker process.
 """
 
 from __future__ import annotations
@@ -118,6 +121,7 @@ class Grant:
         return Refusal(403, "management_key_required", text, hint)
 
     def refusal(self, service: ExposedService | None = None) -> Refusal:
+        """Return the error for a request that `allows` has denied: 403 for a valid key and a service, or else 401."""
         create = f"create one with gpulayer token create --role invoke{f' --job {service.name}' if service else ''}"
         if self.keys and service is not None:
             if all(key.used_models for key in self.keys):

@@ -7,6 +7,10 @@ For example, a client asks for the route `chat`, whose targets are a local model
 model is the first *destination*, and `prepare` writes that model's name into the body. If it answers 500,
 `after_response` moves the plan on to the provider, and exchange.py starts the request again. A *call* is the request as
 its service sees it (service.py). `end` charges the tokens to the key.
+
+The exchange calls `admit` once, `prepare` for each destination, `begin_response`, and `end`. `others` has the route's
+remaining targets. A *stored response* is one that an engine keeps for /v1/responses. Clients get its id *sealed*, which
+means encrypted for their key, and `_open_ids` decrypts it. A key's *outside budget* limits its tokens at URLs.
 """
 
 from __future__ import annotations
@@ -240,6 +244,7 @@ class RequestPlan:
         return inference.asking_for_usage(fields) if fields.stream and self._may_ask_usage else {}
 
     def _keep_session(self, call: Call) -> None:
+        """Send a session's requests to one replica: by the session's hints, or else by the affinity cookie."""
         request = self._request
         before = call.preferred if self._is_sticky else affinity.take_replica(request)
         named = request.header(b"x-session-id") or (request.header(b"mcp-session-id") if before is None else b"")
@@ -333,17 +338,17 @@ class RequestPlan:
         """Clients size their prompts for the main target, so only its refusal is final."""
         if self.others is None or self.destination.is_main:
             return False
-        self.others.keep_only(lambda each: self._is_open(each, grant))
+        self.others.keep_only(lambda each: self._is_permitted(each, grant))
         return self._go_to(self.others.take_for_long_prompt())
 
     def move_on(self, grant: Grant, *, may_return: bool = False) -> bool:
         """Take the next target, and return whether there is one."""
         if self.others is None:
             return False
-        self.others.keep_only(lambda each: self._is_open(each, grant))
+        self.others.keep_only(lambda each: self._is_permitted(each, grant))
         return self._go_to(self.others.take(self.destination if may_return else None))
 
-    def _is_open(self, destination: Destination, grant: Grant) -> bool:
+    def _is_permitted(self, destination: Destination, grant: Grant) -> bool:
         return grant.allows(destination.access) and not self.lacks_management_key(grant, destination.service.spec)
 
     def _go_to(self, found: Destination | None) -> bool:

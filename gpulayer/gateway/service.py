@@ -4,6 +4,11 @@ A *call* is one request at this service, and a *lease* is its slot at a replica.
 cluster that picks the service's replicas. For example, a request arrives for a model that has scaled to zero. `begin`
 holds it, which makes the leader start a replica. When that is ready, the call gets a lease, and `end` returns the slot.
 
+Each gateway worker process has one `Service` for each exposed service. Its `Route` lists the ready replicas, and a
+`Pool` has the connections to one of them. A replica's *slots* are the requests that it should get at once. An *ejected*
+replica has failed, and gets no calls until a probe passes. An *awaited* instance is stopping, and another replica waits
+for its GPUs. A *flow* is the calls of one key. A *background* key uses only spare slots, and starts no replica.
+
 Invariant: between `begin` and `end`, a call is in exactly one place: held, waiting for the chooser, or with a lease.
 
 Held calls leave in the order of their arrival, each to a replica with a free slot. Once no further replica is expected,
@@ -158,7 +163,7 @@ class Service:
         self._chooser: Address | None = None
         """None if this worker chooses."""
         self._link: ChooserLink | None = None
-        self._is_removed = self._is_waking = False
+        self._is_removed = self._is_dispatching_held = False
         self._verified_at = self._woken_at = -math.inf
         self._checked_at = -math.inf
         self._progress_at = -math.inf
@@ -236,7 +241,7 @@ class Service:
             self._chooser = chooser
             if self._link is not None:
                 self._link.close()
-        self._wake()
+        self._dispatch_held()
         self.tick()
 
     def remove(self) -> None:
@@ -261,7 +266,7 @@ class Service:
             for call in list(self._leased):
                 self._check_silence(call, now - max(call.active_at, call.sent_at))
         if self.held.size:
-            self._wake()
+            self._dispatch_held()
         self._review_held(now)
 
     def _probe_replicas(self, now: float) -> None:
@@ -278,7 +283,7 @@ class Service:
         """Refuse the held calls that have waited enough. If no start is in sight, wake their other targets."""
         is_start_unknown = not self.pools and not self.route.is_starting and self.expected_wait() is None
         for call in list(self.held):
-            has_replica = len(self._excluded(call)) < len(self.pools)
+            has_replica = len(self._excluded_replicas(call)) < len(self.pools)
             if (call.is_background or not has_replica) and (refusal := self._why_not_hold(call, has_replica)):
                 self._refuse(call, refusal)
             elif is_start_unknown and call.is_counted and now - call.arrived_at >= ALTERNATIVE_SECONDS:
@@ -334,7 +339,7 @@ class Service:
             self._note_probe(self.pools[key], error)
         if self._ejection.probed(key, self._loop.now, is_reachable=error is None):
             self._context.notify("replica_restored", service=self.spec.name, endpoint=key)
-            self._wake()
+            self._dispatch_held()
 
     def _verified(self, key: str, error: OSError | None) -> None:
         """Without its daemon, a worker must unlist an ended replica itself: another service may get that port."""
@@ -360,29 +365,33 @@ class Service:
             if call.is_background:
                 self._background += 1
             return self._queue(call)
-        if not self.held.size or not call.is_counted or len(self._excluded(call)) == len(self.pools):
+        if not self.held.size or not call.is_counted or len(self._excluded_replicas(call)) == len(self.pools):
             return self._dispatch(call)
         # The calls that wait for a slot go first.
         self.held.add(call)
         if not self.route.expects_more or self.held.size > HELD_MAX:
-            paced = (each for each in self.held if not each.is_queued and len(self._excluded(each)) < len(self.pools))
+            paced = (
+                each
+                for each in self.held
+                if not each.is_queued and len(self._excluded_replicas(each)) < len(self.pools)
+            )
             self.held.discard(oldest := next(paced))
             if oldest.may_proceed():
                 self._dispatch(oldest)
-        return self._wake()
+        return self._dispatch_held()
 
     def _queue(self, call: Call) -> None:
-        excluded = self._excluded(call)
-        full = self._taken(call)
+        excluded = self._excluded_replicas(call)
+        full = self._full_replicas(call)
         if len(excluded) == len(self.pools) or (not self.held.size and len(excluded | full) < len(self.pools)):
             self._dispatch(call, may_ask=not full, full=full)
         elif not call.is_background and self.held.is_idle(call.flow):
             self._dispatch(call, may_ask=False)  # a key's only request waits at the engine, and not also here
         else:
             self._enqueue(call)
-            self._wake()
+            self._dispatch_held()
 
-    def _taken(self, call: Call) -> frozenset[str]:
+    def _full_replicas(self, call: Call) -> frozenset[str]:
         """Return the replicas that have no slot for a queued call."""
         slots = self.spec.slots or TARGET_CONCURRENCY
         asking = len(self._asking)
@@ -449,8 +458,8 @@ class Service:
             self.meter.ended(self._loop.now, self._loop.now - call.sent_at if is_complete else None)
         elif call.is_background and call.is_queued:
             self._background -= 1
-        if self.held.size and self.pools and not self._is_waking:
-            self._loop.deferred.append(self._wake)
+        if self.held.size and self.pools and not self._is_dispatching_held:
+            self._loop.deferred.append(self._dispatch_held)
 
     def _release(self, call: Call) -> None:
         if call.lease is not None:
@@ -468,7 +477,7 @@ class Service:
     # --- choosing ---
 
     def _dispatch(self, call: Call, *, may_ask: bool = True, full: frozenset[str] = frozenset()) -> None:
-        excluded = self._excluded(call) | full if full else self._excluded(call)
+        excluded = self._excluded_replicas(call) | full if full else self._excluded_replicas(call)
         if len(excluded) == len(self.pools):
             self._hold(call)
             return
@@ -486,7 +495,7 @@ class Service:
             call.ticket = self._link.placed(lease)
         self._send(call, lease)
 
-    def _excluded(self, call: Call) -> frozenset[str]:
+    def _excluded_replicas(self, call: Call) -> frozenset[str]:
         if self.is_on_cpu and call.can_go_elsewhere():
             return frozenset(self.pools)
         excluded = self._ejection.excluded
@@ -507,8 +516,8 @@ class Service:
         """Take the chooser's answer. `key` is None if it has none, or did not answer in time."""
         if call in self._asking:
             self._asking.remove(call)
-            self._loop.deferred.append(self._wake)
-        if key is not None and key in self.pools and key not in self._excluded(call):
+            self._loop.deferred.append(self._dispatch_held)
+        if key is not None and key in self.pools and key not in self._excluded_replicas(call):
             self._send(call, self.balancer.assign(key, pending))
         else:
             self._release(call)
@@ -562,6 +571,7 @@ class Service:
         call.refuse(refusal)
 
     def _needs_room(self, call: Call) -> bool:
+        """Return whether the leader should stop other work for this service, although the call is refused here."""
         if call.can_go_elsewhere():
             return call.is_at_main_target()  # a canary must not evict the primary that answers for it
         return not self._has_better_target(call)
@@ -621,13 +631,13 @@ class Service:
             return not waits_for_cpu
         return self.spec.is_idle and not call.is_counted
 
-    def _wake(self) -> None:
+    def _dispatch_held(self) -> None:
         """Dispatch the held calls that have a replica, a few at a time."""
-        if not self._is_waking:
-            self._is_waking = True
-            self._wake_some()
+        if not self._is_dispatching_held:
+            self._is_dispatching_held = True
+            self._dispatch_some_held()
 
-    def _wake_some(self) -> None:
+    def _dispatch_some_held(self) -> None:
         sent = 0
         while sent < WAKE_BATCH and (found := self._next_held()) is not None:
             call, full = found
@@ -636,9 +646,9 @@ class Service:
                 sent += 1
             if call.may_proceed():
                 self._dispatch(call, full=full, may_ask=not full)
-        self._is_waking = sent > 0
+        self._is_dispatching_held = sent > 0
         if sent:
-            self._loop.later(WAKE_PAUSE_SECONDS, self._wake_some)
+            self._loop.later(WAKE_PAUSE_SECONDS, self._dispatch_some_held)
 
     def _next_held(self) -> tuple[Call, frozenset[str]] | None:
         """Return the next held call that may leave, and the replicas that have no slot for it."""
@@ -649,8 +659,8 @@ class Service:
         is_stalled = not expects_more and now - self._progress_at >= STALLED_SECONDS
         for calls in self.held.flows() if self.pools else ():
             for call in calls:
-                excluded = self._excluded(call)
-                without_slot = self._taken(call) if call.is_queued else full
+                excluded = self._excluded_replicas(call)
+                without_slot = self._full_replicas(call) if call.is_queued else full
                 if len(excluded | without_slot) < len(self.pools):
                     self._progress_at = now
                     return call, without_slot

@@ -2,6 +2,14 @@
 
 systemd stops the daemon before the network and the file systems (cli/systemd_unit.py), and leaves the replicas to its
 final signal, which comes after both are gone. So the daemon stops them itself, but only for a shutdown.
+
+daemon.py calls `shut_down` when it is stopped and `is_host_stopping` is true. That publishes a `Shutdown` in this
+node's gossiped record, stops the replicas, and waits for their checkpoints to be copied to other nodes. If this node is
+the only Raft voter, a *standby* (a non-voter that has the log) takes the vote, so that the cluster keeps a leader.
+Every wait has a time limit. An *order* is one of this node's assignments, and a *gang* is a batch job on several nodes.
+
+daemon.py also calls `hand_over_vote` alone when a drained node's daemon stops, and `stop_services_not_at` when the
+host's address has changed.
 """
 
 from __future__ import annotations
@@ -84,7 +92,7 @@ async def shut_down(
     record.set_shutdown(Shutdown(at_utc=time.time(), with_files=tuple(each.assignment.id for each in services)))
     await mesh.announce_stop()  # so that this node gets neither new replicas nor the vote
 
-    async with _noted_if_lasting(record, mesh):
+    async with _flagged_while_slow(record, mesh):
         # Neither waits for the other, because a user's unit may have only 5 s in all.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(hand_over_vote, context)
@@ -93,7 +101,7 @@ async def shut_down(
         if stops_replicas:
             await _until_committed(lambda: all(order.spec.kind == "service" for order in context.orders.values()))
         await _publish_files(host, services)
-        await _until_committed(lambda: _is_known(record.shutdown, mesh))
+        await _until_committed(lambda: _has_leader_recorded(record.shutdown, mesh))
         with _extend_stop(notifier, COPY_SECONDS_MAX, "handing checkpoints over"):
             await checkpoints.wait_until_handed_over()
 
@@ -105,7 +113,9 @@ def _extend_stop(notifier: ServiceNotifier, seconds: float, status: str) -> trio
 
 
 @asynccontextmanager
-async def _noted_if_lasting(record: OwnRecord, mesh: Mesh) -> AsyncIterator[None]:
+async def _flagged_while_slow(record: OwnRecord, mesh: Mesh) -> AsyncIterator[None]:
+    """Publish `is_lasting` once the block has taken LASTING_SECONDS, so that stopped services may move at once."""
+
     async def note() -> None:
         await trio.sleep(LASTING_SECONDS)
         record.set_shutdown(replace(record.shutdown, is_lasting=_has_peer(mesh)))
@@ -118,6 +128,7 @@ async def _noted_if_lasting(record: OwnRecord, mesh: Mesh) -> AsyncIterator[None
 
 
 async def _publish_files(host: ReplicaHost, services: Iterable[Order]) -> None:
+    """Remove from the published shutdown the services that turn out to have written no files."""
     record = host.own_record
     with_files = list(record.shutdown.with_files)
     with trio.move_on_after(SEARCH_SECONDS_MAX):
@@ -131,7 +142,7 @@ def _has_peer(mesh: Mesh) -> bool:
     return any(each.state == "alive" and not each.is_self for each in mesh.table().nodes.values())
 
 
-def _is_known(shutdown: Shutdown, mesh: Mesh) -> bool:
+def _has_leader_recorded(shutdown: Shutdown, mesh: Mesh) -> bool:
     """Return whether the leader's record shows the shutdown, or no node is left to tell."""
     table = mesh.table()
     facts = None if table.leader is None else table.nodes[table.leader].facts

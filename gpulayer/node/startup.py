@@ -1,4 +1,14 @@
-"""Run `gpulayer up`: validate the configuration, bootstrap or join a cluster, open the stores and run the daemon."""
+"""Run `gpulayer up`: validate the configuration, bootstrap or join a cluster, open the stores and run the daemon.
+
+`run` loads the configuration, and `_main` opens the data directory, binds the ports and joins if necessary. `run_node`
+then opens the Raft log and runs daemon.py until it stops. If the host's address has changed meanwhile (`is_moving`),
+the process executes itself again. Replicas keep running after a stop, unless `stop_replicas` is set or the host shuts
+down: each has its own parent process, the *shim*.
+
+node/private.py also calls `run_node`, for a *private node*: the temporary one of `submit --target local`, without
+peers. In a `Membership`, `is_voter` means that the Raft log is stored here, and `copies` counts the other nodes that
+have it.
+"""
 
 from __future__ import annotations
 
@@ -180,7 +190,9 @@ async def _main(config: Config, notifier: ServiceNotifier) -> int:
             config = replace(config, advertise=await own_address(config, data.path))
         try:
             stop_on_signal = partial(_stop_on_signal, data.path)
-            return await run_node(_named(config, data), data, sockets, peers, notifier, beside=stop_on_signal)
+            return await run_node(
+                _with_name_in_cluster(config, data), data, sockets, peers, notifier, beside=stop_on_signal
+            )
         finally:
             if config.stop_replicas:
                 log.info("daemon.replicas_stopped", replicas=end_shims(data.path))
@@ -231,7 +243,7 @@ def _peer_sockets(config: Config, data: DataDir) -> Iterator[PeerSockets | None]
         if bound.port != last:
             try:
                 atomic_write(path, b"%d\n" % bound.port)
-            except OSError as error:  # a full disk must not stop supervision (P10)
+            except OSError as error:  # a full disk must not stop supervision
                 log.warning("peer_port.not_written", path=str(path), reason=error.strerror)
         yield bound
 
@@ -259,7 +271,7 @@ async def _join(config: Config, data: DataDir, peers: PeerSockets) -> Config:
         peer_port=peers.port,
         bind=config.bind,
         api_names=(config.name,),
-        capabilities=await trio.to_thread.run_sync(_surveyed, config, data.path),
+        capabilities=await trio.to_thread.run_sync(_detect_capabilities, config, data.path),
         keys=keys,
     )
     rng = Random(secrets.randbits(64))
@@ -285,7 +297,7 @@ async def _join(config: Config, data: DataDir, peers: PeerSockets) -> Config:
     return replace(config, name=joined.accepted.name, advertise=joined.advertise)
 
 
-def _surveyed(config: Config, data_dir: Path) -> Capabilities:
+def _detect_capabilities(config: Config, data_dir: Path) -> Capabilities:
     """Detect the host's capabilities for the join request. The daemon detects them again."""
     found = survey(
         DriverQuery(),
@@ -312,7 +324,7 @@ def _surveyed(config: Config, data_dir: Path) -> Capabilities:
     )
 
 
-def _named(config: Config, data: DataDir) -> Config:
+def _with_name_in_cluster(config: Config, data: DataDir) -> Config:
     """Return the configuration with the name under which the cluster knows this node."""
     member = membership(data.path)
     # A node with the only copy of the log can commit its own rename.
@@ -372,8 +384,8 @@ async def run_node(
         daemon = Daemon(config, data, raft, events, usage, _raise_open_files_limit())
         await _run_daemon(daemon, sockets, peers, notifier, beside)
     finally:
-        await _closed(raft.close)
-        await _closed(events.close)
+        await _close_shielded(raft.close)
+        await _close_shielded(events.close)
     forget_cluster_if_left(data.path)
     if not lock_holders(data.path / "sandboxes"):
         release_sets(config.weights_dir or data.path / "weights")
@@ -440,7 +452,7 @@ def _leaves(group: BaseExceptionGroup[GpulayerError]) -> list[GpulayerError]:
     return found
 
 
-async def _closed(close: Callable[[], Awaitable[None]]) -> None:
+async def _close_shielded(close: Callable[[], Awaitable[None]]) -> None:
     with trio.CancelScope(shield=True, deadline=trio.current_time() + SHUTDOWN_SECONDS):
         await close()
 

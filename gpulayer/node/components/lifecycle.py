@@ -1,4 +1,13 @@
-"""Implement the API's `Lifecycle`: report this node's readiness and warnings, and take it out of the cluster."""
+"""Implement the API's `Lifecycle`: report this node's readiness and warnings, and take it out of the cluster.
+
+api/components/lifecycle.py documents each method. *Warnings* are for the operator to read, whereas *outages* are the
+faults that stop work on this node, such as having no leader. The *mesh* is the node's gossip and links to its peers.
+Only the temporary node of `submit --target local` has none.
+
+For `gpulayer leave`, api/nodes/leave.py calls `hand_over` if this node leads. After the removal it calls `note_left`,
+so that the cluster's keys and log get deleted, and then `leave`, which stops the daemon. A node that was removed in its
+absence learns that from a peer (`removal_notice`). A *standby* replicates the Raft log without voting.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,15 @@
 
 Workers start when the first service is exposed, or a route has a URL. Those of another version or configuration keep
 serving until their successors are listening on the same port, and then finish their requests.
+
+The *gateway* is the node's proxy for exposed services. Its *workers* are separate processes that outlive the daemon.
+The leader publishes the *catalog* of services and keys. `_follow_routes` joins it with the node table into the
+*routes*, which also say where each ready replica is. For example, a replica becomes ready on gpu2: gossip changes the
+table, and each worker gets new routes. The workers' reports come back through `_receive`.
+
+Worker 0 also has a port for other gateways. On it they ask the *chooser* to pick a replica, and open *tunnels* to
+*closed* replicas, which accept no direct connections. An instance is *unlisted* once a worker sends it no more
+requests.
 """
 
 from __future__ import annotations
@@ -133,7 +142,7 @@ class Gateway:
                 started_at = trio.current_time()
                 await self._replace_workers(nursery)
                 await trio.sleep_until(started_at + RETRY_SECONDS)
-                await self._workers_changed.wait_for(lambda _: bool(self._missing()))
+                await self._workers_changed.wait_for(lambda _: bool(self._missing_indexes()))
                 while trio.current_time() < self._closed_until:  # noqa: ASYNC110  # a deadline, which may be extended
                     await trio.sleep_until(self._closed_until)
 
@@ -183,6 +192,7 @@ class Gateway:
         return None if loop is None else await loop.catalog.stamp_at(index)
 
     async def wait_for_catalog(self, stamp: OrderStamp) -> None:
+        """Wait until this node's workers serve a catalog that is at least as new as `stamp`."""
         wanted = msgspec.structs.astuple(stamp)
         await self._changes.wait_until(lambda: self._store.catalog_stamp >= stamp)
         # A worker that is still starting accepts no client before it has the routes.
@@ -254,7 +264,7 @@ class Gateway:
 
     # --- workers ---
 
-    def _current(self) -> dict[int, WorkerProcess]:
+    def _current_workers(self) -> dict[int, WorkerProcess]:
         """Return the workers that this configuration wants, by index."""
         return {
             status.index: worker
@@ -263,8 +273,8 @@ class Gateway:
             if status.settings == self._settings_json and status.index < self._config.gateway.workers
         }
 
-    def _missing(self) -> list[int]:
-        return sorted(set(range(self._config.gateway.workers)) - self._current().keys())
+    def _missing_indexes(self) -> list[int]:
+        return sorted(set(range(self._config.gateway.workers)) - self._current_workers().keys())
 
     def _serving(self) -> list[wire.WorkerStatus]:
         return [each.status for each in self._workers if each.status is not None and not each.status.is_retiring]
@@ -278,15 +288,15 @@ class Gateway:
 
     def _chooser_port(self) -> int | None:
         """Return the first worker's port for other gateways, or else that of the worker for tunnels."""
-        if (first := self._current().get(0)) is not None and first.status is not None:
+        if (first := self._current_workers().get(0)) is not None and first.status is not None:
             return first.status.chooser_port
         wanted = wire.TUNNELS_INDEX, msgspec.json.encode(self._tunnel_settings)
         return next((each.chooser_port for each in self._serving() if (each.index, each.settings) == wanted), None)
 
     async def _replace_workers(self, nursery: trio.Nursery) -> None:
-        problem = self._config.gateway.certificate_problem() if self._missing() else ""
+        problem = self._config.gateway.certificate_problem() if self._missing_indexes() else ""
         try:
-            for index in self._missing() if not problem else ():
+            for index in self._missing_indexes() if not problem else ():
                 self._watch(nursery, self._start(index))
         except OSError as error:
             hint = "; set another one with --gateway-port" if error.errno in (errno.EADDRINUSE, errno.EACCES) else ""
@@ -296,9 +306,9 @@ class Gateway:
                 worker = WorkerProcess.start(self._directory, self._tunnel_settings, wire.TUNNELS_INDEX, [sock])
                 self._watch(nursery, worker)
         await self._wait_for_statuses()
-        if problem or not self._missing():
+        if problem or not self._missing_indexes():
             self._set_problem(problem)
-        wanted = self._current().values()
+        wanted = self._current_workers().values()
         if len(wanted) < len(self._workers):
             # A successor accepts clients, and binds the TCP ports, only once it has its routes.
             with trio.move_on_after(START_SECONDS_MAX):
@@ -306,7 +316,7 @@ class Gateway:
                     lambda _: all(each.status and each.status.updates for each in wanted)
                 )
         for worker in self._workers:
-            if worker not in wanted and (worker.status is None or not self._missing()):
+            if worker not in wanted and (worker.status is None or not self._missing_indexes()):
                 worker.retire()
         self._publish()
 
@@ -365,13 +375,13 @@ class Gateway:
             return
         self._traffic.add(message.traffic, message.rejected)
         self._traffic.add_models(message.models)
-        self._keep(message.requests)
+        self._record_requests(message.requests)
         if message.loads and (leader := self._context.leader) is not None:
             self._context.send(leader, LoadReported(worker=message.pid, loads=message.loads))
         self._report_unlisted()
         self._publish()
 
-    def _keep(self, records: tuple[RequestRecord, ...]) -> None:
+    def _record_requests(self, records: tuple[RequestRecord, ...]) -> None:
         self._requests.add(records)
         for record in worth_logging(records):
             log.info(
@@ -401,6 +411,7 @@ class Gateway:
                 self._context.send(leader, frame)
 
     def take_use(self, update: UseUpdate) -> None:
+        """Pass the leader's update on the use of keys to the workers, which enforce the keys' limits."""
         for worker in self._workers:
             worker.give(update)
 
@@ -413,7 +424,7 @@ class Gateway:
 
     def _publish(self) -> None:
         self._workers_changed.set(self._workers_changed.value + 1)
-        statuses = [worker.status for _, worker in sorted(self._current().items()) if worker.status is not None]
+        statuses = [worker.status for _, worker in sorted(self._current_workers().items()) if worker.status is not None]
         host = self._config.advertise
         scheme = "http" if self._settings.certificate is None else "https"
         problems = [self._problem]

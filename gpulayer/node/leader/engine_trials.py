@@ -1,6 +1,14 @@
 """Probe a new model's engine before its download, and replace an engine that fails its first start.
 
 core/serving/probe.py and model/serving/fallback.py have the rules. Whatever goes wrong here lets the start go on.
+
+An *engine* is the program that serves a model, such as llama.cpp, and a *build* is one variant of it. `gpulayer serve`
+records the chosen build and its alternatives in the job's specification (the *record*). A *trial* follows one revision
+until its first replica is ready. A *probe* is a short batch job that tests the build on a GPU, and a *stand-in* is a
+job that serves the model on a CPU while it waits for a GPU. On the leader, node/weight_upkeep.py calls `round`.
+
+For example, a build cannot use gpu1's driver, and its probe fails. `_fall_back` proposes `ReplaceEngine` with the next
+build. If none is left and the probe stands for all nodes, the model ends as failed instead.
 """
 
 from __future__ import annotations
@@ -72,7 +80,7 @@ class EngineTrials:
         """By job and revision. None for a job that has no planned build."""
 
     def round(self, nursery: trio.Nursery) -> None:
-        """Call this before any download is ordered."""
+        """Begin or advance each unproven model's trial. Call this before any download is ordered."""
         if self._node.cluster.state.feature_level < level_of("ReplaceEngine"):
             return
         earlier = self._trials
@@ -89,13 +97,13 @@ class EngineTrials:
             if not trial.has_been_ready and not trial.is_busy:
                 self._check_stand_in(nursery, trial, job)
             if trial.has_been_ready and self._records_readiness:
-                self._start(nursery, trial, partial(self._keep, job))
+                self._start_step(nursery, trial, partial(self._propose_keep_engine, job))
 
     @property
     def _records_readiness(self) -> bool:
         return self._node.cluster.state.feature_level >= level_of("KeepEngine")
 
-    async def _keep(self, job: Job) -> None:
+    async def _propose_keep_engine(self, job: Job) -> None:
         try:
             await self._node.cluster.propose(KeepEngine(job=job.id))
         except GpulayerError:
@@ -114,7 +122,7 @@ class EngineTrials:
         if not job.attempts and (probe := probe_for(state, job, builds, free)):
             text = f"testing {builds.title} on {probe.node.name} before the download"
             self._directory.probing[job.id, job.revision] = FETCHING.reason(text)
-            self._start(nursery, trial, partial(self._probe, trial, probe))
+            self._start_step(nursery, trial, partial(self._probe, trial, probe))
         return trial
 
     def _check_runs(self, nursery: trio.Nursery, trial: _Trial, job: Job) -> None:
@@ -137,7 +145,7 @@ class EngineTrials:
         for attempt, node, run, end in failed:
             if not trial.has_been_ready and trial.read.get(attempt.replica.index) != (attempt.attempt, run):
                 trial.read[attempt.replica.index] = attempt.attempt, run
-                self._start(nursery, trial, partial(self._examine, trial, attempt, node, run, end))
+                self._start_step(nursery, trial, partial(self._examine, trial, attempt, node, run, end))
                 return
 
     def _check_installation(self, nursery: trio.Nursery, trial: _Trial) -> None:
@@ -155,7 +163,7 @@ class EngineTrials:
         trial.install_failure = failure
         if fault := install_fault(failure.code, failure.text):
             node_name = self._views.now().node_names.get(node, node)
-            self._start(nursery, trial, partial(self._fall_back, trial, node_name, fault))
+            self._start_step(nursery, trial, partial(self._fall_back, trial, node_name, fault))
 
     def _check_stand_in(self, nursery: trio.Nursery, trial: _Trial, job: Job) -> None:
         """While other work has the GPUs, only a stand-in can show that the model is too new for conda-forge's build."""
@@ -167,7 +175,7 @@ class EngineTrials:
         has_failed = stand_in is not None and stand_in.outcome is not None and stand_in.outcome.result == "failed"
         if stand_in is not None and has_failed and conda_build_in(trial.builds.environment):
             trial.examined_stand_in = stand_in.id
-            self._start(nursery, trial, partial(self._examine_stand_in, trial, stand_in))
+            self._start_step(nursery, trial, partial(self._examine_stand_in, trial, stand_in))
 
     async def _examine_stand_in(self, trial: _Trial, stand_in: Job) -> None:
         replica = stand_in.replicas[0]
@@ -177,7 +185,7 @@ class EngineTrials:
         if cause is not None and cause.fault is not None and cause.fault.is_of_conda_forge:
             await self._fall_back(trial, self._views.now().node_names.get(node, node), cause.fault)
 
-    def _start(self, nursery: trio.Nursery, trial: _Trial, step: Callable[[], Awaitable[object]]) -> None:
+    def _start_step(self, nursery: trio.Nursery, trial: _Trial, step: Callable[[], Awaitable[object]]) -> None:
         async def run() -> None:
             try:
                 await step()

@@ -12,6 +12,8 @@ outside the queue (core/cluster/weights/job_weights.py). Then:
 
 A failure that may pass, such as a node that is down, is retried for a day. Any other is proposed as the final reason.
 Only the pending specification is replicated. A new leader starts again, and finds the nodes' imports still running.
+
+node/weight_upkeep.py calls `round` after each change. *Weights* are the read-only files that a node fetches for a job.
 """
 
 from __future__ import annotations
@@ -56,8 +58,8 @@ RETRY_SECONDS_MIN = 1.0
 RETRY_SECONDS_MAX = 120.0
 # For a node that is down, a full disk or the hub. A batch waits as long for its own node.
 WAIT_SECONDS_MAX = 86400.0
-_AUDIENCES = frozenset({"public", "shared", "private"})
-_TAKING = FETCHING.reason("storing the other job's files as weights")
+_ACCESS_OPTIONS = frozenset({"public", "shared", "private"})
+_IMPORTING = FETCHING.reason("storing the other job's files as weights")
 
 
 class JobWeights:
@@ -65,7 +67,7 @@ class JobWeights:
         self._node = node
         self._running: dict[JobId, tuple[tuple[int, int], trio.CancelScope]] = {}
         """The settlements in progress, each with the version of the specification that it works on."""
-        self._turns = trio.CapacityLimiter(JOBS_AT_A_TIME_MAX)
+        self._limiter = trio.CapacityLimiter(JOBS_AT_A_TIME_MAX)
 
     def round(self, nursery: trio.Nursery) -> None:
         """Cancel the settlements that are out of date, and start those that are missing. Call it after each change."""
@@ -89,7 +91,7 @@ class JobWeights:
     async def _run(self, job: Job, obstacle: Reason | None) -> None:
         with self._running[job.id][1]:
             try:
-                await _Settlement(self._node, job, self._turns).run(obstacle)
+                await _Settlement(self._node, job, self._limiter).run(obstacle)
             except GpulayerError:  # a proposal has failed
                 await trio.sleep(RETRY_SECONDS_MIN)
         del self._running[job.id]
@@ -105,12 +107,12 @@ def _version_of(job: Job) -> tuple[int, int]:
 class _Settlement:
     """The work for one pending specification."""
 
-    def __init__(self, node: NodeFacade, job: Job, turns: trio.CapacityLimiter) -> None:
+    def __init__(self, node: NodeFacade, job: Job, limiter: trio.CapacityLimiter) -> None:
         assert job.pending is not None
         self._node = node
         self._job = job
         self._pending = job.pending
-        self._turns = turns
+        self._limiter = limiter
         self._reason = job.pending.reason
         self._imported: dict[ImportOrder, ImportReport] = {}
         self._source_jobs: dict[JobId, Job] = {}
@@ -118,12 +120,12 @@ class _Settlement:
 
     async def run(self, obstacle: Reason | None) -> None:
         """Record the obstacle, or else try until the specification is settled or has failed."""
-        await self._propose(obstacle or _TAKING)
+        await self._propose(obstacle or _IMPORTING)
         if obstacle is not None:
             return
         deadline = trio.current_time() + WAIT_SECONDS_MAX
         pause_seconds = RETRY_SECONDS_MIN
-        while isinstance(result := await self._try(), Reason):
+        while isinstance(result := await self._spec_or_reason(), Reason):
             if result.code == DEPENDENCY_FAILED.code or trio.current_time() > deadline:
                 await self._propose(replace(result, code=DEPENDENCY_FAILED.code))
                 return
@@ -131,7 +133,7 @@ class _Settlement:
                 await self._propose(result)
             await trio.sleep(pause_seconds)
             pause_seconds = min(2 * pause_seconds, RETRY_SECONDS_MAX)
-        await self._propose(_TAKING, result)
+        await self._propose(_IMPORTING, result)
 
     async def _propose(self, reason: Reason, spec: JobSpec | None = None) -> None:
         """Commit a new reason to wait, or the real specification. The reason DEPENDENCY_FAILED ends the wait."""
@@ -154,10 +156,10 @@ class _Settlement:
             sources.append(source_of(job, taken, report.upload, notes, report.written_at_utc))
         return tuple(sources)
 
-    async def _try(self) -> JobSpec | Reason:
+    async def _spec_or_reason(self) -> JobSpec | Reason:
         """Return the real specification, or why there is none yet."""
         try:
-            async with self._turns:
+            async with self._limiter:
                 return await self._real_spec()
         except GpulayerError as error:
             if error.code == "weights_unavailable":
@@ -175,8 +177,8 @@ class _Settlement:
         job = self._job
         spec = self._pending.spec
         patched = set(self._pending.patched)  # the names of those options; `job.spec` has their values
-        if patched & _AUDIENCES:  # these options make one choice together
-            patched |= _AUDIENCES
+        if patched & _ACCESS_OPTIONS:  # these options make one choice together
+            patched |= _ACCESS_OPTIONS
         if (request := waiting_request(spec)) is not None:
             spec = await self._planned(request, spec_to_json(job.spec, [OPTIONS[name] for name in patched]))
         else:

@@ -8,6 +8,10 @@
 The loop itself drives the autoscaler. It also holds the publishers, which send each node its assignments (*orders*) and
 each gateway its catalog.
 
+leadership.py creates the loop. A *core* is a state machine without I/O, and its *driver* feeds it events and carries
+out its effects. A *plan* is a set of placements. A node's *record* is what it gossips about itself and its replicas. A
+node is *closed* while it may get no new replicas. A *lease* lets a node keep running its --stop-after replicas.
+
 For example, a job is submitted. `_follow_state` passes the new state to the placement driver, which proposes a plan.
 Once that has committed, `_publish_plans` sends the assignment to its node. The node's report of the job's end arrives
 in `from_peer`, and the publisher of assignments proposes it.
@@ -100,7 +104,7 @@ class LeaderLoop:
         planner: Planner,
         callbacks: LeaderCallbacks,
     ) -> None:
-        """`admission` is None on a private node."""
+        """`admission` is None on a private node: the temporary one of `submit --target local`, which has no peers."""
         self.raft = raft
         self.term = raft.term
         self._callbacks = callbacks

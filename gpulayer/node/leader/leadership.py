@@ -1,4 +1,13 @@
-"""Start and stop the leader's loop as Raft roles change, and pass committed membership on to the mesh."""
+"""Start and stop the leader's loop as Raft roles change, and pass committed membership on to the mesh.
+
+Every daemon has one `Leadership`, whether or not it leads. The *mesh* is the node's gossip and links to its peers. It
+is None on the temporary node of `submit --target local`. The *registry* lists the admitted nodes. A node without the
+Raft log learns it from the leader. A node is *closed* while it may get no new replicas, and otherwise *open*.
+
+For example, this node wins an election. Requests for the leader wait in `_early_frames` until the status is *settled*,
+which means that all earlier entries are applied. `_lead` then starts a LeaderLoop, and gives it each member's gossiped
+*record* and those requests. From then on, `member_changed` and `record_changed` pass gossip's changes on to the loop.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +85,7 @@ class Leadership:
         self._on_change = on_change
         self._activity = activity
         self._notice_details = notice_details
-        self._early: list[tuple[NodeId, PeerFrame]] = []
+        self._early_frames: list[tuple[NodeId, PeerFrame]] = []
         self._leaders_registry: RegistryLearned | None = None
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
@@ -163,8 +172,8 @@ class Leadership:
                     for node in context.mesh.gossip.members():
                         self._report_to_leader_loop(node)
                 self._closed_nodes.notify_if_changed()
-                early = self._early
-                self._early = []
+                early = self._early_frames
+                self._early_frames = []
                 for node, frame in early:
                     leader_loop.from_peer(node, frame)
                 task_status.started()
@@ -273,9 +282,10 @@ class Leadership:
                 leader_loop.members_changed()  # a peer may pass on a node's last outcomes after its death
 
     def defer_or_refuse(self, node: NodeId, frame: OrdersAsked | Reported | JoinForwarded | CertificateWanted) -> None:
+        """Handle a request for the leader while no leader loop runs here: keep it if one is about to start."""
         status = self._context.raft.status.value
-        if status.role == "leader" and len(self._early) < EARLY_MAX:
-            self._early.append((node, frame))  # the leader loop is about to start
+        if status.role == "leader" and len(self._early_frames) < EARLY_MAX:
+            self._early_frames.append((node, frame))  # the leader loop is about to start
             return
         leader = self._context.leader
         match frame:

@@ -5,10 +5,15 @@ is a digest of the cluster's CA. `way_in` finds no membership in the data direct
 certificate. At its next start, `way_in` finds that membership, and the host simply returns.
 
 The request is sent only to a cluster whose CA matches the token's pin. Hosts start in any order, so the join is retried
-indefinitely while no node answers. A rejection ends it at once.
+indefinitely while no node answers. It is also retried while the cluster has no leader. Any other rejection ends it at
+once.
 
 With a join secret instead of a token, the CA is unknown until the response proves the secret. Anyone could therefore
 send a rejection, so it is logged and the join is retried.
+
+Hosts that share a secret may also share a `bootstrap` list of node names, and then no cluster need exist yet. The first
+node of the list creates it, once all the others confirm that they know of none (roll_call.py). node/startup.py calls
+`way_in`, `join` and `keep`.
 """
 
 from __future__ import annotations
@@ -77,6 +82,7 @@ _HINT_MET = (
 )
 
 WayIn: TypeAlias = Literal["found", "join", "return"]
+"""`found` means to bootstrap a new cluster."""
 
 
 class Applicant(WithSecrets, frozen=True, kw_only=True):
@@ -276,7 +282,7 @@ class _Round:
         self._token = token
         self._ask = ask
         self._met_cluster = met
-        self._wrong: list[GpulayerError] = []
+        self._other_clusters: list[GpulayerError] = []
         self._decided: Joined | GpulayerError | None = None
 
     @property
@@ -307,8 +313,8 @@ class _Round:
                 nursery.start_soon(self._try_seed, seed, nursery)
         if isinstance(self._decided, GpulayerError):
             raise self._decided
-        if self._decided is None and self._wrong and len(self._wrong) == len(self.failures):
-            raise self._wrong[0]  # every seed responded, and all belong to other clusters
+        if self._decided is None and self._other_clusters and len(self._other_clusters) == len(self.failures):
+            raise self._other_clusters[0]  # every seed responded, and all belong to other clusters
         return self._decided
 
     async def _try_seed(self, seed: Seed, nursery: trio.Nursery) -> None:
@@ -356,7 +362,7 @@ class _Round:
             )
             self._is_clock_suspect |= error.code == "certificate_expired"  # also if it is not valid yet
             if error.code == "wrong_authority" and isinstance(self._token, JoinTokenText):
-                self._wrong.append(error)
+                self._other_clusters.append(error)
             if error.code != "protocol":
                 return
             answer = JoinRejected(code=error.code, message=error.message, hint=error.hint)

@@ -1,4 +1,14 @@
-"""Turn network trouble into the warnings that `gpulayer status` shows."""
+"""Turn network trouble into the warnings that `gpulayer status` shows.
+
+mesh.py reports each event here: a connection that timed out or succeeded, a refused handshake, or a warning from
+gossip. `texts` returns the current warnings. Most expire unless they are raised again (node/active_warnings.py). For
+example, gossip shows that gpu2 is alive, but connections to it have timed out for 10 s, so the warning suggests a
+firewall.
+
+A node's *advertised address* is the one at which its peers connect to it. If a host has lost that address, the guesses
+at a firewall are dropped. This module also sets gossip flags on its own node, after a lost address or when a clone has
+its id. Those flags keep new replicas away.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +72,7 @@ class NetworkWarnings:
         self._access = access
         self._set_flag = set_flag
         self._active = ActiveWarnings()
-        self._blocked = ActiveWarnings()
+        self._firewall_guesses = ActiveWarnings()
         """The guesses at a firewall, by kind and member. A lost address causes the same symptoms."""
         self._on_address_change = on_address_change
         self.lost_address = ""
@@ -76,14 +86,14 @@ class NetworkWarnings:
         now = trio.current_time()
         lost = self._peers_without_address()
         if self.lost_address:
-            self._blocked = ActiveWarnings()
+            self._firewall_guesses = ActiveWarnings()
         if self._gossip.last_seen_at > self._send_failed_at + UNREACHED_SECONDS:
             self._active.end("cannot_send")
         for node in lost:
-            self._blocked.end(("unreached", node))
-            self._blocked.end(("datagrams_blocked", node))
+            self._firewall_guesses.end(("unreached", node))
+            self._firewall_guesses.end(("datagrams_blocked", node))
         current = [self.removal, self._address_loss(), self._isolation(), *list(lost.values())[:WARNINGS_MAX]]
-        return (*self._active.texts(now), *self._blocked.texts(now), *filter(None, current))
+        return (*self._active.texts(now), *self._firewall_guesses.texts(now), *filter(None, current))
 
     def _peers_without_address(self) -> dict[NodeId, str]:
         found = {}
@@ -142,24 +152,24 @@ class NetworkWarnings:
     def connect_timed_out(self, node: NodeId, address: Address, began: float) -> None:
         """Warn about a peer that is alive but accepts no connections. The links that it opens would hide that."""
         member = self._gossip.member(node)
-        if member is None or member.last_seen_at <= began or self._is_explained(node):
+        if member is None or member.last_seen_at <= began or self._is_due_to_lost_address(node):
             return
         if trio.current_time() - self._unreached_since.setdefault(node, began) >= UNREACHED_SECONDS:
-            self._blocked.set(
+            self._firewall_guesses.set(
                 ("unreached", node),
                 f"{self._peers.name_of(node)} is alive, but connections to {address} time out: check for a "
                 "firewall, and that the address belongs to that host",
                 trio.current_time(),
             )
 
-    def _is_explained(self, node: str) -> bool:
+    def _is_due_to_lost_address(self, node: str) -> bool:
         """Return whether a lost address explains why a member cannot be reached."""
         member = self._gossip.member(NodeId(node))
         return bool(self.lost_address) or (member is not None and bool(member.flags & ADDRESS_LOST))
 
     def connected(self, node: NodeId) -> None:
         if self._unreached_since.pop(node, None) is not None:
-            self._blocked.end(("unreached", node))
+            self._firewall_guesses.end(("unreached", node))
 
     def linked(self, node: NodeId, address: Address) -> None:
         """End the warnings that a successful handshake disproves."""
@@ -172,12 +182,12 @@ class NetworkWarnings:
         self._unreached_since.pop(node, None)
 
     def gossip_warned(self, warned: Warned) -> None:
-        if warned.code in BLOCKED_CODES and self._is_explained(warned.subject):
+        if warned.code in BLOCKED_CODES and self._is_due_to_lost_address(warned.subject):
             return
         text = self._peers.with_names(warned.text)
         log.warning(f"gossip.{warned.code}", text=text)
         if warned.code in BLOCKED_CODES:
-            self._blocked.set((warned.code, warned.subject), text, trio.current_time())
+            self._firewall_guesses.set((warned.code, warned.subject), text, trio.current_time())
         elif warned.code == "cannot_send":
             self._send_failed_at = trio.current_time()
             self._warn(warned.code, text)
@@ -185,6 +195,7 @@ class NetworkWarnings:
             self._warn((warned.code, text), text, is_permanent=warned.code in PERMANENT_CODES)
 
     def refused(self, refusal: Refusal) -> None:
+        """Handle a handshake that this node or its peer has refused."""
         if refusal.code == "certificate_expired" and refusal.node is not None:
             self.clocks.set(refusal.node, self._peers.name_of(refusal.node), trio.current_time(), lasts=REDIAL_SECONDS)
         if refusal.code == "duplicate_id" and refusal.node is not None:

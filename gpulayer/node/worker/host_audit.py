@@ -2,6 +2,10 @@
 
 The daemon's own claims, such as endpoints, are checked too. A replica in transition looks wrong for a moment, so only a
 difference that two scans find is reported.
+
+`gpulayer audit` leads to `audit_host`, which changes nothing. An *order* assigns one *attempt* (a placement of a
+replica) to this node. The attempt's *sandbox* is its directory, and its *shim* is the parent of its processes. For
+example, a process has an attempt's environment but is not below its shim, so it is reported as a `stray_process`.
 """
 
 from __future__ import annotations

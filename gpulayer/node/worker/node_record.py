@@ -2,6 +2,14 @@
 
 The record goes to gossip, and directly to the leader loop if this node leads. A change that gossip rejects is retried
 with the next one.
+
+The *record* is how the cluster learns what really runs here (model/nodes/record.py). For example, a replica becomes
+ready, and `publish` wakes `run`. That builds the record with `now`, and gossips only the entries that have changed. The
+entries of batch tasks go through task_reports.py first. The leader's record also carries the cluster's node
+restrictions (`marked`) and its probes of hosts. An *order* is one of this node's assignments.
+
+To *pin* a feature level is to note it in the data directory, so that no older release starts there. The leader raises
+the cluster's level once every record shows the pin.
 """
 
 from __future__ import annotations
@@ -126,14 +134,14 @@ class OwnRecord:
         self._freeable_mib = 0
         self._is_disk_crowded = False
         self._gpu_load = GpuLoadMeter()
-        self._room = ReservableSpace(host.disk_free_mib)
+        self._reservable_disk = ReservableSpace(host.disk_free_mib)
         self._declared_drivers = declared_drivers(config.accelerators)
         self._volume_checks = trio.CapacityLimiter(VOLUME_CHECKS_MAX)
         self._volumes: tuple[tuple[str, str], ...] = ()
         """The configured volumes that currently exist."""
         self._tasks = TaskReports(node, epoch, members=context.member_count)
         self._encoded = EntryCache()
-        self._published: Watch[int] = Watch(0)
+        self._publish_requests: Watch[int] = Watch(0)
         self._pinned_level = pinned_level(data_dir)
 
     @property
@@ -164,7 +172,7 @@ class OwnRecord:
 
     def publish(self) -> None:
         """Schedule the record for publication."""
-        self._published.set(self._published.value + 1)
+        self._publish_requests.set(self._publish_requests.value + 1)
         self._on_published()
 
     def leader_link_changed(self) -> None:
@@ -189,7 +197,7 @@ class OwnRecord:
             # The library's version overrides the kernel module's. They may differ after an upgrade.
             drivers=tuple(sorted({**self._declared_drivers, **dict(host.drivers), **dict(inventory.drivers)}.items())),
             disk_mib=host.disk_mib,
-            disk_usable_mib=self._config.disk_mib or self._room.mib,
+            disk_usable_mib=self._config.disk_mib or self._reservable_disk.mib,
             is_disk_crowded=self._is_disk_crowded,
             volumes=self._volumes,
             gpus_excluded=len(inventory.excluded),
@@ -324,8 +332,8 @@ class OwnRecord:
             seen, pace = -1, Pace(burst=PUBLISH_BURST, seconds_min=PUBLISH_SECONDS, seconds_max=BUSY_PUBLISH_SECONDS)
             while True:
                 with trio.move_on_at(self._tasks.deadline):
-                    seen = await self._published.wait_for(lambda value, seen=seen: value != seen)  # type: ignore[misc]
-                self._publish()
+                    seen = await self._publish_requests.wait_for(lambda value, seen=seen: value != seen)  # type: ignore[misc]
+                self._send_to_gossip()
                 self.notify_leader()
                 await trio.sleep(pace.pause_after(trio.current_time()))
 
@@ -336,7 +344,7 @@ class OwnRecord:
                 self._node, self.facts(), self.statuses(), is_alive=True, load=self._load
             )
 
-    def _publish(self) -> None:
+    def _send_to_gossip(self) -> None:
         mesh = self._context.mesh
         if mesh is None:
             return
@@ -362,7 +370,7 @@ class OwnRecord:
             free_mib = disk_free_mib(self._data_dir)
             if free_mib is not None:
                 held_mib = sum(order.assignment.disk_mib for order in self._context.orders.values())
-                self._room.update(free_mib + self._freeable_mib, held_mib)
+                self._reservable_disk.update(free_mib + self._freeable_mib, held_mib)
             await self.check_volumes()
             # Publish even without a known change. That costs no traffic, and bounds the delay of a missed one.
             self.publish()
