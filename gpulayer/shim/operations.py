@@ -1,5 +1,9 @@
 """Answer the daemon's requests to a shim. Each is a JSON object whose key `op` names the operation.
 
+A *shim* is the parent process of one replica's command, and keeps running while the daemon is down. A *run* is one
+execution of that command. Its *marker* is the record on disk that it was started (notes.py). Its *tree* is all of its
+processes, and the run is *gone* when none is left.
+
 For example, the daemon sends these in the life of a batch job:
 
     hello    the shim describes itself and its run. A new daemon learns from this what has happened without it.

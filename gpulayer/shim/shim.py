@@ -1,5 +1,10 @@
 """Set up a shim, run its event loop, and clean up after it.
 
+A *shim* is the parent process of the runs of one *attempt*, which is one placement of a replica on this node. It keeps
+its socket, records and logs in the attempt's directory, the *sandbox*. spawner.py forks it and calls `serve`. After
+`quit`, the process may stay as a *spare*, to become another attempt's shim. The *lease* is the time until which a
+--stop-after job may run unless the daemon renews it.
+
 The daemon decides on restarts and ports, and may be killed at any time. The shim does everything that must continue
 without it: reading the pipes, recording exits, enforcing the timeout and the lease, and finishing a stop.
 

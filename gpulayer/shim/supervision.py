@@ -3,13 +3,18 @@
     no run ── begin ──> running ── its main process exits ──> exited ── the tree is gone ──> no run
                                    event `exited`                       event `gone`
 
+This runs in the *shim*, the parent process of a replica's command, and a *run* is one execution of that command. A
+*save* is a checkpoint that the run writes. The *lease* is the time until which a --stop-after run may go on unless the
+daemon renews it. A *hello* is the request with which the daemon begins each connection.
+
 The *tree* is every process of the run. The shim is a child subreaper, so it has a child for as long as any of them is
 alive. No children and an empty cgroup therefore prove that the tree is gone. A container may run outside both, and its
 ContainerRun tracks it.
 
 For example, the daemon cancels a training. `stop` runs its pre-stop command, and then sends SIGTERM. The grace period
 (kill_schedule.py) ends, but the training is writing a checkpoint, so `_wait_for_save` postpones SIGKILL. The main
-process exits, and `_record_exit` tells the daemon. `_sweep` kills a worker that is left, and `_settle` ends the run.
+process exits, and `_record_exit` tells the daemon. `_sweep` kills a worker that is left, and `_finish_if_gone` ends
+the run.
 
 Two things postpone the event `exited`:
 
@@ -152,14 +157,14 @@ class Supervision:
             self.handle_children()
         elif run.sync is not None and fd == run.sync.done_fd:
             self._announce_exit(run.end_sync())
-            self._settle()
+            self._finish_if_gone()
 
     def handle_children(self) -> None:
         """Reap children, continue any kill in progress, and finish the run if its tree is gone."""
         self._reap()
         if self.kill.phase == "killing" and not self.is_tree_gone():
             self._sweep()
-        self._settle()
+        self._finish_if_gone()
 
     def next_poll_at(self) -> float | None:
         """Return when to call `poll`: None unless a start or stop is in progress, so that an idle shim never wakes."""
@@ -220,7 +225,7 @@ class Supervision:
             run.amend(attempt_started_boottime=None)
         self.records.last_exit = run.not_executed(code, message)
         self._close_run(run)
-        self._settle()
+        self._finish_if_gone()
 
     # --- exits ---
 
@@ -274,7 +279,7 @@ class Supervision:
                 if background.is_computing:
                     run.output.note(f"the background processes {why}")
                 self._end_background(run)
-                self._settle()
+                self._finish_if_gone()
                 return
         if self._announced_background != background.is_computing:
             self._announced_background = background.is_computing
@@ -310,7 +315,7 @@ class Supervision:
             self.locks.release_all()
             self._channel.broadcast({"event": "syncing", "run": self.records.last_run})
 
-    def _settle(self) -> None:
+    def _finish_if_gone(self) -> None:
         """Finish the run and any stop in progress, if the whole tree is gone."""
         run = self.run
         if not self.is_tree_gone() or (run is not None and not run.has_exited):
@@ -345,7 +350,7 @@ class Supervision:
         if self.is_terminating:
             return
         self.is_terminating = True
-        self._stop_unasked(why, "shim_terminated", "shim_terminated", self._attempt.stop_grace_seconds)
+        self._stop_without_request(why, "shim_terminated", "shim_terminated", self._attempt.stop_grace_seconds)
         self.is_finished = self.is_tree_gone() and not self.owes_exit
 
     def _stop_if_unattended(self) -> None:
@@ -355,9 +360,9 @@ class Supervision:
         # Without a daemon, no client can attach, and no other job could use the GPUs either.
         if self.terminal.poll(lambda: self._channel.has_connection and run.is_idle()):
             grace_seconds = self._attempt.stop_grace_seconds
-            self._stop_unasked("no client is attached", "stop:unattended", "unattended", grace_seconds)
+            self._stop_without_request("no client is attached", "stop:unattended", "unattended", grace_seconds)
 
-    def _stop_unasked(self, why: str, ended_by: str, reason: str, grace_seconds: float) -> None:
+    def _stop_without_request(self, why: str, ended_by: str, reason: str, grace_seconds: float) -> None:
         self.note(f"{why}: stopping the run")
         self.stop(ended_by, Stop(self._attempt.stop_signal, grace_seconds), reason)
 
@@ -391,7 +396,7 @@ class Supervision:
         self._reap()
         if self.run is not None and self.background is not None and not self.background.is_working(time.monotonic()):
             self._end_background(self.run)  # a leftover that only waits must not cost the command its success
-        self._settle()
+        self._finish_if_gone()
 
     def _limit_save(self, stop: Stop, reason: str) -> None:
         if self.save is None:
@@ -493,7 +498,7 @@ class Supervision:
             signalled |= fresh
             self._reap()
         self._reap()
-        self._settle()
+        self._finish_if_gone()
         if self.kill.phase == "killing":  # something is left
             self.kill.plan_next_sweep()
 
@@ -517,12 +522,14 @@ class Supervision:
             return
         grace_seconds = self._attempt.stop_grace_seconds
         if run.pre_stop is None and time_limits.has_timed_out():
-            self._stop_unasked(time_limits.timeout_text(), "timeout", "timeout", grace_seconds)
+            self._stop_without_request(time_limits.timeout_text(), "timeout", "timeout", grace_seconds)
         elif time_limits.has_lease_expired():
             assert time_limits.lease_until_boottime is not None
             # The grace period counts from the lease's end: after a suspension, the replica may be running elsewhere.
             left_seconds = max(0.0, time_limits.lease_until_boottime + grace_seconds - linux.boot_time())
-            self._stop_unasked("the lease was not renewed in time", "stop:lease_expired", "lease_expired", left_seconds)
+            self._stop_without_request(
+                "the lease was not renewed in time", "stop:lease_expired", "lease_expired", left_seconds
+            )
         elif run.pre_stop is not None and is_over(run.pre_stop.until_boottime):
             self._after_pre_stop(run, kill_because=f"timed out after {run.pre_stop.timeout_seconds:g} s")
         else:

@@ -4,6 +4,9 @@ A *step* is one `srun` in a Slurm script, and a *task* is one of the processes t
 own process on each node. For example, `srun -N2 python train.py` makes both runners fork a `NodeStep`. Each gets the
 launch from srun over its *link* (link.py), starts its task, and relays input, output and signals until that has ended.
 If the nodes share no directory, it also takes srun's changed files first, and offers its own at the end (workdir.py).
+
+step_server.py forks the process, and keeps a *control* socket to it. Over that socket the runner passes each connection
+from srun, and its *orders*: a signal for the tasks, or the notice that the whole job is stopping.
 """
 
 from __future__ import annotations
@@ -65,6 +68,7 @@ class NodeStep:
         self._link = _IncomingLink(control, self._take_order)
         self._running: dict[int, subprocess.Popen[bytes]] = {}
         self._sessions: list[int] = []
+        """The pids of the started tasks, each of which leads a Unix session."""
         self._outputs: list[tasks.Output] = []
         self._inputs: dict[int, bytes] = {}
         """The tasks' pipes, each with what is still to be written."""

@@ -1,6 +1,11 @@
 """Load the cluster's batch jobs as Slurm's records, for squeue, sacct, scancel and scontrol.
 
 Those commands take the function that sends a request, so they also work outside a job (cli/slurm_commands.py).
+
+These are gpulayer's imitations of Slurm's commands. GET /v1/batches returns each job with its *parts*: one part
+describes the job, or some tasks of an array that have the same state. A `Record` is one line of output. For example,
+the array 41 has a running task 0 and the waiting tasks 1 to 9, so `load` returns the records `41_0` and `41_[1-9]`.
+Task I also has the plain number 41 + I. The rest of the module parses options and formats fields for those commands.
 """
 
 from __future__ import annotations
@@ -116,7 +121,7 @@ def load(
     request: Request, ids: Sequence[str] = (), *, is_live: bool = False, users: Sequence[str] = (), expand: bool = False
 ) -> list[Record]:
     """Return the records with these ids, or all. `expand` gives each pending task its own. Raises CommandError."""
-    wanted = [_parsed(_numbered(request, each)) for each in ids]
+    wanted = [_parsed(_with_job_number(request, each)) for each in ids]
     numbers = sorted({number for number, _ in wanted})
     # Scripts write `-u $USER`, but the cluster may know this person under another name.
     is_mine = list(users) == [own_user()]
@@ -144,7 +149,7 @@ def _pages(request: Request, query: str) -> Iterator[Any]:
         cursor = page["next"]
 
 
-def _numbered(request: Request, text: str) -> str:
+def _with_job_number(request: Request, text: str) -> str:
     """Replace the id that `gpulayer sbatch` prints by the job's number. No job has the number 0."""
     id, separator, tasks = text.partition("_")
     if not re.fullmatch(r"j-[a-z0-9]{1,32}", id):
@@ -158,10 +163,10 @@ def _parsed(text: str) -> tuple[int, list[int] | None]:
     found = re.fullmatch(_ID, text)
     if found is None or re.search(r"-[0-9]+-", text):
         raise CommandError(f"Invalid job id {text[:80]}")
-    return int(found[1]), _members(found[2] or found[3]) if found[2] or found[3] else None
+    return int(found[1]), _indices_in(found[2] or found[3]) if found[2] or found[3] else None
 
 
-def _members(text: str) -> list[int]:
+def _indices_in(text: str) -> list[int]:
     runs = (run.split("-") for run in text.split(","))
     return [index for run in runs for index in range(int(run[0]), int(run[-1]) + 1)]
 
@@ -174,7 +179,7 @@ def _records(job: Any, wanted: list[tuple[int, list[int] | None]], expand: bool)
         if part["tasks"] is None:
             yield from [Record(job, part, [])] if is_whole else []
             continue
-        tasks = [index for index in _members(part["tasks"]) if is_whole or index in named]
+        tasks = [index for index in _indices_in(part["tasks"]) if is_whole or index in named]
         is_one_line = tasks and part["state"] == "waiting" and not expand
         yield from (Record(job, part, each) for each in ([tasks] if is_one_line else ([index] for index in tasks)))
 

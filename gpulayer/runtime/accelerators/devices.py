@@ -1,6 +1,14 @@
 """Poll the GPU driver every second, hold the host-wide device locks, and confirm that devices are free after a run.
 
 This is the I/O shell around core/agent/gpu_health.py, which interprets the readings.
+
+An *attempt* is one placement of a replica on this node, and its *share* of a GPU is in thousandths (milli). A *hold* is
+its lock on that share (device_locks.py). The attempt's parent process, the *shim*, gets duplicates of the descriptors,
+so the lock outlives the daemon. *Elsewhere* means locked by another gpulayer process on the host.
+
+For example, `take` locks a GPU before a run starts. After a restart of the daemon, `adopt_locks` gets the lock back
+from the shim, or `relock` takes it again if the shim has died. When the run has ended, `wait_clear` waits until the
+driver no longer lists its processes, and `release` frees the GPU.
 """
 
 from __future__ import annotations
@@ -120,7 +128,7 @@ class Devices:
         self._awaited: set[AttemptId] = set()
         """Attempts whose live shim has not yet sent copies of its locks."""
         self._elsewhere: dict[str, Elsewhere] = {}
-        self._left: dict[str, _Lingering] = {}
+        self._lingering: dict[str, _Lingering] = {}
         """Devices with processes that outlived their lock."""
         self._released_at: dict[str, float] = {}
         """When each device was released; its shim may hold the lock slightly longer."""
@@ -132,17 +140,17 @@ class Devices:
         self.probe_pids: set[int] = set()
         """The running self-tests, which are not foreign."""
         self._misuse: Sequence[str] = ()
-        self._troubles: dict[str, tuple[float, str]] = {}
+        self._lock_errors: dict[str, tuple[float, str]] = {}
         """For each device with an unusable lock file: when to retry, and the error."""
-        self._lost: dict[AttemptId, str] = {}
+        self._lost_locks: dict[AttemptId, str] = {}
         """Running attempts whose lock file was removed and could not be locked again, and the error."""
         self._listed: tuple[tuple[str, ...], tuple[str, ...]] | None = None
         self._has_driver = False
         self._has_kfd = False
         self._absent_until = -1.0
-        self._readings = 0
-        self._begun = 0
-        self._wanted = trio.Event()
+        self._polls_done = 0
+        self._polls_begun = 0
+        self._poll_wanted = trio.Event()
         self._polled = trio.lowlevel.ParkingLot()
         self._published: object = None
         self._logged: dict[str, Accelerator] = {}
@@ -155,36 +163,36 @@ class Devices:
         task_status.started()
         try:
             while True:
-                self._wanted = trio.Event()
+                self._poll_wanted = trio.Event()
                 next_at = next_tick_at(POLL_SECONDS)
                 await self._poll()
                 with trio.move_on_at(next_at):
-                    await self._wanted.wait()
+                    await self._poll_wanted.wait()
         finally:
             with trio.CancelScope(shield=True):
                 await self._child.aclose()
 
     async def poll_now(self) -> None:
         """Trigger a new poll and wait for it to finish."""
-        wanted = self._begun + 1
-        self._wanted.set()
-        while self._readings < wanted:
+        wanted = self._polls_begun + 1
+        self._poll_wanted.set()
+        while self._polls_done < wanted:
             await self._polled.park()
 
     async def wait_for_first_poll(self) -> bool:
         """Wait a bounded time for the first poll, and return whether it has finished."""
         with trio.move_on_after(FIRST_READING_SECONDS_MAX):
-            while self._readings == 0:
+            while self._polls_done == 0:
                 await self._polled.park()
-        return self._readings > 0
+        return self._polls_done > 0
 
     async def nvidia_uuids(self) -> list[str]:
         await self.wait_for_first_poll()
         return [device.uuid for device in self.inventory.accelerators if device.source == "nvml"]
 
     async def _poll(self) -> None:
-        self._begun += 1
-        begun = self._begun
+        self._polls_begun += 1
+        begun = self._polls_begun
         now = trio.current_time()
         checks_absent = now >= self._absent_until
         if checks_absent:
@@ -200,7 +208,7 @@ class Devices:
         self._check_locks()
         await self._name_holders()
         self._misuse = self.find_misuse(self.inventory.processes)
-        self._readings = begun
+        self._polls_done = begun
         self._polled.unpark_all()
         self._publish_changes()
 
@@ -315,7 +323,7 @@ class Devices:
 
     def _check_locks(self) -> None:
         elsewhere: dict[str, Elsewhere] = {}
-        troubles = {uuid: why for uuid, (until, why) in self._troubles.items() if trio.current_time() < until}
+        troubles = {uuid: why for uuid, (until, why) in self._lock_errors.items() if trio.current_time() < until}
         for device in self.inventory.accelerators:
             try:
                 milli = self._milli_elsewhere(device.uuid)
@@ -323,13 +331,13 @@ class Devices:
                 troubles[device.uuid] = error.message
                 continue
             before = self._elsewhere.get(device.uuid)
-            left = self._left.get(device.uuid)
+            left = self._lingering.get(device.uuid)
             if left is not None and left.pids & self.inventory.pids_on(device.uuid):
                 elsewhere[device.uuid] = Elsewhere(milli=MILLI, text=left.text)
             elif milli > 0 and (before is not None or not self._was_just_released(device.uuid)):
                 is_as_before = before is not None and before.milli == milli
                 elsewhere[device.uuid] = before if before is not None and is_as_before else Elsewhere(milli=milli)
-        self._left = {uuid: left for uuid, left in self._left.items() if uuid in elsewhere}
+        self._lingering = {uuid: left for uuid, left in self._lingering.items() if uuid in elsewhere}
         self._elsewhere = elsewhere
         now = Instant(trio.current_time())
         self.inventory.step(ExternalLocksChecked(elsewhere=elsewhere), now)
@@ -368,21 +376,21 @@ class Devices:
         try:
             held = hold.renew()
         except GpulayerError as error:
-            if attempt not in self._lost:
+            if attempt not in self._lost_locks:
                 log.error("device.lock_lost", attempt=str(attempt), device=hold.uuid, reason=error.message)
-            self._lost[attempt] = error.message
+            self._lost_locks[attempt] = error.message
             return
         if held is None:
-            self._lost.pop(attempt, None)
+            self._lost_locks.pop(attempt, None)
             log.warning("device.lock_renewed", attempt=str(attempt), device=hold.uuid)
             self.renewed(attempt)
-        elif attempt not in self._lost:
-            self._lost[attempt] = f"{hold.uuid} is held by another gpulayer process"
-            log.error("device.lock_lost", attempt=str(attempt), device=hold.uuid, reason=self._lost[attempt])
+        elif attempt not in self._lost_locks:
+            self._lost_locks[attempt] = f"{hold.uuid} is held by another gpulayer process"
+            log.error("device.lock_lost", attempt=str(attempt), device=hold.uuid, reason=self._lost_locks[attempt])
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        removed = [f"a device lock of {attempt} was removed: {why}" for attempt, why in self._lost.items()]
+        removed = [f"a device lock of {attempt} was removed: {why}" for attempt, why in self._lost_locks.items()]
         gone = [f"cannot lock the devices of {attempt}: another process holds them" for attempt in self._unlocked]
         return (*sorted(removed), *sorted(gone), *sorted(self._misuse)[:MISUSE_WARNINGS_MAX])
 
@@ -391,8 +399,8 @@ class Devices:
     ) -> AcquireFailure | None:
         """Lock the devices for the attempt, and return None on success.
 
-        The node has the final say (P3): it refuses a device that is unhealthy or used by others, whatever the
-        assignment.
+        The node has the final say: it refuses a device that is unhealthy or used by others, whatever the assignment.
+        With `may_join_notebook`, an idle notebook's process on the device is no obstacle.
         """
         # Also check before a restart: a lock may have been lost while the daemon was down, or its file removed.
         missing = self._missing(attempt, shares)
@@ -402,7 +410,7 @@ class Devices:
                 device for share in shares if (device := self.inventory.device(share.uuid)) and device.unhealthy
             ]
             # Nor on one that is now excluded, or was declared and is now detected under another id.
-            gone = [share for share in shares if self._readings and self.inventory.device(share.uuid) is None]
+            gone = [share for share in shares if self._polls_done and self.inventory.device(share.uuid) is None]
             if not unhealthy and not gone:
                 return None
             self.release(attempt)
@@ -445,7 +453,7 @@ class Devices:
                 replaced = {hold.uuid for hold in found}
                 _close(hold for hold in before if hold.uuid in replaced)
                 self._holds[attempt] = (*(hold for hold in before if hold.uuid not in replaced), *found)
-                self._lost.pop(attempt, None)
+                self._lost_locks.pop(attempt, None)
                 return None
             if isinstance(found, str):
                 return self._failure(shares, found)
@@ -470,7 +478,7 @@ class Devices:
             left = [f"pid {pid} ({who.name})" for pid, who in found.items() if who.kind == "managed"]
             if left:
                 text = f"still used by {', '.join(left[:PROCESSES_NAMED])}"
-                self._left[share.uuid] = _Lingering(frozenset(pids), text)
+                self._lingering[share.uuid] = _Lingering(frozenset(pids), text)
                 self._check_locks()
                 return f"{self._label(share.uuid)} is {text}"
         return ""
@@ -488,7 +496,7 @@ class Devices:
                 )
             except GpulayerError as error:
                 _close(taken)
-                self._troubles[share.uuid] = trio.current_time() + TROUBLE_SECONDS, error.message
+                self._lock_errors[share.uuid] = trio.current_time() + TROUBLE_SECONDS, error.message
                 self._check_locks()
                 return error.message
             if isinstance(found, Held):
@@ -617,14 +625,14 @@ class Devices:
         for hold in self._holds.pop(attempt, ()):
             hold.close()
             self._released_at[hold.uuid] = trio.current_time()
-        self._lost.pop(attempt, None)
+        self._lost_locks.pop(attempt, None)
         self._unlocked.pop(attempt, None)
         self._awaited.discard(attempt)
 
     async def wait_clear(self, shares: Iterable[DeviceShare], report: Callable[[str], None]) -> None:
         """Wait until the driver no longer lists a finished run's processes. On timeout, mark the device unhealthy.
 
-        `tell` receives a description of what is being waited for.
+        `report` receives a description of what is being waited for.
         """
         left = [share.uuid for share in shares if self.inventory.lists_processes(share.uuid)]
         # Wait only for the pids that are dead at the first poll; later ones belong to other users of a shared device.

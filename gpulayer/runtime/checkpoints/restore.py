@@ -5,6 +5,11 @@ in the old sandbox on gpu1, or in a *copy*, which is a spare on a second node. `
 which offers its entries without the unfinished saves (core/replica/unfinished_saves.py). If those entries lack a save,
 or the source is unusable, the copy is tried. A `Report` collects the lines for the replica's log.
 
+An *attempt* is one placement of a replica, and its *sandbox* is its directory. A *save* is one checkpoint within the
+checkpoint directory, such as `step_300`. `settled()` returns a source's entries without the unfinished saves. A *gang*
+is a batch job with one replica, or *rank*, on each of several nodes. `fetch` transfers files ahead of a restore, into
+an *arrival* that the restore then uses. `is_a_guess` marks a mere prefetch, which may evict only unused files.
+
 Each rank of a gang also gets the files of rank 0 that it lacks (core/replica/checkpoint_files.py).
 """
 
@@ -128,8 +133,8 @@ class Restorer:
         try:
             if own.checkpoints:
                 tree = await trio.to_thread.run_sync(self.store.new_directory, own.id, owner)
-                first = await choice.first_rank(order)
-                found = await choice.own_files(order, tree, first, report)
+                of_rank_0 = await choice.first_rank(order)
+                found = await choice.own_files(order, tree, of_rank_0, report)
                 if isinstance(found, Reason):
                     return found
                 entries = found
@@ -191,14 +196,14 @@ class _Choice:
     name_of: Callable[[NodeId], str]
 
     async def own_files(
-        self, order: Order, tree: NewTree, first: Sequence[CheckpointEntry] | None, report: Report
+        self, order: Order, tree: NewTree, of_rank_0: Sequence[CheckpointEntry] | None, report: Report
     ) -> list[CheckpointEntry] | Reason:
         own = order.assignment
         problems = list[str]()
         is_permanent = True
         for saved in own.checkpoints:
             copy = own.checkpoints[-1] if saved == own.checkpoints[0] and own.checkpoints[-1].serial else None
-            fill = partial(self._from, own.replica, saved, tree, first, report, None if saved.serial else copy)
+            fill = partial(self._fill_from, own.replica, saved, tree, of_rank_0, report, None if saved.serial else copy)
             try:
                 entries = await self.sources.despite_interruptions(fill)
             except Unusable as error:
@@ -211,12 +216,12 @@ class _Choice:
             return CHECKPOINT_LOST.reason(f"its checkpoint is gone ({'; '.join(problems)})")
         return CHECKPOINT_UNAVAILABLE.reason(f"cannot get its checkpoint from {'; '.join(problems)}")
 
-    async def _from(
+    async def _fill_from(
         self,
         replica: ReplicaId,
         saved: Saved,
         tree: NewTree,
-        first: Sequence[CheckpointEntry] | None,
+        of_rank_0: Sequence[CheckpointEntry] | None,
         report: Report,
         copy: Saved | None,
     ) -> list[CheckpointEntry]:
@@ -224,10 +229,14 @@ class _Choice:
         async with self.sources.opened(replica, saved) as source:
             settled = source.offer.settled()
             prefers_copy = copy is not None and _prefers_copy(settled, saved, copy)
-            if copy and prefers_copy and (found := await self._from_copy(replica, copy, tree, first, report, settled)):
+            if (
+                copy
+                and prefers_copy
+                and (found := await self._fill_from_copy(replica, copy, tree, of_rank_0, report, settled))
+            ):
                 report.note_set_aside(replica, saved, (*settled.left_out, *settled.doubtful))
                 return found
-            entries = list(settled.entries) if first is None else for_rank(settled.entries, first)[0]
+            entries = list(settled.entries) if of_rank_0 is None else for_rank(settled.entries, of_rank_0)[0]
             await source.fill(tree, entries)
         report.lines.append(_restored_line(entries, saved, self.name_of(saved.node)))
         without_first = {each.top for each in settled.entries} - {each.top for each in entries}
@@ -245,19 +254,19 @@ class _Choice:
             report.note_set_aside(replica, saved, (*settled.left_out, *sorted(without_first)))
         return entries
 
-    async def _from_copy(
+    async def _fill_from_copy(
         self,
         replica: ReplicaId,
         copy: Saved,
         tree: NewTree,
-        first: Sequence[CheckpointEntry] | None,
+        of_rank_0: Sequence[CheckpointEntry] | None,
         report: Report,
         instead_of: Settled,
     ) -> list[CheckpointEntry]:
         """Fill the tree from a copy that has what the sandbox lacks. Otherwise leave it empty."""
         of_copy = Report([])
         try:
-            found = await self._from(replica, copy, tree, first, of_copy, None)
+            found = await self._fill_from(replica, copy, tree, of_rank_0, of_copy, None)
         except Unusable as error:
             if error.is_damaged and not instead_of.entries:
                 raise Unusable(MISSING) from None  # a job that had a checkpoint never starts without one

@@ -5,9 +5,12 @@ docs/contributing/architecture.md). A new socket is traced to its owner once and
 run's address. After that, its inode in the table is sufficient proof, so one dump of the table checks any number of
 runs. Events are emitted only on changes.
 
-For example, a server starts on port 20001. `_check` finds a new socket there, so the run is *settled*: in the
-background, `_settle` finds the socket's owner in the run's tree, connects once, and reports `ListenerFound`. A *round*
+For example, a server starts on port 20001. `_check` finds a new socket there, and starts `_verify` in the
+background. That finds the socket's owner in the run's tree, connects once, and reports `ListenerFound`. A *round*
 checks all runs. Between rounds, only the runs that are still waiting for their listener are checked.
+
+A *run* is one execution of a replica's command, and a *listed* replica gets requests. A run is *awaited* if requests
+may be waiting for it, so its port is searched for more often. process/run_tracker.py calls `watch` and `forget`.
 """
 
 from __future__ import annotations
@@ -279,12 +282,12 @@ class _Watched:
     """`host` follows the run to loopback, or to the node's address."""
     found: Listener | None = None
     since: float = 0.0
-    next_look: float = math.inf
+    next_search_at: float = math.inf
     """When the table is next searched for its port, without explaining why nothing listens there."""
     found_inode: int = 0
     reported: object = None
     """The last reported outcome: a Listener if listening, a Reason if not, or None before the first report."""
-    is_settling: bool = False
+    is_verifying: bool = False
     lookups: dict[int, int] = field(default_factory=dict)
     """Lookup counts by inode, for sockets that were not this tree's."""
     listener: ProcessStat | None = None
@@ -336,7 +339,7 @@ class ListenerChecks:
             tree=pids,
             first_checks=checks,
             since=now,
-            next_look=next_tick_at(AWAITED_SECONDS_MIN) if is_awaited else math.inf,
+            next_search_at=next_tick_at(AWAITED_SECONDS_MIN) if is_awaited else math.inf,
         )
         self._changed.set()
 
@@ -355,10 +358,10 @@ class ListenerChecks:
         async with trio.open_nursery() as nursery:
             while True:
                 self._changed = trio.Event()
-                with trio.move_on_at(self._due()):
+                with trio.move_on_at(self._next_check_at()):
                     await self._changed.wait()
                 now = trio.current_time()
-                if now < self._due():
+                if now < self._next_check_at():
                     continue
                 is_round = now >= self._next_round
                 if is_round:
@@ -367,11 +370,11 @@ class ListenerChecks:
                 if is_round and succeeded:
                     self._last_round = now
 
-    def _due(self) -> float:
+    def _next_check_at(self) -> float:
         if not self._watched:
             return float("inf")
         first_checks = [watched.first_checks[-1] for watched in self._watched.values() if watched.first_checks]
-        return min([self._next_round, *first_checks, *(watched.next_look for watched in self._watched.values())])
+        return min([self._next_round, *first_checks, *(watched.next_search_at for watched in self._watched.values())])
 
     def _check(self, nursery: trio.Nursery, *, is_round: bool) -> bool:
         """Check the due runs against one table dump, with slow work in the background. False if it fails."""
@@ -389,7 +392,7 @@ class ListenerChecks:
         # A socket that is known to be another program's waits for the round, because naming its owner is costly.
         due += (each for each in awaited if any(s.inode not in each.lookups for s in by_port.get(each.port, ())))
         for watched in due:
-            if not watched.is_settling:
+            if not watched.is_verifying:
                 self._check_one(nursery, watched, by_port.get(watched.port, []), table)
         return True
 
@@ -401,18 +404,18 @@ class ListenerChecks:
         for watched in self._watched.values():
             if is_round or (watched.first_checks and watched.first_checks[-1] <= now):
                 due.append(watched)
-            elif watched.next_look <= now:
+            elif watched.next_search_at <= now:
                 awaited.append(watched)
             while watched.first_checks and watched.first_checks[-1] <= now:
                 watched.first_checks.pop()
-            if watched.next_look <= now:
-                watched.next_look = next_tick_at(poll_seconds(now - watched.since, least=AWAITED_SECONDS_MIN))
+            if watched.next_search_at <= now:
+                watched.next_search_at = next_tick_at(poll_seconds(now - watched.since, least=AWAITED_SECONDS_MIN))
         return due, awaited
 
     def _check_one(
         self, nursery: trio.Nursery, watched: _Watched, sockets: list[ListeningSocket], table: list[ListeningSocket]
     ) -> None:
-        """Start to settle a run, unless its verified socket is still among those of its port, and unchanged."""
+        """Start to verify a run, unless its verified socket is still among those of its port, and unchanged."""
         if watched.may_use_loopback:
             hosts = (host for host in (self._advertise, LOOPBACK) if accepting(sockets, host))
             watched.host = next(hosts, watched.host)
@@ -420,14 +423,14 @@ class ListenerChecks:
         # The same inode is the same socket, and any holder inherited it from the tree.
         is_known = watched.found_inode and any(each.inode == watched.found_inode for each in candidates)
         if not is_known or watched.found != _listener(watched.host, sockets):
-            watched.is_settling = True
-            nursery.start_soon(self._settle, watched, candidates, table)
+            watched.is_verifying = True
+            nursery.start_soon(self._verify, watched, candidates, table)
 
-    async def _settle(self, watched: _Watched, candidates: list[ListeningSocket], table: list[ListeningSocket]) -> None:
+    async def _verify(self, watched: _Watched, candidates: list[ListeningSocket], table: list[ListeningSocket]) -> None:
         try:
             self._report(watched, await self._outcome(watched, candidates, table))
         finally:
-            watched.is_settling = False
+            watched.is_verifying = False
 
     async def _outcome(
         self, watched: _Watched, candidates: list[ListeningSocket], table: list[ListeningSocket]
@@ -458,10 +461,10 @@ class ListenerChecks:
                 else "check the host's firewall, and whether the service is too busy to accept connections",
             )
         if candidates:
-            return await self._taken(watched, candidates[0])
-        return self._elsewhere(watched, table, owned)
+            return await self._reason_of_taken_port(watched, candidates[0])
+        return self._reason_of_wrong_endpoint(watched, table, owned)
 
-    async def _taken(self, watched: _Watched, holder: ListeningSocket) -> Reason:
+    async def _reason_of_taken_port(self, watched: _Watched, holder: ListeningSocket) -> Reason:
         # Scanning /proc takes tens of milliseconds on a busy host.
         pids = await trio.to_thread.run_sync(owner_of, holder.inode, abandon_on_cancel=True)
         if pids:
@@ -471,7 +474,9 @@ class ListenerChecks:
             who = f"a process of uid {holder.uid} that the daemon cannot inspect"
         return port_held_by(who, watched.port)
 
-    def _elsewhere(self, watched: _Watched, table: list[ListeningSocket], owned: dict[int, int]) -> Reason:
+    def _reason_of_wrong_endpoint(
+        self, watched: _Watched, table: list[ListeningSocket], owned: dict[int, int]
+    ) -> Reason:
         """Explain why nothing accepts on the run's endpoint, checking whether the run listens elsewhere."""
         others = [each for each in table if each.inode in owned]
         on_port = [each for each in others if each.port == watched.port]
@@ -487,12 +492,12 @@ class ListenerChecks:
                 chain(*map(_arguments, islice(watched.tree(), PROCESSES_READ_MAX))), watched.port
             ):
                 # A model server opens internal ports while it loads, and the one that it was given last.
-                return self._nowhere(watched)
+                return self._reason_of_no_listener(watched)
             trap = command_lint.fixed_port(_arguments(owned[others[0].inode]), others[0].port)
             return listens_on_other_port(where, watched.port, hint=str(trap or ""))
-        return self._nowhere(watched)
+        return self._reason_of_no_listener(watched)
 
-    def _nowhere(self, watched: _Watched) -> Reason:
+    def _reason_of_no_listener(self, watched: _Watched) -> Reason:
         endpoint = self._endpoint(watched)
         left = _only_shell(watched)
         ended = _ended(watched.listener)
@@ -520,7 +525,7 @@ class ListenerChecks:
         watched.reported = outcome
         if reason is None:
             watched.first_checks.clear()
-            watched.next_look = math.inf
+            watched.next_search_at = math.inf
             event: ListenerFound | ListenerMissing = ListenerFound(
                 run=watched.run, at_utc=time.time(), listener=watched.found
             )

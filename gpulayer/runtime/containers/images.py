@@ -1,4 +1,12 @@
-"""Provide images on this node, report the engine's state, and remove the containers that no run owns."""
+"""Provide images on this node, report the engine's state, and remove the containers that no run owns.
+
+The *engine* is podman or Docker. A *reference* such as `vllm:latest` can change its content, so the first node to run a
+revision calls `resolve`, and gets a *pin*: the identity of that content. Other nodes call `provide` with the pin, so
+all replicas run the same image. Both pull the image if necessary, and process/start/image.py calls both.
+
+`run` polls the engine for `state`, which the node publishes. It also removes *strays*: this node's containers that no
+run or session owns, as after their shim was killed.
+"""
 
 from __future__ import annotations
 
@@ -113,7 +121,7 @@ class Images:
         if self._client is None and (engine := find_engine(self._settings, self._environ, self._owner)) is not None:
             self._client = EngineClient(engine, self._settings.timeout_seconds)
 
-    async def _chosen(self) -> EngineClient | None:
+    async def _chosen_client(self) -> EngineClient | None:
         """Return the client, after choosing once between two installed engines."""
         async with self._choosing:
             if self._client is not None and not self._has_chosen:
@@ -127,7 +135,7 @@ class Images:
             while self._settings.engine != "off":
                 self._poll_due = trio.Event()
                 self._find_engine()
-                if (client := await self._chosen()) is not None:
+                if (client := await self._chosen_client()) is not None:
                     self.remove_unused_secrets()
                     await self._poll(client)
                 self.was_polled.set()
@@ -225,7 +233,7 @@ class Images:
         may_be_stale = "@" not in reference and (image.pull == "always" or image.revision > 1)
         if found is None or (may_be_stale and not _is_local(reference)):
             try:
-                found = await self._pulled(reference, reference, report)
+                found = await self._pull_and_inspect(reference, reference, report)
             except NoImage as error:
                 if found is None or image.pull == "always" or error.reason.code == DISK_FULL.code:
                     raise
@@ -253,12 +261,14 @@ class Images:
             return self._remember(reference, pin, found)
         if pin.digest:
             try:
-                return self._remember(reference, pin, await self._pulled(pin.digest, reference, report))
+                return self._remember(reference, pin, await self._pull_and_inspect(pin.digest, reference, report))
             except NoImage as error:
                 if error.reason.code != IMAGE_UNAVAILABLE.code or pin.digest == reference:
                     raise
         # podman gives an image that it has built another digest than the registry does.
-        if (found := await self._pulled(reference, reference, report)).id == pin.id or found.content == pin.content:
+        if (
+            found := await self._pull_and_inspect(reference, reference, report)
+        ).id == pin.id or found.content == pin.content:
             return self._remember(reference, pin, found)
         text = f"{reference} has changed, and {self._node_name} cannot pull {pin}, which the other replicas run"
         raise NoImage(IMAGE_UNAVAILABLE.reason(text, hint="`gpulayer job update JOB --renew` follows the tag"))
@@ -277,7 +287,7 @@ class Images:
 
     async def _inspect(self, name: str) -> LocalImage | None:
         try:
-            if (client := await self._chosen()) is None:
+            if (client := await self._chosen_client()) is None:
                 raise EngineFailed("none is installed or enabled")
             await client.detect_features()
             return await client.inspect(name)
@@ -286,7 +296,7 @@ class Images:
             text = f"the container engine on {self._node_name} failed: {error}"
             raise NoImage(ENGINE_FAILED.reason(text)) from None
 
-    async def _pulled(self, name: str, shown: str, report: Callable[[str], None]) -> LocalImage:
+    async def _pull_and_inspect(self, name: str, shown: str, report: Callable[[str], None]) -> LocalImage:
         assert self._nursery is not None
         if _is_local(name):
             hint = "build or load the image on the node, or push it to a registry"

@@ -2,6 +2,14 @@
 
 Pure, except for the clocks and `output_tail`. The input may come from another shim version, so missing or invalid
 values fall back to safe defaults.
+
+Replicas keep running while the daemon is down, and a new daemon *adopts* them. An *attempt* is one placement of a
+replica, its *sandbox* is its directory, and its *shim* is the parent process of its runs. The shim writes a *marker*
+before each run, and an *exit note* after it (shim/notes.py). Its *hello* is its first reply on a connection. The *core*
+is the state machine in core/replica, which takes a `FoundRun`. A run is *gone* once none of its processes is left.
+
+For example, a sandbox has a marker without an exit note, and its shim is dead. `found_dead_run` reports the run as
+`interrupted` if the host has rebooted since, and otherwise as `supervisor_killed`.
 """
 
 from __future__ import annotations
@@ -56,6 +64,7 @@ class OnDisk(Struct, frozen=True, kw_only=True):
 
     attempt: AttemptId
     content: Json
+    """The content of attempt.json."""
     shim: ShimProcess | None
     """A live process that appears to be the shim; connecting verifies it."""
     is_certain: bool

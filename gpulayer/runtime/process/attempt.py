@@ -1,5 +1,14 @@
 """Carry out the effects of one attempt, in order.
 
+An *attempt* is one placement of a replica on this node, and a *run* is one execution of its command. The *shim* is the
+runs' parent process, which outlives the daemon. The *core* is a state machine without I/O, and its *effects* are
+requests such as StartRun. supervisor.py passes them to `enqueue`, each with the *order*: the assignment and its
+specification. The last effect is Discard, which releases the devices and ends the shim.
+
+A *session* is a user's command beside the run, as from `gpulayer job exec`. A *held* attempt keeps its sandbox and
+devices without a run. A *spare* is a finished shim's process, kept for another attempt. `context.content` is
+attempt.json.
+
 RunStarter starts runs, ShimConnection keeps the link to the shim, and RunTracker turns the shim's reports into events.
 The core (core/replica/lifecycle.py) expects one of RunStarted, StartFailed and ShimDied for each StartRun, and TreeGone
 after each RunExited and ShimDied.
@@ -131,7 +140,9 @@ class AttemptShell:
             return
         host = self._starter.command.host(run, order)
         endpoint = None if run.port is None else Endpoint(address=host, port=run.port)
-        is_plain = self._context.runs_as.is_decided(order.spec.requirements.user) and not self._switch()
+        is_plain = (
+            self._context.runs_as.is_decided(order.spec.requirements.user) and not self._account_and_confinement()
+        )
         self._checker = Checker(
             check,
             effect.stage,
@@ -231,13 +242,13 @@ class AttemptShell:
             is_over=lambda: not is_known or end.is_set() or (was_alive and (run.has_exited or run.is_gone)),
             shim_pid=None if shim is None else shim.pid,
             sessions=self._sessions,
-            switch=self._switch(),
+            switch=self._account_and_confinement(),
             in_container=None if container is None else partial(container.session_request, was_alive),
             terminal=self.terminal if order.spec.interactive else None,
             pause=self._pause,
         )
 
-    def _switch(self) -> dict[str, object]:
+    def _account_and_confinement(self) -> dict[str, object]:
         return self._starter.command.switch() | confinement_in(self._context.content)
 
     def pull_next(self, effect: messages.PullNext) -> None:
@@ -303,8 +314,8 @@ class AttemptShell:
         await self._running.wait()
         return await self._connection.attach(shim, is_certain=is_certain)
 
-    async def adopt(self, disk: OnDisk, found: FoundRun | None, greeted: ShimProcess | None) -> None:
-        """Adopt an attempt found at startup. Without a connected shim (`greeted`), kill the run's orphans."""
+    async def adopt(self, disk: OnDisk, found: FoundRun | None, connected_shim: ShimProcess | None) -> None:
+        """Adopt an attempt found at startup. Without a `connected_shim`, kill the run's orphans."""
         await self._running.wait()
         context = self._context
         connection = self._connection
@@ -332,15 +343,15 @@ class AttemptShell:
             has_exited=not found.alive,
             is_gone=found.gone,
             is_stopping=bool(found.stopping),
-            is_orphaned=greeted is None,
+            is_orphaned=connected_shim is None,
         )
         if found.alive:
             context.start_soon(self._reopen_job_socket, run)
-        if greeted is None:
+        if connected_shim is None:
             context.start_soon(self._tracker.sweep, run)
         elif connection.shim is None:  # it has died since its hello
             connection.flush_events()
-            context.start_soon(connection.handle_death, greeted)
+            context.start_soon(connection.handle_death, connected_shim)
         else:
             self._tracker.watch_port(run, fresh=False)
             connection.flush_events()

@@ -1,5 +1,13 @@
 """Track an attempt's newest run, and turn the shim's replies, events and death into replica events.
 
+An *attempt* is one placement of a replica on this node, a *run* is one execution of its command, and the *shim* is the
+run's parent process. The events go to the state machine in core/replica/lifecycle.py. A normal run emits RunStarted,
+then RunExited when its main process ends, and TreeGone when no process is left and the GPUs are confirmed free. A
+failed run's GPUs may be tested before that. `context.content` is the attempt's attempt.json.
+
+A *hello* is the shim's description of its run, from which `_reconcile` recovers missed events. *Orphans* are the
+processes that a dead shim has left, and to *sweep* is to kill them.
+
 After a shim's death, TreeGone is emitted only once the run's orphans have been found (orphans.py) and killed.
 """
 

@@ -1,5 +1,8 @@
 """Keep one attempt connected to its shim: spawn it, reconnect to it, detect its death and shut it down.
 
+An *attempt* is one placement of a replica on this node. Its *shim* is the parent process of its command, and outlives
+the daemon. run_tracker.py owns the connection, and gets its callbacks.
+
 A *link* is one connection to the shim's socket (shim_link.py). It begins with a *hello*, in which the shim describes
 its run. A shim may outlive many links, so a closed link alone says nothing about the run.
 

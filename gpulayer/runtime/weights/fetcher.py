@@ -1,4 +1,14 @@
-"""Carry out the leader's orders to fetch weights: from this node's own disk, from peers, or from the hub."""
+"""Carry out the leader's orders to fetch weights: from this node's own disk, from peers, or from the hub.
+
+A *set* of weights is the files of one model or data set, which its *manifest* lists. The *hub* is Hugging Face. The
+leader keeps sending its full list of *orders* to `follow`. For example, gpu1 and gpu2 both need a model. Only gpu1's
+order has `may_download`, and gpu2 copies from its `sources` while the files still arrive there. Each file is checked
+against its digest, and `commit` then adds the set to the store (store.py).
+
+A *required* set may take the disk space of *spare* ones, which are fetched only in advance. Two kinds of set hold an
+engine instead of a model: a *release* is a llama.cpp archive to unpack, and a manifest without parts stands for an
+*environment* that each node installs by itself.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +65,7 @@ _FREE_SPACE = (
     "free space on the node, raise storage.weights_max, or see gpulayer model list; "
     'to use a larger volume, see "A second disk" in docs/reference/disk.md'
 )
-_check = trio.from_thread.check_cancelled
+_check_cancelled = trio.from_thread.check_cancelled
 
 
 @dataclass(slots=True)
@@ -235,7 +245,7 @@ class WeightFetcher:
     async def _install(self, fetch: _Fetch) -> None:
         # A clone shares its files, and so needs no room for them.
         await self.make_room(fetch.manifest, is_required=fetch.order.is_required)
-        if await self.in_thread(clone_environment, self.store.root, fetch.manifest.key, _check):
+        if await self.in_thread(clone_environment, self.store.root, fetch.manifest.key, _check_cancelled):
             await self.in_thread(remove_tree, environments.cache_of(self.store.directory(fetch.manifest.key)))
             return
         self.start_soon(self._measure, fetch)
@@ -276,14 +286,16 @@ class WeightFetcher:
         manifest = fetch.manifest
         await self._fetch(fetch, extra_bytes=release_files.EXPECTED_GROWTH * sum(manifest.blobs.values()))
         archives = [self.store.blob(file.digest) for file in manifest.files]
-        await self.in_thread(release_files.unpack, archives, release.backend, self.store.unpacked(manifest.key), _check)
+        await self.in_thread(
+            release_files.unpack, archives, release.backend, self.store.unpacked(manifest.key), _check_cancelled
+        )
 
     async def _fetch(self, fetch: _Fetch, extra_bytes: int = 0) -> None:
         await self.make_room(fetch.manifest, is_required=fetch.order.is_required, extra_bytes=extra_bytes)
         fetch.owned = frozenset(fetch.manifest.blobs).difference(*(each.owned for each in self._running))
         # The largest first, so that the parallel transfers end together.
         for file in sorted({each.digest: each for each in fetch.manifest.parts}.values(), key=lambda each: -each.size):
-            if not await self.in_thread(self.store.adopt, file, fetch.manifest, self.hub.cache, _check):
+            if not await self.in_thread(self.store.adopt, file, fetch.manifest, self.hub.cache, _check_cancelled):
                 fetch.missing[file.digest] = file
         while fetch.missing:
             with trio.CancelScope() as fetch.phase:
@@ -304,9 +316,9 @@ class WeightFetcher:
 
         async def on_done(file: File, digest: str | None = None) -> None:
             is_good = await self.in_thread(
-                self.store.accept, file, fetch.manifest, self._partial(fetch, file), _check, digest
+                self.store.accept, file, fetch.manifest, self._partial(fetch, file), _check_cancelled, digest
             )
-            self._count(fetch, file, is_good=is_good, is_from_hub=True)
+            self._note_checksum(fetch, file, is_good=is_good, is_from_hub=True)
 
         targets = [(file, self._partial(fetch, file)) for file in fetch.missing.values()]
         if release is None:
@@ -317,7 +329,7 @@ class WeightFetcher:
                 await self.releases.download(release, file, target)
             await on_done(file)
 
-    def _count(self, fetch: _Fetch, file: File, *, is_good: bool, is_from_hub: bool) -> None:
+    def _note_checksum(self, fetch: _Fetch, file: File, *, is_good: bool, is_from_hub: bool) -> None:
         if is_good:
             del fetch.missing[file.digest]
             return
@@ -367,7 +379,7 @@ class WeightFetcher:
                     is_good = await link.run(partial(self._copy, link, held[0], fetch))
                 if is_good is None:
                     return False
-                self._count(fetch, held[0], is_good=is_good, is_from_hub=False)
+                self._note_checksum(fetch, held[0], is_good=is_good, is_from_hub=False)
                 if not is_good:
                     await link.run(partial(link.report_corrupt, held[0].digest))
                     return False
@@ -385,7 +397,7 @@ class WeightFetcher:
             def take(piece: memoryview) -> None:
                 nonlocal hasher, synced
                 if not isinstance(file, Pack):  # its files are hashed as they are unpacked
-                    hasher = hasher or hash_file(path, file.digest, file.size, _check)
+                    hasher = hasher or hash_file(path, file.digest, file.size, _check_cancelled)
                     hasher.update(piece)
                 partial_file.write(piece)
                 partial_file.flush()
@@ -400,7 +412,7 @@ class WeightFetcher:
                     link.report_corrupt(file.digest)  # it may still list a set whose files were deleted
                 if length < 0 or empty >= EMPTY_RESPONSES_MAX:
                     return None
-        return self.store.accept(file, fetch.manifest, path, _check, hasher.hexdigest() if hasher else None)
+        return self.store.accept(file, fetch.manifest, path, _check_cancelled, hasher.hexdigest() if hasher else None)
 
 
 class _Enough(Exception):

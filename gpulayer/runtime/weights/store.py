@@ -9,6 +9,10 @@ weights/sets/KEY.json     the manifest, written last. Its modification time is t
 A *set* is the files of one model or data set, and its *manifest* lists them with their digests. A *pack* stands for
 many small files. For example, a model is fetched: `demand` says how much disk space it needs, each file grows in
 partial/ and then becomes a blob, and last the set is linked. A second revision fetches only the files that differ.
+
+A *part* is a file or a pack. An *arriving* set is being fetched (fetcher.py), and is *admitted* once disk space has
+been made for it. An *environment* is a set of installed packages, which has no parts. A *neighbour* is the data
+directory's other store (neighbours.py). The `check` arguments raise an exception if the caller has been cancelled.
 """
 
 from __future__ import annotations
@@ -247,7 +251,7 @@ class WeightStore:
             return
         with self.lock:
             if manifest.key not in self.sets:
-                self._add(Stored(manifest=manifest, environment_bytes=self._complete(manifest)))
+                self._add(Stored(manifest=manifest, environment_bytes=self._build_directory(manifest)))
 
     def _commit_packed(self, manifest: Manifest) -> None:
         directory = self.directory(manifest.key)
@@ -271,7 +275,7 @@ class WeightStore:
         atomic_write(Path(f"{self.directory(key)}.json"), msgspec.json.encode(stored))
         self.sets = {**self.sets, key: stored}
 
-    def _complete(self, manifest: Manifest) -> int:
+    def _build_directory(self, manifest: Manifest) -> int:
         """Make the read-only directory of a set without packs. Return the size of what is not in blobs."""
         directory = self.directory(manifest.key)
         if manifest.files:
