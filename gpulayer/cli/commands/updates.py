@@ -235,8 +235,10 @@ def _changes(given: dict[str, Any], unset: tuple[str, ...]) -> dict[str, Any]:
     if check := check_keys(given):
         changes["check"] = check
     # `check` comes last, so that it conflicts with every other change of the check.
-    for item in sorted(unset, key=lambda item: item.removeprefix("--") == "check"):
+    for item in sorted(dict.fromkeys(unset), key=lambda item: item.removeprefix("--") == "check"):
         kind, _, name = item.partition(".")
+        if name and kind in unset:
+            continue  # the reset of the whole option includes this entry
         key = kind.removeprefix("--").replace("-", "_")
         if key == "command" and not name and "command" not in given:
             changes["command"] = []  # the image's own

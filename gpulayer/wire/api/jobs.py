@@ -779,6 +779,7 @@ def without_private(status: JobStatusJson) -> JobStatusJson:
         "git": None,
         "origin": None,
         "warnings": [],
+        "set_aside": [],
         "weight_sources": [],
         "uses": [{**each, "got": []} for each in status["uses"]],
         "replicas": [_without_output(each) for each in status["replicas"]],
