@@ -212,11 +212,12 @@ class Client(ClientBase):
     ) -> Job:
         """Submit a job, and return its handle once the cluster has committed it.
 
-        A submit that gets no response is retried for six seconds. Submits with the same `idempotency_key` within 24
-        hours create one job; by default each call has its own key. Raises Refused if the name is in use or the key was
-        used for another job. Warns with gl.JobWaits if the job cannot start without a person's action.
+        A submit that was sent and gets no response is retried for six seconds. Submits with the same `idempotency_key`
+        within 24 hours create one job; by default each call has its own key. Raises Refused if the name is in use or
+        the key was used for another job. Warns with gl.JobWaits if the job cannot start without a person's action.
 
-        With `begin`, such as "22:00" or "+2h", the job stays out of the queue until then.
+        With `begin`, such as "22:00" or "+2h", the job stays out of the queue until then. A model that is already
+        served keeps its service, which is updated at once if it differs.
         """
         given = request
         if isinstance(request, ModelRequest):

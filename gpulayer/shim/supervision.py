@@ -5,7 +5,8 @@
 
 This runs in the *shim*, the parent process of a replica's command, and a *run* is one execution of that command. A
 *save* is a checkpoint that the run writes. The *lease* is the time until which a --stop-after run may go on unless the
-daemon renews it. A *hello* is the request with which the daemon begins each connection.
+daemon renews it. A *hello* is the request with which the daemon begins each connection. A run's *marker* records its
+start on disk, and its *exit note* its end (run_records.py).
 
 The *tree* is every process of the run. The shim is a child subreaper, so it has a child for as long as any of them is
 alive. No children and an empty cgroup therefore prove that the tree is gone. A container may run outside both, and its
@@ -370,7 +371,8 @@ class Supervision:
         """Signal the run's main process and group, and kill the tree after the grace period.
 
         `ended_by` goes into the exit note, and `reason` into a hello. The first stop runs the pre-stop command before
-        the signal. A second stop can shorten the grace period, but not extend it.
+        the signal. An *urgent* stop, such as for an expired lease, skips or kills that command (URGENT_REASONS). Once
+        the signal is sent, a second stop can shorten the grace period, but not extend it.
         """
         self.pause.end()  # a frozen process cannot handle a signal
         self._notice_own_end()

@@ -1,7 +1,8 @@
 """Remove ended jobs from the cluster's state, and with `free` also delete their files.
 
 *Pruning* makes the cluster forget a job. The nodes remember where its files are, so a later `free` can delete them. A
-job *stays* if it is kept or protected, or if another job needs its files (core/views/needed_files.py).
+job *stays* if it is kept or protected, or if a live job *needs* its files (core/views/needed_files.py). With `free`,
+it also stays if another job *shares* them, as with the same `--reuse` key (shared_files.py).
 
 For example, `gpulayer job prune train --free` takes these steps:
 

@@ -3,8 +3,9 @@
 The leaving node polls the leader, which performs one step per request. An interrupted leave can be repeated.
 
 For example, gpu3 leaves with `--stop-all`. If it leads, it first transfers its leadership. Each *step* (`peer_leave`)
-keeps new replicas off gpu3, stops its jobs, and has its checkpoints and bundles copied. Once it has no replica and no
-vote, the leader removes it. The last node of a cluster, and one that was removed already, only stop what they run.
+keeps new replicas off gpu3, which also moves its vote. It stops gpu3's jobs, and has files copied that exist only there
+and are still needed. Once gpu3 has no replica and no vote, the leader removes it. The last node of a cluster, and one
+that was removed already, only stop what they run.
 
 Without `--stop-all`, the leave is refused while a job has a replica on gpu3, so drain the node first. With it, those
 jobs are cancelled as a whole, including their replicas on other nodes. In a progress line, the state "left" means that

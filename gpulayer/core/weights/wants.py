@@ -98,6 +98,11 @@ class Wants:
         return sorted(self._found.values(), key=lambda want: not want.is_required)
 
     def _for_waiting(self, jobs: Sequence[Job]) -> None:
+        """Want weights for each group of waiting jobs with equal requirements: where room is, or else where it will be.
+
+        The plan explains why the group's last job waits. Only the first WAITING_REQUIRED_MAX groups get required copies
+        on busy nodes. Later groups get spare copies there, or none if they have --same.
+        """
         alike: dict[Hashable, list[Job]] = {}
         for job in jobs:
             restriction = restriction_of(self._state, job.spec, job.owner)
@@ -145,6 +150,7 @@ class Wants:
         """Want the weights on nodes that lack nothing else, and return how many replicas remain without room."""
         index = self._planner.index
         needs = replace(job.spec.requirements, weights=())
+        # Such a node already fits one replica, which therefore needs no further node.
         count -= sum(isinstance(each, NotAllAtOnce) for each in refusals)
         lacking = {index.by_name[each.node] for each in refusals if isinstance(each, MissingWeights)}
 

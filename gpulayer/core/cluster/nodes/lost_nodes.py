@@ -8,7 +8,8 @@ For example, gpu1 is cut off while it runs attempt 1 of web.0:
 1. MarkLost moves that instance to the replica's `lost`, and counts one *loss*. The planner places attempt 2 on gpu2.
 2. gpu1 returns. Reconcile lists the attempts that it has *found* alive, and attempt 1 becomes one of the replica's
    `others`, beside its `assignment`.
-3. KeepInstance keeps the instance that is ready, and stops the other.
+3. KeepInstance keeps one instance, and stops the other. By default, the one whose files have the work stays. For a
+   movable, autoscaled, preemptible or model service, the first ready one stays.
 
 A replica whose losses have reached --retry-max-attempts ends instead, or waits for its node (outages.py). A node's
 *generation* counts its losses, so that a delayed command about an earlier loss is rejected.
@@ -258,6 +259,7 @@ def _with_returned(state: ClusterState, job: Job, replica: Replica, instance: As
     """Merge a returned instance into its replica.
 
     A service keeps both instances until one is ready (KeepInstance), or only the newer one if it must not run twice.
+    A stateful service has its own rule, by which the original may take over again.
     """
     if replica.outcome is not None or job.stopping is not None:
         why = job.stopping.reason if job.stopping is not None else REPLICA_ENDED.reason("the replica has ended")
