@@ -10,6 +10,7 @@ job runs *locally*, in the foreground (local_run.py).
 
 # No `from __future__ import annotations`: both parsers would evaluate each annotation as text, which is slow.
 import os
+from collections.abc import Mapping
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -126,7 +127,7 @@ def submit(
         raise SubmitFailed(error, is_attached_batch=is_attached_batch) from error
 
 
-def _project_defaults(keys: dict[str, Any]) -> dict[str, Any]:
+def _project_defaults(keys: Mapping[str, object]) -> dict[str, object]:
     """Return the options that [tool.gpulayer] gives a batch. Its project is where its code is, or else here."""
     if keys.get("service"):
         return {}
