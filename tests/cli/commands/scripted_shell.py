@@ -10,6 +10,7 @@ programs whose command lines begin like that. Other programs succeed silently, a
 """
 
 import gc
+import getpass
 import io
 import json
 import os
@@ -18,6 +19,8 @@ import subprocess
 import sys
 import threading
 import time
+from functools import cache
+from importlib import import_module
 from types import SimpleNamespace
 from urllib.parse import quote_plus
 
@@ -32,6 +35,7 @@ from gpulayer.client.transport import Transport
 from gpulayer.model.errors import GpulayerError, NotFound
 from gpulayer.wire.api.errors import error_to_json, status_of
 from tests.core.views.example_reasons import NOW
+from tests.house.sources import ROOT, python_files
 
 REQUESTS_MAX = 5000
 
@@ -136,6 +140,8 @@ class _Run:
 
     def __init__(self, script):
         self.elapsed = 0.0
+        self.thread = threading.current_thread()
+        """None once the command has ended."""
         self.unscripted = []
         self._script = script
         self._counts = {}
@@ -195,10 +201,19 @@ class _Run:
         return [line if count == 1 else f"{line} ({count} times)" for line, count in counted]
 
 
+@cache
+def _import_the_product():
+    """Commands import lazily. A module that is first imported during a test could keep one of its stand-ins."""
+    for path in python_files("gpulayer"):
+        if path.name != "__main__.py":
+            import_module(".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"))
+
+
 class Shell:
     """Collects the transcripts of a test's commands."""
 
     def __init__(self, directory, snapshot):
+        _import_the_product()
         self.directory = directory
         self.script = {}
         """The responses for all commands."""
@@ -220,6 +235,7 @@ class Shell:
                 _set_daemon(patch, run)
                 code = main(shlex.split(line))
         finally:
+            run.thread = None
             time.tzset()
         remarks = ", ".join(filter(None, (when, terminal and "on a terminal", stdin and f"input {stdin!r}")))
         self._lines.append(f"$ gpulayer {line}  # {remarks}" if remarks else f"$ gpulayer {line}")
@@ -256,13 +272,23 @@ class Shell:
         time.tzset()
 
 
+def _replace(patch, run, module, name, stand_in):
+    """Replace a function for the command alone. Other threads, and libraries that keep it, get the real one."""
+    real = getattr(module, name)
+
+    def choose(*arguments, **options):
+        return (stand_in if threading.current_thread() is run.thread else real)(*arguments, **options)
+
+    patch.setattr(module, name, choose)
+
+
 def _set_streams(patch, run, stdin, is_terminal):
     typed = io.TextIOWrapper(io.BytesIO(stdin.encode()), encoding="utf-8")
     typed.isatty = lambda: is_terminal
     patch.setattr(sys, "stdin", typed)
     patch.setattr(sys, "stdout", _Output(run, 1, is_terminal))
     patch.setattr(sys, "stderr", _Output(run, 2, is_terminal))
-    patch.setattr(os, "isatty", lambda descriptor: is_terminal)
+    _replace(patch, run, os, "isatty", lambda descriptor: is_terminal)
 
     def hidden_prompt(prompt):
         run.printed(2, f"{prompt}\n")
@@ -270,30 +296,25 @@ def _set_streams(patch, run, stdin, is_terminal):
             raise EOFError
         return line.removesuffix("\n")
 
-    patch.setattr("getpass.getpass", hidden_prompt)
+    _replace(patch, run, getpass, "getpass", hidden_prompt)
 
 
 def _set_clock(patch, run):
-    """Time passes only while the command sleeps. Other threads keep the real clock."""
-    own = threading.current_thread()
+    """Time passes only while the command sleeps."""
 
     def sleep(seconds):
         run.elapsed += seconds
 
-    def replace(name, simulated):
-        real = getattr(time, name)
-        patch.setattr(time, name, lambda *args: (simulated if threading.current_thread() is own else real)(*args))
-
-    replace("time", lambda: NOW + run.elapsed)
-    replace("monotonic", lambda: 1000.0 + run.elapsed)
-    replace("sleep", sleep)
+    _replace(patch, run, time, "time", lambda: NOW + run.elapsed)
+    _replace(patch, run, time, "monotonic", lambda: 1000.0 + run.elapsed)
+    _replace(patch, run, time, "sleep", sleep)
 
 
 def _set_daemon(patch, run):
     patch.setattr(Transport, "_connected", lambda self: (_Exchange(run), SimpleNamespace(headers={})))
     patch.setattr(Transport, "peer_pid", lambda self: None)
     patch.setattr(Connection, "finds_a_daemon", lambda self: True)
-    patch.setattr(subprocess, "run", run.run_program)
+    _replace(patch, run, subprocess, "run", run.run_program)
     # A command changes these three for the rest of its process.
     patch.setattr(Connection, "before_first_use", None)
     patch.setattr(NOTICES, "report", NOTICES.report)
