@@ -315,7 +315,6 @@ def test_the_one_argument_of_completion_is_named() -> None:
     assert run("completion", "--help").stdout.startswith("Usage: gpulayer completion [OPTIONS] [SHELL]\n")
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("text", "words"),
     [

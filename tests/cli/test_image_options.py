@@ -1,9 +1,6 @@
 """Test --image against a daemon without a container engine."""
 
-import pytest
 
-
-@pytest.mark.full
 def test_a_service_with_an_image_waits_for_an_engine_and_can_become_a_process(daemon):
     def spec():
         found = daemon.cli_json("job", "history", "app")[0]["specification"]

@@ -84,7 +84,6 @@ def test_a_local_run_says_that_it_ignores_reuse_and_node(daemon):
     assert (done.returncode, "--reuse" in done.stderr, "--node" in done.stderr) == (0, True, True), done.stderr
 
 
-@pytest.mark.full
 def test_fits_shows_no_count_for_a_job_that_requests_no_resources(daemon):
     assert "10000" not in daemon.cli("resources", "list", "--fits", "--spread", "any").stdout
     assert daemon.cli_json("resources", "list", "--fits", "--spread", "any")["replicas"] == 10000

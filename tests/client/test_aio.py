@@ -56,7 +56,6 @@ def test_both_connect_in_the_same_way() -> None:
     assert inspect.getdoc(gl.aio.connect) == inspect.getdoc(gl.connect)
 
 
-@pytest.mark.full
 def test_both_say_the_same_when_something_is_wrong(daemon: Daemon, tmp_path: Path, run: Run) -> None:
     far = tmp_path / ("far-" + "x" * 120)
     port = port_of(daemon)

@@ -140,7 +140,6 @@ def test_checks_restart_one_replica_at_a_time(node, submit, server):
     node.wait_job(job, lambda status: status["ready"] == 3 and runs(status) == [2, 2, 2])
 
 
-@pytest.mark.full
 def test_changing_the_check_restarts_nothing_and_a_wrong_check_is_rolled_back(node, submit, server):
     job = submit(server.command())
     before = node.wait_replica(job, in_state("ready"))

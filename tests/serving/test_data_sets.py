@@ -81,7 +81,6 @@ def test_the_path_in_a_data_set_may_be_a_glob(hosts, hub, glob, expected):
     assert contents(directory_on(hosts[1], f"hf://datasets/org/shards/{glob}")).keys() == expected
 
 
-@pytest.mark.full
 def test_a_wrong_reference_to_a_data_set_gets_its_cause(hosts, hub):
     hub.add("datasets/org/gated", {"a": b"a"}, token="hf_right")
     hub.add("datasets/org/open", {"a": b"a"})
@@ -134,7 +133,6 @@ def test_many_files_are_uploaded_copied_repaired_and_removed(hosts, tmp_path):
     assert contents(later) == files | {"z": b"new"}
 
 
-@pytest.mark.full
 def test_a_pack_that_has_rotted_on_a_peer_is_not_accepted(hosts, tmp_path):
     files = {f"rotten/{path}": content for path, content in MANY.items()}
     client = hosts[1].client()

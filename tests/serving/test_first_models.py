@@ -85,7 +85,6 @@ def test_chat_reads_a_pipe_beside_a_question_only_for_a_dash(node):
     assert "add -" in unread.stderr
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("size", [0, 2**23])
 def test_chat_refuses_an_empty_or_huge_pipe(node, size):
     assert node.cli("chat", "first", "Explain", "-", stdin="x" * size).returncode == 2
@@ -140,7 +139,6 @@ def test_a_name_that_was_chosen_works_in_other_commands(node, name):
     wait_for(lambda: removed not in stored(node))
 
 
-@pytest.mark.full
 def test_one_quantization_is_removed_by_its_name(node):
     for quantization in ("Q8_0", "Q4_K_M"):
         node.cli_json("model", "pull", f"hf://org/tiny#tiny-{quantization}.gguf")

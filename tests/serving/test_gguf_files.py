@@ -110,7 +110,6 @@ def test_a_changed_option_keeps_the_adapters_commit(node, hub):
     assert first in changed["spec"]["weights"][1]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("source", "lora", "expected"),
     [

@@ -66,7 +66,6 @@ def test_the_hub_is_asked_once_for_all_reads_of_a_header(tmp_path):
     assert (len(storage.signatures), storage.requests, storage.tokens_seen) == (3, 4, {None})
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("refusal", [None, (400, {})])
 def test_a_huge_file_needs_xet_only_if_the_hub_refuses_it(tmp_path, monkeypatch, refusal):
     from gpulayer.runtime.weights import hub_child

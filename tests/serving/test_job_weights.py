@@ -196,7 +196,6 @@ def test_a_rerun_renews_no_update_after_a_change_that_needs_a_restart(node, tmp_
     assert "vocab.txt" in score(node)[1]
 
 
-@pytest.mark.full
 def test_a_merge_finds_a_waiting_model_that_was_submitted_without_update(node, tmp_path):
     training(node, tmp_path, chat_model())
     first = node.client().submit(gl.model("train:out", name="tuned"))
@@ -347,7 +346,6 @@ def test_an_adapter_from_a_job_joins_a_local_model(node, tmp_path):
     assert "--lora-modules sql=/" in shlex.join(start_of(node, "tuned")["arguments"])
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("source", "expected"),
     [
@@ -365,7 +363,6 @@ def test_a_wrong_reference_is_explained(node, tmp_path, source, expected):
     assert (done.returncode != 0, expected in done.stderr) == (True, True), done.stderr
 
 
-@pytest.mark.full
 def test_a_wait_can_be_corrected_replaced_and_undone(node, tmp_path):
     end = training(node, tmp_path, chat_model())
     for source in ("train:typo", "train:out"):
@@ -381,7 +378,6 @@ def test_a_wait_can_be_corrected_replaced_and_undone(node, tmp_path):
     wait_serving(node, 2)
 
 
-@pytest.mark.full
 def test_local_files_with_after_get_a_warning(node, tmp_path):
     training(node, tmp_path, chat_model())
     assert "train:PATH" in serve(node, "--detach", str(tmp_path / "out"), "--after", "train")
@@ -403,7 +399,6 @@ def test_weights_take_patterns_tasks_single_files_and_many_files(node, tmp_path)
     assert (done.returncode, node.job(service)["revision"]) == (0, 2), done.stderr
 
 
-@pytest.mark.full
 def test_a_rerun_takes_the_weights_of_the_latest_run(node, tmp_path):
     end = training(node, tmp_path / "1", {"a": b"1"})
     job = node.client().submit(gl.batch(sh(SHOW), weights="train:out"))
@@ -479,7 +474,6 @@ def test_a_gguf_file_is_served_by_itself(node, tmp_path):
     assert "tuned is ready" in serve(node, "tuned", "--update", "--env", "A=1")
 
 
-@pytest.mark.full
 def test_what_cannot_wait_says_so(node, tmp_path):
     training(node, tmp_path, chat_model())()
     assert "JOB:PATH cannot be used" in node.cli("model", "pull", "train:out").stderr
@@ -570,7 +564,6 @@ def test_a_failed_training_ends_the_waiting_evaluation_and_refuses_a_later_one(n
     assert [each["code"] for each in node.wait_ended("score")["warnings"]] == ["old_weights"]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("options", "hint"),
     [
@@ -618,7 +611,6 @@ def test_the_best_of_many_checkpoints_gets_the_tokenizer_beside_it(node, tmp_pat
     assert start_of(node, "tuned")["files"] == [*sorted(chat_model()), "trainer_state.json"]
 
 
-@pytest.mark.full
 def test_a_checkpoint_without_any_tokenizer_is_refused(node, tmp_path):
     model = {name: content for name, content in chat_model().items() if "tokenizer" not in name}
     training(node, tmp_path, checkpoint(5, model))()
@@ -731,7 +723,6 @@ def test_an_adapter_from_a_pruned_training_stays_in_a_new_plan(node, tmp_path, i
     assert "1024" in spec["command"]
 
 
-@pytest.mark.full
 def test_a_second_rollback_says_that_it_returns_to_the_newer_weights(node, tmp_path):
     for number, files in enumerate((chat_model(), OTHER)):
         serve(node, str(written(tmp_path / str(number), files)))
@@ -739,7 +730,6 @@ def test_a_second_rollback_says_that_it_returns_to_the_newer_weights(node, tmp_p
     assert ("are newer than" in first, "are newer than" in second) == (False, True)
 
 
-@pytest.mark.full
 def test_stored_weights_without_their_code_cannot_be_trusted_to_run_it(node, tmp_path):
     files = chat_model(auto_map={"AutoModelForCausalLM": "own.Model"}) | {"own.py": b"class Model: ..."}
     directory = written(tmp_path / "mine", files)

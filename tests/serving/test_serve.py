@@ -141,7 +141,6 @@ def test_a_declared_engine_is_installed_once_from_wheels(node, tmp_path):
     assert node.log_path.read_text().count("env://tiny-engine==1.0") == 1
 
 
-@pytest.mark.full
 def test_bad_input_is_refused_before_any_gpu_is_taken(node, hub, tmp_path):
     hub.add("org/strange", chat_model(num_attention_heads=None, architectures=["NewForCausalLM"]))
     hub.add("org/bomb", chat_model() | {"model.safetensors": b"\xff" * 16})
@@ -186,7 +185,6 @@ def test_without_a_daemon_a_local_model_runs_in_the_foreground(shared_node, tmp_
     assert "my-model is ready at http://" in errors
 
 
-@pytest.mark.full
 def test_an_applied_model_takes_families_from_a_file_beside_its_own(node, tmp_path):
     (tmp_path / "families.toml").write_text('[[family]]\nnmae = "mine"\n')
     (file := tmp_path / "cluster.toml").write_text('[models.m]\nsource = "org/other"\nfamilies = "families.toml"\n')

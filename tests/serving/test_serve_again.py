@@ -199,7 +199,6 @@ def test_a_new_node_does_not_change_the_plan_and_a_follower_has_the_stored_model
         hosts.end()
 
 
-@pytest.mark.full
 def test_a_failed_installation_ends_the_command(node):
     done = node.cli("serve", "org/Tiny-1.5", *engine_in_wheel(node.home, "2.0"))
     assert (done.returncode, "cannot install chatty==2.0" in done.stderr) == (1, True), done.stderr

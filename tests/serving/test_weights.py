@@ -148,7 +148,6 @@ def test_a_local_directory_is_uploaded_once_and_stored_once(hosts, tmp_path):
     assert blobs(hosts[3]).count(len(files["model.safetensors"])) == 1
 
 
-@pytest.mark.full
 def test_changed_files_are_fetched_again_and_the_hubs_cache_is_used(hosts, hub):
     repository, node = hub.add("org/cached", files := chat_model(MIB + 1)), hosts[2]
     cached = node.home / "hf/hub/models--org--cached/blobs" / repository.entries[-1]["lfs"]["oid"]
@@ -312,7 +311,6 @@ def test_another_node_resumes_when_the_downloading_one_dies(tmp_path, hub):
         hosts.end()
 
 
-@pytest.mark.full
 def test_an_unreachable_hub_is_named(make_daemon, tmp_path):
     with closing(FakeHub()) as gone:
         env = gone.env(tmp_path / "hf")

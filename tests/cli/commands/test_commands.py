@@ -482,7 +482,6 @@ def test_events_are_sorted_by_time_unless_offsets_are_shown(capsys: pytest.Captu
         assert [line.split()[-1] for line in capsys.readouterr().out.splitlines()] == order
 
 
-@pytest.mark.full
 def test_replicas_with_the_same_waiting_reason_share_one_line(daemon: Daemon) -> None:
     job = daemon.cli("submit", "--detach", "--replicas", "20", "--gpus", "1", "--", "true").stdout.strip()
     shown = daemon.cli("job", "status", job).stdout
@@ -831,7 +830,6 @@ def test_a_missing_token_names_the_flag_and_the_variable(daemon: Daemon) -> None
     assert re.search(r"^hint: .*--token.*GPULAYER_TOKEN", done.stderr, re.MULTILINE)
 
 
-@pytest.mark.full
 def test_a_wrong_declaration_names_its_file_and_the_nearest_key(tmp_path: Path) -> None:
     own = Daemon(tmp_path, config='[[accelerators]]\nkind = "cuda"\nmodle = "H100"\nmemory = "80GiB"\n')
     done = own.cli("up", "--config", str(own.config_path), "--data-dir", str(own.data_dir))

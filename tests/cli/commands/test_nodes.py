@@ -254,7 +254,6 @@ def test_a_spent_token_ends_the_start_with_its_reason(first: Daemon, second: Dae
         third.end()
 
 
-@pytest.mark.full
 def test_node_commands_accept_a_dotted_host_name(daemon: Daemon) -> None:
     for command in ("cordon", "uncordon", "block", "unblock", "status"):
         done = daemon.cli("node", command, f"{daemon.name}.example.org")

@@ -99,7 +99,6 @@ def process() -> Iterator[subprocess.Popen[bytes]]:
 # --- detection ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.full
 def test_eight_gpus_fit_a_terminal_and_each_can_be_found_by_its_uuid(machine: Machine) -> None:
     fake = fake_of(machine)
     fake.add(6)

@@ -373,7 +373,6 @@ def test_a_local_run_cannot_be_detached(host: Host) -> None:
     assert re.search(r"^hint: .*gpulayer up", done.stderr, re.MULTILINE)
 
 
-@pytest.mark.full
 def test_a_dry_run_says_where_it_would_go(host_with_gpu: Host) -> None:
     done = host_with_gpu.submit("--target", "local", "--dry-run", "--gpus", "1", "--", "true")
     assert done.returncode == 0, done.stderr
@@ -471,7 +470,6 @@ def test_a_service_that_ends_permanently_reports_why(host: Host) -> None:
     assert host.is_clean()
 
 
-@pytest.mark.full
 def test_an_exposed_service_runs_locally_without_a_gateway(host: Host) -> None:
     options = ("--name", "llm", "--model", "m", "--min-replicas", "0", "--max-replicas", "4", "--restart", "never")
     done = host.submit(
@@ -534,7 +532,6 @@ def test_an_endpoint_change_is_reported_after_stdout_was_blocked(host: Host) -> 
     assert host.is_clean()
 
 
-@pytest.mark.full
 def test_a_service_that_keeps_its_other_replicas_stays(host: Host) -> None:
     script = "[ $GPULAYER_REPLICA = 1 ] && exit 3; exec python3 -u -m http.server --bind $HOST $PORT"
     command = host.start(
@@ -884,7 +881,6 @@ def test_a_read_only_disk_is_reported_with_a_hint(host: Host) -> None:
         subprocess.run(["umount", str(host.data_dir)], check=True)
 
 
-@pytest.mark.full
 def test_an_invalid_configuration_is_a_usage_error(tmp_path: Path) -> None:
     for host in _hosts(tmp_path, "[log]\n"):
         done = host.submit("--target", "local", "--service", "--", "true")
@@ -976,7 +972,6 @@ def test_files_stay_however_a_run_is_interrupted(host: Host, killed: str) -> Non
     assert host.is_clean()
 
 
-@pytest.mark.full
 def test_files_that_cannot_be_moved_stay_where_they_are(host: Host) -> None:
     host.data_dir.mkdir(mode=0o700)
     (host.data_dir / "local-results").touch()

@@ -26,7 +26,6 @@ def test_a_long_wait_prints_the_logs_hint_once(daemon: Daemon) -> None:
     pin(hint)
 
 
-@pytest.mark.full
 def test_an_attached_batch_reports_that_a_drain_starts_it_over(daemon: Daemon) -> None:
     command = [*daemon.command, "submit", "--name", "work", "--", "sh", "-c", "echo begun; exec sleep 300"]
     env = daemon.env | {"GPULAYER_DATA_DIR": str(daemon.data_dir)}

@@ -237,7 +237,6 @@ KEYS = [*LLAMA, "text_config", "layer_types", "kv_lora_rank", "quantization_conf
 KEYS += ["auto_map", "id2label", "model_type", "quantization", "vision_config"]
 
 
-@pytest.mark.full
 @given(st.dictionaries(st.sampled_from(KEYS), VALUES), st.integers(0, 300), st.binary(min_size=1, max_size=8))
 def test_any_damage_gives_facts_or_a_clear_error(config, at, noise):
     whole = gguf()

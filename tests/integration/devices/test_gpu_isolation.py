@@ -130,7 +130,6 @@ def test_a_running_replica_keeps_its_isolation_when_the_setting_changes(site):
 
 @pytest.mark.root
 @needs_isolation
-@pytest.mark.full
 def test_a_declared_gpu_cannot_be_isolated_so_its_job_does_not_start(make_daemon):
     daemon = make_daemon(config=CONFIG + ONE_GPU).start()
     job = daemon.batch(["echo", "ran"], gpus=1)

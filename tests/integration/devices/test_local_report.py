@@ -67,7 +67,6 @@ def test_the_report_of_a_recorded_host_is_that_host_again(report_on, tmp_path, n
     assert as_seen(replayed(report_on(nvml.env()), tmp_path)) == as_seen(nvml)
 
 
-@pytest.mark.full
 def test_a_driver_that_does_not_start_is_replayed(report_on, tmp_path):
     nvml = FakeNvml(tmp_path)
     nvml.init_fails("version_mismatch")
@@ -98,7 +97,6 @@ def test_the_report_of_an_amd_host_has_its_topology(report_on, tmp_path):
     assert (len(models), models_in("second")[1]) == (32, models)
 
 
-@pytest.mark.full
 def test_a_script_still_gets_its_error_and_no_file_is_overwritten(make_daemon, tmp_path):
     host = make_daemon(env={"TMPDIR": str(tmp_path)})
     (host.home / NAME).write_text("mine")

@@ -100,7 +100,6 @@ def test_ssh_opens_a_terminal_and_forwards_a_port(site, laptop):
         screen.expect("HTTP/1.1 4")
 
 
-@pytest.mark.full
 def test_a_job_of_root_is_reached_and_a_missing_sshd_is_named(site, laptop):
     laptop.env = {key: value for key, value in laptop.env.items() if key not in ("GPULAYER_URL", "GPULAYER_TOKEN")}
     laptop.env["GPULAYER_DATA_DIR"] = str(site.daemon.data_dir)

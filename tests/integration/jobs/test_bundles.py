@@ -89,7 +89,6 @@ def test_the_async_client_uploads_and_a_dry_run_does_not(hosts, tmp_path):
     assert hosts[1].output(job) == ["async"]
 
 
-@pytest.mark.full
 def test_a_bundle_that_was_not_uploaded_or_has_a_workdir_is_refused(hosts):
     with pytest.raises(Answered) as raised:
         hosts[1].batch(["true"], bundle="a" * 64)
@@ -110,7 +109,6 @@ def test_a_corrupt_chunk_is_fetched_from_another_node(hosts, tmp_path):
     assert hosts[1].output(again) == ["intact"] * 3
 
 
-@pytest.mark.full
 def test_a_replica_that_waits_for_its_bundle_can_be_cancelled_or_repaired(hosts, tmp_path):
     client = hosts[1].client()
     request = gl.batch(["cat", "text"], bundle=tree(tmp_path, {"text": "rare"}))

@@ -56,7 +56,6 @@ def test_a_reservation_limits_nothing_and_another_kill_is_not_blamed_on_memory(n
     assert killed["reason"]["code"] == "signal"
 
 
-@pytest.mark.full
 def test_a_setup_command_is_limited_too(node):
     status = node.wait_ended(node.batch(["true"], setup="tail /dev/zero", memory_limit_mib=32))
     assert status["reason"]["code"] == "setup_failed"

@@ -248,7 +248,6 @@ def fill(path: Path) -> None:
                 continue
 
 
-@pytest.mark.full
 def test_job_logs_fails_for_a_pruned_sandbox_but_not_for_a_job_without_output(daemon: Daemon) -> None:
     job = daemon.batch(["/bin/true"])
     daemon.wait_ended(job)

@@ -2,8 +2,6 @@
 
 import sys
 
-import pytest
-
 from tests.integration.daemon import wait_for
 from tests.integration.sessions import GPU
 
@@ -34,7 +32,6 @@ def test_a_held_job_lets_those_behind_it_go_first_and_starts_after_its_release(m
     wait_for(lambda: client.job("second").status()["state"] == "succeeded")
 
 
-@pytest.mark.full
 def test_a_held_sweep_outlasts_a_restart_and_a_running_job_is_not_held(make_daemon):
     daemon = make_daemon(config=GPU).start()
     daemon.batch([sys.executable, "-c", "import time; time.sleep(300)"], name="first", gpus=1)

@@ -204,7 +204,6 @@ def test_tracked_files_are_shipped_although_gitignore_matches_them(hosts, tmp_pa
     assert hosts[1].output(job) == ["src/data/__init__.py"]
 
 
-@pytest.mark.full
 def test_a_cached_virtual_environment_is_the_python_of_later_jobs(hosts):
     setup = f"{sys.executable} -m venv --without-pip $GPULAYER_SETUP_CACHE"
     script = "python -c 'import sys; print(sys.prefix)'; echo $GPULAYER_SETUP_CACHE"

@@ -45,7 +45,6 @@ def test_a_new_command_gets_a_new_name_and_no_later_job_takes_it_for_the_origina
         assert score.rerun().spec()["after"] == [train.id]
 
 
-@pytest.mark.full
 def test_what_cannot_be_followed_or_repeated_is_refused(daemon, tmp_path):
     with daemon.client() as client:
         single = client.submit(gl.batch(["true"], name="single", workdir=tmp_path))

@@ -108,7 +108,6 @@ def test_azures_url_keeps_its_api_version(hosts, provider):
     hosts[1].client().remove_route("azure")
 
 
-@pytest.mark.full
 def test_an_outside_budget_neither_counts_nor_stops_local_models(hosts, provider):
     assert hosts[1].cli("policy", "set", "--owner", "erin", "--outside-budget", "20").returncode == 0
     set_chat(hosts, provider)

@@ -139,7 +139,6 @@ def test_a_closed_node_takes_no_job_until_it_is_reopened(hosts, close, reopen):
     assert first.wait_ended(job)["state"] == "succeeded"
 
 
-@pytest.mark.full
 def test_an_exclusive_singleton_avoids_a_node_and_its_successors_say_why_they_wait(hosts, tmp_path):
     first, second = hosts.all
     client, go = first.client(), tmp_path / "go"

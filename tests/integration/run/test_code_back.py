@@ -95,7 +95,6 @@ def test_a_job_in_the_project_is_repeated_with_another_command_in_a_snapshot(pro
     ]
 
 
-@pytest.mark.full
 def test_a_new_command_gets_the_files_that_it_names_and_the_frozen_code_lacks(project, trial):
     write(project.directory, {"tools/show": '#!/bin/sh\ncat "$@"'})
     (project.directory / "tools/show").chmod(0o755)
@@ -107,7 +106,6 @@ def test_a_new_command_gets_the_files_that_it_names_and_the_frozen_code_lacks(pr
     assert current[:2] == (0, b"WIDTH = 1\n")
 
 
-@pytest.mark.full
 def test_python_is_warned_of_other_code_and_can_ask_for_the_trials(project, trial, monkeypatch):
     monkeypatch.chdir(project.directory)
     monkeypatch.setenv("XDG_CONFIG_HOME", project.env["XDG_CONFIG_HOME"])
@@ -120,7 +118,6 @@ def test_python_is_warned_of_other_code_and_can_ask_for_the_trials(project, tria
             client.run(gl.batch(["true"]), same_code=True)
 
 
-@pytest.mark.full
 def test_a_task_keeps_its_code_when_the_failed_tasks_are_rerun_with_other_code(project):
     commit(project.directory, {"train.sh": ""})
     write(project.directory, {"train.sh": "exit $GPULAYER_INDEX\n"})

@@ -97,7 +97,6 @@ def test_a_reader_that_leaves_ends_the_copy_quietly(project, result):
     assert (process.wait(60), process.stderr.read()) == (141, b"")
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("destination", ["-", "stdout"])
 def test_what_does_not_fit_in_one_stream_is_refused(project, result, destination):
     job = result.partition(":")[0]

@@ -57,7 +57,6 @@ def test_every_reader_refuses_another_tasks_file(project, tmp_path, place):
     assert "has replaced it" in errors
 
 
-@pytest.mark.full
 def test_an_uncertain_writer_gets_a_warning(project):
     status = finished(project, *AT_ONCE, "sh", "-c", SAVE + TOGETHER)
     for task in "01":
@@ -108,7 +107,6 @@ def test_data_that_is_edited_in_the_queue_is_named(project):
     assert "data/train.txt" in warnings_of(ended(project, job)[0])["input_changed"]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("options", [(), ("--current-code",)])
 def test_a_repeated_run_names_the_data_that_has_changed(project, options):
     with_data(project)
@@ -143,7 +141,6 @@ def test_a_status_names_overwritten_files_and_they_can_be_read_through_the_link(
     assert "leads through a link" in project.cli("job", "cp", f"{job}:own/.gitignore", "-")[2]
 
 
-@pytest.mark.full
 def test_a_link_of_a_snapshot_serves_every_reader_and_no_writer(project, tmp_path):
     with_data(project)
     os.symlink(project.directory / ".gitignore", project.directory / "saves/outside")

@@ -155,7 +155,6 @@ def test_setup_checks_sessions_and_pre_stop_obey_the_account_across_a_daemon_res
         assert wait_for(lambda what=what: read(f"{home}/{what}")) == b"alice sandboxes tmp\n", what
 
 
-@pytest.mark.full
 def test_nothing_runs_beside_a_job_whose_account_was_lost(site):
     daemon, home = site.daemon, site.ids["alice"].home
     job = site.alice.submit(SLEEP, "service", port=False, check={"command": f"id -u >>{home}/uids"})
