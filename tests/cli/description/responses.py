@@ -18,4 +18,10 @@ def change(action, path, *differences, **more):
 
 
 def handover(old="services.old", **changes):
-    return {"old": [old], "new": ["services.new"], "job_ids": ["j-web"], "is_due": False, "stops_first": False} | changes
+    return {
+        "old": [old],
+        "new": ["services.new"],
+        "job_ids": ["j-web"],
+        "is_due": False,
+        "stops_first": False,
+    } | changes

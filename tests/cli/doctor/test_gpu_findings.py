@@ -117,7 +117,9 @@ def test_what_cannot_be_tested_is_named_with_its_reason(shown, cluster):
         "a broken driver": node("gpu1", gpu_detect="error", undetected=["NVML: mismatch", "no amdgpu"]),
         "a broken driver without details": node("gpu1", gpu_detect="error"),
         "no free GPU": node("gpu1", *taken),
-        "an unhealthy GPU": node("gpu1", gpu(0, unhealthy="Xid 79", parent="GPU-p"), gpu(None, uuid="GPU-x", blocked=True)),
+        "an unhealthy GPU": node(
+            "gpu1", gpu(0, unhealthy="Xid 79", parent="GPU-p"), gpu(None, uuid="GPU-x", blocked=True)
+        ),
     }
     for title, each in nodes.items():
         with shown.case(title):
