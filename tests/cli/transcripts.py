@@ -56,10 +56,10 @@ class Clock:
         while self._steps and self._steps[0][0] <= self.seconds:
             self._steps.pop(0)[1]()
 
-    def Thread(self, target, **_):  # noqa: N802
+    def Thread(self, target, **_):
         return SimpleNamespace(start=lambda: self._threads.append(target))
 
-    def Event(self):  # noqa: N802
+    def Event(self):
         event = threading.Event()
 
         def wait(seconds):
@@ -171,10 +171,7 @@ class Transcript:
         def write(text):
             if self._open_label not in (None, label):
                 self.remark("(the line above is unfinished)")
-            if self.clock.seconds:
-                start = f"{label} [{self.clock.seconds:g}s] "
-            else:
-                start = f"{label} "
+            start = f"{label} [{self.clock.seconds:g}s] " if self.clock.seconds else f"{label} "
             visible = text.replace("\x1b", "␛").replace("\r\n", "␍\n").replace("\r", "␍\n")
             for line in visible.splitlines(keepends=True):
                 self._parts.append(line if self._open_label else start + line)
