@@ -97,7 +97,9 @@ def job_rerun(
     """
     job, new_command = _job_and_command([job, *command])
     job, task = job_and_replica(job, connection)
-    wait_seconds = wait_limit(wait, detach or json)
+    if json and wait is not None:
+        raise InvalidRequest("--wait and --json cannot be combined", hint="remove one of them; --json implies --detach")
+    wait_seconds = wait_limit(wait, detach)
     client = connection.client()
     client.on_upload = UploadPrinter()
     resources = python_arguments(given_keys(options))
@@ -262,7 +264,7 @@ def _note_staying(jobs: "list[StayingJobJson]") -> None:
         else:
             note(f"{job['name']} stays listed, because {job['needed_by']} needs its files")
     if len(jobs) > STAYING_SHOWN_MAX:
-        note(f"{counted(len(jobs) - STAYING_SHOWN_MAX, 'more job')} stay for the same reason")
+        note(f"{counted(len(jobs) - STAYING_SHOWN_MAX, 'more job stays', 'more jobs stay')} for the same reason")
 
 
 def _note_removals(removals: Mapping[str, Removal], *, dry_run: bool) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json as json_format
 import logging
 import os
+import shlex
 import sys
 from base64 import b64decode
 from functools import partial
@@ -211,15 +212,12 @@ def cluster_restore(
     found, is_whole = read_file(file)
     os.umask(0o077)
     restore(given.data_dir, found, given.name, file if is_whole else "")
-    arguments = []
-    if data_dir:
-        arguments.append(f"--data-dir {data_dir}")
-    if name:
-        arguments.append(f"--name {name}")
-    note(
-        f"restored {counted(len(found.state.jobs), 'job')} as of {utc(found.made_at_utc)}; start the daemon with: "
-        + " ".join(["gpulayer up", *arguments])
-    )
+    up = ["gpulayer", "up"]
+    for option, value in (("--data-dir", data_dir), ("--config", config), ("--name", name)):
+        if value:
+            up += [option, value]
+    jobs = counted(len(found.state.jobs), "job")
+    note(f"restored {jobs} as of {utc(found.made_at_utc)}; start the daemon with: {shlex.join(up)}")
     if not is_whole and (bundled := sorted(job.name for job in found.state.live_jobs() if job.spec.bundle)):
         named = ", ".join(bundled[:5]) + (" and others" if len(bundled) > 5 else "")
         note(f"warning: only a backup with --whole has bundles; unless another node has them, upload those of {named}")

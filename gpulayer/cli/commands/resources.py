@@ -210,7 +210,7 @@ def _device_row(found: SurveyedDevice, name: str) -> Row:
     notes += [", ".join(usage)] if usage else []
     notes += [_process_text(user) for user in users[:USERS_SHOWN_MAX]]
     more = max(found.user_count, len(users)) - USERS_SHOWN_MAX
-    notes += [f"and {more} more processes"] if more > 0 else []
+    notes += [f"and {counted(more, 'more process', 'more processes')}"] if more > 0 else []
     cells = (
         # Indent a MIG instance below its GPU.
         f" {name}" if device.parent else name,

@@ -240,7 +240,9 @@ def _changes(given: dict[str, Any], unset: tuple[str, ...]) -> dict[str, Any]:
         if name and kind in unset:
             continue  # the reset of the whole option includes this entry
         key = kind.removeprefix("--").replace("-", "_")
-        if key == "command" and not name and "command" not in given:
+        if key == "command" and not name:
+            if "command" in given:
+                raise InvalidRequest("a command and --unset command cannot be combined", hint="remove one of them")
             changes["command"] = []  # the image's own
             continue
         if key == "check_path":

@@ -88,8 +88,9 @@ def until_ready(
             _raise_if_replica_stays_ended(job, status)
     except WaitTimeout:
         what = f"revision {revision} of {job.name}" if revision else f"job {job.name}"
+        why = waiting_for(status) or "its replicas are ready, but the change is not yet complete"
         raise WaitTimeout(
-            f"{what} is not ready after {format_duration(wait_seconds or 0)}: {waiting_for(status)}",
+            f"{what} is not ready after {format_duration(wait_seconds or 0)}: {why}",
             hint=(
                 f"{_hint_of(status)}the job continues: gpulayer job status "
                 f"{job.name}{_how_to_end(job, before, revision)}"

@@ -99,7 +99,8 @@ def note_directories(directories: Sequence[JobDirectoryJson]) -> None:
         what = f"the files of {name}" if each["state"] == "kept" else f"any files that {name} has written"
         note(f"note: {what} stay on {each['node']}; copy them with: {each['copy_command']}")
     if len(directories) > NAMED_MAX:
-        note(f"note: {counted(len(directories) - NAMED_MAX, 'more directory', 'more directories')} stay there too")
+        others = counted(len(directories) - NAMED_MAX, "more directory stays", "more directories stay")
+        note(f"note: {others} there too")
 
 
 def note_staying_files(files: Sequence[StayingFilesJson], host: str) -> None:

@@ -106,7 +106,10 @@ def run(
 
         keys = with_file(file, typed, takes_times=True)
     _check(keys)
-    wait_seconds = wait_seconds_of(wait, detach=detach or "begin" in keys)
+    if "begin" in keys and wait is not None:
+        hint = "remove it; gpulayer job wait waits for a job"
+        raise InvalidRequest("--wait cannot be used with a later start", hint=hint)
+    wait_seconds = wait_seconds_of(wait, detach=detach)
     is_attached = not (detach or dry_run or "begin" in keys)
     if is_attached and json:
         raise InvalidRequest("--json cannot be used with the command's own output", hint="add --detach")

@@ -128,7 +128,7 @@ def restart_own_daemon(given_data_dir: str | None) -> None:
     hint = _other_way_to_start(config, data_dir)
     if pid is not None and not is_own_daemon(pid, data_dir):
         message = f"the daemon of {data_dir} (pid {pid}) was not started by gpulayer run"
-        raise Refused(message, hint=f"stop it, and {hint or 'start it as before'}")
+        raise Refused(message, hint=f"stop it first; {hint or 'then start it as before'}")
     if hint:
         raise Refused("--restart is only for a daemon that gpulayer run would start", hint=hint)
     stop_own_daemon(str(data_dir))

@@ -40,6 +40,7 @@ def test_a_restore_says_what_may_be_lost_or_repeated(shell, restore):
     alone.do(admit("gpu1", gpu("GPU-1")))
     restore(alone.state)
     restore(alone.state, "--data-dir new --name gpu2", is_whole=True)
+    restore(alone.state, "--config my.toml --data-dir 'new data'")
     restore(with_batches(5))
     restore(with_batches(6))
     restore(Example("web").cluster.state)

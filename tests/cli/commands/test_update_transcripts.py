@@ -56,6 +56,7 @@ def test_an_update_that_contradicts_itself_is_refused(shell):
         "web --unset timout",
         "web --unset check-path",
         "web --unset gpus.a",
+        "web --unset command -- python new.py",
         "web --unset gpus --gpus 2",
         "web --unset check-interval --check-interval 5s",
         "web --unset secret.HF_TOKEN",
@@ -176,6 +177,7 @@ def test_a_rerun_names_the_new_and_the_earlier_job(shell):
 
     shell.script = reruns() | {"GET /jobs/train": status(SUCCEEDED)}
     shell.run("job rerun train --json")
+    shell.run("job rerun train --json --wait 1m")
     shell.run("job rerun train --resume --gpus 4 --detach", reruns(warning=WARNING))
     shell.run("job rerun train --failed --detach", reruns(tasks=2, awaited_by=["tuned"], not_updated=["old"]))
     shell.run("job rerun train.0 --detach", reruns(name="train-2"))
