@@ -51,6 +51,7 @@ from gpulayer.model.nodes.accounts import Accounts
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.serving.gateway import Catalog
 from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from gpulayer.model.trees.weights import key_of
 from gpulayer.runtime.pki import x509
@@ -119,6 +120,7 @@ class Lab:
     def __init__(self, nodes: int = 2, *, level: int = SUPPORTED_LEVEL, directory: Path | None = None) -> None:
         self.state = ClusterState()
         self.changes = Changes()
+        self.events: list[Event] = []
         self.statuses: dict[AttemptId, ReplicaStatus] = {}
         self.leader: str | None = "gpu1"
         self.authority = _authority()
@@ -162,6 +164,7 @@ class Lab:
         applied = apply(self.state, entry)
         check(applied.state)
         self.state = applied.state
+        self.events += applied.events
         for job in self.state.jobs.values():
             if job.id not in self._aliases:
                 alias = f"j-{job.name}"
@@ -264,7 +267,7 @@ class Lab:
         place = {"job": job.id, "replica": instance.replica.index, "attempt": instance.attempt}
         self.do(commands.ReplicaAccepted(**place))
         is_service = job.spec.kind == "service"
-        if is_service and self.state.feature_level >= 7:
+        if job.spec.checkpoint or (is_service and self.state.feature_level >= 7):
             self.do(commands.ReplicaPrepared(**place))
         port = 20000 + instance.replica.index if is_service else None
         self.statuses[instance.id] = ReplicaStatus(
@@ -296,7 +299,7 @@ class Lab:
     def set_node(self, name: str, state: str) -> None:
         self.nodes[name].seen_as = state
         self.changes.notify()
-        self.note(f"{name} is {state}")
+        self.note(f"{name} has left" if state == "left" else f"{name} is {state}")
 
     def lose_leader(self) -> None:
         self.leader = None

@@ -21,11 +21,13 @@ from gpulayer.api.http.caller import ACTOR
 from gpulayer.api.http.request_context import PEER_REQUEST
 from gpulayer.core.cluster.commands import Command
 from gpulayer.core.disk.pruning import JobFiles
+from gpulayer.core.gateway.traffic import TrafficTotals
 from gpulayer.core.placement.plan import Planner
 from gpulayer.core.views.account_outlook import AccountFacts
 from gpulayer.core.views.node_table import why_closed
 from gpulayer.model.errors import Unreachable
 from gpulayer.model.ids import AttemptId, JobId, NodeId
+from gpulayer.model.jobs.scraping import metrics_path_of
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.node_view import NodeView, Table
 from gpulayer.model.nodes.record import NodeFacts, ReplicaRecord
@@ -188,7 +190,10 @@ class LabNode:
         self.supported_level = SUPPORTED_LEVEL
         self.accounts = Accounts()
         self.sandboxes = Sandboxes(directory / self.name)
+        self.on_loopback: set[str] = set()
+        """The names of the jobs whose replicas listen only on loopback."""
         self.disk = Disk(self)
+        self.traffic = TrafficTotals()
         self.kept_empty: set[NodeId] = set()
         self.problems_of_delivery: dict[str, str] = {}
         self.age_seconds = 0.0
@@ -344,7 +349,13 @@ class LabNode:
             job = self.lab.state.jobs[each.replica.job]
             if status := self.lab.statuses.get(each.id):
                 records[each.id] = ReplicaRecord(
-                    status=status, job_name=job.name, kind=job.spec.kind, revision=each.revision, devices=each.devices
+                    status=status,
+                    job_name=job.name,
+                    kind=job.spec.kind,
+                    revision=each.revision,
+                    devices=each.devices,
+                    metrics=metrics_path_of(job.spec),
+                    is_on_loopback=job.name in self.on_loopback,
                 )
         return records
 

@@ -154,3 +154,13 @@ def test_a_wait_for_several_jobs_reports_the_one_that_ended_first(snapshot):
     lab.bob.post("/v1/first-end", {"jobs": ids})
     lab.bob.post("/v1/first-end", {"jobs": ["j-forgotten"]})
     assert lab.transcript == snapshot
+
+
+def test_a_restart_gives_up_the_unreachable_attempt_that_holds_back_a_retry(snapshot):
+    lab = Lab()
+    lab.run(lab.alice, "train", replicas=2, workdir="/home/alice", retry_max_attempts=3)
+    lab.alice.post("/v1/jobs/train/restart")
+    lab.set_node("gpu2", "silent")
+    lab.alice.post("/v1/jobs/train.0/restart")
+    lab.alice.post("/v1/jobs/train.1/restart")
+    assert lab.transcript == snapshot

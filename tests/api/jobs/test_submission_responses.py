@@ -107,3 +107,14 @@ def test_a_schedule_is_created_paused_run_and_removed_by_its_owner(snapshot):
     lab.bob.delete("/v1/schedules/nightly")
     lab.bob.delete("/v1/schedules/nightly")
     assert lab.transcript == snapshot
+
+
+def test_a_job_is_resumed_only_if_a_node_still_has_its_checkpoint(snapshot, tmp_path):
+    lab = Lab(directory=tmp_path)
+    for name, node in (("near", "gpu1"), ("far", "gpu2")):
+        lab.run(lab.alice, name, checkpoint="ckpt", node=node)
+        lab.cancel(name)
+        lab.alice.post(f"/v1/jobs/{name}/rerun", {"resume": True})
+    lab.set_node("gpu2", "silent")
+    lab.alice.post("/v1/jobs/far/rerun", {"resume": True})
+    assert lab.transcript == snapshot

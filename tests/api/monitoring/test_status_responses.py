@@ -86,3 +86,16 @@ def test_a_destination_shows_its_pending_notices_and_its_problem(snapshot):
     lab.ada.delete("/v1/notifications/opps")
     lab.ada.delete("/v1/notifications/ops")
     assert lab.transcript == snapshot
+
+
+def test_prometheus_scrapes_an_open_replica_directly_and_a_closed_one_through_its_node(snapshot):
+    lab = Lab(1)
+    scraped = {"PROMETHEUS_PATH": "/stats"}
+    lab.serve(lab.alice, "silent")
+    lab.serve(lab.alice, "web", env=scraped)
+    lab.nodes["gpu1"].on_loopback = {"llm"}
+    lab.serve(lab.alice, "llm", env=scraped, expose=True, model=["qwen"])
+    lab.rita.get("/v1/discovery/prometheus?targets=replicas")
+    lab.rita.get("/v1/discovery/prometheus")
+    lab.rita.get("/v1/replica-metrics?instance=none")
+    assert lab.transcript == snapshot

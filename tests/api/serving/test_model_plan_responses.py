@@ -131,6 +131,28 @@ def test_a_merge_needs_to_know_which_copy_is_meant_and_keeps_a_command_of_the_us
     assert lab.transcript == snapshot
 
 
+def test_a_described_model_is_planned_again_only_if_its_request_has_changed(lab, snapshot):
+    def planned(client=lab.alice.quietly, model=MODEL, whose=None, **request):
+        entry = {"request": {"model": model, "options": {"name": "llm"}, **request}, "whose": whose or {}}
+        return client.post("/v1/apply/plans", {"set": "lab", "models": {"llm": entry}})
+
+    first = planned()["plans"]["llm"]
+    lab.alice.quietly.post("/v1/apply", {"set": "lab", "description": {"services": {"llm": first}}})
+    applied = lab.job("llm").spec
+    lab.alice.quietly.post("/v1/jobs/llm/update", {"changes": {"command": ["by", "hand"]}})
+    assert tuple(planned()["plans"]["llm"]["spec"]["command"]) == applied.argv
+    assert lab.effects == []
+
+    changed = planned(arguments=["--seed", "2"])["plans"]["llm"]
+    assert changed["spec"]["command"][-2:] == ["--seed", "2"]
+    assert changed["plan_request"] != first["plan_request"]
+
+    lab.run(lab.alice, "train")
+    planned(lab.alice, "train:out")
+    planned(lab.bob, whose={"user": "alice"})
+    assert lab.transcript == snapshot
+
+
 def test_access_that_an_update_has_changed_stays_as_it_is(lab, snapshot):
     id = serve(lab.alice, options={"shared": True})
     lab.alice.quietly.post(f"/v1/jobs/{id}/update", {"changes": {"shared": False}})
