@@ -83,7 +83,10 @@ def with_project_defaults(request: JobRequest) -> JobRequest:
     """Fill in the job options that [tool.gpulayer] has, and the request lacks."""
     if request.spec.torchrun_variables is not None:
         return request
-    declared = declared_torchrun_variables(request.spec.workdir or "")
+    try:
+        declared = declared_torchrun_variables(request.spec.workdir or "")
+    except InvalidRequest:
+        return request  # the choice of a snapshot reports this, and `--no-snapshot` works in spite of it
     return replace(request, spec=replace(request.spec, torchrun_variables=declared))
 
 

@@ -17,6 +17,7 @@ from gpulayer.api.http.application import CLIENT_OPERATIONS, openapi_document
 from gpulayer.cli.app import help_page
 from gpulayer.cli.command_tree import COMMANDS, GROUPS
 from gpulayer.model.reasons import catalog
+from gpulayer.model.reasons.kind import ReasonKind
 from gpulayer.wire.api.fields import Json
 from tests.house import blocking_client, python_reference, request_history, typed_lists
 
@@ -192,6 +193,10 @@ def _linked_from_reference(text: str) -> str:
     return text.replace("](", "](../").replace("](../reference/", "](")
 
 
+def _headlines_of(kind: ReasonKind) -> str:
+    return f"{kind.headline}; with GPUs: {kind.headline_with_gpus}" if kind.headline_with_gpus else kind.headline
+
+
 def reasons_page() -> str:
     blocks = [
         "# Reason codes",
@@ -205,7 +210,7 @@ def reasons_page() -> str:
     ]
     for subject in catalog.SUBJECTS:
         rows = [
-            f"| `{kind.code}` | {kind.headline} | {_linked_from_reference(kind.meaning)} |"
+            f"| `{kind.code}` | {_headlines_of(kind)} | {_linked_from_reference(kind.meaning)} |"
             for kind in catalog.declared_in(subject)
         ]
         blocks += [f"## {subject.TITLE}", "\n".join(["| code | headline | meaning |", "| --- | --- | --- |", *rows])]

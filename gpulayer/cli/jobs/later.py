@@ -9,6 +9,7 @@ from typing import Any
 from gpulayer.cli.connection import Connection
 from gpulayer.cli.jobs.job_options import request_from_keys
 from gpulayer.cli.jobs.preflight import warn_before_submit
+from gpulayer.cli.jobs.project_defaults import with_project_defaults
 from gpulayer.cli.render import note, print_json, print_line
 from gpulayer.cli.transfers.upload_progress import UploadPrinter
 from gpulayer.client.times import utc_of
@@ -33,7 +34,7 @@ def submit_later(
     zone = keys.get("timezone")
     if cron is None and begin is None:
         raise InvalidRequest("timezone has no effect by itself", hint="add --cron or --begin", field="timezone")
-    request = request_from_keys(keys)
+    request = with_project_defaults(request_from_keys(keys))
     client = connection.client()
     if cron is None:
         at = datetime.fromtimestamp(utc_of(keys["begin"], zone), UTC)

@@ -10,7 +10,6 @@ job runs *locally*, in the foreground (local_run.py).
 
 # No `from __future__ import annotations`: both parsers would evaluate each annotation as text, which is slow.
 import os
-from collections.abc import Mapping
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -22,13 +21,13 @@ from gpulayer.cli.errors import Interrupted, SubmitFailed
 from gpulayer.cli.gateway.urls import url_lines
 from gpulayer.cli.jobs.job_options import given_keys, request_from_keys
 from gpulayer.cli.jobs.preflight import warn_before_submit
+from gpulayer.cli.jobs.project_defaults import with_project_defaults
 from gpulayer.cli.render import note, note_hint, pairs, print_json, print_line, refusal_lines
 from gpulayer.cli.transfers.upload_progress import UploadPrinter
 from gpulayer.client.calls import files_of
 from gpulayer.client.internal import is_on_job_socket
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
-from gpulayer.files.jobs.project import declared_torchrun_variables
 from gpulayer.model import ranges
 from gpulayer.model.access.headers import AGENT_PREFIX
 from gpulayer.model.errors import GpulayerError, InvalidRequest
@@ -107,7 +106,6 @@ def submit(
         from gpulayer.cli.jobs.job_file import with_file
 
         keys = with_file(file, keys, takes_times=True)
-    keys = _project_defaults(keys) | keys
     if keys.keys() & {"begin", "cron", "timezone"}:
         from gpulayer.cli.jobs.later import submit_later
 
@@ -119,21 +117,13 @@ def submit(
     try:
         if is_attached_batch and json:
             raise InvalidRequest("--json cannot be used with an attached batch", hint="add --detach")
-        wait_seconds, request = wait_seconds_of(wait, detach=detach), request_from_keys(keys)
+        wait_seconds = wait_seconds_of(wait, detach=detach)
+        request = with_project_defaults(request_from_keys(keys))
         request = _for_terminal(request, is_attached=is_attached_batch)
         client = None if is_local(target, connection, detach=detach) else connection.client()
         return submit_request(request, connection, client, wait_seconds, detach=detach, dry_run=dry_run, json=json)
     except GpulayerError as error:
         raise SubmitFailed(error, is_attached_batch=is_attached_batch) from error
-
-
-def _project_defaults(keys: Mapping[str, object]) -> dict[str, object]:
-    """Return the options that [tool.gpulayer] gives a batch. Its project is where its code is, or else here."""
-    if keys.get("service"):
-        return {}
-    directory = keys.get("bundle") or keys.get("workdir") or "."
-    declared = declared_torchrun_variables(str(directory))
-    return given_keys({"torchrun_variables": declared})
 
 
 def _for_terminal(request: JobRequest, *, is_attached: bool) -> JobRequest:

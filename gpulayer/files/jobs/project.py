@@ -76,12 +76,9 @@ def settings_of(project: Project, directory: str) -> Settings:
 
 
 def declared_torchrun_variables(directory: str) -> TorchrunVariables | None:
-    """Return the default of the project that has this directory."""
+    """Return the default of the project that has this directory. Raises InvalidRequest."""
     directory = os.path.realpath(directory)
-    try:
-        return settings_of(project_of(directory), directory).torchrun_variables
-    except InvalidRequest:
-        return None  # the choice of a snapshot reports this, and a job without one works in spite of it
+    return settings_of(project_of(directory), directory).torchrun_variables
 
 
 def sharing_of(directory: str, is_private: bool, links: Iterable[str], outputs: Iterable[str]) -> Sharing:

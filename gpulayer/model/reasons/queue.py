@@ -21,7 +21,8 @@ QUEUED = ReasonKind(
 NO_CAPACITY = ReasonKind(
     code="no_capacity",
     headline="Waiting for free resources",
-    headline_with_gpus="Waiting for a free GPU",
+    # Not "a free GPU": one may be free on a node that is cordoned, or that lacks CPUs.
+    headline_with_gpus="Waiting for a GPU",
     meaning="No node has enough free resources for the job at the moment.",
     states=("waiting", "job"),
     hint="wait for other jobs to end, or request less",

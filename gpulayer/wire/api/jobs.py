@@ -72,7 +72,7 @@ class Named(TypedDict):
 
 class ReasonJson(TypedDict):
     code: Annotated[str, doc("Stable, for programs.")]
-    headline: Annotated[str, doc("A few plain words for the code, such as Waiting for a free GPU.")]
+    headline: Annotated[str, doc("A few plain words for the code, such as Waiting for a GPU.")]
     text: str
     hint: str
 
