@@ -36,7 +36,7 @@ def requests_in(directory):
     return [json.loads(line) for line in (directory / "child.requests").read_text().splitlines()]
 
 
-async def test_each_failure_has_its_own_message_without_the_token_or_the_password(hub_that_sends, snapshot):
+async def test_each_failure_has_its_own_message_without_the_token_or_the_password(mock_clock, hub_that_sends, snapshot):
     kinds = "invalid gated denied no_revision no_model storage_failed malformed hub_failed hub_unreachable"
     cases = [(MODEL, [{"error": kind, "text": "no for hf_secret", "hint": "name a file"}]) for kind in kinds.split()]
     for name in ("hf://datasets/org/set", "hf://model"):
@@ -51,7 +51,7 @@ async def test_each_failure_has_its_own_message_without_the_token_or_the_passwor
 
 
 @pytest.mark.parametrize(("token", "sent"), [("t", "t"), ("", False), (None, None)])
-async def test_a_listing_follows_its_progress_reports(hub_that_sends, tmp_path, token, sent):
+async def test_a_listing_follows_its_progress_reports(mock_clock, hub_that_sends, tmp_path, token, sent):
     listing = await hub_that_sends({"progress": 1}, LISTING).list(MODEL, token, describe="q4")
     assert requests_in(tmp_path) == [{"describe": "q4", "reference": "hf://org/model@v2", "token": sent}]
     assert listing == Listing(commit="c" * 40, files=(), is_private=True)
@@ -70,7 +70,7 @@ async def test_a_rate_limit_holds_back_only_that_tokens_listings_until_it_ends(h
     assert [each["token"] for each in requests_in(tmp_path)] == ["t1", "t2", "t1", "t1"]
 
 
-async def test_a_download_ends_with_its_last_file(hub_that_sends, tmp_path):
+async def test_a_download_ends_with_its_last_file(mock_clock, hub_that_sends, tmp_path):
     first, second = File("a", 1, "da"), File("b", 2, "db")
     done = []
 

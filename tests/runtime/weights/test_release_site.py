@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 import httpx
 import pytest
-import trio
 
 from gpulayer.core.serving.llama_releases import Release
 from gpulayer.model.errors import Refused
@@ -35,8 +34,6 @@ def site(monkeypatch):
 
     async def handle(_, request):
         site.requests.append((request.url.path, request.headers.get("Range"), request.headers["Accept-Encoding"]))
-        if not site.responses:
-            await trio.sleep_forever()
         if isinstance(next_one := site.responses.pop(0), Exception):
             raise next_one
         return next_one
@@ -47,7 +44,7 @@ def site(monkeypatch):
     return site
 
 
-async def test_a_mirror_and_github_describe_a_release_alike(site):
+async def test_a_mirror_and_github_describe_a_release_alike(mock_clock, site):
     site.responses += [assets(), response(200, b"12345"), response(200, f"{DIGEST.upper()}  x".encode("utf-16"))]
     for env in ({}, MIRROR):
         manifest = await ReleaseSite(env).manifest(RELEASE)
@@ -56,7 +53,7 @@ async def test_a_mirror_and_github_describe_a_release_alike(site):
     assert site.requests == [(path, None, "identity") for path in paths]
 
 
-async def test_each_failure_names_its_remedy_without_the_mirrors_password(site, snapshot):
+async def test_each_failure_names_its_remedy_without_the_mirrors_password(mock_clock, site, snapshot):
     cases = [
         ({}, [assets(name="renamed")]),
         ({}, [assets(digest=None)]),
@@ -88,7 +85,7 @@ async def test_each_failure_names_its_remedy_without_the_mirrors_password(site, 
         (b"12345", 416, b"", []),
     ],
 )
-async def test_a_download_appends_exactly_what_is_missing(site, tmp_path, present, status, body, ranges):
+async def test_a_download_appends_exactly_what_is_missing(mock_clock, site, tmp_path, present, status, body, ranges):
     (tmp_path / "partial").write_bytes(present)
     site.responses += [response(302, Location="/moved"), response(status, body)]
     await ReleaseSite(MIRROR).download(RELEASE, File(NAME, 5, DIGEST), tmp_path / "partial")
