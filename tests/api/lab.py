@@ -378,7 +378,7 @@ class Lab:
         stand_ins = {
             "token_bytes": self._random.randbytes,
             "perf_counter": self._clock.current_time,
-            "admin_name": lambda uid: "root",
+            "admin_name": lambda uid: "sysop",
         }
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(time, "time", lambda: self.now_utc)

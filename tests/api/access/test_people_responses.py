@@ -32,7 +32,7 @@ def test_an_admin_sees_everyone_and_what_one_person_has(snapshot):
 def test_names_for_new_people_are_checked_against_the_cluster_and_its_hosts(snapshot):
     lab = with_belongings()
     keys = ("inherits", "unusable", "silent_nodes")
-    lab.ada.get("/v1/people?check=alice,dora,root,No%20Name", only=keys)
+    lab.ada.get("/v1/people?check=alice,dora,sysop,No%20Name", only=keys)
     lab.nodes["gpu2"].hangs = True
     lab.ada.get("/v1/people?check=dora", only=keys)
     assert lab.transcript == snapshot
@@ -57,7 +57,7 @@ def test_the_status_of_a_person_says_how_to_restore_lost_access(snapshot):
 
 def test_a_suspended_person_is_refused_until_restored(snapshot):
     lab = with_belongings()
-    for name in ("ada", "root", "nobody"):
+    for name in ("ada", "sysop", "nobody"):
         lab.ada.post(f"/v1/people/{name}/suspend")
     lab.set_node("gpu2", "silent")
     lab.ada.post("/v1/people/alice/suspend", only=(*ACCESS, "belongings"))
@@ -70,7 +70,7 @@ def test_a_suspended_person_is_refused_until_restored(snapshot):
 def test_an_end_date_locks_a_person_out_when_it_comes(snapshot):
     lab = Lab()
     lab.login("dora", "user", expires_at_utc=START_UTC + 10 * DAY)
-    for name, days in (("root", 1), ("nobody", 1), ("alice", -1), ("dora", 20), ("dora", 5), ("alice", 1)):
+    for name, days in (("sysop", 1), ("nobody", 1), ("alice", -1), ("dora", 20), ("dora", 5), ("alice", 1)):
         lab.ada.post(f"/v1/people/{name}/end-date", {"end_date_utc": START_UTC + days * DAY}, only=ACCESS)
     lab.ada.post("/v1/people/dora/end-date", {"end_date_utc": None}, only=ACCESS)
     lab.alice.get("/v1/whoami")
@@ -100,7 +100,7 @@ def test_an_extension_lists_what_it_has_extended_and_what_still_expires(snapshot
 
 def test_a_removal_keeps_the_jobs_unless_asked_and_never_cancels_shared_models(snapshot):
     lab = with_belongings()
-    lab.ada.delete("/v1/people/root")
+    lab.ada.delete("/v1/people/sysop")
     lab.ada.delete("/v1/people/nobody")
     lab.ada.delete("/v1/people/alice")
     lab.ada.delete("/v1/people/alice?cancel_jobs=true")
