@@ -3,18 +3,18 @@
 // A view is a function of the URL's path and an AbortSignal. It starts its requests, and returns a function that
 // describes it. The signal aborts when the user leaves the view.
 
-import { actionOverlays, dismissAction } from "./actions.js";
 import { poll, request } from "./api.js";
 import { endConversation } from "./conversation.js";
+import { actionOverlays, dismissAction } from "./dialog.js";
 import { h, mount, redraw } from "./dom.js";
 import { duration, sentence } from "./format.js";
 import { ageSeconds, connect, disconnect, isLate, live } from "./live.js";
 import { revokePlaygroundKey } from "./playground_key.js";
 import { pageUrl, pathParts } from "./router.js";
 import { hasRole, session, signIn, signOut } from "./session.js";
+import { hint, tabs } from "./widgets.js";
 import { clusterView } from "./views/cluster.js";
 import { jobView } from "./views/job.js";
-import { resultsView } from "./views/results.js";
 import { jobsView } from "./views/jobs.js";
 import { keysTab } from "./views/keys.js";
 import { modelsView } from "./views/models.js";
@@ -26,11 +26,11 @@ import { peopleView } from "./views/people.js";
 import { accessNotice, personView } from "./views/person.js";
 import { playgroundView } from "./views/playground.js";
 import { requestsTab } from "./views/requests.js";
+import { resultsView } from "./views/results.js";
 import { servedModelView } from "./views/serve_progress.js";
 import { signInForm } from "./views/sign_in.js";
 import { submitView } from "./views/submit.js";
 import { usageTab } from "./views/token_usage.js";
-import { hint, tabs } from "./widgets.js";
 
 const THEME_KEY = "gpulayer.theme";
 const PLAYGROUND = "/ui/models/playground";

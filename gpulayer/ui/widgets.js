@@ -9,7 +9,17 @@ const TONES = {
   good: ["running", "ready", "alive", "succeeded", "healthy", "current", "passing", "leader", "fits", "placed"],
   busy: ["starting", "assigned", "updating", "stopping", "draining", "trial"],
   warn: ["waiting", "degraded", "unready", "suspect", "cordoned", "drained", "blocked", "unfinished", "refused"],
-  bad: ["failed", "lost", "silent", "unsupervised", "backing_off", "unhealthy", "failing", "crash_looping", "shut_down"],
+  bad: [
+    "failed",
+    "lost",
+    "silent",
+    "unsupervised",
+    "backing_off",
+    "unhealthy",
+    "failing",
+    "crash_looping",
+    "shut_down",
+  ],
 };
 const toneOf = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state));
 
@@ -120,6 +130,11 @@ export function copyButton(text) {
 
 /** Text to copy. */
 export const copyable = (text) => h("div.copyable", h("code", text), copyButton(text));
+
+/** Content that is one click away. */
+export const folded = (label, ...children) => h("details.more", h("summary", label), children);
+
+export const equivalentCommand = (line) => folded("Equivalent command", copyable(line));
 
 /** A search field whose text is the URL's parameter `q`. The key / focuses it. */
 export function searchField(label) {

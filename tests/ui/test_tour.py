@@ -62,7 +62,7 @@ def submit_service(page, node):
     page.get_by_label("Replicas may share a node").check()
     page.get_by_label("Environment").fill(f"NOTE={MARKUP}")
     expect(region(page, "Preview")).to_contain_text("Fits now")
-    command = shlex.split(region(page, "Preview").locator(".copyable code").inner_text())
+    command = shlex.split(region(page, "Preview").locator(".copyable code").text_content())
     assert node.call("GET", "/v1/jobs")["jobs"] == []
     page.get_by_role("button", name="Submit job").click()
     expect(page.get_by_role("heading", name="web", level=1)).to_be_visible()

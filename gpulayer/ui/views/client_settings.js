@@ -1,7 +1,7 @@
 // What to paste into a client, or into code, to call a model.
 
-import { announce } from "../actions.js";
 import { requestFile } from "../api.js";
+import { announce } from "../dialog.js";
 import { h } from "../dom.js";
 import { download } from "../download.js";
 import { commandLine } from "../format.js";

@@ -3,7 +3,7 @@
 import { jobPath, readSession, request } from "../api.js";
 import { h } from "../dom.js";
 import { commandLine } from "../format.js";
-import { ago, card, copyable, hint } from "../widgets.js";
+import { ago, card, equivalentCommand, hint } from "../widgets.js";
 
 /** Copy the files to the notebook's node, and restart it with them. Leaving the page calls the copy off. */
 export async function loadEarlier(notebook, earlier, signal) {
@@ -18,7 +18,7 @@ export function earlierCard({ id, name, earlier }, onclick, isBusy) {
     h("p", "Your earlier notebook ended ", ago(earlier.ended_at_utc), ". A new notebook starts without its files."),
     hint("Installed packages are not copied. Stay on this page until the notebook opens."),
     id && hint("The notebook restarts. Its present files are left behind, and `gpulayer job files` lists them."),
-    id && h("div.field", "Equivalent command", copyable(commandLine(["gpulayer", "job", "files", name, "--load", earlier.id]))),
+    id && equivalentCommand(commandLine(["gpulayer", "job", "files", name, "--load", earlier.id])),
     h(
       "div.buttons",
       h("button", { type: "button", onclick, "aria-busy": isBusy && "true" }, "Open with the earlier files"),

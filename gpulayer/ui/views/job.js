@@ -1,13 +1,14 @@
 // One job: its heading, actions and tabs.
 
-import { actionButton, cancel, keep, kill, rerun, restart, resume, rollBack, scale } from "../actions.js";
-import { hasRole } from "../session.js";
-import { giveResults } from "./given_results.js";
+import { cancel, keep, kill, rerun, restart, resume, rollBack, scale } from "../actions.js";
 import { jobPath, poll } from "../api.js";
+import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
 import { hasNoLeader, live } from "../live.js";
 import { pageUrl } from "../router.js";
+import { hasRole } from "../session.js";
 import { errorBox, jobBadge, muted, reason, tabs } from "../widgets.js";
+import { giveResults } from "./given_results.js";
 import { eventsTab } from "./job_events.js";
 import { filesTab } from "./job_files.js";
 import { logsTab } from "./job_logs.js";

@@ -1,7 +1,8 @@
 // A job's revisions. The values of environment variables may be secrets, so only their names are shown.
 
-import { actionButton, restoreWeights, rollBack } from "../actions.js";
+import { restoreWeights, rollBack } from "../actions.js";
 import { jobPath, poll } from "../api.js";
+import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
 import { NONE, commandLine } from "../format.js";
 import { hasRole, session } from "../session.js";

@@ -1,7 +1,8 @@
 // A job's facts, rollout, tasks, plots and replicas.
 
-import { actionButton, restart } from "../actions.js";
+import { restart } from "../actions.js";
 import { jobPath, poll } from "../api.js";
+import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
 import { NONE, commandLine, date, duration, latency, number, percent, size, visibleText } from "../format.js";
 import { gpusOf, idleSecondsOf, live, useOf } from "../live.js";

@@ -1,7 +1,7 @@
 // List, search, create, edit and revoke gateway keys, and open a service with a new one.
 
-import { actionButton, announce } from "../actions.js";
 import { poll, request } from "../api.js";
+import { actionButton, announce } from "../dialog.js";
 import { h, redraw } from "../dom.js";
 import { NONE, date, number, sentence } from "../format.js";
 import { nowUtc } from "../live.js";

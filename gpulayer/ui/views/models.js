@@ -1,7 +1,8 @@
 // The section on models. Its first tab serves a model by its name, and lists the models, routes and weights.
 
-import { actionButton, startModel, stopModel } from "../actions.js";
+import { startModel, stopModel } from "../actions.js";
 import { poll } from "../api.js";
+import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
 import { NONE, latency, number, size } from "../format.js";
 import { live } from "../live.js";

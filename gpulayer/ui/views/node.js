@@ -1,6 +1,7 @@
 // One node: its health, devices, replicas and plots.
 
-import { actionButton, cordon, drain, uncordon } from "../actions.js";
+import { cordon, drain, uncordon } from "../actions.js";
+import { actionButton } from "../dialog.js";
 import { nodePath, poll } from "../api.js";
 import { h } from "../dom.js";
 import { NONE, duration, number, percent, size } from "../format.js";

@@ -1,13 +1,14 @@
 // Choose the GPUs of one's own JupyterLab, follow its start, and enter it.
 
-import { actionButton, stopModel } from "../actions.js";
+import { stopModel } from "../actions.js";
 import { jobPath, poll, request } from "../api.js";
+import { actionButton } from "../dialog.js";
 import { h, redraw } from "../dom.js";
 import { commandLine, visibleText } from "../format.js";
 import { gpusOf, isUp, live } from "../live.js";
 import { pageUrl } from "../router.js";
 import { hasRole, session } from "../session.js";
-import { card, copyable, errorBox, hint, jobBadge, reason } from "../widgets.js";
+import { card, equivalentCommand, errorBox, hint, jobBadge, reason } from "../widgets.js";
 import { earlierCard, loadEarlier } from "./earlier_notebook.js";
 
 const POLL_SECONDS = 2;
@@ -90,7 +91,7 @@ export function notebookView(signal) {
     const onclick = () => send(() => move(notebook));
     return [
       h("div.notice.warn", hint(text)),
-      h("div.field", "Equivalent command", copyable(commandLine(["gpulayer", "job", "move", notebook.name, node]))),
+      equivalentCommand(commandLine(["gpulayer", "job", "move", notebook.name, node])),
       h("div.buttons", h("button.primary", { onclick }, `Move to ${node}`)),
     ];
   }
@@ -154,7 +155,7 @@ export function notebookView(signal) {
         h("label.field", "GPU model", h("select", { value: model, disabled: !+gpus, onchange }, options)),
       ),
       hint(`Free GPUs: ${free.length} of ${devices.length}. Enter 0.5 to share one, or 0 for none.`),
-      h("div.field", "Equivalent command", copyable(commandLine(command))),
+      equivalentCommand(commandLine(command)),
       notebook.notes.map((text) => h("div.notice.warn", hint(text))),
       restarts && h("div.notice.warn", "Other GPUs restart the notebook. Its files stay, and its kernels end."),
       errorBox(error ?? own.error),

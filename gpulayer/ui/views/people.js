@@ -1,7 +1,7 @@
 // The admin's table of people, with their access, their GPUs and their spending.
 
-import { actionButton } from "../actions.js";
 import { poll } from "../api.js";
+import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
 import { NONE, date, gpuCount, number, sentence } from "../format.js";
 import { nowUtc } from "../live.js";

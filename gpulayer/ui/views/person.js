@@ -1,7 +1,7 @@
 // One person: their access, their limits, and what they have in the cluster.
 
-import { actionButton } from "../actions.js";
 import { poll } from "../api.js";
+import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
 import { commandLine, date, fileSize, gpuCount, number, sentence } from "../format.js";
 import { nowUtc } from "../live.js";

@@ -52,7 +52,11 @@ export function requestsTab(signal) {
   const key = (row) => JSON.stringify([row.node, row.id, row.ended_at_utc]);
   return () =>
     card(
-      ["Requests", muted("search for a whole id, person, address, model or target, or “failed”"), searchField("Search")],
+      [
+        "Requests",
+        muted("search for a whole id, person, address, model or target, or “failed”"),
+        searchField("Search"),
+      ],
       loaded(currentSearch(), ({ requests, missing }) => [
         missing.length > 0 && h("div.notice.warn", `No records from ${missing.join(", ")}.`),
         table(COLUMNS, requests, { key, empty: "No matching request is recorded." }),

@@ -1,6 +1,6 @@
 // Compare the services and URLs behind each route.
 
-import { actionButton } from "../actions.js";
+import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
 import { NONE, latency, number } from "../format.js";
 import { hasRole } from "../session.js";

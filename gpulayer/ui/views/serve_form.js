@@ -1,11 +1,11 @@
 // The form that serves a model: it suggests some, shows the plan, and submits or updates the job.
 
-import { announce } from "../actions.js";
 import { poll, request } from "../api.js";
+import { announce } from "../dialog.js";
 import { h, redraw } from "../dom.js";
 import { commandLine, number, percent, sentence, size, wordsOf } from "../format.js";
 import { live } from "../live.js";
-import { card, copyable, errorBox, muted } from "../widgets.js";
+import { card, equivalentCommand, errorBox, muted } from "../widgets.js";
 import { showStart } from "./serve_progress.js";
 
 const SUGGESTIONS_SECONDS = 120;
@@ -191,6 +191,6 @@ function planOf({ plan: { explanation, notes, service }, command }) {
     notes.map((text) => h("div.notice.warn", sentence(text))),
     service?.changes.length > 0 && h("div.field", `Changes to ${service.name}`, h("pre", service.changes.join("\n"))),
     arithmetic.length > 0 && h("details.more", h("summary", "Memory"), h("pre", arithmetic.join("\n"))),
-    h("div.field", "Equivalent command", copyable(command)),
+    equivalentCommand(command),
   ];
 }

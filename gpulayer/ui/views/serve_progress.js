@@ -1,8 +1,9 @@
 // Follow a served model's start, and then offer the chat, a key and the settings for a client.
 
-import { actionButton, cancel, scale } from "../actions.js";
+import { cancel, scale } from "../actions.js";
 import { jobPath, poll, request } from "../api.js";
 import { conversation } from "../conversation.js";
+import { actionButton } from "../dialog.js";
 import { h, redraw } from "../dom.js";
 import { visibleText } from "../format.js";
 import { live } from "../live.js";

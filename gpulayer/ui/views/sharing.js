@@ -1,7 +1,7 @@
 // Who may use a served model, and the actions that share it with all users.
 
-import { actionButton } from "../actions.js";
 import { jobPath } from "../api.js";
+import { actionButton } from "../dialog.js";
 import { badge } from "../widgets.js";
 
 const share = (job) => ({

@@ -1,13 +1,13 @@
 // Submit a job, after a dry run that shows where it would be placed.
 
-import { announce } from "../actions.js";
 import { ApiError, request } from "../api.js";
+import { announce } from "../dialog.js";
 import { h, redraw } from "../dom.js";
 import { commandLine, isPlainWord, sentence } from "../format.js";
 import { live } from "../live.js";
 import { go, pageUrl } from "../router.js";
 import { hasRole, session } from "../session.js";
-import { card, copyable, errorBox, reason } from "../widgets.js";
+import { card, equivalentCommand, errorBox, reason } from "../widgets.js";
 import { outlookFacts } from "./job_outlook.js";
 import { verdicts } from "./job_placement.js";
 
@@ -217,7 +217,7 @@ export function submitView() {
               ? placement(draft.preview)
               : !draft.body && !draft.error && h("p.empty", "Enter a command to see where the job would run."),
           ),
-          draft.command && h("div.field", "Equivalent command", copyable(draft.command)),
+          draft.command && equivalentCommand(draft.command),
           h(
             "div.buttons",
             h(

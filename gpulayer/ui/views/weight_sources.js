@@ -1,6 +1,7 @@
 // Where weights have come from, and which weights a job with --uses has got.
 
-import { acceptWeights, actionButton } from "../actions.js";
+import { acceptWeights } from "../actions.js";
+import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
 import { visibleText } from "../format.js";
 import { jobLink, muted, reason } from "../widgets.js";
