@@ -101,15 +101,34 @@ export const acceptWeights = (job) => ({
 
 export const cancel = (job) => ({
   label: "Cancel job",
+  isDangerous: true,
   role: "submit",
   job,
   title: `Cancel ${job.name}?`,
-  text: "All of its replicas stop permanently. This cannot be undone.",
+  text: "It stops permanently. This cannot be undone.",
   isDestructive: () => true,
   command: () => ["job", "cancel", job.name],
   path: jobPath(job.id, "/cancel"),
   result: ({ files_kept_days: days }) => `Cancelled ${job.name}${days ? `. Its files are kept for ${days} days` : ""}`,
 });
+
+/** Without `index`, the dialog asks for the task. */
+export function stopTask(job, index) {
+  const taskOf = (value) => index ?? value;
+  return {
+    label: index === undefined ? "Stop a task" : "Stop",
+    role: "submit",
+    job,
+    title: index === undefined ? `Stop a task of ${job.name}` : `Stop task ${index} of ${job.name}?`,
+    text: "The task is cancelled, whether it runs or waits, and is not retried. The other tasks go on.",
+    field: index === undefined ? { label: "Task", value: "", min: 0, required: true } : undefined,
+    isDestructive: () => true,
+    command: (value) => ["job", "stop", `${job.id}.${taskOf(value) === "" ? "N" : taskOf(value)}`],
+    path: jobPath(job.id, "/stop"),
+    body: (value) => ({ replica: +taskOf(value) }),
+    result: ({ stopped }) => `Stopped task ${stopped[0]} of ${job.name}`,
+  };
+}
 
 export const kill = (job) => ({
   label: "Kill now",

@@ -18,6 +18,10 @@ export const sentence = (text) =>
 export const codeText = (code) =>
   code.replaceAll("_", " ").replace(/\b([cg]pu)(?=s?\b)/g, (name) => name.toUpperCase());
 
+const ORDINALS = new Intl.PluralRules("en", { type: "ordinal" });
+const SUFFIXES = { one: "st", two: "nd", few: "rd", other: "th" };
+export const ordinal = (value) => number(value) + SUFFIXES[ORDINALS.select(value)];
+
 export function size(mib) {
   if (mib == null) return NONE;
   if (mib >= 1024 * 1024) return `${number(mib / 1024 / 1024)} TiB`;
@@ -51,6 +55,9 @@ export function exactDuration(seconds) {
 
 const CLOCK = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
 const DATE = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "long" });
+const DAY = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "long", timeZone: "UTC" });
+/** Budgets renew by UTC. */
+export const day = (utc) => DAY.format(utc * 1000);
 export const clock = (utc) => CLOCK.format(utc * 1000);
 export const date = (utc) => DATE.format(utc * 1000);
 

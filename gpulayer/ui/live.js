@@ -91,9 +91,3 @@ export function idleSecondsOf(node, gpu) {
   const seconds = since == null ? 0 : live.overview.at_utc - since;
   return seconds >= GPU_IDLE_SECONDS ? seconds : 0;
 }
-
-/** The waiting jobs, by priority and then by age. */
-export function queue() {
-  const waiting = live.jobs.filter((job) => job.state === "waiting");
-  return waiting.sort((a, b) => b.priority - a.priority || a.submitted_at_utc - b.submitted_at_utc);
-}

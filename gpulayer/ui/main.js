@@ -14,6 +14,7 @@ import { pageUrl, pathParts } from "./router.js";
 import { hasRole, session, signIn, signOut } from "./session.js";
 import { hint, tabs } from "./widgets.js";
 import { clusterView } from "./views/cluster.js";
+import { homeView } from "./views/home.js";
 import { jobView } from "./views/job.js";
 import { jobsView } from "./views/jobs.js";
 import { keysTab } from "./views/keys.js";
@@ -21,7 +22,6 @@ import { modelsView } from "./views/models.js";
 import { nodeView } from "./views/node.js";
 import { nodesView } from "./views/nodes.js";
 import { notebookView } from "./views/notebook.js";
-import { overviewView } from "./views/overview.js";
 import { peopleView } from "./views/people.js";
 import { accessNotice, personView } from "./views/person.js";
 import { playgroundView } from "./views/playground.js";
@@ -39,9 +39,11 @@ const SECTIONS = {
   "/ui/jobs": "Jobs",
   "/ui/models": "Models",
   [PLAYGROUND]: "Playground",
+  "/ui/usage": "Usage",
   "/ui/nodes": "Nodes",
   "/ui/cluster": "Cluster",
 };
+const USER_SECTIONS = { ...SECTIONS, "/ui": "Home" };
 const ADMIN_SECTIONS = { ...SECTIONS, "/ui/people": "People" };
 // The role consumer can read nothing else of the cluster.
 const CONSUMER_SECTIONS = {
@@ -56,7 +58,7 @@ let connection = null;
 let current = null;
 
 function viewOf([section = "", name, tab], signal) {
-  if (section === "") return overviewView();
+  if (section === "") return homeView(signal);
   if (section === "jobs") return name ? jobView(name, tab, signal) : jobsView(signal);
   if (section === "results") return resultsView(signal);
   if (section === "nodes") return name ? nodeView(name, signal) : nodesView();
@@ -136,10 +138,11 @@ function settle(main) {
 }
 
 function sectionTabs() {
-  const byRole = { consumer: CONSUMER_SECTIONS, admin: ADMIN_SECTIONS };
+  const byRole = { consumer: CONSUMER_SECTIONS, user: USER_SECTIONS, admin: ADMIN_SECTIONS };
   const sections = Object.entries(byRole[session.caller?.role] ?? SECTIONS);
   // The overview's address begins all others, and the playground's continues that of the models.
-  const isIn = (url) => (url === "/ui" ? !pathParts().length : location.pathname.startsWith(url));
+  const path = pathParts()[0] === "results" ? "/ui/jobs" : location.pathname;
+  const isIn = (url) => (url === "/ui" ? !pathParts().length : path.startsWith(url));
   const [shown] = sections.findLast(([url]) => isIn(url)) ?? [];
   return tabs(
     "Sections",

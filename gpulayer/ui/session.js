@@ -42,6 +42,8 @@ export function hasRole(role, job) {
   return own === role || own === "admin";
 }
 
+export const isOwn = (job) => job.owner === session.caller?.name;
+
 // A tab that is signed out follows a sign-in in another tab.
 addEventListener("storage", ({ key, newValue }) => {
   if (key === KEY && newValue && !session.token) Object.assign(session, { token: newValue, error: null });

@@ -32,12 +32,17 @@ export const nodeBadges = (node) =>
     node.conditions.filter((each) => each !== "shut_down").map((each) => badge(each, "warn")),
   );
 
+const UNBROKEN_NAME_MAX = 24;
+
+export const nameLink = (href, name, mark) =>
+  h("a.name", { href, class: name.length > UNBROKEN_NAME_MAX && "wraps" }, mark, name);
+
 export function jobLink(id, name) {
   const colour = colourOf(id);
-  return h("a.name", { href: pageUrl("jobs", id) }, colour && h("span.swatch", { vars: { job: colour } }), name);
+  return nameLink(pageUrl("jobs", id), name, colour && h("span.swatch", { vars: { job: colour } }));
 }
 
-export const nodeLink = (name) => (name ? h("a.name", { href: pageUrl("nodes", name) }, name) : NONE);
+export const nodeLink = (name) => (name ? nameLink(pageUrl("nodes", name), name) : NONE);
 export const ago = (utc) => (utc == null ? NONE : h("time", { title: date(utc) }, `${duration(nowUtc() - utc)} ago`));
 export const muted = (...children) => h("span.muted", children);
 
@@ -56,6 +61,11 @@ export function hint(text) {
 }
 
 export const reason = (why) => why && h("div.reason", why.text || codeText(why.code), hint(why.hint));
+
+/** Show a reason's headline, with its text and hint one click away. A leader before 0.8.0 sends no headline. */
+export function foldedReason(why) {
+  return why?.headline ? h("details.why", h("summary", why.headline), reason(why)) : reason(why);
+}
 
 export function errorBox(error) {
   return error && h("div.notice.bad", { role: "alert" }, sentence(error.message), hint(error.hint));

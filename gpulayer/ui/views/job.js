@@ -7,8 +7,9 @@ import { h } from "../dom.js";
 import { hasNoLeader, live } from "../live.js";
 import { pageUrl } from "../router.js";
 import { hasRole } from "../session.js";
-import { errorBox, jobBadge, muted, reason, tabs } from "../widgets.js";
+import { errorBox, foldedReason, jobBadge, muted, reason, tabs } from "../widgets.js";
 import { giveResults } from "./given_results.js";
+import { kindOf } from "./job_cells.js";
 import { eventsTab } from "./job_events.js";
 import { filesTab } from "./job_files.js";
 import { logsTab } from "./job_logs.js";
@@ -46,24 +47,28 @@ export function jobView(name, tab, signal) {
     const entries = [...TABS]
       .filter(([path]) => path !== "revisions" || job.kind === "service")
       .map(([path, [label]]) => [label, pageUrl("jobs", name, ...(path ? [path] : [])), path === chosen]);
-    const isBad = job.crash_looping || ["failed", "lost", "degraded"].includes(job.state);
     return [
       h(
         "div.heading",
         h("h1", job.name),
         jobBadge(job),
-        muted(job.tasks ? "array" : job.kind),
+        muted(kindOf(job)),
         h("div.buttons", [...actionsOf(job), ...keeping(job), ...giving(job)].map(actionButton)),
       ),
       status.error?.status > 0 && errorBox({ message: `this view is not current: ${status.error.message}` }),
-      job.reason &&
-        job.state !== "updating" &&
-        h("div.notice", { class: isBad ? "bad" : job.state === "waiting" && "warn" }, reason(job.reason)),
+      job.reason && job.state !== "updating" && reasonNotice(job),
       job.warning && job.warning.text !== job.reason?.text && h("div.notice.warn", reason(job.warning)),
       tabs("Views of the job", entries),
       shown.describe(job, fingerprint),
     ];
   };
+}
+
+function reasonNotice(job) {
+  if (job.state === "waiting") return h("div.notice.warn", foldedReason(job.reason));
+  // What has failed is the first thing that the owner needs, so it is not folded.
+  const isBad = job.crash_looping || ["failed", "lost", "degraded"].includes(job.state);
+  return h("div.notice", { class: isBad && "bad" }, isBad && h("b", job.reason.headline), reason(job.reason));
 }
 
 function keeping(job) {

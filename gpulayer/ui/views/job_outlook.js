@@ -5,6 +5,7 @@ import { NONE, date, duration, number } from "../format.js";
 import { nowUtc } from "../live.js";
 import { ago, card, facts, jobLink, muted, nodeLink, reason, table } from "../widgets.js";
 
+const STARTS = { unknown: "not known yet", never: "not until something changes" };
 const HOW = {
   stopping: "is stopping",
   ends: "ends",
@@ -32,8 +33,8 @@ export function outlookFacts(outlook) {
   ];
   return [
     facts({
-      "Expected start": start === "known" ? within(outlook.start_by_utc) : start,
-      Position: `${number(outlook.position)} of ${number(outlook.waiting)}`,
+      "Expected start": start === "known" ? within(outlook.start_by_utc) : (STARTS[start] ?? start),
+      "Place in the queue": `${number(outlook.position)} of ${number(outlook.waiting)}`,
       Reserved: outlook.reserved && [
         nodes.length ? nodes.map((name) => [nodeLink(name), " "]) : "room in its owner's limits ",
         outlook.reserved_since_utc && muted(ago(outlook.reserved_since_utc)),

@@ -1,6 +1,6 @@
 // A job's facts, rollout, tasks, plots and replicas.
 
-import { restart } from "../actions.js";
+import { restart, stopTask } from "../actions.js";
 import { jobPath, poll } from "../api.js";
 import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
@@ -8,7 +8,21 @@ import { NONE, commandLine, date, duration, latency, number, percent, size, visi
 import { gpusOf, idleSecondsOf, live, useOf } from "../live.js";
 import { firstIndex, plot } from "../plot.js";
 import { pageUrl } from "../router.js";
-import { ago, badge, card, errorBox, facts, hint, meter, muted, nodeLink, pager, reason, table } from "../widgets.js";
+import {
+  ago,
+  badge,
+  card,
+  errorBox,
+  facts,
+  foldedReason,
+  hint,
+  meter,
+  muted,
+  nodeLink,
+  pager,
+  reason,
+  table,
+} from "../widgets.js";
 import { durationOf, hasStarted, outcomeCards } from "./job_outcome.js";
 import { otherJobs, outlookCard } from "./job_outlook.js";
 import { openButton } from "./keys.js";
@@ -55,7 +69,8 @@ export function summaryTab({ id }, signal) {
       h("section.card", summary(job, isExposed ? address.data : null)),
       job.kind === "batch" && result(job),
       isExposed && routesCard(routes?.data),
-      job.tasks && card("Tasks", taskGrid(job)),
+      job.tasks &&
+        card(["Tasks", hasStoppableTasks(job) && h("div.buttons", actionButton(stopTask(job)))], taskGrid(job)),
       job.ended_at_utc !== null && hasStarted(job) && outcome(job),
       job.replicas.length > 0 &&
         card(job.tasks ? "Tasks in progress, and the latest failures" : "Replicas", replicas(job, paging)),
@@ -63,6 +78,8 @@ export function summaryTab({ id }, signal) {
     ];
   };
 }
+
+const hasStoppableTasks = (job) => Boolean(job.tasks) && job.ended_at_utc === null && job.state !== "stopping";
 
 function wakePhases(wake) {
   const phases = [
@@ -235,6 +252,9 @@ function replicas(job, paging) {
           "div.buttons",
           logs(replica),
           isLiveService && replica.pid !== null && actionButton(restart(job, replica.index)),
+          hasStoppableTasks(job) &&
+            !["ended", "stopping"].includes(replica.state) &&
+            actionButton(stopTask(job, replica.index)),
         ),
     ],
   ];
@@ -275,7 +295,7 @@ function details(replica, job) {
   const failure = status?.last && !status.last.passed && status.last;
   const output = replica.last_lines.map(visibleText).join("\n");
   return [
-    reason(replica.reason),
+    replica.state === "waiting" ? foldedReason(replica.reason) : reason(replica.reason),
     replica.warning?.text !== replica.reason?.text && reason(replica.warning),
     replica.state !== "waiting" && hint(replica.next),
     successor && reason(successor.reason),

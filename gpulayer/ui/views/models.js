@@ -8,7 +8,7 @@ import { NONE, latency, number, size } from "../format.js";
 import { live } from "../live.js";
 import { pageUrl } from "../router.js";
 import { hasRole } from "../session.js";
-import { card, jobBadge, jobLink, loaded, nodeLink, table, tabs } from "../widgets.js";
+import { card, jobBadge, jobLink, loaded, nameLink, nodeLink, table, tabs } from "../widgets.js";
 import { keysTab } from "./keys.js";
 import { requestsTab } from "./requests.js";
 import { routesCard } from "./routes.js";
@@ -25,12 +25,12 @@ const COLUMNS = [
   ["Name", (each) => [h("b", { title: each.reference }, each.name), each.source && weightSource(each.source)]],
   ["Size", (each) => size(each.size_bytes / MIB), "number"],
   ["Nodes", (each) => (each.nodes.length ? each.nodes.map((name) => [nodeLink(name), " "]) : NONE)],
-  ["Jobs", (each) => each.jobs.map((name) => [h("a.name", { href: pageUrl("jobs", name) }, name), " "])],
+  ["Jobs", (each) => each.jobs.map((name) => [nameLink(pageUrl("jobs", name), name), " "])],
   ["Fetching", (each) => (each.transfers.length ? each.transfers.map(transfer) : NONE), "wide"],
 ];
 
 const modelLink = ({ id, gateway: { models } }) =>
-  h("a.name", { href: pageUrl("models", "served", id) }, models[0], models.length > 1 && ` +${models.length - 1}`);
+  nameLink(pageUrl("models", "served", id), models[0] + (models.length > 1 ? ` +${models.length - 1}` : ""));
 const rateOf = (job) => live.overview.requests.get(job.id);
 const powerButton = (job) => actionButton(job.state === "parked" ? startModel(job) : stopModel(job));
 const SERVED_COLUMNS = [

@@ -1,37 +1,42 @@
-// The first view: problems, totals, the GPU map, services and the queue.
+// The cluster on the home page: problems, totals, the GPU map, the queue and the services.
 
 import { h } from "../dom.js";
-import { NONE, duration, gpuCount, number, percent } from "../format.js";
-import { gpusOf, idleSecondsOf, isUp, knowsJobs, live, nowUtc, queue, useOf } from "../live.js";
-import { card, jobBadge, jobLink, pager, reason, searchField, table } from "../widgets.js";
+import { NONE, gpuCount, number, percent } from "../format.js";
+import { gpusOf, idleSecondsOf, isUp, knowsJobs, live, useOf } from "../live.js";
+import { card, jobBadge, jobLink, muted, pager, searchField, table } from "../widgets.js";
 import { gpuMap } from "./gpu_map.js";
-import { within } from "./job_outlook.js";
-import { gpusColumn, jobWithCommand, progressOf, rateOf } from "./jobs.js";
+import { ownerOf, progressOf, rateOf } from "./job_cells.js";
 import { notebookButton } from "./notebook.js";
-import { notices } from "./notices.js";
-import { problems } from "./problems.js";
+import { notices, ownNotices } from "./notices.js";
+import { ownProblems, problems } from "./problems.js";
+import { queueSize, queueSizeText, queueTable, queuedJobs } from "./queue.js";
 
-export function overviewView() {
-  const paging = { problems: pager(5), notices: pager(3), services: pager(10), queue: pager(10) };
+const mapCard = (...buttons) =>
+  card(["GPUs", buttons, searchField("Highlight a job, owner or node")], gpuMap(live.nodes));
+
+export function operatorsOverview(signal) {
+  const paging = { problems: pager(5), notices: pager(3), services: pager(10) };
+  const queue = queueTable(signal, pager(10));
   return () => {
-    if (!live.overview) return h("p.empty", "Loading…");
-    const waiting = queue();
     const services = live.jobs.filter((job) => job.kind === "service" && job.ended_at_utc === null);
-    const queued = waiting.length + live.overview.waiting_omitted;
+    const queued = queueSize().jobs;
     return [
-      h("h1.unseen", "Overview"),
       problems(paging.problems),
       notices(paging.notices),
       totals(queued),
-      card(["GPUs", notebookButton(), searchField("Highlight a job, owner or node")], gpuMap(live.nodes)),
-      knowsJobs() &&
-        h(
-          "div.columns",
-          card(["Queue", h("span.count", number(queued))], queueTable(waiting, paging.queue)),
-          card(["Services", h("span.count", services.length)], servicesTable(services, paging.services)),
-        ),
+      mapCard(notebookButton()),
+      knowsJobs() && [
+        card(["Queue", queued > 0 && muted(queueSizeText())], queue(queuedJobs())),
+        card(["Services", h("span.count", services.length)], servicesTable(services, paging.services)),
+      ],
     ];
   };
+}
+
+/** The role user finds the queue and the services under Jobs. */
+export function usersOverview() {
+  const paging = { problems: pager(3), notices: pager(3) };
+  return () => [ownProblems(paging.problems), ownNotices(paging.notices), mapCard()];
 }
 
 const sum = (values) => values.reduce((total, value) => total + value, 0);
@@ -80,24 +85,10 @@ function totals(queued) {
   );
 }
 
-function queueTable(jobs, paging) {
-  const columns = [
-    ["Job", jobWithCommand, "job"],
-    gpusColumn,
-    ["Priority", (job) => job.priority, "number"],
-    ["Age", (job) => duration(nowUtc() - job.submitted_at_utc), "number"],
-    jobs.some((job) => job.expected_start_utc) && [
-      "Starts",
-      (job) => (job.expected_start_utc ? within(job.expected_start_utc) : NONE),
-    ],
-    ["Reason", (job) => reason({ ...job.reason, hint: "" }), "wide"],
-  ];
-  return table(columns.filter(Boolean), jobs, { key: (job) => job.id, empty: "No job is waiting.", paging });
-}
-
 function servicesTable(jobs, paging) {
   const columns = [
     ["Service", (job) => jobLink(job.id, job.name)],
+    ["Owner", ownerOf],
     ["State", jobBadge],
     ["Ready", progressOf, "number"],
     ["Requests/s", rateOf, "number"],

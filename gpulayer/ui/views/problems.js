@@ -2,13 +2,21 @@
 
 import { h } from "../dom.js";
 import { live } from "../live.js";
-import { badge, card, hint, jobLink, moreButton, nodeLink } from "../widgets.js";
+import { isOwn } from "../session.js";
+import { badge, card, hint, jobLink, moreButton, muted, nodeLink } from "../widgets.js";
+import { isQueued } from "./queue.js";
+
+/** Whoever reads a problem wants to know whom to tell. */
+export function jobOfOwner(id, name) {
+  const job = live.overview.jobs.get(id);
+  return h("span", jobLink(id, name), job?.owner && !isOwn(job) && muted(` of ${job.owner}`));
+}
 
 const entryOf = (problem) => ({
   ...problem,
   tone: problem.severity === "error" ? "bad" : "warn",
   label: problem.code.replace(/^gpu_/, "GPU "),
-  subject: problem.job ? jobLink(problem.job_id, problem.job) : nodeLink(problem.node),
+  subject: problem.job ? jobOfOwner(problem.job_id, problem.job) : nodeLink(problem.node),
 });
 
 export function entryList(title, entries, paging) {
@@ -26,4 +34,25 @@ export function problems(paging) {
   if (!found) return h("p.notice", "Problems are listed once the leader is upgraded.");
   if (!found.length) return h("p.notice.good", "No problems.");
   return entryList("Problems", found.map(entryOf), paging);
+}
+
+/** `jobs` are the caller's live jobs. In doubt, a problem counts as affecting them. */
+function affects(problem, jobs) {
+  if (problem.job_id) {
+    const job = live.overview.jobs.get(problem.job_id);
+    const isSharedModel = job?.gateway?.models.length > 0 && (job.gateway.shared || job.gateway.public);
+    return !job || isOwn(job) || isSharedModel;
+  }
+  const stopsTheCluster = problem.severity === "error";
+  const isOnTheNode = (job) => job.node_names.includes(problem.node);
+  // Any node could have taken a job that waits, and any gateway relays the requests of a service.
+  const waits = (job) => isQueued(job) || job.state === "degraded";
+  const needsTheGateway = (job) => problem.code === "gateway" && job.gateway;
+  return stopsTheCluster || jobs.some((job) => isOnTheNode(job) || waits(job) || needsTheGateway(job));
+}
+
+export function ownProblems(paging) {
+  const jobs = live.jobs.filter((job) => isOwn(job) && job.ended_at_utc === null);
+  const found = live.overview.problems?.filter((problem) => affects(problem, jobs)) ?? [];
+  return found.length > 0 && entryList("Problems that affect you", found.map(entryOf), paging);
 }

@@ -7,7 +7,7 @@ import { NONE, codeText, number } from "../format.js";
 import { pageUrl, param, setParam } from "../router.js";
 import { badge, card, errorBox, facts, jobLink, pager, searchField, searchMatcher, table } from "../widgets.js";
 import { compareWords } from "../word_diff.js";
-import { ownerOf } from "./jobs.js";
+import { ownerOf } from "./job_cells.js";
 
 const POLL_SECONDS = 10;
 const ROWS_MAX = 100_000;

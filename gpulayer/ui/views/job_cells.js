@@ -1,0 +1,26 @@
+// The cells that several tables of jobs have.
+
+import { h } from "../dom.js";
+import { NONE, number } from "../format.js";
+import { live } from "../live.js";
+import { jobLink, muted } from "../widgets.js";
+
+/** Jobs often share a name, and their commands tell them apart. */
+export function jobWithCommand({ id, name, command_line: line }) {
+  return [jobLink(id, name), line && h("div.command-line", { title: line }, line)];
+}
+
+export const ownerOf = ({ owner, agent }) => (agent ? [owner, muted(` by agent ${agent}`)] : (owner ?? NONE));
+export const rateOf = (job) => number(live.overview.requests.get(job.id)?.requests_per_second);
+export const kindOf = (job) => (job.tasks ? "sweep" : job.kind);
+
+export function gpusOfJob({ gpus, replicas, nodes, tasks }) {
+  // A group is one replica, but holds GPUs on each of its nodes.
+  const count = tasks ? tasks.running : Math.max(replicas, nodes);
+  return !gpus ? NONE : count > 1 ? `${count} × ${gpus}` : gpus;
+}
+
+export function progressOf(job) {
+  if (job.tasks) return `${number(job.tasks.succeeded)} / ${number(job.tasks.total)} done`;
+  return job.kind === "service" && job.ended_at_utc === null ? `${job.ready} / ${job.replicas}` : NONE;
+}
