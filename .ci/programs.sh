@@ -5,6 +5,7 @@
 TORCH=torch==2.13.0
 TORCHVISION=torchvision==0.28.0
 OIDC_PROVIDER=9.16.1
+AXE_CORE=4.14.1
 
 apt_install() {
   [ "$(id -u)" -eq 0 ] && has apt-get &&
@@ -152,13 +153,14 @@ provide_sshd() {
 }
 
 # Install a certified OpenID Connect provider, where tests/sign_in/provider.py finds it.
-provide_oidc_provider() {
-  local prefix=$CACHE/oidc-provider
-  grep -qs "\"version\": \"$OIDC_PROVIDER\"" "$prefix/node_modules/oidc-provider/package.json" && return
+provide_from_npm() {
+  local package=$1 version=$2
+  local prefix=$CACHE/$package
+  grep -qs "\"version\": \"$version\"" "$prefix/node_modules/$package/package.json" && return
   mkdir -p "$prefix"
-  announce "npm's oidc-provider" "$prefix"
+  announce "npm's $package" "$prefix"
   { has npm && npm install --silent --ignore-scripts --no-audit --no-fund --no-package-lock --prefix "$prefix" \
-    "oidc-provider@$OIDC_PROVIDER"; } || warn "cannot install oidc-provider with npm; tests that need it are skipped"
+    "$package@$version"; } || warn "cannot install $package with npm; tests that need it are skipped"
 }
 
 # Set GPULAYER_TEST_PROGRAM to conda-forge's PACKAGE of at least VERSION. The other tests keep using Debian's older one.
@@ -201,13 +203,14 @@ provide_for_gate() {
   # Containers, and the contents of their images.
   programs+=(podman:podman runc:runc catatonit:catatonit busybox:busybox-static)
   programs+=(ssh:openssh-client rsync:rsync tinyproxy:tinyproxy-bin openssl:openssl)
-  # The identity provider.
+  # The identity provider, and the checker of accessibility.
   programs+=(node:nodejs npm:npm)
   install_programs "${programs[@]}"
   # Only Debian has this package, and one unknown name would fail the whole installation.
   has chromium-headless-shell || apt_install chromium-headless-shell || true
   provide_sshd
-  provide_oidc_provider
+  provide_from_npm oidc-provider "$OIDC_PROVIDER"
+  provide_from_npm axe-core "$AXE_CORE"
   provide_conda_installer
 }
 

@@ -27,6 +27,7 @@ PARTS = {
         "probes/",
         "real_slurm/",
         "runtime/test_checkpoint_formats.py",
+        "ui/test_accessibility.py",
         "ui/test_class.py",
         "ui/test_client_settings.py",
         "ui/test_notebook.py",

@@ -12,28 +12,15 @@ import { ageSeconds, connect, disconnect, isLate, live } from "./live.js";
 import { revokePlaygroundKey } from "./playground_key.js";
 import { pageUrl, pathParts } from "./router.js";
 import { hasRole, session, signIn, signOut } from "./session.js";
-import { hint, tabs } from "./widgets.js";
-import { clusterView } from "./views/cluster.js";
+import { errorBox, hint, tabs } from "./widgets.js";
+import { accessNotice } from "./views/access_notice.js";
 import { homeView } from "./views/home.js";
-import { jobView } from "./views/job.js";
-import { jobsView } from "./views/jobs.js";
-import { keysTab } from "./views/keys.js";
-import { modelsView } from "./views/models.js";
-import { nodeView } from "./views/node.js";
-import { nodesView } from "./views/nodes.js";
-import { notebookView } from "./views/notebook.js";
-import { peopleView } from "./views/people.js";
-import { accessNotice, personView } from "./views/person.js";
-import { playgroundView } from "./views/playground.js";
-import { requestsTab } from "./views/requests.js";
-import { resultsView } from "./views/results.js";
-import { servedModelView } from "./views/serve_progress.js";
 import { signInForm } from "./views/sign_in.js";
-import { submitView } from "./views/submit.js";
-import { usageTab } from "./views/token_usage.js";
 
 const THEME_KEY = "gpulayer.theme";
 const PLAYGROUND = "/ui/models/playground";
+// Long enough for the home page to be painted, and for its own requests to go first.
+const OTHER_VIEWS_DELAY_SECONDS = 0.5;
 const SECTIONS = {
   "/ui": "Overview",
   "/ui/jobs": "Jobs",
@@ -52,36 +39,35 @@ const CONSUMER_SECTIONS = {
   "/ui/models/usage": "Usage",
   "/ui/models/requests": "Requests",
 };
-const CONSUMER_TABS = { keys: keysTab, usage: usageTab, "usage-month": usageTab, requests: requestsTab };
 
 let connection = null;
 let current = null;
-
-function viewOf([section = "", name, tab], signal) {
-  if (section === "") return homeView(signal);
-  if (section === "jobs") return name ? jobView(name, tab, signal) : jobsView(signal);
-  if (section === "results") return resultsView(signal);
-  if (section === "nodes") return name ? nodeView(name, signal) : nodesView();
-  if (section === "models" && name === "playground") return playgroundView(signal);
-  if (section === "models" && name === "served" && tab) return servedModelView(tab, signal);
-  if (section === "models") return modelsView(name, signal);
-  if (section === "cluster") return clusterView(signal);
-  if (section === "people") return name ? personView(name, signal) : peopleView(signal);
-  if (section === "notebook") return notebookView(signal);
-  if (section === "submit") return submitView();
-  return () => [h("h1", "Not found"), h("p.empty", "This page does not exist.")];
-}
+let otherViews = null;
 
 const isConsumer = () => session.caller?.role === "consumer";
 
-function consumerViewOf([section, name], signal) {
-  if (section === "models" && Object.hasOwn(CONSUMER_TABS, name)) {
-    const describe = CONSUMER_TABS[name](signal, name);
-    return () => [h("h1", CONSUMER_SECTIONS[`/ui/models/${name}`] ?? "Usage"), describe()];
-  }
-  if (location.pathname !== PLAYGROUND) history.replaceState(null, "", PLAYGROUND);
-  return playgroundView(signal);
+/** The home page does not wait for the other views' modules. They load right after it, while the node is still up. */
+function loadOtherViews() {
+  if (otherViews) return;
+  otherViews = {};
+  import("./other_views.js")
+    .then((module) => (otherViews = module))
+    .catch(() => (otherViews = { viewOf: unloadedView, consumerViewOf: unloadedView }))
+    .then(redraw);
 }
+
+const unloadedView = () => () => errorBox({ message: "this view could not be loaded", hint: "Reload the page." });
+
+/** Return the function that starts the view of the URL, or nothing while its module is loading. */
+function starterOfView() {
+  const isHome = !pathParts().length && !isConsumer();
+  if (!isHome) loadOtherViews();
+  if (!session.caller) return undefined;
+  if (isHome) return startHome;
+  return isConsumer() ? otherViews.consumerViewOf : otherViews.viewOf;
+}
+
+const startHome = (_, signal) => homeView(signal);
 
 /** Start and stop the requests that the token and the URL call for. Which ones are allowed depends on the role. */
 function synchronize() {
@@ -97,13 +83,14 @@ function synchronize() {
   if (refusal) signOut(refusal);
   session.caller = session.token ? (connection.caller?.data ?? null) : null;
   if (session.caller && !isConsumer() && !live.stream) connect(connection.stop.signal);
-  const token = session.caller && session.token;
+  const start = starterOfView();
+  const token = start && session.token;
   if (current?.path !== location.pathname || current.token !== token) {
     const isFirst = !current?.token;
     current?.stop.abort();
     dismissAction();
     const stop = new AbortController();
-    const view = token && (isConsumer() ? consumerViewOf : viewOf)(pathParts(), stop.signal);
+    const view = token && start(pathParts(), stop.signal);
     current = { path: location.pathname, token, stop, takesFocus: !isFirst, describe: view };
   }
 }
@@ -135,6 +122,7 @@ function settle(main) {
       preventScroll: true,
     });
   current.takesFocus = false;
+  if (live.overview && !otherViews) setTimeout(loadOtherViews, OTHER_VIEWS_DELAY_SECONDS * 1000);
 }
 
 function sectionTabs() {

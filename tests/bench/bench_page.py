@@ -1,7 +1,7 @@
 """Measure the web page in Chromium: `python -m tests.bench.bench_page [--turns 20] [--seconds 30]`.
 
-It runs on three real nodes, and on a daemon that simulates 200 (crowded_daemon.py). The page is opened through
-`gpulayer ui`, on the three nodes at a follower.
+It runs on three real nodes, which need root, and on a daemon that simulates 200 (crowded_daemon.py). The page is
+opened through `gpulayer ui`, on the three nodes at a follower.
 
 - first view: from the navigation, in an open tab with an empty cache, to the frame after the one that shows every GPU.
 - change: from sending a cordon or uncordon request to the frame after the one that shows its result.
@@ -29,7 +29,7 @@ from gpulayer.api.http.page import FILES
 from tests.bench.bench_cluster_api import cpu_seconds, spread
 from tests.integration.daemon import Daemon
 from tests.ui.browser import DESKTOP, chromium, relay
-from tests.ui.screenshots import example_cluster
+from tests.ui.example_cluster import example_cluster
 
 # Resolves with the time since the navigation and the wall-clock time, once `count` elements match and are painted.
 SHOWN = """([selector, count]) => new Promise((resolve) => {
@@ -139,8 +139,8 @@ def main() -> None:
     }
     with chromium() as browser:
         if options.only != "200":
-            with example_cluster() as hosts:
-                found["3 nodes"] = measure(browser, hosts.all, "llama-70b", "n3", options)
+            with example_cluster() as lab:
+                found["3 nodes"] = measure(browser, lab.hosts.all, "llama-70b", "n3", options)
         if options.only != "3":
             with tempfile.TemporaryDirectory() as directory:
                 daemon = Daemon(Path(directory), env={"PYTHONPATH": str(Path(__file__).parents[2])})

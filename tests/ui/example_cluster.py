@@ -64,7 +64,7 @@ class Lab:
             self.tokens[name] = self.node.call("POST", "/v1/tokens", body)["token"]
         self.node.cli("policy", "set", "--gpu-hours", "200/month", "--daily-budget", "50k", "--rpm", "60")
         self.node.cli("policy", "set", "--owner", "admin", "--gpu-hours", "unlimited")
-        self.node.cli("policy", "set", "--owner", "dave", "--gpu-hours", "0.001/month")
+        self.node.cli("policy", "set", "--owner", "dave", "--gpu-hours", "5/month")
         self.node.cli("policy", "set", "--owner", "erin", "--max-gpus", "1")
         self.node.cli("cluster", "suspend-person", "zoe")
 
@@ -122,13 +122,17 @@ def start_services(lab):
     """Return a URL for requests."""
     node = lab.node
     check = {"path": "/"}
-    llm = lab.submit("admin", "llama-70b", serve(), "service", replicas=2, gpus=2, expose=True, public=True, check=check)
+    llm = lab.submit(
+        "admin", "llama-70b", serve(), "service", replicas=2, gpus=2, expose=True, public=True, check=check
+    )
     node.wait_ready(llm)
     node.call("POST", f"/v1/jobs/{llm}/update", {"changes": {"env": {"MODEL": "v2"}}, "min_healthy_seconds": 0})
     node.wait_job(llm, lambda job: job["state"] == "running" and job["revision"] == 2)
     lab.submit("admin", "embeddings", serve(), "service", gpus=0.5, expose=True)
     lab.submit("admin", "reranker", serve(), "service", gpus=0.25, expose=True)
-    node.wait_ready(lab.submit("admin", "chat", CHAT_ENGINE, "service", model="org/chat", env={"NOTES": "."}, shared=True))
+    node.wait_ready(
+        lab.submit("admin", "chat", CHAT_ENGINE, "service", model="org/chat", env={"NOTES": "."}, shared=True)
+    )
     lab.submit("admin", "coder", ["engine.sh"], "service", model="org/coder", check=check)
     lab.submit("bob", "demo", ["app.sh"], "service")
     node.cli("route", "set", "assistant", "chat", "--fallback", "http://127.0.0.1:1/v1", "--shared")

@@ -11,6 +11,7 @@ from tests.integration.conftest import TWO_GPUS
 from tests.integration.daemon import Daemon
 from tests.integration.local_cluster import SLEEP
 from tests.integration.programs import sh
+from tests.ui.axe import serious_findings
 from tests.ui.browser import sign_in
 from tests.ui.steps import CHAT_ENGINE, MARKUP, act, follow, region
 
@@ -67,6 +68,7 @@ def test_a_student_sees_her_own_things_and_only_the_problems_that_affect_her(pag
     expect(first.get_by_text("2 needed")).to_be_visible()
     # The broken GPU now makes her wait longer.
     expect(region(page, "Problems that affect you").get_by_role("listitem")).to_have_text([re.compile("GPU fault")])
+    assert serious_findings(page) == []
 
     follow(page, "Chat with org/llm")
     expect(region(page, "Chat")).to_contain_text("org/llm")
@@ -86,6 +88,8 @@ def test_the_queue_has_the_schedulers_order_and_a_sweeps_task_can_be_stopped(pag
     expect(rows).to_have_text([re.compile(f"^1{LONG_NAME}.*ann"), re.compile("^2sweep.*5 tasks")])
     name = rows.first.get_by_role("link").first
     assert name.evaluate("(link) => link.scrollWidth <= link.clientWidth")
+    page.emulate_media(color_scheme="dark")
+    assert serious_findings(page) == []
 
     follow(page, "sweep")
     running = region(page, "Tasks in progress, and the latest failures").locator("tbody tr").first

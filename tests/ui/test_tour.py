@@ -197,7 +197,7 @@ def serve_model(page, hub):
     for view, name in (("Playground", "Chat"), ("Models", "Served models")):
         follow(page, view)
         expect(region(page, name)).to_contain_text("org/tiny")
-    for view, name in (("Keys", "Your allowance"), ("Usage", "Tokens"), ("Served", "Weights")):
+    for view, name in (("Keys", "Your allowance"), ("Token usage", "Tokens"), ("Served", "Weights")):
         follow(page, view)
         expect(region(page, name)).to_be_visible()
     expect(region(page, "Weights")).to_contain_text("50%")

@@ -2,7 +2,7 @@
 
 import { poll } from "../api.js";
 import { h } from "../dom.js";
-import { date, number } from "../format.js";
+import { date, day, number } from "../format.js";
 import { card, facts, meter, muted } from "../widgets.js";
 
 const POLL_SECONDS = 10;
@@ -13,7 +13,7 @@ export function gpuBudgetNotice(allowance) {
   const budget = allowance?.gpu_budget;
   if (!budget) return null;
   const left = `${number(budget.gpu_hours_left)} of your ${number(budget.gpu_hours)} GPU-hours are left`;
-  const text = `${left} until ${date(budget.renews_at_utc)}.`;
+  const text = `${left} until ${day(budget.renews_at_utc)}.`;
   return budget.low ? h("div.notice.warn", `${text} New work waits when they are spent.`) : h("div.hint", text);
 }
 

@@ -3,8 +3,9 @@
 import { h } from "../dom.js";
 import { NONE, date, duration, number } from "../format.js";
 import { nowUtc } from "../live.js";
-import { ago, card, facts, jobLink, muted, nodeLink, reason, table } from "../widgets.js";
+import { ago, card, facts, folded, jobLink, muted, nodeLink, reason, table } from "../widgets.js";
 
+const OTHER_JOBS_MAX = 3;
 const STARTS = { unknown: "not known yet", never: "not until something changes" };
 const HOW = {
   stopping: "is stopping",
@@ -18,8 +19,11 @@ const HOW = {
 export const within = (utc) =>
   h("time", { title: date(utc) }, utc > nowUtc() ? `within ${duration(Math.ceil(utc - nowUtc()))}` : "at any moment");
 
-export const otherJobs = (jobs) =>
-  jobs.map(({ job, name, owner }) => h("div", jobLink(job, name), owner && muted(` of ${owner}`)));
+export function otherJobs(jobs) {
+  const lines = jobs.map(({ job, name, owner }) => h("div", jobLink(job, name), owner && muted(` of ${owner}`)));
+  const rest = lines.splice(OTHER_JOBS_MAX);
+  return [lines, rest.length > 0 && folded(`${number(rest.length)} more`, h("div", rest))];
+}
 
 /** The outlook of a job's status or of a dry run. */
 export function outlookFacts(outlook) {
@@ -42,7 +46,7 @@ export function outlookFacts(outlook) {
       Behind: outlook.behind.length > 0 && otherJobs(outlook.behind),
     }),
     ["unknown", "never"].includes(start) && reason(outlook),
-    inTheWay.length > 0 && table(columns, inTheWay),
+    inTheWay.length > 0 && folded("The jobs that hold what it needs", table(columns, inTheWay)),
   ];
 }
 

@@ -66,11 +66,10 @@ export function summaryTab({ id }, signal) {
         ),
       ),
       outlookCard(job),
+      job.tasks && tasksCard(job),
       h("section.card", summary(job, isExposed ? address.data : null)),
       job.kind === "batch" && result(job),
       isExposed && routesCard(routes?.data),
-      job.tasks &&
-        card(["Tasks", hasStoppableTasks(job) && h("div.buttons", actionButton(stopTask(job)))], taskGrid(job)),
       job.ended_at_utc !== null && hasStarted(job) && outcome(job),
       job.replicas.length > 0 &&
         card(job.tasks ? "Tasks in progress, and the latest failures" : "Replicas", replicas(job, paging)),
@@ -80,6 +79,10 @@ export function summaryTab({ id }, signal) {
 }
 
 const hasStoppableTasks = (job) => Boolean(job.tasks) && job.ended_at_utc === null && job.state !== "stopping";
+
+function tasksCard(job) {
+  return card(["Tasks", hasStoppableTasks(job) && h("div.buttons", actionButton(stopTask(job)))], taskGrid(job));
+}
 
 function wakePhases(wake) {
   const phases = [

@@ -44,7 +44,7 @@ const SERVED_COLUMNS = [
   ["", (job) => h("div.buttons", hasRole("submit", job) && [sharingButton(job), powerButton(job)])],
 ];
 const TABS = { "": servedTab, usage: usageTab, "usage-month": usageTab, requests: requestsTab, keys: keysTab };
-const LABELS = { "": "Served", usage: "Usage", requests: "Requests", keys: "Keys" };
+const LABELS = { "": "Served", usage: "Token usage", requests: "Requests", keys: "Keys" };
 
 export function modelsView(tab = "", signal) {
   const describe = Object.hasOwn(TABS, tab) ? TABS[tab](signal, tab) : () => h("p.empty", "This page does not exist.");

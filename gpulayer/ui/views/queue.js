@@ -32,7 +32,7 @@ export function queueSizeText() {
 /** Return when a queued job starts, or null if nobody knows. */
 export function expectedStart(job) {
   if (job.expected_start_utc) return within(job.expected_start_utc);
-  return job.budget_renews_at_utc ? `not before ${day(job.budget_renews_at_utc)}` : null;
+  return job.budget_renews_at_utc ? `no earlier than ${day(job.budget_renews_at_utc)}` : null;
 }
 
 /** A sweep that runs has no reason of its own. */
