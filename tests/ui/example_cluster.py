@@ -64,7 +64,7 @@ class Lab:
             self.tokens[name] = self.node.call("POST", "/v1/tokens", body)["token"]
         self.node.cli("policy", "set", "--gpu-hours", "200/month", "--daily-budget", "50k", "--rpm", "60")
         self.node.cli("policy", "set", "--owner", "admin", "--gpu-hours", "unlimited")
-        self.node.cli("policy", "set", "--owner", "dave", "--gpu-hours", "5/month")
+        self.node.cli("policy", "set", "--owner", "dave", "--gpu-hours", "0.05/month")
         self.node.cli("policy", "set", "--owner", "erin", "--max-gpus", "1")
         self.node.cli("cluster", "suspend-person", "zoe")
 
@@ -81,22 +81,23 @@ class Lab:
 
 
 def record_past_usage(hosts):
-    """Write 95 days into the first node's ledger, before it starts."""
+    """Write three months into the first node's ledger, before it starts. This month agrees with the budgets."""
     rng = random.Random(1)
     now_ms = round(time.time() * 1000)
-    today = now_ms // usage_db.DAY_MS
+    first_of_month = now_ms // usage_db.DAY_MS - time.gmtime().tm_mday + 1
     segments = []
-    for day in range(today - 95, today + 1):
-        if today - day in (50, 51):
+    for day in range(first_of_month - 92, first_of_month):
+        if first_of_month - day in (45, 46):
             continue
         since_ms = day * usage_db.DAY_MS
-        until_ms = min(since_ms + usage_db.DAY_MS, now_ms)
+        until_ms = since_ms + usage_db.DAY_MS
         spans = []
         for rank, owner in enumerate(STUDENTS[:18], start=1):
             node = rng.randrange(len(GPUS))
             account = Account(f"j-{day}-{owner}", "train", f"n{node + 1}", GPUS[node][1], owner)
             spans.append(Span(account, since_ms, until_ms, round(rng.uniform(0, 900) / rank**0.7)))
         segments.append(Segment(since_ms, until_ms, tuple(spans)))
+    segments.append(Segment(until_ms, now_ms))
     hosts[1].data_dir.mkdir(mode=0o711, exist_ok=True)
     usage_db.add(hosts[1].data_dir / usage_db.FILE_NAME, segments, now_ms)
 
@@ -104,6 +105,7 @@ def record_past_usage(hosts):
 def run_earlier_jobs(lab):
     rng = random.Random(1)
     node = lab.node
+    spending = lab.submit("dave", "warm-up", ["sleep", "24"], gpus=8)
     for number in range(TRIAL_COUNT):
         owner = "alice" if number % 3 == 0 else rng.choice(STUDENTS[4:18])
         loss = 0.3 + rng.random() * (0.2 + 0.8 * math.exp(-number / 40))
@@ -112,7 +114,7 @@ def run_earlier_jobs(lab):
         trial = lab.submit(owner, f"trial-{number}", command, env={"SCORE": result})
         if number % 10 == 9:
             node.wait_ended(trial)
-    node.wait_ended(lab.submit("dave", "warm-up", ["sleep", "2"], gpus=4))
+    node.wait_ended(spending)
     node.wait_ended(lab.submit("alice", "evaluate", ["evaluate.sh"]))
     node.wait_ended(lab.submit("alice", "train", ["short.sh"], gpus=1))
     node.wait_ended(lab.submit("carol", "grid", ["short.sh"], completions=3))

@@ -71,7 +71,7 @@ def test_an_owner_chats_makes_a_key_and_opens_a_private_service(make_daemon, pag
         expect(region(page, "Requests")).to_contain_text("invalid_api_key")
         expect(region(page, "Requests")).to_contain_text("127.0.0.1")
         expect(region(page, "Requests")).not_to_contain_text("llm.0")
-        follow(page, "Usage")
+        follow(page, "Token usage")
         expect(region(page, "History")).to_contain_text("org/llm 13")
         expect(region(page, "Tokens")).to_contain_text("org/llm")
         page.get_by_label("Group").select_option("By key")
