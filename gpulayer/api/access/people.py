@@ -27,6 +27,7 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
 from gpulayer.api.scheduling.quotas import quota_of
 from gpulayer.core.cluster.access.person_access import serves_others
+from gpulayer.core.cluster.scheduling.gpu_budgets import used_hours
 from gpulayer.core.views.notebook_ends import notes_on_departed, notes_on_end_date
 from gpulayer.core.views.people import LocalAccounts, PersonView, people_of
 from gpulayer.model.access.calendar import day_of, spent_in
@@ -158,6 +159,7 @@ def _listed(node: NodeFacade, name: str, view: PersonView) -> ListedOwner:
         "last_active_at_utc": min(view.last_active_at_utc, now_utc) or None,
         "live_jobs": sum(job.is_live for job in view.jobs),
         "max_gpus": quota_of(state, name),
+        "gpu_hours_this_month": round(used_hours(state, name, node.cluster.time_utc()), 6),
         "can_be_locked_out": bool(USER_PATTERN.fullmatch(name)) and not is_local_admin(name),
         "notes": _notes_on_open_ways(name, view) + _early_end_of_role(name, view, now_utc),
     }

@@ -98,6 +98,7 @@ class ListedOwner(TypedDict):
     last_active_at_utc: Annotated[Utc | None, doc("Their last sign-in, change through the API, or use of a key.")]
     live_jobs: Count
     max_gpus: Annotated[Share | None, doc("Their GPU quota.")]
+    gpu_hours_this_month: NotRequired[Annotated[float, doc("What counts against their budget in this UTC month.")]]
     can_be_locked_out: Annotated[bool, doc("False for root, the leader's account, and a token without a user.")]
     notes: Annotated[list[str], doc("What an admin should know, such as a way in that cannot be closed.")]
     notebook: NotRequired[Annotated[LeftNotebookJson, _LEFT_NOTEBOOK]]
