@@ -13,15 +13,23 @@ let pending = null;
 let dialogCount = 0;
 let result = null;
 
-/** An action asks for one number with `field`, or for more with `form`. `isAllowed` makes its `role` unnecessary. */
+/** Open an action's dialog. An action asks for one number with `field`, or for more with `form`. */
+export function openAction(action) {
+  const value = action.form?.values() ?? action.field?.value;
+  pending = { key: ++dialogCount, action, value, error: null, isSent: false };
+}
+
+/** An action's `isAllowed` makes its `role` unnecessary, and `isDangerous` makes its button red. */
 export function actionButton(action) {
   const isAllowed = action.isAllowed || hasRole(action.role, action.job);
-  const onclick = () => {
-    const value = action.form?.values() ?? action.field?.value;
-    pending = { key: ++dialogCount, action, value, error: null, isSent: false };
-  };
   const title = !isAllowed && `Needs the role ${action.role}${action.job ? ", or a user's own job" : ""}`;
-  return h("button", { key: action.label, type: "button", disabled: !isAllowed, title, onclick }, action.label);
+  const style = action.isDangerous && "dangerous";
+  const onclick = () => openAction(action);
+  return h(
+    "button",
+    { key: action.label, type: "button", class: style, disabled: !isAllowed, title, onclick },
+    action.label,
+  );
 }
 
 /** Report the result of a change for a few seconds. */
@@ -33,12 +41,36 @@ export function announce(text, warning) {
   }, RESULT_SECONDS * 1000);
 }
 
+/** Send an action's request, and return the response. */
+export function send(action, value) {
+  const body = action.method ? undefined : (action.body?.(value) ?? {});
+  return request(action.method ?? "POST", action.path, { body });
+}
+
+/** An action that needs several requests has `run` in place of a `path`. It returns whether the dialog is finished. */
+async function run(attempt, element) {
+  const { action, value } = attempt;
+  Object.assign(attempt, { isSent: true, error: null });
+  const showProgress = (text) => {
+    attempt.progress = text;
+    redraw();
+  };
+  try {
+    const isFinished = await action.run(value, showProgress);
+    if (isFinished) element.close();
+  } catch (error) {
+    attempt.error = error;
+    if (pending !== attempt) announce(`${action.label} failed: ${error.message}`);
+  }
+  Object.assign(attempt, { isSent: false, progress: null });
+  redraw();
+}
+
 async function perform(attempt, element) {
   const { action, value } = attempt;
   Object.assign(attempt, { isSent: true, error: null });
   try {
-    const body = action.method ? undefined : (action.body?.(value) ?? {});
-    const response = await request(action.method ?? "POST", action.path, { body });
+    const response = await send(action, value);
     announce(action.result(response), response?.warning);
     action.done?.(response);
     // Notes may have a command to copy, so the dialog stays open to show them.
@@ -60,15 +92,26 @@ function dialog(attempt) {
   const { label, ...field } = action.field ?? {};
   const onsubmit = (event) => {
     event.preventDefault();
-    if (!attempt.isSent) perform(attempt, event.target.closest("dialog"));
+    if (!attempt.isSent) (action.run ? run : perform)(attempt, event.target.closest("dialog"));
   };
   const oninput = (event) => (attempt.value = event.target.value);
   const onclose = () => pending === attempt && dismissAction();
   const isDone = attempt.notes?.length > 0;
   const style = action.isDestructive?.(value) ? "danger" : "primary";
+  const isRunning = attempt.isSent && Boolean(action.run);
+  const oncancel = (event) => isRunning && event.preventDefault();
+  const isReady = action.form?.isReady?.(value) ?? true;
+  const confirmation = action.form?.confirmation?.(value) ?? action.confirmation ?? action.label;
   return h(
     "dialog",
-    { key: attempt.key, "aria-labelledby": "action-title", after: showModal, onclose },
+    {
+      key: attempt.key,
+      class: action.isWide && "wide",
+      "aria-labelledby": "action-title",
+      after: showModal,
+      onclose,
+      oncancel,
+    },
     h(
       "form",
       { onsubmit },
@@ -76,15 +119,17 @@ function dialog(attempt) {
       isDone ? attempt.notes.map((text) => h("p.notice", text)) : h("p", action.text),
       label && h("label.field", label, h("input", { ...field, type: "number", value, autofocus: true, oninput })),
       action.form?.describe(value),
-      equivalentCommand(commandLine(["gpulayer", ...action.command(value)])),
+      action.command && equivalentCommand(commandLine(["gpulayer", ...action.command(value)])),
       errorBox(attempt.error),
       h(
         "div.buttons",
+        action.run && h("span.muted", { role: "status" }, attempt.progress),
         h(
           "button",
           {
             type: "button",
             autofocus: !label && !action.form,
+            disabled: isRunning,
             onclick: (event) => event.target.closest("dialog").close(),
           },
           "Close",
@@ -92,8 +137,8 @@ function dialog(attempt) {
         !isDone &&
           h(
             "button",
-            { type: "submit", class: style, "aria-busy": attempt.isSent && "true" },
-            action.confirmation ?? action.label,
+            { type: "submit", class: style, disabled: !isReady, "aria-busy": attempt.isSent && "true" },
+            confirmation,
           ),
       ),
     ),

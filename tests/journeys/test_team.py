@@ -273,22 +273,22 @@ def test_an_admin_takes_a_colleague_through_her_first_month_in_the_browser(machi
     assert '"chat.completion"' in laptop.run(ask(key))
 
     row = row_of(admins, "alice")
-    act(admins, "Extend", "gpulayer cluster extend-person alice --for 90d", within=row)
+    act(admins, "Extend", "gpulayer cluster extend-person alice --for 90d", menu_of=row)
     expect(row).to_contain_text("active")
     about_key = json.loads(laptop.run(f"{CURL} {URL}/v1/key -H 'Authorization: Bearer {key}'"))
     assert about_key["expires_at_utc"] > time.time() + 89 * 86400
 
-    act(admins, "Suspend", "gpulayer cluster suspend-person alice", within=row)
+    act(admins, "Suspend", "gpulayer cluster suspend-person alice", menu_of=row)
     assert "suspended" in laptop.run(f"{ask(key)} || true")
     expect(hers.locator(".sign-in")).to_contain_text("access of alice is suspended")
     expect(notebook.get_by_text("Python 3 | Idle")).to_be_hidden()  # her kernel's WebSocket is cut
     assert notebook.reload().status == 401
-    act(admins, "Restore", "gpulayer cluster restore-person alice", within=row)
+    act(admins, "Restore", "gpulayer cluster restore-person alice", menu_of=row)
     assert '"chat.completion"' in laptop.run(ask(key))
     open_notebook(enter(hers, token))
     expect(run_cell(hers, "!cat notes")).to_contain_text("kept")
 
-    act(admins, "Remove", "gpulayer cluster remove-person alice", within=row)
+    act(admins, "Remove", "gpulayer cluster remove-person alice", menu_of=row)
     expect(region(admins, "What alice still has")).to_contain_text("notebook-alice")
     assert "401" in laptop.run(f"{ask(key)} | head -n 1")
     assert hers.reload().status == 401

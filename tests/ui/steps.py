@@ -29,9 +29,18 @@ def assert_shows_markup_as_text(page, where):
     page.set_viewport_size(DESKTOP)
 
 
-def act(page, label, command, *, value=None, within=None):
+def choose(row, label):
+    """Click an item in the menu of a person's row."""
+    row.get_by_role("button", name="Actions for").click()
+    row.get_by_role("menuitem", name=label, exact=True).click()
+
+
+def act(page, label, command, *, value=None, within=None, menu_of=None):
     """Open an action's dialog, check its command, and confirm it."""
-    (within or page.locator(".heading")).get_by_role("button", name=label, exact=True).click()
+    if menu_of:
+        choose(menu_of, label)
+    else:
+        (within or page.locator(".heading")).get_by_role("button", name=label, exact=True).click()
     dialog = page.get_by_role("dialog")
     if value is not None:
         dialog.get_by_role("spinbutton").fill(value)

@@ -9,11 +9,10 @@ from tests.integration.commands import as_user
 from tests.integration.daemon import SECONDS_MAX, wait_for
 from tests.integration.inference import ENGINE, ENV
 from tests.ui.browser import PHONE, sign_in
-from tests.ui.steps import act, add_person, follow, region, row_of
+from tests.ui.steps import act, add_person, choose, follow, region, row_of
 
 
-def save(page, button, fields, command):
-    button.click()
+def save(page, fields, command):
     dialog = page.get_by_role("dialog")
     for label, text in fields.items():
         dialog.get_by_label(label, exact=True).fill(text)
@@ -34,31 +33,35 @@ def edit_routes(page, daemon, outside):
     client = daemon.client()
     routes = region(page, "Routes")
     [before] = client.routes()
-    save(page, routes.get_by_role("button", name="Edit"), {"Targets": "llm=3"}, f"chat llm=3 --fallback {outside}")
+    routes.get_by_role("button", name="Edit").click()
+    save(page, {"Targets": "llm=3"}, f"chat llm=3 --fallback {outside}")
     [after] = client.routes()
     assert after["targets"] == [{"name": "llm", "weight": 3}]
     assert (after["url_settings"], after["shared"]) == (before["url_settings"], True)
     act(page, "Remove", "gpulayer route remove chat", within=routes)
-    save(page, routes.get_by_role("button", name="Add a route"), {"Name": "new", "Targets": "llm"}, "set new llm=1")
+    routes.get_by_role("button", name="Add a route").click()
+    save(page, {"Name": "new", "Targets": "llm"}, "set new llm=1")
     assert [each["name"] for each in client.routes()] == ["new"]
 
 
 def edit_people(page, daemon):
     row = region(page, "People").get_by_role("row").filter(has_text="ann")
     expect(row).to_contain_text("user")
-    save(page, page.get_by_role("button", name="Default budget"), {"Tokens per day": "1.5k"}, "--daily-budget 1.5k")
+    page.get_by_role("button", name="Default limits").click()
+    save(page, {"Tokens per day": "1.5k"}, "--daily-budget 1.5k")
     expect(row).to_contain_text("13 of 1,500")
-    budget = row.get_by_role("button", name="Budget")
-    save(page, budget, {"Tokens per day": "10"}, "gpulayer policy set --owner ann --daily-budget 10")
+    choose(row, "Set limits")
+    save(page, {"Tokens per day": "10"}, "gpulayer policy set --owner ann --daily-budget 10")
     expect(row).to_contain_text("13 of 10 spent")
-    save(page, budget, {"Tokens per day": "", "Outside tokens per month": "2k"}, "default --outside-budget 2k")
+    choose(row, "Set limits")
+    save(page, {"Tokens per day": "", "Outside tokens per month": "2k"}, "default --outside-budget 2k")
     expect(row).to_contain_text("0 of 2,000")
     expect(row).to_contain_text("13 of 1,500")
 
-    act(page, "Remove", "gpulayer cluster remove-person ann", within=row)
+    act(page, "Remove", "gpulayer cluster remove-person ann", menu_of=row)
     expect(row).to_contain_text("removed")
     assert [each["user"] for each in daemon.client().tokens()] == ["eve"]
-    act(page, "Restore", "gpulayer cluster restore-person ann", within=row)
+    act(page, "Restore", "gpulayer cluster restore-person ann", menu_of=row)
 
 
 @pytest.mark.full
@@ -90,22 +93,23 @@ def test_an_admin_adds_limits_extends_suspends_and_removes_a_colleague_on_a_phon
     message, token = add_person(page, "ann", days=3, gpus=2)
     ann = gl.connect(daemon.url, token=token)
     assert (daemon.url in message, ann.whoami()["role"], admin.person("ann")["max_gpus"]) == (True, "user", 2)
-    expect(page.get_by_text("Access ends within a week: ann")).to_be_visible()
+    expect(page.get_by_role("button", name="Access ends soon 1")).to_be_visible()
     assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
     ann.set_secret("HF_TOKEN", "secret")
     key = ann.create_token("invoke")
 
     row = row_of(page, "ann")
-    assert row.get_by_role("button", name="Extend").bounding_box()["x"] >= row.bounding_box()["x"]
-    save(page, row.get_by_role("button", name="Quota"), {"GPUs at a time": "0.5"}, "--owner ann --max-gpus 0.5")
-    act(page, "Extend", "gpulayer cluster extend-person ann --for 90d", within=row)
+    choose(row, "Set limits")
+    save(page, {"GPUs at a time": "0.5"}, "--owner ann --max-gpus 0.5")
+    act(page, "Extend", "gpulayer cluster extend-person ann --for 90d", menu_of=row)
     assert [admin.person("ann")[each] for each in ("max_gpus", "ends_soon")] == [0.5, False]
     page.goto(f"{daemon.url}/ui/models/keys")
     act(page, "Suspend", f"gpulayer token suspend {key['id']}", within=region(page, "Keys"))
     expect(region(page, "Keys")).to_contain_text("by an admin")
 
     page.goto(f"{daemon.url}/ui/people/ann")
-    save(page, page.get_by_role("button", name="End date"), {"Last day": "2099-06-30"}, "end-date ann 2099-06-30")
+    page.get_by_role("button", name="End date").click()
+    save(page, {"Last day": "2099-06-30"}, "end-date ann 2099-06-30")
     expect(region(page, "Access")).to_contain_text("30 Jun 2099")
     act(page, "Suspend", "gpulayer cluster suspend-person ann")
     with pytest.raises(gl.PermissionDenied, match="suspended"):

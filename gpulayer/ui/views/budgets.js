@@ -1,81 +1,102 @@
-// The action that edits the token budgets of one person, or the default ones.
+// The limits that the People page shows and sets, and how much of each budget a person has spent.
 
 import { h } from "../dom.js";
-import { number } from "../format.js";
-import { textField } from "./key_form.js";
+import { NONE, number } from "../format.js";
+import { badge, meter } from "../widgets.js";
 
 export const EVERYONE = "";
-// `key` names the limit in the policy, and `spent` the count in a row of /v1/people.
-export const BUDGETS = [
-  {
-    key: "tokens_per_day",
-    option: "--daily-budget",
-    label: "Tokens per day",
-    spent: "tokens_today",
-    heading: "Tokens today",
-  },
-  {
-    key: "tokens_per_month",
-    option: "--monthly-budget",
-    label: "Tokens per month",
-    spent: "tokens_this_month",
-    heading: "Tokens this month",
-  },
-  {
-    key: "outside_tokens_per_month",
-    option: "--outside-budget",
-    label: "Outside tokens per month",
-    spent: "outside_tokens_this_month",
-    heading: "Of these, outside the cluster",
-  },
-];
-const FACTORS = { k: 1e3, m: 1e6, b: 1e9 };
-const AMOUNT = String.raw`\d{1,15}|\d{1,12}(\.\d{1,3})?[kKmMbB]|unlimited`;
+const TOKENS_MAX = 1e15;
 
+// `key` names the limit in the policy, and `used` the count in a row of /v1/people. `zero` says what a limit of 0
+// does, if it is allowed. The ranges are those of model/scheduling/owner_limits.py.
+export const GPUS = {
+  key: "max_gpus",
+  option: "--max-gpus",
+  label: "GPUs at a time",
+  isForGpus: true,
+  most: 1e6,
+  example: "2 or 0.5",
+  zero: "No job with GPUs starts.",
+};
+export const GPU_HOURS = {
+  key: "gpu_hours_per_month",
+  option: "--gpu-hours",
+  label: "GPU-hours per month",
+  isForGpus: true,
+  most: 1e9,
+  example: "200",
+  zero: "No new work with GPUs starts.",
+  used: "gpu_hours_this_month",
+  heading: "GPU-hours this month",
+  unit: "GPU-h",
+};
+const TOKENS = { most: TOKENS_MAX, example: "500k or 2M" };
+export const MONTHLY_TOKENS = {
+  ...TOKENS,
+  key: "tokens_per_month",
+  option: "--monthly-budget",
+  label: "Tokens per month",
+  used: "tokens_this_month",
+  heading: "Tokens this month",
+  unit: "tokens",
+};
+const DAILY_TOKENS = {
+  ...TOKENS,
+  key: "tokens_per_day",
+  option: "--daily-budget",
+  label: "Tokens per day",
+  used: "tokens_today",
+  heading: "Tokens today",
+  unit: "tokens today",
+};
+export const OUTSIDE_TOKENS = {
+  ...TOKENS,
+  key: "outside_tokens_per_month",
+  option: "--outside-budget",
+  label: "Outside tokens per month",
+  zero: "No request leaves the cluster.",
+  used: "outside_tokens_this_month",
+  heading: "Outside tokens",
+  unit: "outside tokens",
+};
+export const BUDGETS = [GPU_HOURS, MONTHLY_TOKENS, DAILY_TOKENS, OUTSIDE_TOKENS];
+
+/** A person with the role consumer runs no jobs. */
+export const appliesTo = (limit, { role }) => !limit.isForGpus || role !== "consumer";
+
+/** The policy has all of these limits in `more_limits`. Each is a number or "unlimited". */
 export function limitsSetFor(policy, owner) {
   const byOwner = policy.more_limits ?? {};
   return Object.hasOwn(byOwner, owner) ? byOwner[owner] : {};
 }
 
-function limitOf(text) {
-  if (text === "") return null;
-  if (text === "unlimited") return text;
-  return Math.round(parseFloat(text) * (FACTORS[text.at(-1).toLowerCase()] ?? 1));
+/** Return { used, limit, isSpent }, or null if the budget does not apply or the leader does not report its use. */
+export function spendingOf(person, budget, policy) {
+  const used = person[budget.used];
+  if (used === undefined || !(used > 0 || appliesTo(budget, person))) return null;
+  const set = limitsSetFor(policy, person.name)[budget.key] ?? limitsSetFor(policy, EVERYONE)[budget.key];
+  const limit = typeof set === "number" ? set : null;
+  // An outside budget of 0 is a rule about where requests go. Nobody runs out of it.
+  const staysInside = budget === OUTSIDE_TOKENS && limit === 0;
+  return { used, limit, isSpent: limit !== null && used >= limit && !staysInside && !person.removed };
 }
 
-export function editBudgets(owner, policy, done) {
-  const own = limitsSetFor(policy, owner);
-  const defaults = owner ? limitsSetFor(policy, EVERYONE) : {};
-  const before = Object.fromEntries(BUDGETS.map(({ key }) => [key, String(own[key] ?? "")]));
-  const changed = (values) => BUDGETS.filter(({ key }) => values[key] !== before[key]);
+const COMPACT = new Intl.NumberFormat("en", {
+  notation: "compact",
+  maximumSignificantDigits: 3,
+  roundingMode: "floor",
+});
+const amount = (value) => (value < 10_000 ? number(value) : COMPACT.format(value));
 
-  function field(values, { key, label }) {
-    const placeholder = defaults[key] ? `default: ${number(defaults[key])}` : "no limit";
-    return textField(values, key, label, { pattern: AMOUNT, placeholder });
-  }
-
-  return {
-    label: owner ? "Budget" : "Default budget",
-    confirmation: "Save",
-    role: "admin",
-    title: owner ? `Budget of ${owner}` : "Budget of each person who has none of their own",
-    text: "It covers all of a person's keys together. Enter a number such as 500k or 2M, or unlimited.",
-    form: {
-      values: () => ({ ...before }),
-      describe: (values) => h("div.fields", ...BUDGETS.map((budget) => field(values, budget))),
-    },
-    command: (values) => [
-      "policy",
-      "set",
-      ...(owner ? ["--owner", owner] : []),
-      ...changed(values).flatMap(({ key, option }) => [option, values[key] || "default"]),
-    ],
-    path: "/v1/policy",
-    body: (values) => ({
-      owner: owner || undefined,
-      limits: Object.fromEntries(changed(values).map(({ key }) => [key, limitOf(values[key])])),
-    }),
-    result: () => `Changed the budget of ${owner || "everyone"}`,
-    done,
-  };
+export function spendingText(spending) {
+  if (!spending) return NONE;
+  const { used, limit, isSpent } = spending;
+  if (limit === null) return h("span.spending", { title: number(used) }, h("span.amount", amount(used)));
+  const text = h("span.amount", amount(used), h("span.muted", ` of ${amount(limit)}`));
+  return h(
+    "span.spending",
+    { class: isSpent && "spent", title: `${number(used)} of ${number(limit)}` },
+    meter(isSpent ? 1 : used / limit, text),
+    isSpent && [" ", badge("spent", "bad")],
+  );
 }

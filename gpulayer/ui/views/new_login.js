@@ -10,13 +10,16 @@ const isLoopback = (url) => /^(localhost|127\.|\[::1\])/.test(new URL(url).hostn
 const isAboutValidity = (note) => /^it (works until|does not work yet)/.test(note);
 
 /** The page's own address is of no use to others if it is that of `gpulayer ui` or of a tunnel. */
-function addressForOthers(made) {
+export function addressForOthers(made) {
   if (made.login_url) return made.login_url;
   if (!isLoopback(location.origin)) return location.origin;
   const api = live.nodes.find((node) => node.name === session.caller.node)?.api;
   if (!api) return location.origin;
   return isLoopback(`http://${api}`) ? `http://${api}` : `https://${api}`;
 }
+
+export const loopbackNotice = (url) =>
+  isLoopback(url) && h("div.notice.warn", "This daemon listens on loopback, so a login works only on its host.");
 
 function commandFor(url, made, fingerprint) {
   if (url.startsWith("http:")) return `export GPULAYER_URL=${url} GPULAYER_TOKEN=${made.token}`;
@@ -38,7 +41,7 @@ export function newLoginCard(made, fingerprint, close) {
   return card(
     `Login for ${made.user}`,
     h("p", "Send this in a private message. The token is not shown again."),
-    isLoopback(url) && h("div.notice.warn", "This daemon listens on loopback, so the login works only on its host."),
+    loopbackNotice(url),
     made.notes.map((text) => h("div.notice.warn", sentence(text))),
     h("div.copyable", h("code", message), copyButton(message)),
     h("div.buttons", h("button", { type: "button", onclick: close }, "Done")),

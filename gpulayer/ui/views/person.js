@@ -5,9 +5,11 @@ import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
 import { commandLine, date, fileSize, gpuCount, number, sentence } from "../format.js";
 import { nowUtc } from "../live.js";
+import { pageUrl } from "../router.js";
 import { hasRole, session } from "../session.js";
 import { ago, badge, card, copyable, facts, loaded } from "../widgets.js";
-import { editBudgets, limitsSetFor } from "./budgets.js";
+import { BUDGETS, spendingOf, spendingText } from "./budgets.js";
+import { editLimits } from "./limits_form.js";
 import * as change from "./person_actions.js";
 
 const POLL_SECONDS = 15;
@@ -36,9 +38,9 @@ export function actionsFor(person, policy, done) {
   if (person.removed) return [change.restore(person, done)];
   const maySuspend = person.can_be_locked_out && person.name !== session.caller.name;
   const offered = [
+    editLimits([person], policy, done),
     change.hasEnd(person) && change.extend(person, done),
-    person.role !== "consumer" && change.setQuota(person, limitsSetFor(policy, person.name).max_gpus, done),
-    editBudgets(person.name, policy, done),
+    person.can_be_locked_out && change.setEndDate(person, done),
     person.state === "suspended" ? change.restore(person, done) : maySuspend && change.suspend(person, done),
     person.can_be_locked_out !== false && change.remove(person, done),
   ];
@@ -58,8 +60,18 @@ function accessCard(person) {
       Keys: number(person.keys),
       "End date": person.end_date_utc ? date(person.end_date_utc) : "none",
       "Last active": ago(person.last_active_at_utc),
-      "GPU quota": person.max_gpus === null ? "none" : gpuCount(person.max_gpus),
     }),
+  );
+}
+
+export const usageUrl = (name) => `${pageUrl("usage")}?${new URLSearchParams({ q: name })}`;
+
+function limitsCard(person, policy) {
+  const spending = BUDGETS.map((budget) => [budget.heading, spendingText(spendingOf(person, budget, policy))]);
+  const gpus = person.max_gpus === null ? "no limit" : gpuCount(person.max_gpus);
+  return card(
+    ["Limits and use", h("div.buttons", h("a", { href: usageUrl(person.name) }, "GPU usage by month"))],
+    facts({ "GPUs at a time": person.role !== "consumer" && gpus, ...Object.fromEntries(spending) }),
   );
 }
 
@@ -111,11 +123,11 @@ export function personView(name, signal) {
 
   function describe(found) {
     const actions = policy.data ? actionsFor(found, policy.data, done) : [];
-    if (found.can_be_locked_out && !found.removed) actions.unshift(change.setEndDate(found, done));
     return [
       h("div.heading", h("h1", found.name), stateBadge(found), h("div.buttons", actions.map(actionButton))),
       found.notes.map((text) => h("div.notice.warn", sentence(text))),
       accessCard(found),
+      policy.data && limitsCard(found, policy.data),
       belongingsCard(found, done),
     ];
   }

@@ -7,9 +7,9 @@ import { pageUrl } from "../router.js";
 import { session } from "../session.js";
 import { checkField, textField } from "./key_form.js";
 
-const DAY_SECONDS = 86400;
-const USUAL_DAYS = "90";
-const DAYS = { type: "number", min: 1, max: 3650 };
+export const DAY_SECONDS = 86400;
+export const USUAL_DAYS = "90";
+export const DAYS = { type: "number", min: 1, max: 3650 };
 const GPUS = { type: "number", min: 0, step: "any" };
 const ROLES = {
   user: "user: notebooks, jobs and models",
@@ -20,7 +20,7 @@ const ROLES = {
 export const personPath = (name) => `/v1/people/${encodeURIComponent(name)}`;
 const withNotes = (text, { notes = [] }) => [text, ...notes].join(". Note: ");
 
-function roleField(values) {
+export function roleField(values) {
   const onchange = (event) => (values.role = event.target.value);
   const options = Object.entries(ROLES).map(([value, text]) => h("option", { value }, text));
   return h("label.field", "Role", h("select", { value: values.role, onchange }, options));
@@ -109,13 +109,19 @@ export function extend({ name, logins }, done) {
   };
 }
 
-function extensionText({ name, extended_logins: logins, extended_keys: keys, is_end_date_moved: isMoved }) {
-  if (!isMoved && !logins.length && !keys.length) return `Nothing has changed for ${name}`;
+/** An extension changes nothing for a person whose access already lasts longer. */
+export const isExtended = (made) =>
+  made.is_end_date_moved || made.extended_logins.length > 0 || made.extended_keys.length > 0;
+
+function extensionText(made) {
+  const { name, extended_logins: logins, extended_keys: keys } = made;
+  if (!isExtended(made)) return `Nothing has changed for ${name}`;
   return `Extended the access of ${name}, with ${counted(logins.length, "login")} and ${counted(keys.length, "key")}`;
 }
 
+const DAY = new Intl.DateTimeFormat("sv");
 /** Return the local day of a time as a date field wants it, which is also how Sweden writes it. */
-export const dayOf = (utc) => new Date(utc * 1000).toLocaleDateString("sv");
+export const dayOf = (utc) => DAY.format(utc * 1000);
 
 export const setEndDate = ({ name, end_date_utc: end }, done) => ({
   label: "End date",
@@ -133,20 +139,6 @@ export const setEndDate = ({ name, end_date_utc: end }, done) => ({
   path: `${personPath(name)}/end-date`,
   body: ({ day }) => ({ end_date_utc: day ? new Date(`${day}T23:59:59`) / 1000 : null }),
   result: (made) => withNotes(`Changed the end date of ${name}`, made),
-  done,
-});
-
-export const setQuota = ({ name }, own, done) => ({
-  label: "Quota",
-  confirmation: "Save",
-  role: "admin",
-  title: `GPU quota of ${name}`,
-  text: "Further work waits, and nothing that runs is stopped. Leave it empty for the cluster's default.",
-  field: { ...GPUS, label: "GPUs at a time", value: typeof own === "number" ? String(own) : "" },
-  command: (value) => ["policy", "set", "--owner", name, "--max-gpus", value || "default"],
-  path: "/v1/policy",
-  body: (value) => ({ owner: name, limits: { max_gpus: value ? +value : null } }),
-  result: () => `Changed the quota of ${name}`,
   done,
 });
 
@@ -179,6 +171,7 @@ export const restore = ({ name, removed }, done) => ({
 
 export const remove = ({ name }, done) => ({
   label: "Remove",
+  isDangerous: true,
   role: "admin",
   title: name === session.caller.name ? "Remove yourself?" : `Remove ${name}?`,
   text:
@@ -207,6 +200,7 @@ export const parkNotebook = ({ id, name }, done) => ({
 
 export const cancelJobs = ({ name, belongings }, done) => ({
   label: "Cancel their jobs",
+  isDangerous: true,
   role: "admin",
   title: `Cancel ${counted(belongings.job_count, "job")} of ${name}?`,
   text: "Their shared and public services keep running. This cannot be undone.",

@@ -1,0 +1,111 @@
+// The action that adds a class from a pasted list. The first click checks the names, and the second adds the people.
+
+import { request } from "../api.js";
+import { readClassList } from "../class_list.js";
+import { announce } from "../dialog.js";
+import { h } from "../dom.js";
+import { EVERYONE, GPUS, GPU_HOURS, MONTHLY_TOKENS, appliesTo, limitsSetFor } from "./budgets.js";
+import { newClassLogins } from "./class_logins.js";
+import { checkNames, classPreview, namesIn, obstacleOf } from "./class_preview.js";
+import { textField } from "./key_form.js";
+import { areValid, defaultText, limitField, limitsBody, textOf } from "./limit_fields.js";
+import { changeEach, failureText, peopleCount, summaryOf } from "./people_outcome.js";
+import { DAYS, DAY_SECONDS, USUAL_DAYS, roleField } from "./person_actions.js";
+
+// A browser would silently cut a longer paste at `maxlength`, perhaps within a name, so the form refuses it instead.
+const LIST_LENGTH_MAX = 200_000;
+
+const offeredLimits = (values) => [GPUS, GPU_HOURS, MONTHLY_TOKENS].filter((limit) => appliesTo(limit, values));
+const givenLimits = (values) => offeredLimits(values).filter((limit) => textOf(values, limit));
+const isTooLong = (values) => values.list.length > LIST_LENGTH_MAX;
+
+function listField(values) {
+  const oninput = (event) => {
+    values.list = event.target.value;
+    values.lines = isTooLong(values) ? [] : readClassList(values.list);
+    values.check = null;
+  };
+  const props = { rows: 5, placeholder: "alice\nbob", spellcheck: "false", autocapitalize: "none", autofocus: true };
+  return [
+    h("label.unseen", { for: "class-list" }, "Class list"),
+    h("textarea", { ...props, id: "class-list", value: values.list, oninput }),
+  ];
+}
+
+function describe(values, owners, policy) {
+  const defaults = limitsSetFor(policy, EVERYONE);
+  const obstacle = isTooLong(values) ? "This text is too long for a class list." : obstacleOf(values);
+  return [
+    listField(values),
+    h("div.stack", classPreview(values, owners), obstacle && h("div.notice.warn", { role: "status" }, obstacle)),
+    h(
+      "div.fields",
+      roleField(values),
+      textField(values, "days", "Valid for days", { ...DAYS, placeholder: "until revoked" }),
+    ),
+    h(
+      "div.fields",
+      offeredLimits(values).map((limit) =>
+        limitField(values, limit, { placeholder: defaultText(defaults[limit.key]) }),
+      ),
+    ),
+  ];
+}
+
+async function addPeople(values, showProgress) {
+  const names = namesIn(values.lines);
+  const token = { role: values.role, lasts_seconds: values.days ? values.days * DAY_SECONDS : undefined };
+  const limits = limitsBody(givenLimits(values), values);
+  const batch = newClassLogins();
+
+  async function add(name) {
+    // The token is kept before the next request can fail.
+    batch.logins.push(await request("POST", "/v1/tokens", { body: { ...token, user: name } }));
+    if (!Object.keys(limits).length) return;
+    try {
+      await request("POST", "/v1/policy", { body: { owner: name, limits } });
+    } catch (error) {
+      batch.withoutLimits.push({ name, text: failureText(error) });
+    }
+  }
+
+  const { results, failures } = await changeEach(names, add, showProgress);
+  const summary = summaryOf("Added", results.length, names.length, failures);
+  const lacking = batch.withoutLimits.length;
+  batch.failures = failures;
+  batch.summary = lacking ? `${summary}. The limits of ${peopleCount(lacking)} could not be set` : summary;
+  announce(batch.summary);
+}
+
+/** `owners()` returns the rows of /v1/people. */
+export function addClass(owners, policy, done) {
+  async function run(values, showProgress) {
+    // The fields can change while the requests are under way.
+    const asked = { ...values };
+    // The names are also checked just before they are added, because the preview may be old.
+    const check = await checkNames(namesIn(asked.lines), showProgress);
+    if (values.list !== asked.list) return false;
+    values.check = check;
+    const wasPreviewed = asked.check !== null;
+    if (!wasPreviewed || obstacleOf(values)) return false;
+    await addPeople(asked, showProgress);
+    done();
+    return true;
+  }
+
+  return {
+    label: "Add a class",
+    role: "admin",
+    title: "Add a class",
+    text: "Paste one login name on each line. If people have Unix accounts on the nodes, use those names.",
+    isWide: true,
+    form: {
+      values: () => ({ list: "", lines: [], check: null, confirmed: new Set(), role: "user", days: USUAL_DAYS }),
+      describe: (values) => describe(values, owners(), policy),
+      isReady: (values) =>
+        namesIn(values.lines).length > 0 && !obstacleOf(values) && areValid(givenLimits(values), values),
+      confirmation: (values) => (values.check ? `Add ${peopleCount(namesIn(values.lines).length)}` : "Check the names"),
+    },
+    run,
+  };
+}

@@ -1,0 +1,105 @@
+// Check a class list against the cluster, and show what will happen to each line.
+//
+// These functions take the values of class_form.js: `lines` from the list, `check` from `checkNames` or null, and
+// `confirmed`, the known names that the admin has ticked as the same person.
+
+import { ApiError, request } from "../api.js";
+import { CLASS_MAX } from "../class_list.js";
+import { h } from "../dom.js";
+import { counted, number, sentence } from "../format.js";
+import { badge, muted } from "../widgets.js";
+import { peopleCount } from "./people_outcome.js";
+
+// So many of the longest names fit into the query.
+const NAMES_PER_REQUEST = 30;
+const TEXT_SHOWN_MAX = 64;
+
+export const namesIn = (lines) => lines.filter((line) => line.name).map((line) => line.name);
+
+/** Ask what the cluster and its nodes already have under each name. */
+export async function checkNames(names, showProgress) {
+  const check = { inherits: new Map(), unusable: new Map(), silentNodes: new Set() };
+  for (let start = 0; start < names.length; start += NAMES_PER_REQUEST) {
+    showProgress(`Checked ${number(start)} of ${number(names.length)}`);
+    const query = new URLSearchParams({ check: names.slice(start, start + NAMES_PER_REQUEST).join(",") });
+    const found = await request("GET", `/v1/people?${query}`);
+    if (!found.inherits) {
+      const hint = "Upgrade it, or add people one by one.";
+      throw new ApiError(409, { message: "the leader's release cannot check several names", hint });
+    }
+    for (const [name, things] of Object.entries(found.inherits)) check.inherits.set(name, things);
+    for (const [name, problem] of Object.entries(found.unusable)) check.unusable.set(name, problem);
+    for (const node of found.silent_nodes) check.silentNodes.add(node);
+  }
+  return check;
+}
+
+const problemOf = (line, { check }) => line.problem ?? check?.unusable.get(line.name);
+const isKnown = (line, { check }) => check?.inherits.get(line.name)?.length > 0;
+const isUnconfirmed = (line, values) => isKnown(line, values) && !line.isSame && !values.confirmed.has(line.name);
+
+/** Return why nobody can be added yet, or null. */
+export function obstacleOf(values) {
+  const { lines } = values;
+  if (lines.filter((line) => !line.isHeader).length > CLASS_MAX)
+    return `A list can have at most ${peopleCount(CLASS_MAX)}.`;
+  const wrong = lines.filter((line) => problemOf(line, values)).length;
+  if (wrong) return `Correct ${counted(wrong, "line")} in the list. Nobody is added until then.`;
+  const known = lines.filter((line) => isUnconfirmed(line, values)).length;
+  if (known)
+    return `The cluster already knows ${counted(known, "name")}. Tick the same person, or choose another name.`;
+  return null;
+}
+
+/** Point out a valid name that may not be the one that the admin means. */
+function cautionOf(name, existingByLowerCase) {
+  const similar = existingByLowerCase.get(name.toLowerCase());
+  if (similar && similar !== name) return `Not the same person as ${similar}.`;
+  if (name.includes("@")) return "The whole address becomes the name.";
+  return name === name.toLowerCase() ? null : "The capitals are part of the name.";
+}
+
+function samePersonField(line, values) {
+  const onchange = ({ target }) =>
+    target.checked ? values.confirmed.add(line.name) : values.confirmed.delete(line.name);
+  const checked = !isUnconfirmed(line, values);
+  const input = {
+    type: "checkbox",
+    "aria-label": `${line.name} is the same person`,
+    checked,
+    disabled: line.isSame,
+    onchange,
+  };
+  const things = values.check.inherits.get(line.name).join(", ");
+  return [h("label.check", h("input", input), "Same person"), muted(`Already has ${things}.`)];
+}
+
+function verdictOf(line, values, existingByLowerCase) {
+  if (line.isHeader) return muted("Skipped as a column title.");
+  const problem = problemOf(line, values);
+  if (problem) return h("span.problem", sentence(problem));
+  if (isKnown(line, values)) return samePersonField(line, values);
+  return [values.check && badge("new", "good"), muted(cautionOf(line.name, existingByLowerCase))];
+}
+
+/** `owners` are the rows of /v1/people. */
+export function classPreview(values, owners) {
+  if (!values.lines.length) return null;
+  const existingByLowerCase = new Map(owners.map(({ name }) => [name.toLowerCase(), name]));
+  // The lines that need the admin come first, so that none hides at the end of a long list.
+  const needsAdmin = (line) => Boolean(problemOf(line, values)) || isKnown(line, values);
+  const lines = values.lines.toSorted((a, b) => needsAdmin(b) - needsAdmin(a)).slice(0, CLASS_MAX + 1);
+  const item = (line) =>
+    h(
+      "li",
+      { key: line.number },
+      muted(`Line ${line.number}`),
+      h("code", line.name ?? line.text.slice(0, TEXT_SHOWN_MAX)),
+      h("div.badges", verdictOf(line, values, existingByLowerCase)),
+    );
+  const silent = [...(values.check?.silentNodes ?? [])].join(", ");
+  return [
+    h("ul.preview.scrolls", { tabindex: 0, "aria-label": "Preview" }, lines.map(item)),
+    silent && h("div.notice.warn", `The names were not checked against the Unix accounts of ${silent}.`),
+  ];
+}
