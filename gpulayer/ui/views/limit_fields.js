@@ -11,7 +11,7 @@ const TEXT_LENGTH_MAX = 24;
 export const textOf = (values, { key }) => (values[key] ?? "").trim();
 
 /** Return { value } as POST /v1/policy takes it, or { problem }. */
-export function parseLimit(limit, typed) {
+function parseLimit(limit, typed) {
   const text = typed.toLowerCase();
   if (text === "" || text === "default") return { value: null };
   if (text === "unlimited") return { value: text };

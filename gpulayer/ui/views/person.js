@@ -4,33 +4,19 @@ import { poll } from "../api.js";
 import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
 import { commandLine, date, fileSize, gpuCount, number, sentence } from "../format.js";
-import { nowUtc } from "../live.js";
 import { pageUrl } from "../router.js";
-import { hasRole, session } from "../session.js";
+import { session } from "../session.js";
 import { ago, badge, card, copyable, facts, loaded } from "../widgets.js";
 import { BUDGETS, spendingOf, spendingText } from "./budgets.js";
 import { editLimits } from "./limits_form.js";
 import * as change from "./person_actions.js";
 
 const POLL_SECONDS = 15;
-const NOTICE_SECONDS = 7 * 86400;
 const TONES = { active: "good", suspended: "warn", ended: "warn", expired: "warn", removed: "bad" };
 
 /** A leader before 0.7.0 sends only `removed`. */
 export function stateBadge({ removed, ends_soon: endsSoon, state = removed ? "removed" : "active" }) {
   return endsSoon ? badge("ends soon", "warn") : badge(state, TONES[state]);
-}
-
-/** Tell the caller during the last week of their own access. */
-export function accessNotice() {
-  const end = session.caller?.access_ends_at_utc;
-  if (!end || end > nowUtc() + NOTICE_SECONDS) return null;
-  const parks = end === session.caller.end_date_utc && hasRole("submit");
-  return h(
-    "div.notice.warn",
-    `Your access ends on ${date(end)}. Ask an admin to extend it.`,
-    parks && " A notebook with GPUs is parked then, and keeps its files.",
-  );
 }
 
 /** Return the actions that the person's state allows. */

@@ -36,7 +36,7 @@ export function expectedStart(job) {
 }
 
 /** A sweep that runs has no reason of its own. */
-export function whyQueued(job) {
+function whyQueued(job) {
   if (job.state === "waiting" || !job.tasks) return foldedReason(job.reason);
   return `${counted(job.tasks.running, "task")} running`;
 }
