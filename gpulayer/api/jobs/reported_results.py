@@ -99,6 +99,7 @@ def _row(current: ClusterView, job: Job, task: int | None, result: ShownResult, 
         "agent": job.agent,
         "state": _state_of(job, task),
         "submitted_at_utc": job.submitted_at_utc,
+        "ended_at_utc": _end_of(job, task),
         "command_line": command,
         "commit": commit,
         "changes": changes,
@@ -123,6 +124,16 @@ def _state_of(job: Job, task: int | None) -> str:
     if outcome is not None:
         return outcome.result
     return "waiting" if waits else "running"
+
+
+def _end_of(job: Job, task: int | None) -> float | None:
+    """Return when the job has ended, or when the task's command has exited, if that is recorded."""
+    if task is None:
+        return job.ended_at_utc
+    outcome = job.replica(task).outcome
+    if outcome is None or outcome.exit is None:
+        return None
+    return outcome.exit.ended_at_utc or None
 
 
 def gpu_hours_of(job: Job, now_utc: float) -> float | None:

@@ -17,6 +17,9 @@ class ResultRowJson(Named):
     agent: Annotated[str | None, doc("The id of the agent's token that has submitted it.")]
     state: Annotated[str, doc("waiting, running, succeeded, failed, cancelled or lost.")]
     submitted_at_utc: Utc
+    ended_at_utc: Annotated[
+        Utc | None, doc("Null while it is live. A large sweep records the end of only the tasks that ended last.")
+    ]
     command_line: Annotated[str, doc("As it was typed. After 2,000 characters, it ends with an ellipsis.")]
     commit: str | None
     changes: Annotated[str | None, doc("A digest of the code that is in no commit. Equal for equal code.")]
