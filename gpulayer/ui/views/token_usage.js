@@ -135,6 +135,13 @@ export function usageTab(signal, tab) {
   }
 
   return () => [
+    session.caller.role !== "consumer" &&
+      h(
+        "p.hint",
+        "This page counts the tokens of served models. For the time that jobs held GPUs, see ",
+        h("a", { href: pageUrl("usage") }, "GPU-hours by person"),
+        ".",
+      ),
     tabs(
       "Window",
       Object.entries(WINDOWS).map(([path, { label }]) => [label, pageUrl("models", path), path === tab]),
