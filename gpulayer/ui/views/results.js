@@ -1,42 +1,33 @@
-// What batch jobs have written to $GPULAYER_RESULT: the ranking of `job list --sort`, and two runs side by side.
+// What batch jobs have written to $GPULAYER_RESULT: the ranking of `job list --sort`, its plot, and two runs compared.
 
-import { poll, request } from "../api.js";
-import { downloadCsv } from "../csv.js";
-import { h, redraw } from "../dom.js";
-import { NONE, codeText, number } from "../format.js";
+import { poll } from "../api.js";
+import { h, memoized, redraw } from "../dom.js";
+import { NONE, number } from "../format.js";
+import { nowUtc } from "../live.js";
 import { pageUrl, param, setParam } from "../router.js";
-import { badge, card, errorBox, facts, jobLink, pager, searchField, searchMatcher, table } from "../widgets.js";
-import { compareWords } from "../word_diff.js";
-import { ownerOf } from "./job_cells.js";
+import { badge, card, errorBox, facts, hint, jobLink, pager, searchField, searchMatcher, table } from "../widgets.js";
+import { ownerOf } from "./jobs.js";
+import { comparisonOf } from "./result_comparison.js";
+import { scoreCard } from "./result_plot.js";
+import {
+  ROWS_MAX,
+  allRows,
+  codeOf,
+  earlierJobsOf,
+  entriesOf,
+  exportCsv,
+  keyOf,
+  nameOf,
+  projectNames,
+  ranked,
+  remarksOf,
+  scoreKeys,
+  valueText,
+} from "./result_rows.js";
 
 const POLL_SECONDS = 10;
-const ROWS_MAX = 100_000;
-const KEYS_MAX = 1000;
-const CSV_COLUMNS = "name task id state owner agent gpu_hours commit changes command_line directory".split(" ");
-
-const isObject = (value) => value !== null && typeof value === "object" && !Array.isArray(value);
-const entriesOf = (result, prefix = "") =>
-  Object.entries(result ?? {}).flatMap(([key, value]) =>
-    isObject(value) ? entriesOf(value, `${prefix}${key}.`) : [[prefix + key, value]],
-  );
-
-const nameOf = (row) => (row.task === null ? row.name : `${row.name}.${row.task}`);
-const idOf = (job) => (job.task === null ? job.id : `${job.id}.${job.task}`);
-const earlierJobsOf = (row) => row.after ?? []; // absent before 0.8.0
-const keyOf = (row) => `${row.id}.${row.task}`;
-const remarksOf = (row) =>
-  [...row.warning_codes.filter((code) => code !== "bad_result").map(codeText), row.note].filter(Boolean).join("; ");
-
-function valueText(value) {
-  if (value == null) return NONE;
-  const isFraction = typeof value === "number" && !Number.isInteger(value);
-  return isFraction ? String(+value.toPrecision(6)) : JSON.stringify(value);
-}
-
-function codeOf({ commit, changes, warning_codes: codes }) {
-  const doubt = codes.includes("code_changed") || codes.includes("code_unknown") ? "?" : "";
-  return `${commit?.slice(0, 7) ?? ""}${changes ? `+${changes.slice(0, 6)}` : ""}${doubt}` || NONE;
-}
+// No project's path can be this, because a path begins with a slash.
+const NO_PROJECT = "none";
 
 /** The card on a job's page. A watch has no result until the job ends, so this asks for it. */
 export function resultCard(id, signal) {
@@ -54,158 +45,210 @@ export function resultCard(id, signal) {
   };
 }
 
-/** A ranking of only the first page would name the wrong winner, so this returns after the last. */
-async function allRows(signal) {
-  const query = new URLSearchParams({ state: "all", ...(param("job") && { names: param("job") }) });
-  const rows = [];
-  const keys = new Set();
-  const projects = new Set();
-  for (;;) {
-    const page = await request("GET", `/v1/reported-results?${query}`, { signal });
-    for (const row of page.rows) {
-      const values = new Map(entriesOf(row.result));
-      values.forEach((value, key) => typeof value === "number" && keys.size < KEYS_MAX && keys.add(key));
-      if (row.project) projects.add(row.project);
-      rows.push({ ...row, values });
-    }
-    if (!page.next || rows.length >= ROWS_MAX) {
-      return { rows, keys: [...keys], projects: [...projects].sort(), isCut: Boolean(page.next) };
-    }
-    query.set("cursor", page.next);
-  }
-}
+/** Apply the URL's choices. The page is described again every second, and there may be many rows. */
+const rankingOf = memoized((data) => {
+  const project = param("project");
+  const ofProject = data.rows.filter((row) => !project || (row.project ?? NO_PROJECT) === project);
+  const keys = scoreKeys(ofProject);
+  const key = keys.includes(param("sort")) ? param("sort") : keys[0];
+  const sign = param("descending") ? -1 : 1;
+  const matches = searchMatcher();
+  const found = ofProject.filter((row) => matches(row.name, row.owner, row.agent, row.command_line, row.commit));
+  return {
+    keys,
+    key,
+    sign,
+    ...ranked(found, key, sign),
+    readAtUtc: data.readAtUtc,
+    hasMissing: found.some((row) => row.missing),
+    hasEarlierJobs: found.some((row) => earlierJobsOf(row).length),
+    mixesProjects: new Set(found.map((row) => row.project)).size > 1,
+  };
+});
 
-function ranked(rows, key, sign) {
-  const hasScore = (row) => typeof row.values.get(key) === "number" && (row.final || row.state !== "succeeded");
-  const scored = rows.filter(hasScore).sort((a, b) => sign * (a.values.get(key) - b.values.get(key)));
-  return [...scored.map((row, at) => ({ ...row, rank: at + 1 })), ...rows.filter((row) => !hasScore(row))];
-}
-
-function exportCsv(rows) {
-  const keys = [...new Set(rows.flatMap((row) => [...row.values.keys()]))].slice(0, KEYS_MAX);
-  const cell = (value) => (Array.isArray(value) || typeof value === "boolean" ? JSON.stringify(value) : value);
-  const cells = (row) => [
-    ...CSV_COLUMNS.map((column) => row[column]),
-    remarksOf(row),
-    ...keys.map((key) => cell(row.values.get(key))),
-    ...[nameOf, idOf].map((textOf) => earlierJobsOf(row).map(textOf).join(" ")),
-  ];
-  const heading = [...CSV_COLUMNS, "notes", ...keys.map((key) => `result.${key}`), "after", "after_ids"];
-  downloadCsv("results.csv", [heading, ...rows.map(cells)], { isExact: true });
-}
-
-function comparison(pair) {
-  const commands = compareWords(...pair.map((row) => row.command_line.split(" ")));
-  const marked = (words) =>
-    h(
-      "code.command",
-      words.map(([word, isShared]) => [isShared ? word : h("mark", word), " "]),
-    );
-  const sides = (text) => pair.map((row) => (text(pair[0]) === text(pair[1]) ? text(row) : h("mark", text(row))));
-  const keys = new Set(pair.flatMap((row) => [...row.values.keys()]));
-  const lines = [
-    ["Command", ...commands.map(marked)],
-    ["Code", ...sides(codeOf)],
-    ["After", ...sides((row) => earlierJobsOf(row).map(nameOf).join(", ") || NONE)],
-    ...[...keys].map((key) => [key, ...sides((row) => valueText(row.values.get(key)))]),
-  ];
-  const columns = [["Of", (line) => line[0]], ...pair.map((row, at) => [nameOf(row), (line) => line[at + 1], "wide"])];
-  return card("Difference", table(columns, lines));
-}
-
-const afterLinks = (row) => earlierJobsOf(row).map((job) => h("div", jobLink(job.id, nameOf(job))));
-
-function projectChoice(projects) {
-  const options = [["", "All projects"], ...projects.map((each) => [each, each])];
-  return (projects.length > 1 || param("project")) && choice("Project", "project", param("project"), options);
-}
-
+/** Each option is [value, text, title]. */
 function choice(label, name, chosen, options) {
   const onchange = (event) => setParam(name, event.target.value);
-  const option = ([value, text]) => h("option", { value, selected: value === chosen }, text);
-  return h("select", { "aria-label": label, onchange }, options.map(option));
+  const option = ([value, text, title]) => h("option", { key: value, value, title }, text);
+  const title = options.find(([value]) => value === chosen)?.[2];
+  return h(
+    "label.field",
+    label,
+    h("select", { "aria-label": label, title, value: chosen, onchange }, options.map(option)),
+  );
+}
+
+function projectChoice({ projects, hasRowsWithoutProject }) {
+  const chosen = param("project");
+  const options = [["", "All projects"], ...[...projects].map(([path, name]) => [path, name, path])];
+  if (chosen === NO_PROJECT || (projects.size && hasRowsWithoutProject))
+    options.push([NO_PROJECT, "Without a project"]);
+  // A link may name a project whose jobs are gone, or are somebody else's.
+  if (!options.some(([value]) => value === chosen)) options.push([chosen, chosen]);
+  return choice("Project", "project", chosen, options);
+}
+
+/** Both directions stay in view, because nothing but the user knows which one a score has. */
+function directionChoice(sign) {
+  const option = (text, value, checked) =>
+    h(
+      "label",
+      h("input", { type: "radio", name: "direction", checked, onchange: () => setParam("descending", value) }),
+      text,
+    );
+  return h(
+    "div.direction",
+    { role: "radiogroup", "aria-label": "Direction" },
+    option("Lower is better", "", sign > 0),
+    option("Higher is better", "yes", sign < 0),
+  );
+}
+
+function controls(data, { keys, key, sign }) {
+  return h(
+    "div.result-controls",
+    projectChoice(data),
+    keys.length > 0 && [
+      choice(
+        "Score",
+        "sort",
+        key,
+        keys.map((each) => [each, each]),
+      ),
+      directionChoice(sign),
+    ],
+    searchField("Filter by name or command"),
+  );
+}
+
+function columnsOf({ scored, key, hasEarlierJobs, mixesProjects }, projects, paging) {
+  const ranks = new Map(scored.slice(0, paging.limit).map(({ row }, at) => [row, at + 1]));
+  const afterLinks = (row) => earlierJobsOf(row).map((job) => h("div", jobLink(job.id, nameOf(job))));
+  const projectOf = ({ project }) => (project ? h("span.project", { title: project }, projects.get(project)) : NONE);
+  return [
+    ["Rank", (row) => ranks.get(row) ?? NONE, "number"],
+    ["Job", (row) => jobLink(row.id, nameOf(row)), "nowrap"],
+    ["State", (row) => badge(row.state)],
+    [key, (row) => h("b", valueText(row.values.get(key))), "number score"],
+    ["GPU-hours", (row) => number(row.gpu_hours), "number"],
+    mixesProjects && ["Project", projectOf],
+    ["Code", (row) => h("code", codeOf(row)), "nowrap"],
+    hasEarlierJobs && ["After", afterLinks],
+    ["Owner", ownerOf],
+    [
+      "Command",
+      (row) => [h("div.command-line", { title: row.command_line }, row.command_line), h("div.hint", remarksOf(row))],
+      "wide",
+    ],
+  ].filter(Boolean);
+}
+
+function emptyCard(data) {
+  const subject = param("project") && data.rows.length ? "No job of this project" : "No job that you can see";
+  return h(
+    "section.card",
+    h("p", `${subject} has reported a score yet.`),
+    hint('A batch job reports by writing JSON, such as `{"val_loss": 0.31}`, to the file `$GPULAYER_RESULT`.'),
+  );
 }
 
 export function resultsView(signal) {
   const paging = pager(100);
+  const plot = scoreCard(togglePick);
   let data = null;
   let error = null;
   let picked = [];
-  let shown = {};
+  let comparison = null;
 
   async function load() {
     try {
-      [data, error, picked] = [await allRows(signal), null, []];
+      const { rows, isCut } = await allRows(param("job"), signal);
+      const hasRowsWithoutProject = rows.some((row) => !row.project);
+      data = { rows, isCut, hasRowsWithoutProject, projects: projectNames(rows), readAtUtc: nowUtc() };
+      error = null;
+      pick([]);
     } catch (problem) {
       error = problem;
     }
     redraw();
   }
-  load();
 
-  // The page is described again every second, and there may be many rows.
-  function rowsBy(key) {
-    if (shown.data !== data || shown.search !== location.search) {
-      const matches = searchMatcher();
-      const found = data.rows
-        .filter((row) => !param("project") || row.project === param("project"))
-        .filter((row) => matches(row.name, row.owner, row.agent, row.command_line, row.commit));
-      shown = { data, search: location.search, rows: ranked(found, key, param("descending") ? -1 : 1) };
-    }
-    return shown.rows;
+  function pick(rows) {
+    picked = rows;
+    comparison = rows.length === 2 && comparisonOf(rows, signal);
+  }
+
+  /** A third run replaces the older of the two. */
+  function togglePick(row) {
+    const others = picked.filter((other) => keyOf(other) !== keyOf(row));
+    pick(others.length < picked.length ? others : [...others.slice(-1), row]);
   }
 
   function pickBox(row) {
-    const others = picked.filter((other) => keyOf(other) !== keyOf(row));
-    const checked = others.length < picked.length;
-    const onchange = () => (picked = checked ? others : [...others.slice(-1), row]);
+    const checked = picked.some((other) => keyOf(other) === keyOf(row));
+    const onchange = () => togglePick(row);
     return h("input", { type: "checkbox", "aria-label": `Compare ${nameOf(row)}`, checked, onchange });
   }
 
+  /** The comparison is above the table, and so out of sight for someone who ticks a row far down. */
+  function pickBar() {
+    const names = picked.map(nameOf).join(" and ");
+    const show = () => document.getElementById("comparison").focus();
+    return h(
+      "div.pick-bar",
+      h("span", comparison ? `Comparing ${names}` : `Pick a second run to compare with ${names}`),
+      comparison && h("button", { onclick: show }, "Show"),
+      h("button", { onclick: () => pick([]) }, "Clear"),
+    );
+  }
+
+  function oneJobNotice() {
+    function onclick() {
+      setParam("job", "");
+      load();
+    }
+    return h(
+      "div.toolbar",
+      `Only the results of ${param("job")} are shown.`,
+      h("button", { onclick }, "Show all jobs"),
+    );
+  }
+
+  function rankingCard(ranking) {
+    const { rows, key, sign } = ranking;
+    const columns = [["Compare", pickBox], ...columnsOf(ranking, data.projects, paging)];
+    return card(
+      [
+        "Ranking",
+        h("span.muted", `${sign > 0 ? "lowest" : "highest"} ${key} first`),
+        h("div.buttons", h("button", { onclick: () => exportCsv(rows), disabled: !rows.length }, "Download CSV")),
+      ],
+      table(columns, rows, { key: keyOf, empty: "No job matches.", paging }),
+      picked.length > 0 && pickBar(),
+    );
+  }
+
+  load();
   return () => {
-    const heading = h("div.heading", h("h1", "Results"), searchField("Filter by name or command"));
+    const heading = h(
+      "div.heading",
+      h("h1", "Results"),
+      h("a", { href: pageUrl("jobs") }, "Back to the jobs"),
+      h("button.refresh", { onclick: load }, "Refresh"),
+    );
     if (!data) return [heading, errorBox(error) || h("p.empty", "Loading…")];
-    const key = data.keys.includes(param("sort")) ? param("sort") : data.keys[0];
-    const rows = key === undefined ? [] : rowsBy(key);
-    const columns = [
-      ["Compare", pickBox],
-      ["Rank", (row) => row.rank ?? NONE, "number"],
-      ["Job", (row) => jobLink(row.id, nameOf(row)), "nowrap"],
-      ["State", (row) => badge(row.state)],
-      [key, (row) => valueText(row.values.get(key)), "number"],
-      ["GPU-hours", (row) => number(row.gpu_hours), "number"],
-      ["Code", (row) => h("code", codeOf(row)), "nowrap"],
-      ...(rows.some((row) => earlierJobsOf(row).length) ? [["After", afterLinks]] : []),
-      ["Owner", ownerOf],
-      ["Command", (row) => [h("code.command", row.command_line), h("div.hint", remarksOf(row))], "wide"],
-    ];
-    const directions = Object.entries({ "": "Lowest first", yes: "Highest first" });
-    const empty = key === undefined ? "No job has written a number to $GPULAYER_RESULT yet." : "No job matches.";
+    const ranking = rankingOf(data, location.search);
+    const hasScores = ranking.key !== undefined;
     return [
       heading,
       errorBox(error),
+      param("job") && oneJobNotice(),
+      controls(data, ranking),
       data.isCut && h("div.notice.warn", `Only the newest ${number(ROWS_MAX)} rows are ranked.`),
-      rows.some((row) => row.missing) && h("div.notice.warn", "The results of some tasks cannot be read now."),
-      picked.length === 2 && comparison(picked),
-      card(
-        [
-          "Ranking",
-          h(
-            "div.buttons",
-            choice(
-              "Rank by",
-              "sort",
-              key,
-              data.keys.map((each) => [each, each]),
-            ),
-            projectChoice(data.projects),
-            choice("Order", "descending", param("descending"), directions),
-            h("button", { onclick: load }, "Refresh"),
-            h("button", { onclick: () => exportCsv(rows) }, "Download CSV"),
-          ),
-        ],
-        table(columns, rows, { key: keyOf, empty, paging }),
-      ),
+      ranking.hasMissing && h("div.notice.warn", "The results of some tasks cannot be read now."),
+      hasScores ? plot(ranking, picked) : emptyCard(data),
+      comparison && h("div", { id: "comparison", tabindex: -1 }, comparison()),
+      hasScores && rankingCard(ranking),
     ];
   };
 }
