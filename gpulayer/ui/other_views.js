@@ -3,6 +3,7 @@
 import { h } from "./dom.js";
 import { pageUrl } from "./router.js";
 import { clusterView } from "./views/cluster.js";
+import { gpuUsageView } from "./views/gpu_usage.js";
 import { jobView } from "./views/job.js";
 import { jobsView } from "./views/jobs.js";
 import { keysTab } from "./views/keys.js";
@@ -33,6 +34,7 @@ export function viewOf([section, name, tab], signal) {
   if (section === "models" && name === "playground") return playgroundView(signal);
   if (section === "models" && name === "served" && tab) return servedModelView(tab, signal);
   if (section === "models") return modelsView(name, signal);
+  if (section === "usage") return gpuUsageView(signal);
   if (section === "cluster") return clusterView(signal);
   if (section === "people") return name ? personView(name, signal) : peopleView(signal);
   if (section === "notebook") return notebookView(signal);

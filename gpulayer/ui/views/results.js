@@ -6,7 +6,7 @@ import { NONE, number } from "../format.js";
 import { nowUtc } from "../live.js";
 import { pageUrl, param, setParam } from "../router.js";
 import { badge, card, errorBox, facts, hint, jobLink, pager, searchField, searchMatcher, table } from "../widgets.js";
-import { ownerOf } from "./jobs.js";
+import { ownerOf } from "./job_cells.js";
 import { comparisonOf } from "./result_comparison.js";
 import { scoreCard } from "./result_plot.js";
 import {
