@@ -247,7 +247,7 @@ def test_a_colleagues_whole_day_works_at_one_address(machines, colleagues_browse
 
 def enter(page, token):
     page.goto(f"{URL}/ui")
-    page.get_by_label("Or enter an API token").fill(token)
+    page.get_by_label("API token").fill(token)
     page.keyboard.press("Enter")
     return page
 

@@ -100,6 +100,6 @@ def sign_in(page: Page, daemon: Daemon, role: str, path: str = "", **fields: str
     """Open the page at the daemon with a new token, and return that token."""
     made = daemon.call("POST", "/v1/tokens", {"role": role, **fields})
     page.goto(address_of(daemon) + path)
-    page.get_by_label("Or enter an API token").fill(made["token"])
+    page.get_by_label("API token").fill(made["token"])
     page.keyboard.press("Enter")
     return made

@@ -45,7 +45,7 @@ def page(browser, tmp_path_factory):
     try:
         with watched_page(browser) as opened:
             opened.goto(address_of(daemon.start()))
-            opened.get_by_label("Or enter an API token").wait_for()
+            opened.get_by_label("API token").wait_for()
             yield opened
     finally:
         daemon.end()

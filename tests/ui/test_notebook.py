@@ -141,7 +141,7 @@ def test_a_notebook_opens_behind_the_team_guides_caddy(browser, stack, domain):
     tab = hers.new_page(ignore_https_errors=True)
 
     tab.goto(f"{URL}/ui")
-    tab.get_by_label("Or enter an API token").fill(UserOf(node, "carla").token)
+    tab.get_by_label("API token").fill(UserOf(node, "carla").token)
     tab.keyboard.press("Enter")
     open_notebook(tab)
     assert urlsplit(tab.url).hostname == ("notebook-carla.gpu.example.com" if domain else server.address)

@@ -148,7 +148,7 @@ def test_a_users_answer_continues_in_another_view_and_ends_with_the_sign_out(pag
     wait_for(lambda: page.evaluate("navigator.clipboard.readText()") == "first second")
 
     page.get_by_role("button", name="Sign out").click()
-    page.get_by_label("Or enter an API token").fill(daemon.call("POST", "/v1/tokens", {"role": "read"})["token"])
+    page.get_by_label("API token").fill(daemon.call("POST", "/v1/tokens", {"role": "read"})["token"])
     page.keyboard.press("Enter")
     expect(page.get_by_role("log")).to_have_text(re.compile(r"^Ask \S+ anything\.$"))
     wait_for(lambda: not keys_of(daemon, "alice"))

@@ -7,7 +7,7 @@ import { request } from "../api.js";
 import { h, redraw } from "../dom.js";
 import { sentence } from "../format.js";
 import { session, signIn } from "../session.js";
-import { copyable, errorBox } from "../widgets.js";
+import { copyable, errorBox, folded } from "../widgets.js";
 
 const RETURN_PATH = "/ui/sign-in";
 const STARTED_KEY = "gpulayer.sign-in";
@@ -123,26 +123,26 @@ function providerButton() {
 function waysToSignIn() {
   const token = { name: "token", type: "password", required: true, autocomplete: "off", pattern: "\\s*[!-~]+\\s*" };
   return [
-    issuer
-      ? providerButton()
-      : h("div.field", "To sign in, run this on a cluster host or after gpulayer login:", copyable("gpulayer ui")),
+    issuer ? providerButton() : h("p", "Paste the token that your admin sent you."),
     h(
       "label.field",
       { class: issuer && "secondary" },
-      "Or enter an API token",
+      issuer ? "Or enter an API token" : "API token",
       h("input", { ...token, autofocus: !issuer, placeholder: "gpl_…" }),
     ),
     h("label.check", h("input", { name: "remember", type: "checkbox" }), "Remember it in this browser"),
     h("button", { type: "submit", class: !issuer && "primary" }, issuer ? "Use this token" : "Sign in"),
-    !issuer &&
-      h(
-        "div.hint",
-        "An admin issues one under People, or with ",
-        h("code", "gpulayer token create --role user --user NAME"),
-        ".",
-      ),
+    !issuer && withoutToken(),
   ];
 }
+
+const withoutToken = () =>
+  folded(
+    "I have no token",
+    h("p", "Ask your admin, who creates one under People."),
+    h("p", "On a cluster host, or after ", h("code", "gpulayer login"), ", this command signs you in without a token:"),
+    copyable("gpulayer ui"),
+  );
 
 const endOfSession = (error) => ({ message: "Your session has ended. Sign in again.", hint: sentence(error.message) });
 
