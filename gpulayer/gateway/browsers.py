@@ -1,4 +1,4 @@
-"""Apply core/gateway/web_origins.py to requests, and send browsers to a service's own host name. No I/O."""
+"""Apply core/gateway/web_origins.py to requests, and choose the redirect or the page that a browser gets. No I/O."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from urllib.parse import urlsplit
 
 from gpulayer.core.gateway import web_origins
 from gpulayer.core.gateway.web_origins import origin_owner
+from gpulayer.gateway import pages
 from gpulayer.gateway.destination import Destination
 from gpulayer.gateway.keys import Grant, cookie_header
 from gpulayer.gateway.messages import RequestHead, ResponseHead
-from gpulayer.gateway.replies import SANDBOX_QUERY, Reply, other_owner_page, public_page, sign_in_page
+from gpulayer.gateway.replies import SANDBOX_QUERY, Refusal, Reply
 from gpulayer.model.serving.gateway import ExposedService
 
 _LOOPBACK = re.compile(rb"(?:localhost|127\.[\d.]+|\[::1\])(?::\d+)?")
@@ -23,10 +24,14 @@ class Browsers:
         self.separates_owners = False
         self._domain = domain
         self._public_url = urlsplit(public_url.encode())
+        self._ui_url = ""
         self._owners_with_sign_in: set[str] = set()
         self._hosts_by_owner: dict[str, list[str]] = {}
 
-    def update(self, services: Sequence[ExposedService]) -> None:
+    def update(self, services: Sequence[ExposedService], ui_origin: str) -> None:
+        # Behind a proxy, `ui_origin` may be a node's own address, which visitors can neither reach nor need to know.
+        is_reachable = not self._public_url.netloc or urlsplit(ui_origin.encode()).netloc == self._public_url.netloc
+        self._ui_url = f"{ui_origin}/ui" if ui_origin and is_reachable else ""
         self.separates_owners = web_origins.needs_separation(services)
         self._owners_with_sign_in = {origin_owner(each) for each in services if not each.is_public}
         self._hosts_by_owner = {}
@@ -84,20 +89,31 @@ class Browsers:
         return self._is_shared(destination) and web_origins.is_claimed_by_another(grant.claims, owner)
 
     def sign_in_page(self, grant: Grant, destination: Destination, target: bytes) -> Reply:
-        """Return the sign-in form. Where a sign-in gives an owner the origin, a link alone must not submit it."""
+        """Return the sign-in form, or the page that takes its place."""
         spec = destination.service.spec
         if self.is_taken(grant, destination):
-            return other_owner_page(spec.name)
-        if not self._is_shared(destination):
-            return sign_in_page(spec.name, target)
-        owner = spec.owner or "an unknown owner"
-        if spec.is_public:
-            return public_page(spec.name, owner, target)
-        message = (
-            f"This service belongs to {owner}. At this address, a browser can sign in to "
-            "the services of only one owner, so open those of other people in a private window."
-        )
-        return sign_in_page(spec.name, target, message, needs_click=True)
+            return pages.other_owner_page(spec)
+        is_shared = self._is_shared(destination)
+        if is_shared and spec.is_public:
+            return pages.public_page(spec, target)
+        return pages.sign_in_page(spec, target, self._ui_url, is_shared=is_shared)
+
+    def wrong_key_page(self, destination: Destination, target: bytes) -> Reply:
+        is_shared = self._is_shared(destination)
+        return pages.sign_in_page(destination.service.spec, target, self._ui_url, is_shared=is_shared, has_failed=True)
+
+    def waiting_page(self, head: RequestHead, destination: Destination) -> Reply | None:
+        """Answer a tab that opens a waiting notebook. Holding its request would leave the tab blank for minutes."""
+        service = destination.service
+        is_waiting = not (service.has_replica or service.route.is_starting or service.spec.is_parked)
+        return pages.waiting_page(self._ui_url) if is_waiting and _is_navigation(head) else None
+
+    def refusal_reply(self, head: RequestHead, refusal: Refusal, destination: Destination | None) -> Reply:
+        """Return a refusal as a page for a browser's tab, and as JSON for every other client."""
+        is_openai = head.target.startswith(b"/v1/")
+        if is_openai or not _is_navigation(head):
+            return refusal.reply(is_openai=is_openai)
+        return pages.refusal_page(refusal, None if destination is None else destination.service.spec, self._ui_url)
 
     def _is_shared(self, destination: Destination) -> bool:
         return self.separates_owners and bool(destination.prefix)

@@ -632,7 +632,8 @@ class Exchange(Intake):
                 if refusal.code == "no_ready_replica" and not self.service.is_failing:
                     self._failure = None  # a model that is asleep or starting has not failed
                 return self._start_again()
-            self._reply(refusal.reply(is_openai=self._request.target.startswith(b"/v1/")), is_public=True)
+            browsers = self._client.clients.router.browsers
+            self._reply(browsers.refusal_reply(self._request, refusal, self._destination), is_public=True)
         return None
 
     def _reply(self, reply: Reply, *, is_public: bool = False) -> None:

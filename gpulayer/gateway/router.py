@@ -22,7 +22,8 @@ from gpulayer.gateway.metering import Metering
 from gpulayer.gateway.model_list import ContextLengths, Listing
 from gpulayer.gateway.models import Models, model_in_query
 from gpulayer.gateway.ollama_paths import OLLAMA_PATHS, NotOllama
-from gpulayer.gateway.replies import SIGN_IN_PATH, Refusal, Reply, json_reply, other_owner_page, shown, sign_in_page
+from gpulayer.gateway.pages import other_owner_page
+from gpulayer.gateway.replies import SIGN_IN_PATH, Refusal, Reply, json_reply, shown
 from gpulayer.gateway.service import Service
 from gpulayer.gateway.stored_responses import id_in
 from gpulayer.model.ids import JobId
@@ -70,7 +71,7 @@ class Router:
             self.services[route.service.job] = service
         served = [service for service in self.services.values() if service.spec.is_http]
         self._by_name = {service.spec.name.encode(): service for service in served}
-        self.browsers.update([service.spec for service in served])
+        self.browsers.update([service.spec for service in served], routes.sign_in_url)
         self.models.update(served, routes)
         self.lengths.keep_only(self.services)
         for service in before.values():
@@ -132,12 +133,11 @@ class Router:
         path = destination.prefix or b"/"
         headers = b"Location: %b\r\n" % target.encode()
         if self.browsers.is_taken(sent, destination):
-            return other_owner_page(spec.name)
+            return other_owner_page(spec)
         if key or not spec.is_public:
             grant = Grant()
             if not self.keys.check(key, grant) or not covers(grant.keys[0], spec):
-                problem = "That key is unknown, expired, revoked or for another service."
-                return sign_in_page(spec.name, target.encode(), problem, needs_click=True)
+                return self.browsers.wrong_key_page(destination, target.encode())
             headers += cookie_header(b"%b=%b" % (COOKIE, key), path, is_secure=is_secure)
         if destination.prefix:
             headers += cookie_header(claim(destination.prefix, origin_owner(spec), key), b"/", is_secure=is_secure)
@@ -192,6 +192,8 @@ class Router:
                 return reply
         if grant.allows(spec):
             check_all_models(grant.key_for(spec), spec, "send the request to /v1/ with its model")
+            if spec.is_notebook and (reply := self.browsers.waiting_page(head, destination)) is not None:
+                return reply
             is_down = spec.is_idle or (spec.failed_start and not destination.service.pools)
             return _idle_check(spec) if is_down and destination.is_check(head.method) else destination
         if (reply := _preflight(head)) is not None:

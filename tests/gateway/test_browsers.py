@@ -59,7 +59,7 @@ def test_a_script_may_send_its_key_as_a_cookie(two_owners):
 
 
 def test_a_public_app_leaves_the_sandbox_only_in_a_browser_that_is_its_owners(two_owners):
-    assert b"belongs to bob" in two_owners.get("/s/demo/", NEW_TAB).body
+    assert b"belongs to <b>bob</b>" in two_owners.get("/s/demo/", NEW_TAB).body
     assert is_sandboxed(two_owners.get("/s/demo/", NEW_TAB | {"Sec-Fetch-Dest": "iframe"}))
     for cookies in (sign_in(two_owners, "demo", ""), sign_in(two_owners, "demo.0", "gpl_bob")[1:]):
         assert not is_sandboxed(two_owners.get("/s/demo/", NEW_TAB | {"Cookie": "; ".join(cookies)}))

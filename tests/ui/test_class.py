@@ -42,7 +42,7 @@ class Person:
             context.set_default_timeout(SECONDS_MAX * 1000)
             tab = context.new_page()
             tab.goto(link)
-            tab.get_by_role("button", name="Sign in").or_(tab.locator("#jp-main-dock-panel")).first.click()
+            tab.get_by_role("button", name="Open notebook").or_(tab.locator("#jp-main-dock-panel")).first.click()
             wait_for_jupyterlab(tab)
             expect(run_cell(tab, source)).to_contain_text(output)
 

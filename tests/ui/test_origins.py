@@ -64,7 +64,7 @@ def visit(browser, tmp_path, domain):
         gateway = Gateway(tmp_path, domain=domain)
         stack.callback(gateway.end)
         gateway.set_routes(
-            route("notebook", app.server_port, owner="alice", is_private=True),
+            route("notebook", app.server_port, owner="alice", is_private=True, is_notebook=True),
             route("board", app.server_port, owner="alice"),
             route("demo", app.server_port, owner="bob", is_public=True),
             route("tool", app.server_port, owner="bob"),
@@ -95,6 +95,19 @@ def test_a_page_of_another_owner_cannot_use_my_sign_in(visit, domain):
     for page in (opened_before, visit("tool", "gpl_bob") if domain else visit("demo")):
         assert page.evaluate(READ, notebook.url) == []
         assert "content of" not in page.frames[1].content()
+
+
+@pytest.mark.parametrize("domain", [""])
+def test_a_notebooks_link_names_the_owner_and_needs_one_click(visit):
+    page = visit("notebook")
+    expect(page.get_by_text("open it from gpulayer's web UI")).to_be_visible()
+    expect(page.get_by_label("Key")).to_be_visible()
+
+    page.goto(f"{page.url}lab#gpl_alice")
+    expect(page.get_by_role("paragraph")).to_contain_text(["This notebook belongs to alice, and the button signs"])
+    expect(page.get_by_label("Key")).to_be_hidden()
+    page.get_by_role("button").click()
+    expect(page.get_by_text("content of")).to_be_visible()
 
 
 @pytest.mark.full

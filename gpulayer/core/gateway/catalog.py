@@ -49,6 +49,7 @@ from gpulayer.model.serving.gateway import (
     shard_of,
 )
 from gpulayer.model.serving.model_route import ModelRoute
+from gpulayer.model.serving.notebooks import is_notebook
 from gpulayer.model.serving.plan_record import engine_of
 from gpulayer.model.serving.stand_in import cpu_sizes_of
 from gpulayer.model.state.cluster import ClusterState, Job, Token
@@ -210,6 +211,7 @@ def _exposed(state: ClusterState, job: Job, is_shared: bool) -> ExposedService:
         stand_in=job.serving.stand_in_job,
         is_closed=is_closed(state, job),
         is_by_operator=spec.requirements.user is None,
+        is_notebook=is_notebook(job),
     )
 
 

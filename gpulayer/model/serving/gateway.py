@@ -99,6 +99,8 @@ class ExposedService(Struct, frozen=True, kw_only=True):
     """Its replicas on other nodes are reached through the gateways there."""
     is_by_operator: bool = False
     """It was submitted with the role admin or submit, either of which may enter every job."""
+    is_notebook: bool = False
+    """It is its owner's notebook. This only changes the pages that a browser gets from the gateway."""
 
     @property
     def has_models(self) -> bool:

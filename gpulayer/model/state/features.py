@@ -375,6 +375,7 @@ _ROWS: tuple[Feature, ...] = (
     # Not gated: an older gateway only gives a less helpful error.
     Feature(level=0, name="naming what has a model's GPUs", formats=("ExposedService.gpu_holders",)),
     Feature(level=0, name="saying why a service is parked", formats=("ExposedService.why_parked",)),
+    Feature(level=0, name="a notebook's pages at the gateway", formats=("ExposedService.is_notebook",)),
     Feature(level=5, name="keeping an engine that has worked", formats=("KeepEngine", "Job.keeps_engine")),
     Feature(
         level=5, name="updating an idle service", formats=("PostponeRollout", "Rollout.postponed", "Job.paused_rollout")

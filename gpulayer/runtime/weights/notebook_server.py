@@ -19,14 +19,33 @@ import venv
 from pathlib import Path
 
 # Jupyter's own `?token=` would put the token into the logs of proxies. A request with this header sets its cookie too.
+# The page looks like those of gateway/pages.py, which this script cannot import.
 ENTRY_PAGE = """<!doctype html>
-<html lang="en"><meta name="viewport" content="width=device-width"><title>Opening the notebook</title>
-<p>Opening the notebook...</p>
+<html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">
+<title>Opening the notebook &middot; gpulayer</title>
+<style>
+:root { color-scheme: light dark }
+* { box-sizing: border-box; margin: 0 }
+body { padding: 12vh 12px; font: 14px/1.45 system-ui, sans-serif;
+  background: light-dark(#f4f5f8, #0f1218); color: light-dark(#1a2030, #e4e8f0) }
+main { display: grid; gap: 16px; max-width: 440px; margin: auto; padding: 24px; border-radius: 10px;
+  border: 1px solid light-dark(#dde1e9, #2b3240); background: light-dark(#fff, #181c25) }
+header { display: flex; align-items: center; gap: 8px; font-size: 17px; font-weight: 700 }
+h1 { font-size: 22px; line-height: 1.25 }
+</style>
+<main aria-live="polite"><header><svg width="22" height="22" viewBox="0 0 32 32" aria-hidden="true">
+<rect x="2" y="2" width="13" height="13" rx="3" fill="#3b6ef5"/>
+<rect x="17" y="2" width="13" height="13" rx="3" fill="#14a38b"/>
+<rect x="2" y="17" width="13" height="13" rx="3" fill="#9b5de5"/>
+<rect x="18" y="18" width="11" height="11" rx="2" fill="none" stroke="#8a94a6" stroke-width="2"/></svg>gpulayer</header>
+<h1>Opening the notebook</h1>
+<p>JupyterLab appears here in a moment.</p></main>
 <script>
 const headers = { Authorization: `token ${location.hash.slice(1)}` };
 history.replaceState(null, "", location.pathname);
 const fail = () => {
-  document.querySelector("p").textContent = "This link does not work. Open your notebook from gpulayer again.";
+  document.querySelector("h1").textContent = "This link does not work";
+  document.querySelector("p").textContent = "Open your notebook again from gpulayer's web UI, which makes a new link.";
 };
 fetch("../api/me", { headers }).then((response) => (response.ok ? location.replace("../lab") : fail()), fail);
 </script></html>
