@@ -6,6 +6,7 @@ Use a plain browser context: JupyterLab logs errors of its own, which `watched_p
 import re
 import subprocess
 import sys
+from urllib.parse import urljoin
 
 from playwright.sync_api import expect
 
@@ -30,10 +31,10 @@ def downloaded_jupyterlab(directory):
 
 def ask_for_notebook(page, gpus=None):
     """Fill in the form and send it. `page` is signed in to the web UI."""
-    page.get_by_role("link", name="Overview", exact=True).click()
-    page.get_by_role("link", name=re.compile("^(New|Your) notebook$")).first.click()
+    expect(page.get_by_role("button", name="Sign out")).to_be_visible()
+    page.goto(urljoin(page.url, "/ui/notebook"))
     if gpus is not None:
-        page.get_by_role("spinbutton", name="GPUs").fill(str(gpus))
+        page.get_by_role("combobox", name="GPUs", exact=True).select_option(str(gpus))
     page.get_by_role("button", name=re.compile("^(Open notebook|Restart and open)$")).click()
 
 

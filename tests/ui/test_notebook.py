@@ -66,7 +66,7 @@ def test_a_user_waits_for_a_gpu_works_under_her_account_and_keeps_her_files(tab,
     sign_in(tab, node, "user", user="Alice.B")
     expect(tab.locator("a.gpu .owner")).to_have_text(["root", "root"])
     ask_for_notebook(tab)
-    expect(region(tab, "Status")).to_contain_text("0 of 2 GPUs free")
+    expect(region(tab, "Status")).to_contain_text("Waiting for a GPU")
     node.cancel("train")
     wait_for_jupyterlab(tab)
     expect(run_cell(tab, f"!whoami | tee notes\n{COUNT_GPUS}")).to_contain_text("Alice.B GPUs: 1")
@@ -80,7 +80,6 @@ def test_a_user_waits_for_a_gpu_works_under_her_account_and_keeps_her_files(tab,
     assert "without encryption" not in str(node.output(name))
 
     tab.goto(address_of(node))
-    expect(tab.get_by_role("link", name="Your notebook")).to_be_visible()
     open_notebook(tab, gpus=2)
     has_interpreter = "test -x `head -1 .notebook-env/bin/chatty | cut -c3-`"
     output = run_cell(tab, f"import chatty\n!{has_interpreter} && cat notes\n{COUNT_GPUS}")
@@ -88,12 +87,13 @@ def test_a_user_waits_for_a_gpu_works_under_her_account_and_keeps_her_files(tab,
 
     tab.goto(f"{address_of(node)}/jobs/{name}")
     tab.get_by_role("main").get_by_role("link", name="Your notebook").click()
-    act(tab, "Stop", f"gpulayer job scale {name} 0")
-    expect(region(tab, "Status")).to_contain_text("start it again")
+    act(tab, "Stop", f"gpulayer job scale {name} 0", within=tab.locator("main form"))
+    expect(region(tab, "Status")).to_contain_text("Stopped; your files are kept")
     # Without a domain, the gateway asks for a click once services have several owners.
     node.submit(["sleep", "600"], name="other", expose=True)
     ask_for_notebook(tab)
-    tab.get_by_role("button", name="Sign in").click()
+    expect(tab.get_by_role("heading", name="Open the notebook of Alice.B")).to_be_visible()
+    tab.get_by_role("button", name="Open notebook").click()
     wait_for_jupyterlab(tab)
     expect(run_cell(tab, "!cat notes")).to_contain_text("Alice.B")
 

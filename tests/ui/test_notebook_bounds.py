@@ -33,7 +33,7 @@ def test_a_student_without_a_budget_opens_her_notebook_without_gpus(node, browse
         sign_in(tab, node, "submit", user="ann")
         expect(tab.get_by_text("A notebook with GPUs is parked then")).to_be_visible()
         ask_for_notebook(tab)
-        expect(tab.get_by_role("main").locator("form").get_by_role("alert")).to_contain_text("cannot resume with GPUs")
+        expect(tab.get_by_role("main").locator("form").get_by_role("alert")).to_contain_text("no GPU-hours left")
         with tab.expect_response("**/v1/notebook/link"):
             tab.get_by_role("button", name="Open without GPUs").click()
     assert node.replica(NAME)["devices"] == []

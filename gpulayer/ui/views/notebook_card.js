@@ -1,0 +1,56 @@
+// One's own notebook on the home page: its state, and one button that opens it.
+
+import { h } from "../dom.js";
+import { knowsJobs, live } from "../live.js";
+import { pageUrl } from "../router.js";
+import { hasRole } from "../session.js";
+import { card, hint } from "../widgets.js";
+import { NotebookOpener, notebookError } from "./notebook_opener.js";
+import { gpusText, isOwnNotebook, isStopped, notebookState, plainState } from "./notebook_state.js";
+
+/** Return a function that describes the card. It requests nothing until its button is pressed. */
+export function notebookCard(signal) {
+  const opener = new NotebookOpener(signal);
+
+  /** Return the button's label, the sentence that says what it does, and its handler. */
+  function actionFor(job) {
+    const resume = () => opener.start({});
+    if (opener.lacksBudget(job)) {
+      return ["Open without GPUs", "Starts JupyterLab with your files and no GPU.", () => opener.start({ gpus: 0 })];
+    }
+    if (opener.awaited) return ["Opening…", "It opens here when it is ready.", null];
+    if (job.ready > 0) return ["Open notebook", "Opens JupyterLab in this tab.", () => opener.enter()];
+    if (isStopped(job)) return ["Open notebook", `Starts it with ${gpusText(job.gpus)}, and opens it here.`, resume];
+    return ["Open notebook", "Opens JupyterLab in this tab when it is ready.", resume];
+  }
+
+  function content(job) {
+    const [label, effect, onclick] = actionFor(job);
+    const mayMove = job.state === "waiting" && Boolean(opener.awaited?.move);
+    const isBusy = opener.isSent || !onclick;
+    return [
+      notebookState(job),
+      mayMove && h("p", "To start sooner, see under Settings whether it can move to another host."),
+      notebookError(opener.error),
+      hint(effect),
+      h(
+        "div.notebook-actions",
+        h("button.primary", { onclick, "aria-busy": isBusy && "true" }, label),
+        h("a", { href: pageUrl("notebook") }, "Settings"),
+      ),
+    ];
+  }
+
+  const offer = () => [
+    plainState("You have no notebook yet"),
+    hint("A notebook is your private JupyterLab. You choose its GPUs on the next page."),
+    h("div.notebook-actions", h("a.button.primary", { href: pageUrl("notebook") }, "New notebook")),
+  ];
+
+  return () => {
+    if (!hasRole("submit") || !live.overview) return null;
+    if (!knowsJobs()) return card("Your notebook", plainState("Its state is not known right now"));
+    const job = opener.follow(null) ?? live.jobs.find(isOwnNotebook);
+    return card("Your notebook", job ? content(job) : offer());
+  };
+}

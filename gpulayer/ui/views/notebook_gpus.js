@@ -1,0 +1,54 @@
+// Choose the GPUs of one's own notebook.
+
+import { h } from "../dom.js";
+import { number } from "../format.js";
+import { gpusOf, isUp, live } from "../live.js";
+import { hint } from "../widgets.js";
+import { gpusText } from "./notebook_state.js";
+
+const SHARES = [0.25, 0.5];
+
+function optionText(gpus) {
+  if (gpus === 0) return "No GPU";
+  return gpus < 1 ? `${number(gpus * 100)}% of a GPU, shared with others` : gpusText(gpus);
+}
+
+/**
+ * Return the chosen `gpus`, whether the choice `isChanged`, the `body` that asks for it, and its `fields`.
+ * `notebook` is the response of /v1/notebook. `edited` keeps the fields that the user has changed.
+ */
+export function gpuChoice(notebook, edited) {
+  const gpusByNode = live.nodes.filter(isUp).map(gpusOf);
+  const devices = gpusByNode.flat();
+  const gpus = edited.gpus ?? (notebook.id ? notebook.gpus : Math.min(1, devices.length));
+  const presentModel = notebook.gpu_model.join(", ");
+  const model = gpus ? (edited.model ?? presentModel) : "";
+  const body = { gpus };
+  if (model !== presentModel) body.gpu_model = model ? [model] : [];
+
+  // A notebook runs on one node.
+  const most = Math.max(0, ...gpusByNode.map((each) => each.length));
+  const wholeCounts = Array.from({ length: most + 1 }, (_, count) => count);
+  const counts = [...new Set([...wholeCounts, ...(most ? SHARES : []), notebook.gpus, gpus])].sort((a, b) => a - b);
+  const countField = h(
+    "select",
+    { value: gpus, onchange: (event) => (edited.gpus = +event.target.value) },
+    counts.map((value) => h("option", { key: value, value }, optionText(value))),
+  );
+
+  const models = new Set([presentModel, ...devices.map((gpu) => gpu.model)].filter(Boolean));
+  const modelField = h(
+    "select",
+    { value: model, disabled: !gpus, onchange: (event) => (edited.model = event.target.value) },
+    ["", ...models].map((value) => h("option", { key: value, value }, value || "Any")),
+  );
+  const hasModelChoice = models.size > 1 || presentModel !== "";
+
+  const free = devices.filter((gpu) => gpu.share_free === 1);
+  const fields = h(
+    "div.notebook-gpus",
+    h("div.fields", h("label.field", "GPUs", countField), hasModelChoice && h("label.field", "GPU model", modelField)),
+    hint(`Free GPUs in the cluster: ${free.length} of ${devices.length}.`),
+  );
+  return { gpus, isChanged: gpus !== notebook.gpus || model !== presentModel, body, fields };
+}

@@ -1,0 +1,62 @@
+"""A student opens, stops and resumes her notebook in plain words. JupyterLab is a stand-in here."""
+
+import re
+
+from playwright.sync_api import expect
+
+from tests.fakes.jupyterlab import stand_in_index
+from tests.integration.conftest import TWO_GPUS
+from tests.ui.browser import DESKTOP, address_of, sign_in
+from tests.ui.steps import act, region
+
+NAME = "notebook-ann"
+ENTRY_PAGE = f"**/s/{NAME}/static/open.html*"
+JARGON = re.compile("gpulayer |replica|parked|stateful|job", re.IGNORECASE)
+# Shows the card and the summary alone, whichever pages use them.
+SHOW_PARTS = """async (jobs) => {
+  const { mount } = await import("/ui/static/dom.js");
+  const { notebookCard } = await import("/ui/static/views/notebook_card.js");
+  const { isNotebook, notebookSummary } = await import("/ui/static/views/notebook_summary.js");
+  const card = notebookCard(new AbortController().signal);
+  mount(document.querySelector("main"), () => [card(), jobs.filter(isNotebook).map(notebookSummary)]);
+}"""
+
+
+def assert_plain(page, state):
+    expect(region(page, "Status")).to_contain_text(state)
+    assert not JARGON.search(page.get_by_role("main").inner_text())
+
+
+def test_a_student_waits_for_her_notebook_stops_it_and_resumes_it_with_one_click(browser, make_daemon, tmp_path):
+    node = make_daemon(config=TWO_GPUS, env=stand_in_index(tmp_path)).start()
+    node.batch(["sleep", "600"], name="train", gpus=2)
+    # `page` would report the key in the fragment of the notebook's link.
+    with browser.new_context(viewport=DESKTOP) as context:
+        page = context.new_page()
+        sign_in(page, node, "submit", "/notebook", user="ann")
+        page.get_by_role("combobox", name="GPUs", exact=True).select_option(label="2 GPUs")
+        page.get_by_role("button", name="Open notebook").click()
+        assert_plain(page, "Place 1 of 1 in the queue")
+        page.get_by_text("Details", exact=True).click()
+        expect(page.get_by_text("0 of 2 GPUs free")).to_be_visible()
+        node.cancel("train")
+        page.wait_for_url(ENTRY_PAGE)
+        bookmark = page.url
+
+        page.goto(f"{address_of(node)}/notebook")
+        assert_plain(page, "Running on n1 with 2 GPUs")
+        act(page, "Stop", f"gpulayer job scale {NAME} 0", within=page.locator("main form"))
+        assert_plain(page, "Stopped; your files are kept")
+
+        page.goto(bookmark)
+        expect(page.get_by_role("heading")).to_have_text("This notebook is stopped")
+        page.get_by_role("link", name="Go to the web UI").click()
+        assert_plain(page, "Stopped")
+
+        impostor = node.submit(["sleep", "600"], name="notebook-root")
+        page.evaluate(SHOW_PARTS, [node.job(NAME), node.job(impostor)])
+        expect(region(page, "Notebook")).to_contain_text("Ownerann")
+        expect(region(page, "Your notebook")).to_contain_text("Starts it with 2 GPUs")
+        region(page, "Your notebook").get_by_role("button").click()
+        page.wait_for_url(ENTRY_PAGE)
+    assert len(node.replica(NAME)["devices"]) == 2
