@@ -59,7 +59,8 @@ function stateOf(job) {
   }
   if (isReady(job)) {
     const warning = job.warning?.code === ADMINS_WARNING ? null : job.warning;
-    const title = `${running} with ${gpusText(job.gpus)}`;
+    const isUnconfirmed = warning?.code.startsWith("node_");
+    const title = isUnconfirmed ? `Last seen running on ${hostOf(job)}` : `${running} with ${gpusText(job.gpus)}`;
     return warning ? { tone: "warn", title, note: `${headlineOf(warning)}.`, why: warning } : { tone: "good", title };
   }
   if (job.state === "updating" && job.ready > 0) {
