@@ -3,6 +3,7 @@
 import { jobPath, nodePath } from "./api.js";
 import { counted } from "./format.js";
 import { pageUrl } from "./router.js";
+import { isOwn } from "./session.js";
 
 export const scale = (job, count) => ({
   label: job.state === "parked" ? "Resume" : "Scale",
@@ -34,6 +35,16 @@ export const stopModel = (job) => ({
   body: () => ({ replicas: 0 }),
   result: () => `Stopped ${job.name}`,
 });
+
+export function stopNotebook(job) {
+  const name = isOwn(job) ? "your notebook" : `the notebook of ${job.owner}`;
+  return {
+    ...stopModel(job),
+    title: `Stop ${name}?`,
+    text: "It frees its GPUs, and keeps its files. Running cells end, and what they have not saved is lost.",
+    result: () => `Stopped ${name}`,
+  };
+}
 
 export const startModel = (job) => ({ ...scale(job, job.autoscaling?.min_replicas), label: "Start" });
 

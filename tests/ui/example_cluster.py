@@ -10,7 +10,7 @@ import random
 import threading
 import time
 import urllib.request
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 from gpulayer.core.usage.spans import Account, Segment, Span
 from gpulayer.runtime.storage import usage_db
@@ -19,6 +19,7 @@ from tests.fakes.nvml import FakeNvml
 from tests.integration.daemon import wait_for
 from tests.integration.local_cluster import Hosts
 from tests.integration.programs import serve
+from tests.integration.running import Project
 from tests.ui.steps import CHAT_ENGINE
 
 NAMES = """alice bob carol dave erin frank grace heidi ivan judy ken lena mia nick olivia peggy quinn rupert sybil trent
@@ -120,6 +121,15 @@ def run_earlier_jobs(lab):
     node.wait_ended(lab.submit("carol", "grid", ["short.sh"], completions=3))
 
 
+def run_projects(lab, directory):
+    """Run a few trials from snapshots of two projects, as the daemons' own account."""
+    for name, key in (("speech", "word_error_rate"), ("vision", "top1")):
+        with closing(Project(lab.node, directory / name)) as project:
+            for number, score in enumerate((0.61, 0.74, 0.69)):
+                (project.directory / "train.sh").write_text(f"""echo '{{"{key}": {score}}}' > $GPULAYER_RESULT\n""")
+                project.run("--snapshot", "--name", f"{name}-{number}", "sh", "train.sh")
+
+
 def start_services(lab):
     """Return a URL for requests."""
     node = lab.node
@@ -210,6 +220,7 @@ def example_cluster():
         drivers[2].gpus[3].remapped = (0, 2, False, True)
         drivers[2].write()
         run_earlier_jobs(lab)
+        run_projects(lab, directory)
         url = start_services(lab)
         fill_the_queue(lab)
 

@@ -12,6 +12,7 @@ import json
 import signal
 import time
 from contextlib import suppress
+from datetime import date, timedelta
 from pathlib import Path
 
 from tests.ui.browser import DESKTOP, PHONE, address_of, chromium, relay, watched_page
@@ -60,13 +61,14 @@ ADMIN_VIEWS = {
     "tokens": "/models/usage",
     "requests": "/models/requests",
 }
+LAST_MONTH = (date.today().replace(day=1) - timedelta(days=1)).strftime("%Y-%m")
 # By person of the example cluster. Yara has done nothing yet, and Dave has spent his GPU-hours.
 VIEWS = {
     "alice": STUDENT_VIEWS,
     "yara": {"home": "", "notebook": "/notebook", "results": "/results"},
     "dave": {"home": ""},
     "admin": ADMIN_VIEWS,
-    "professor": {"home": "", "usage": "/usage"},
+    "professor": {"home": "", "usage": f"/usage?month={LAST_MONTH}"},
     "visitor": {"playground": "/models/playground", "keys": "/models/keys", "tokens": "/models/usage"},
 }
 ANSWER = """## Reading a file

@@ -31,7 +31,7 @@ def test_a_student_without_a_budget_opens_her_notebook_without_gpus(node, browse
     with browser.new_context(viewport=DESKTOP) as context:
         tab = context.new_page()
         sign_in(tab, node, "submit", user="ann")
-        expect(tab.get_by_text("A notebook with GPUs is parked then")).to_be_visible()
+        expect(tab.get_by_text("A notebook with GPUs is stopped then")).to_be_visible()
         ask_for_notebook(tab)
         expect(tab.get_by_role("main").locator("form").get_by_role("alert")).to_contain_text("no GPU-hours left")
         with tab.expect_response("**/v1/notebook/link"):

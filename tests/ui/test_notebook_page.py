@@ -7,19 +7,11 @@ from playwright.sync_api import expect
 from tests.fakes.jupyterlab import stand_in_index
 from tests.integration.conftest import TWO_GPUS
 from tests.ui.browser import DESKTOP, address_of, sign_in
-from tests.ui.steps import act, region
+from tests.ui.steps import act, follow, region
 
 NAME = "notebook-ann"
 ENTRY_PAGE = f"**/s/{NAME}/static/open.html*"
 JARGON = re.compile("gpulayer |replica|parked|stateful|job", re.IGNORECASE)
-# Shows the card and the summary alone, whichever pages use them.
-SHOW_PARTS = """async (jobs) => {
-  const { mount } = await import("/ui/static/dom.js");
-  const { notebookCard } = await import("/ui/static/views/notebook_card.js");
-  const { isNotebook, notebookSummary } = await import("/ui/static/views/notebook_summary.js");
-  const card = notebookCard(new AbortController().signal);
-  mount(document.querySelector("main"), () => [card(), jobs.filter(isNotebook).map(notebookSummary)]);
-}"""
 
 
 def assert_plain(page, state):
@@ -53,9 +45,15 @@ def test_a_student_waits_for_her_notebook_stops_it_and_resumes_it_with_one_click
         page.get_by_role("link", name="Go to the web UI").click()
         assert_plain(page, "Stopped")
 
-        impostor = node.submit(["sleep", "600"], name="notebook-root")
-        page.evaluate(SHOW_PARTS, [node.job(NAME), node.job(impostor)])
+        page.goto(f"{address_of(node)}/jobs/{node.submit(['sleep', '600'], name='notebook-root')}")
+        expect(page.get_by_text("sleep 600")).to_be_visible()  # a name alone makes no notebook
+        page.goto(f"{address_of(node)}/jobs/{NAME}")
         expect(region(page, "Notebook")).to_contain_text("Ownerann")
+        assert not JARGON.search(page.get_by_role("main").inner_text())
+        follow(page, "Technical details")
+        expect(page.get_by_text("notebook_server.py")).to_be_visible()
+
+        follow(page, "Overview")
         expect(region(page, "Your notebook")).to_contain_text("Starts it with 2 GPUs")
         region(page, "Your notebook").get_by_role("button").click()
         page.wait_for_url(ENTRY_PAGE)

@@ -1,6 +1,6 @@
 // One job: its heading, actions and tabs.
 
-import { cancel, keep, kill, rerun, restart, resume, rollBack, scale } from "../actions.js";
+import { cancel, keep, kill, rerun, restart, resume, rollBack, scale, stopNotebook } from "../actions.js";
 import { jobPath, poll } from "../api.js";
 import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
@@ -16,17 +16,28 @@ import { logsTab } from "./job_logs.js";
 import { placementTab } from "./job_placement.js";
 import { revisionsTab } from "./job_revisions.js";
 import { summaryTab } from "./job_summary.js";
+import { isNotebook } from "./notebook_state.js";
+import { notebookSummary } from "./notebook_summary.js";
 
 // The overview reports most changes at once. Polling adds the latest results of the health checks.
 const POLL_SECONDS = 5;
+// By the last part of the address. A notebook has a plain summary, and the usual one under "details".
 const TABS = new Map([
-  ["", ["Summary", summaryTab]],
+  ["", ["Summary", (job, signal) => (isNotebook(job) ? notebookSummary : summaryTab(job, signal))]],
   ["logs", ["Logs", logsTab]],
   ["files", ["Files", filesTab]],
   ["events", ["Events", eventsTab]],
+  ["details", ["Technical details", summaryTab]],
   ["placement", ["Placement", placementTab]],
   ["revisions", ["Revisions", revisionsTab]],
 ]);
+const PLAIN_TABS = ["", "logs", "files", "events"];
+
+function hasTab(job, path, isPlain) {
+  if (path === "details") return isNotebook(job);
+  if (path === "revisions" && job.kind !== "service") return false;
+  return !isPlain || PLAIN_TABS.includes(path);
+}
 
 export function jobView(name, tab, signal) {
   const chosen = TABS.has(tab) ? tab : "";
@@ -44,20 +55,22 @@ export function jobView(name, tab, signal) {
       const stop = new AbortController();
       shown = { id: job.id, stop, describe: TABS.get(chosen)[1](job, stop.signal) };
     }
+    const isPlain = isNotebook(job) && PLAIN_TABS.includes(chosen);
     const entries = [...TABS]
-      .filter(([path]) => path !== "revisions" || job.kind === "service")
+      .filter(([path]) => hasTab(job, path, isPlain))
       .map(([path, [label]]) => [label, pageUrl("jobs", name, ...(path ? [path] : [])), path === chosen]);
+    const actions = isPlain ? actionsOfNotebook(job) : [...keeping(job), ...actionsOf(job)];
     return [
       h(
         "div.heading",
         h("h1", job.name),
-        jobBadge(job),
+        !isPlain && jobBadge(job),
         muted(kindOf(job)),
-        h("div.buttons", [...actionsOf(job), ...keeping(job), ...giving(job)].map(actionButton)),
+        h("div.buttons", [...giving(job), ...actions].map(actionButton)),
       ),
       status.error?.status > 0 && errorBox({ message: `this view is not current: ${status.error.message}` }),
-      job.reason && job.state !== "updating" && reasonNotice(job),
-      job.warning && job.warning.text !== job.reason?.text && h("div.notice.warn", reason(job.warning)),
+      !isPlain && job.reason && job.state !== "updating" && reasonNotice(job),
+      !isPlain && job.warning && job.warning.text !== job.reason?.text && h("div.notice.warn", reason(job.warning)),
       tabs("Views of the job", entries),
       shown.describe(job, fingerprint),
     ];
@@ -79,8 +92,12 @@ function keeping(job) {
 }
 
 function giving(job) {
-  const isNotebook = job.kind === "service" && job.name.startsWith("notebook-");
-  return hasRole("admin") && (job.ended_at_utc !== null || isNotebook) ? [giveResults(job)] : [];
+  return hasRole("admin") && (job.ended_at_utc !== null || isNotebook(job)) ? [giveResults(job)] : [];
+}
+
+function actionsOfNotebook(job) {
+  if (job.ended_at_utc !== null) return keeping(job);
+  return ["parked", "stopping"].includes(job.state) ? [] : [stopNotebook(job)];
 }
 
 function actionsOf(job) {

@@ -4,15 +4,21 @@ import { h } from "../dom.js";
 import { NONE, number } from "../format.js";
 import { live } from "../live.js";
 import { jobLink, muted } from "../widgets.js";
+import { isNotebook } from "./notebook_state.js";
 
 /** Jobs often share a name, and their commands tell them apart. */
-export function jobWithCommand({ id, name, command_line: line }) {
-  return [jobLink(id, name), line && h("div.command-line", { title: line }, line)];
+export function jobWithCommand(job) {
+  const line = !isNotebook(job) && job.command_line;
+  return [jobLink(job.id, job.name), line && h("div.command-line", { title: line }, line)];
 }
 
 export const ownerOf = ({ owner, agent }) => (agent ? [owner, muted(` by agent ${agent}`)] : (owner ?? NONE));
 export const rateOf = (job) => number(live.overview.requests.get(job.id)?.requests_per_second);
-export const kindOf = (job) => (job.tasks ? "sweep" : job.kind);
+
+export function kindOf(job) {
+  if (job.tasks) return "sweep";
+  return isNotebook(job) ? "notebook" : job.kind;
+}
 
 export function gpusOfJob({ gpus, replicas, nodes, tasks }) {
   // A group is one replica, but holds GPUs on each of its nodes.

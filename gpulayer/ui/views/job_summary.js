@@ -26,7 +26,8 @@ import {
 import { durationOf, hasStarted, outcomeCards } from "./job_outcome.js";
 import { otherJobs, outlookCard } from "./job_outlook.js";
 import { openButton } from "./keys.js";
-import { isOwnNotebook, notebookButton } from "./notebook.js";
+import { notebookButton } from "./notebook_card.js";
+import { isOwnNotebook } from "./notebook_state.js";
 import { resultCard } from "./results.js";
 import { routesCard } from "./routes.js";
 import { taskGrid } from "./task_grid.js";

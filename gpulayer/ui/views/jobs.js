@@ -20,7 +20,7 @@ import {
 } from "../widgets.js";
 import { gpuBudgetNotice, pollAllowance } from "./allowance.js";
 import { gpusOfJob, jobWithCommand, kindOf, ownerOf, progressOf } from "./job_cells.js";
-import { notebookButton } from "./notebook.js";
+import { notebookButton } from "./notebook_card.js";
 import { isQueued, queueTable } from "./queue.js";
 import { schedulesCard } from "./schedules.js";
 

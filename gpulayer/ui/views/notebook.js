@@ -1,6 +1,6 @@
 // The page of one's own JupyterLab: its state, its GPUs, and the buttons that open and stop it.
 
-import { stopModel } from "../actions.js";
+import { stopNotebook } from "../actions.js";
 import { poll } from "../api.js";
 import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
@@ -12,21 +12,7 @@ import { gpuBudgetNotice, pollAllowance } from "./allowance.js";
 import { earlierCard } from "./earlier_notebook.js";
 import { gpuChoice } from "./notebook_gpus.js";
 import { NotebookOpener, POLL_SECONDS, notebookError } from "./notebook_opener.js";
-import { gpusText, isOwnNotebook, isStopped, notebookState, plainState } from "./notebook_state.js";
-
-export { isOwnNotebook };
-
-export function notebookButton() {
-  const label = live.jobs.some(isOwnNotebook) ? "Your notebook" : "New notebook";
-  return hasRole("submit") && h("a.button", { href: pageUrl("notebook") }, label);
-}
-
-const stop = (job) => ({
-  ...stopModel(job),
-  title: "Stop your notebook?",
-  text: "It frees its GPUs, and keeps your files. Running cells end, so save your work first.",
-  result: () => "Stopped your notebook",
-});
+import { gpusText, isStopped, notebookState, plainState } from "./notebook_state.js";
 
 /** The server's notes are written for the command line. Only the fact before a colon or a semicolon is for everybody. */
 function noteBox(note, name) {
@@ -85,7 +71,7 @@ export function notebookView(signal) {
     return [
       lacksBudget && h("button", { type: "button", onclick: openWithoutGpus }, "Open without GPUs"),
       isStillRunning && h("button", { type: "button", onclick: () => opener.enter() }, "Open with the present GPUs"),
-      job && !isStopped(job) && actionButton(stop(job)),
+      job && !isStopped(job) && actionButton(stopNotebook(job)),
     ];
   }
 

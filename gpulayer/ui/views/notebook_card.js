@@ -8,7 +8,7 @@ import { card, hint } from "../widgets.js";
 import { NotebookOpener, notebookError } from "./notebook_opener.js";
 import { gpusText, isOwnNotebook, isStopped, notebookState, plainState } from "./notebook_state.js";
 
-/** Return a function that describes the card. It requests nothing until its button is pressed. */
+/** Return a function that describes the card. It polls only while the notebook waits or is being opened. */
 export function notebookCard(signal) {
   const opener = new NotebookOpener(signal);
 
@@ -50,7 +50,15 @@ export function notebookCard(signal) {
   return () => {
     if (!hasRole("submit") || !live.overview) return null;
     if (!knowsJobs()) return card("Your notebook", plainState("Its state is not known right now"));
-    const job = opener.follow(null) ?? live.jobs.find(isOwnNotebook);
+    const row = live.jobs.find(isOwnNotebook);
+    // Only the status has the place in the queue.
+    const job = opener.follow(row?.state === "waiting" ? row.id : null) ?? row;
     return card("Your notebook", job ? content(job) : offer());
   };
+}
+
+/** The way to the notebook for a page without its card. */
+export function notebookButton() {
+  const label = live.jobs.some(isOwnNotebook) ? "Your notebook" : "New notebook";
+  return hasRole("submit") && h("a.button", { href: pageUrl("notebook") }, label);
 }

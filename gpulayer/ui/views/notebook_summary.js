@@ -7,8 +7,6 @@ import { hasRole } from "../session.js";
 import { ago, card, facts, nodeLink } from "../widgets.js";
 import { gpusText, hostOf, isOwnNotebook, notebookState } from "./notebook_state.js";
 
-export { isNotebook } from "./notebook_state.js";
-
 /** `job` is the response of /v1/jobs/ID. */
 export function notebookSummary(job) {
   const host = hostOf(job);

@@ -6,7 +6,7 @@ import { gpusOf, idleSecondsOf, isUp, knowsJobs, live, useOf } from "../live.js"
 import { card, jobBadge, jobLink, muted, pager, searchField, table } from "../widgets.js";
 import { gpuMap } from "./gpu_map.js";
 import { ownerOf, progressOf, rateOf } from "./job_cells.js";
-import { notebookButton } from "./notebook.js";
+import { notebookButton } from "./notebook_card.js";
 import { notices, ownNotices } from "./notices.js";
 import { ownProblems, problems } from "./problems.js";
 import { queueSize, queueSizeText, queueTable, queuedJobs } from "./queue.js";

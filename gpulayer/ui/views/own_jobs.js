@@ -8,7 +8,7 @@ import { pageUrl } from "../router.js";
 import { isOwn } from "../session.js";
 import { ago, card, foldedReason, jobBadge, moreButton, muted, pager, table } from "../widgets.js";
 import { gpusOfJob, jobWithCommand } from "./job_cells.js";
-import { isOwnNotebook } from "./notebook.js";
+import { isOwnNotebook } from "./notebook_state.js";
 import { expectedStart, isQueued } from "./queue.js";
 
 const POLL_SECONDS = 15;

@@ -129,7 +129,7 @@ export const setEndDate = ({ name, end_date_utc: end }, done) => ({
   role: "admin",
   title: `End date of ${name}`,
   text:
-    "After this day they are treated as suspended, and a notebook with GPUs is parked. It extends no login. " +
+    "After this day they are treated as suspended, and a notebook with GPUs is stopped. It extends no login. " +
     "Leave it empty for no end date.",
   form: {
     values: () => ({ day: end ? dayOf(end) : "" }),
@@ -176,7 +176,7 @@ export const remove = ({ name }, done) => ({
   title: name === session.caller.name ? "Remove yourself?" : `Remove ${name}?`,
   text:
     "They are locked out, and their tokens, keys and schedules end permanently. Their jobs, files and secrets stay. " +
-    "A notebook with GPUs is parked.",
+    "A notebook with GPUs is stopped.",
   isDestructive: () => true,
   command: () => ["cluster", "remove-person", name],
   method: "DELETE",

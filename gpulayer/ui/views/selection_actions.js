@@ -55,7 +55,7 @@ function endDate(people) {
   const day = { type: "date", min: change.dayOf(nowUtc()) };
   return {
     title: `End date of ${peopleCount(people.length)}`,
-    text: "After this day they are treated as suspended, and a notebook with GPUs is parked. It extends no login.",
+    text: "After this day they are treated as suspended, and a notebook with GPUs is stopped. It extends no login.",
     confirmation: "Save",
     // An untouched field must not remove everybody's end date, so that takes a tick.
     form: {
