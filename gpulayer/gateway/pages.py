@@ -34,7 +34,7 @@ input, button, .button { min-width: 0; padding: 6px 12px; border: 1px solid ligh
 button, .button { text-align: center; text-decoration: none; cursor: pointer }
 .primary { border-color: #2c5fe0; background: #2c5fe0; color: #fff }
 :focus-visible { outline: 2px solid var(--link); outline-offset: 2px }
-details { color: var(--muted) }
+details, small { font-size: inherit; color: var(--muted) }
 details p { margin-top: 8px }
 summary { width: fit-content; cursor: pointer }
 [role=alert] { padding: 9px 14px; border-left: 3px solid light-dark(#bd2130, #ff858d); border-radius: 6px;
@@ -64,7 +64,7 @@ _RELOAD_SCRIPT = f"setTimeout(() => location.reload(), {RETRY_AFTER_SECONDS * 10
 _POLICY = b"default-src 'none'; style-src 'unsafe-inline'; form-action 'self'; frame-ancestors 'none'"
 _KEY_FIELD = """<label>{label} <input type="password" name="key" required {focus}></label>
 <button class="{style}">Sign in</button>"""
-_ONE_OWNER = "other people's services at this address then need a private window"
+_ONE_OWNER = "To open somebody else's notebook or service at this address afterwards, use a private window."
 _DOMAIN_ADVICE = "To lift this limit, an administrator sets <code>gateway.domain</code>."
 
 
@@ -79,25 +79,25 @@ def sign_in_page(
     kind = _kind(service)
     ownership = _ownership(service) if is_shared or service.is_notebook else "This service needs a key"
     effect = f"{ownership}, and the button signs this browser in to it"
-    if is_shared:
-        effect += f"; {_ONE_OWNER}"
+    limit = f"<p><small>{_ONE_OWNER}</small></p>" if is_shared else ""
 
     # A link with a key shows only the parts with-key. Any other visit shows those without-key.
     if service.is_notebook:
         problem = "This link or key does not work. It may have expired, or been revoked."
         advice = f"<p>{ownership}. If it is yours, open it from gpulayer's web UI, which signs you in.</p>"
         # A notebook's owner has no key at hand, so the key is the second choice.
-        without_key = advice + _ui_button(ui_url) + _KEY_FIELD.format(label="Or enter a key", focus="", style="")
+        key_field = _KEY_FIELD.format(label="Or enter a key", focus="", style="")
+        without_key = advice + _ui_button(ui_url) + key_field + limit
     else:
         problem = "That key is unknown, expired, revoked or for another service."
         command = f"gpulayer token create --role invoke --job {escape(service.name)}"
-        without_key = f"<p>{effect}.</p>" + _KEY_FIELD.format(label="Key", focus="autofocus", style="primary")
+        without_key = f"<p>{effect}.</p>{limit}" + _KEY_FIELD.format(label="Key", focus="autofocus", style="primary")
         without_key += _folded("How to get a key", f"Its owner or an administrator runs <code>{command}</code>.")
 
     alert = f'<p role="alert">{problem}</p>' if has_failed else ""
     content = f"""{alert}{_form_start(target, submit="click" if is_shared or has_failed else "auto")}
 <section class="without-key">{without_key}</section>
-<section class="with-key"><p>{effect}.</p><button class="primary">Open {kind}</button></section></form>"""
+<section class="with-key"><p>{effect}.</p><button class="primary">Open {kind}</button>{limit}</section></form>"""
     return _page(401, f"Open {_title(service)}", content, _SIGN_IN_SCRIPT, b"WWW-Authenticate: Bearer\r\n")
 
 
@@ -158,7 +158,7 @@ def _kind(service: ExposedService) -> str:
 
 def _title(service: ExposedService) -> str:
     """Anybody can name a service like a notebook, so only the leader's record makes it one."""
-    return f"the notebook of {service.owner}" if service.is_notebook else f"the service {service.name}"
+    return f"{service.owner}'s notebook" if service.is_notebook else f"the service {service.name}"
 
 
 def _ownership(service: ExposedService) -> str:

@@ -37,7 +37,7 @@ export const stopModel = (job) => ({
 });
 
 export function stopNotebook(job) {
-  const name = isOwn(job) ? "your notebook" : `the notebook of ${job.owner}`;
+  const name = isOwn(job) ? "your notebook" : `${job.owner}'s notebook`;
   return {
     ...stopModel(job),
     title: `Stop ${name}?`,
@@ -128,6 +128,7 @@ export function stopTask(job, index) {
   const taskOf = (value) => index ?? value;
   return {
     label: index === undefined ? "Stop a task" : "Stop",
+    confirmation: "Stop task",
     role: "submit",
     job,
     title: index === undefined ? `Stop a task of ${job.name}` : `Stop task ${index} of ${job.name}?`,

@@ -10,21 +10,20 @@ export function paintOf(position, vars = {}) {
 }
 
 /**
- * Each bar is {key, label, total, parts, caption}, and each part is {name, value, position}. The bars are only a
- * picture, so `caption` or `label` must say in words what the colours mean.
+ * Each bar is {key, label, total, parts}, and each part is {name, value, position}. The bars are only a
+ * picture, so a legend or `label` must say what the colours mean.
  */
 export function barChart(bars, format) {
   const longest = Math.max(...bars.map((bar) => bar.total)) || 1;
   const segment = ({ name, value, position }) =>
     h("span", { title: `${name}: ${format(value)}`, ...paintOf(position, { width: `${(100 * value) / longest}%` }) });
-  const item = ({ key, label, total, parts, caption }) =>
+  const item = ({ key, label, total, parts }) =>
     h(
       "li",
       { key },
       h("span.label", label),
       h("span.stacked", { "aria-hidden": "true" }, parts.map(segment)),
       h("b.number", format(total)),
-      caption && h("span.caption", caption),
     );
   return h("ol.bars", bars.map(item));
 }

@@ -54,7 +54,15 @@ export function exactDuration(seconds) {
 }
 
 const CLOCK = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
-const DATE = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "long" });
+const CALENDAR = { day: "numeric", month: "short", year: "numeric" };
+const DATE = new Intl.DateTimeFormat("en-GB", {
+  ...CALENDAR,
+  hour: "2-digit",
+  minute: "2-digit",
+  timeZoneName: "short",
+});
+const LOCAL_DAY = new Intl.DateTimeFormat("en-GB", CALENDAR);
+export const localDay = (utc) => LOCAL_DAY.format(utc * 1000);
 const DAY = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "long", timeZone: "UTC" });
 /** Budgets renew by UTC. */
 export const day = (utc) => DAY.format(utc * 1000);

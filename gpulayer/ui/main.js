@@ -162,7 +162,7 @@ function topBar(isStale) {
       state,
     ),
     session.caller && h("span.caller", session.caller.name),
-    hasRole("submit") && h("a.button.primary", { href: pageUrl("submit") }, "Submit"),
+    hasRole("submit") && h("a.button.new-job", { href: pageUrl("submit") }, "New job"),
     h(
       "button.quiet",
       { onclick: switchTheme, "aria-label": "Switch the theme", title: "Switch the theme" },

@@ -21,15 +21,26 @@ const TONES = {
     "shut_down",
   ],
 };
+const ORDINARY_WAITS = ["queued", "no_capacity", "dependency", "deferred"];
 const toneOf = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state));
 
 export const badge = (state, tone = toneOf(state)) => h("span.badge", { class: tone }, codeText(state));
-export const jobBadge = (job) => badge(job.crash_looping ? "crash_looping" : job.state);
+/** Green is the goal: a batch job has reached it when it has succeeded, and a service when it runs. */
+export const batchBadge = (state) => badge(state, state === "running" ? "busy" : toneOf(state));
+
+export function jobBadge(job) {
+  if (job.crash_looping) return badge("crash_looping");
+  // A queue is normal. Only a wait that will not end by itself soon stands out.
+  if (job.state === "waiting") return badge("waiting", ORDINARY_WAITS.includes(job.reason?.code) ? "quiet" : "warn");
+  return job.kind === "batch" ? batchBadge(job.state) : badge(job.state);
+}
+
 export const nodeBadges = (node) =>
   h(
     "span.badges",
     statesOf(node).map((each) => badge(each)),
     node.conditions.filter((each) => each !== "shut_down").map((each) => badge(each, "warn")),
+    node.devices.some((device) => device.unhealthy) && badge("GPU_fault", "bad"),
   );
 
 const UNBROKEN_NAME_MAX = 24;
@@ -91,9 +102,10 @@ export function facts(entries) {
 
 /**
  * Each column is [heading, cell(row), class]. On a narrow screen each row becomes a block with its headings.
- * With `paging`, from `pager()`, only the first rows are shown, and a button adds more.
+ * With `paging`, from `pager()`, only the first rows are shown, and a button adds more. A narrow screen omits the
+ * columns of the class "minor". The rows for which `isMarked` holds are tinted.
  */
-export function table(columns, rows, { key, empty = "None.", paging } = {}) {
+export function table(columns, rows, { key, empty = "None.", paging, isMarked } = {}) {
   if (!rows.length) return h("p.empty", empty);
   const shown = paging ? rows.slice(0, paging.limit) : rows;
   const cells = (row) =>
@@ -107,7 +119,7 @@ export function table(columns, rows, { key, empty = "None.", paging } = {}) {
       h("th", { scope: "col", class: style }, heading || h("span.unseen", "Actions")),
     ),
   );
-  const body = shown.map((row) => h("tr", { key: key?.(row) }, cells(row)));
+  const body = shown.map((row) => h("tr", { key: key?.(row), class: isMarked?.(row) && "marked" }, cells(row)));
   return h("div.table", h("table", h("thead", head), h("tbody", body)), paging && moreButton(paging, rows.length));
 }
 

@@ -93,7 +93,7 @@ def fill_in(page, name):
     """Use a view, so that it has something to show."""
     if name == "submit":
         page.get_by_label("Command", exact=True).fill("python train.py --epochs 30")
-        page.get_by_label("GPUs per replica").fill("4")
+        page.get_by_label("GPUs", exact=True).fill("4")
     elif name == "playground":
         page.get_by_label("Add an image").set_input_files(Path(__file__).parents[2] / "docs/reference/overview.png")
         page.get_by_role("button", name="Remove").wait_for()

@@ -35,7 +35,7 @@ def choose(row, label):
     row.get_by_role("menuitem", name=label, exact=True).click()
 
 
-def act(page, label, command, *, value=None, within=None, menu_of=None):
+def act(page, label, command, *, value=None, within=None, menu_of=None, confirm=None):
     """Open an action's dialog, check its command, and confirm it."""
     if menu_of:
         choose(menu_of, label)
@@ -45,7 +45,7 @@ def act(page, label, command, *, value=None, within=None, menu_of=None):
     if value is not None:
         dialog.get_by_role("spinbutton").fill(value)
     expect(dialog.locator("code")).to_have_text(command)
-    dialog.get_by_role("button", name=label, exact=True).click()
+    dialog.get_by_role("button", name=confirm or label, exact=True).click()
     expect(dialog).to_be_hidden()
 
 

@@ -67,7 +67,7 @@ def test_a_student_sees_her_own_things_and_only_the_problems_that_affect_her(pag
     first.get_by_text("Waiting for a GPU").click()
     expect(first.get_by_text("2 needed")).to_be_visible()
     # The broken GPU now makes her wait longer.
-    expect(region(page, "Problems that affect you").get_by_role("listitem")).to_have_text([re.compile("GPU fault")])
+    expect(region(page, "Problems that may affect you").get_by_role("listitem")).to_have_text([re.compile("GPU fault")])
     assert serious_findings(page) == []
 
     follow(page, "Chat with org/llm")
@@ -93,7 +93,14 @@ def test_the_queue_has_the_schedulers_order_and_a_sweeps_task_can_be_stopped(pag
 
     follow(page, "sweep")
     running = region(page, "Tasks in progress, and the latest failures").locator("tbody tr").first
-    act(page, "Stop", f"gpulayer job stop {sweep}.0", within=running)
-    act(page, "Stop a task", f"gpulayer job stop {sweep}.6", value="6", within=region(page, "Tasks"))
+    act(page, "Stop", f"gpulayer job stop {sweep}.0", within=running, confirm="Stop task")
+    act(
+        page,
+        "Stop a task",
+        f"gpulayer job stop {sweep}.6",
+        value="6",
+        within=region(page, "Tasks"),
+        confirm="Stop task",
+    )
     expect(page.locator(".tasks .cancelled")).to_have_count(2)
     assert daemon.job(sweep)["task_indices"]["cancelled"] == "0,6"

@@ -77,7 +77,7 @@ def test_an_owner_chats_makes_a_key_and_opens_a_private_service(make_daemon, pag
         page.get_by_label("Group").select_option("By key")
         expect(region(page, "Tokens")).to_contain_text("playground (temporary)")
         with page.expect_download() as download:
-            page.get_by_role("button", name="Export CSV").click()
+            page.get_by_role("button", name="Download CSV").click()
         printed = daemon.cli("usage", "--tokens", "--by", "owner,key", "--csv").stdout
         # The last two columns are GPU-hours, which grow with time.
         exported, expected = (

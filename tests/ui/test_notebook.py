@@ -86,13 +86,13 @@ def test_a_user_waits_for_a_gpu_works_under_her_account_and_keeps_her_files(tab,
     expect(output).to_contain_text("Alice.B GPUs: 2")
 
     tab.goto(f"{address_of(node)}/jobs/{name}")
-    tab.get_by_role("main").get_by_role("link", name="Your notebook").click()
+    tab.get_by_role("main").get_by_role("link", name="Open or change it").click()
     act(tab, "Stop", f"gpulayer job scale {name} 0", within=tab.locator("main form"))
     expect(region(tab, "Status")).to_contain_text("Stopped; your files are kept")
     # Without a domain, the gateway asks for a click once services have several owners.
     node.submit(["sleep", "600"], name="other", expose=True)
     ask_for_notebook(tab)
-    expect(tab.get_by_role("heading", name="Open the notebook of Alice.B")).to_be_visible()
+    expect(tab.get_by_role("heading", name="Open Alice.B's notebook")).to_be_visible()
     tab.get_by_role("button", name="Open notebook").click()
     wait_for_jupyterlab(tab)
     expect(run_cell(tab, "!cat notes")).to_contain_text("Alice.B")

@@ -46,4 +46,4 @@ def test_an_admin_sees_the_notebook_of_a_suspended_student_and_stops_it(node, pa
     expect(notebooks).to_contain_text("live with 1 GPU")
     expect(notebooks).to_contain_text("B on n1")
     act(page, "Stop notebook", f"gpulayer job scale {NAME} 0", within=notebooks)
-    expect(notebooks).to_contain_text("parked")
+    expect(notebooks).to_contain_text("stopped")

@@ -30,7 +30,7 @@ def test_a_reserved_gpu_leads_to_its_job_and_to_the_job_in_the_way(page, make_da
     page.get_by_role("link", name="n1", exact=True).first.click()
     expect(page.locator("td[data-label='Reserved for']", has_text="big")).to_have_count(2)
 
-    page.get_by_role("link", name="Submit", exact=True).click()
+    page.get_by_role("link", name="New job", exact=True).click()
     page.get_by_label("Command", exact=True).fill("true")
-    page.get_by_label("GPUs per").fill("2")
+    page.get_by_label("GPUs", exact=True).fill("2")
     expect(page.get_by_role("region", name="Preview")).to_contain_text("Place in the queue2 of 2")

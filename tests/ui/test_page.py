@@ -49,7 +49,7 @@ def test_actions_follow_the_role(page, daemon, role, allowed):
         page.goto(address_of(daemon) + path)
         expect(page.get_by_title(f"with the role {role}")).to_be_visible()
         expect(page.get_by_role("button", name=label)).to_be_enabled(enabled=label in allowed)
-    expect(page.get_by_role("link", name="Submit")).to_be_visible(visible=role != "read")
+    expect(page.get_by_role("link", name="New job")).to_be_visible(visible=role != "read")
 
 
 def test_a_user_gets_the_actions_of_their_own_jobs(page, daemon):

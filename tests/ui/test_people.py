@@ -54,7 +54,7 @@ def edit_people(page, daemon):
     save(page, {"Tokens per day": "10"}, "gpulayer policy set --owner ann --daily-budget 10")
     expect(row).to_contain_text("13 of 10 spent")
     choose(row, "Set limits")
-    save(page, {"Tokens per day": "", "Outside tokens per month": "2k"}, "default --outside-budget 2k")
+    save(page, {"Tokens per day": "", "Tokens of outside models per month": "2k"}, "default --outside-budget 2k")
     expect(row).to_contain_text("0 of 2,000")
     expect(row).to_contain_text("13 of 1,500")
 

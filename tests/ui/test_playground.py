@@ -90,7 +90,7 @@ def test_a_consumer_lands_in_the_chat_and_makes_no_request_that_is_refused(page,
     wait_for(lambda: any(row["owner"] == "carol" for row in daemon.client().token_usage()["rows"]))
 
     follow(page, "Keys")
-    expect(region(page, "Your allowance")).to_contain_text("988 of 1,000 tokens left")
+    expect(region(page, "Your token budget")).to_contain_text("988 of 1,000 tokens left")
     page.get_by_role("button", name="Create").click()
     expect(region(page, "Create a key")).to_contain_text("The key opens org/llm.")
     expect(region(page, "Keys").get_by_role("button", name="Edit", disabled=False)).to_have_count(2)

@@ -70,7 +70,7 @@ def test_trials_are_ranked_compared_and_exported(page, make_daemon):
     expect(ranking.get_by_role("link")).to_have_text(["worse", "better"])
     for name in ("worse", "better"):
         page.get_by_label(f"Compare {name}").check()
-    expect(region(page, "Difference").locator("mark")).to_have_text(["worse", "better", "0.5", "1e-12"])
+    expect(region(page, "Difference").locator("mark")).to_have_text(["0.5", "1e-12", "worse", "better"])
     expect(region(page, "Difference")).to_contain_text("there is no snapshot of worse or better")
     expect(region(page, "Difference").locator(".copyable")).to_have_count(0)
     assert ",1e-12," in exported(page).splitlines()[2]

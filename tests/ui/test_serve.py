@@ -34,6 +34,7 @@ def test_a_gated_model_is_served_with_a_wrong_argument_corrected_and_used(page, 
         def plan(arguments):
             page.get_by_label("Model", exact=True).fill("org/gated")
             page.get_by_label("Who may use it").select_option("All who can sign in")
+            page.get_by_text("More options").click()
             page.get_by_label("Engine arguments").fill(arguments)
             page.get_by_role("button", name="Plan").click()
 
@@ -52,6 +53,7 @@ def test_a_gated_model_is_served_with_a_wrong_argument_corrected_and_used(page, 
 
         follow(page, "Models")
         expect(page.get_by_label("Hugging Face token")).to_have_attribute("placeholder", "saved")
+        page.get_by_text("More options").click()
         page.get_by_label("Settings to reset").fill("engine.wrong")
         plan("--seed '1 2'")
         page.get_by_role("button", name="Update gated").click()

@@ -46,16 +46,17 @@ def hosts(tmp_path, hub):
 
 
 def submit_service(page, node):
-    follow(page, "Submit")
+    follow(page, "New job")
     page.get_by_label("Service: kept running").check()
     page.get_by_label("Command", exact=True).fill(f"exec {shlex.join(serve('--say', MARKUP))}")
     expect(region(page, "Preview")).to_contain_text("--name serve ")
     page.get_by_label("Name", exact=True).fill(MARKUP)
     expect(page.get_by_role("alert").filter(has_text="img class=injected")).to_be_visible()
     page.get_by_label("Name", exact=True).fill("web")
-    page.get_by_label("GPUs per replica").fill("3")
+    page.get_by_label("GPUs", exact=True).fill("3")
     expect(region(page, "Preview")).to_contain_text("would wait")
-    page.get_by_label("GPUs per replica").fill("1")
+    page.get_by_label("GPUs", exact=True).fill("1")
+    page.get_by_text("More options").click()
     page.get_by_label("Memory in GiB").fill("0.25")
     page.get_by_label("Health check path").fill("/")
     page.get_by_label("Expose at the gateway").check()
@@ -197,13 +198,14 @@ def serve_model(page, hub):
     for view, name in (("Playground", "Chat"), ("Models", "Served models")):
         follow(page, view)
         expect(region(page, name)).to_contain_text("org/tiny")
-    for view, name in (("Keys", "Your allowance"), ("Token usage", "Tokens"), ("Served", "Weights")):
+    for view, name in (("Keys", "Your token budget"), ("Token usage", "Tokens"), ("Served", "Weights")):
         follow(page, view)
         expect(region(page, name)).to_be_visible()
     expect(region(page, "Weights")).to_contain_text("50%")
     page.get_by_label("Model", exact=True).fill("https://huggingface.co/org/tiny/tree/main")
     page.get_by_role("button", name="Plan").click()
     expect(page.get_by_role("button", name="Open tiny")).to_be_visible()
+    page.get_by_text("More options").click()
     page.get_by_label("GPUs per replica").fill("0.5")
     page.get_by_role("button", name="Plan").click()
     page.get_by_role("button", name="Update tiny").click()

@@ -2,17 +2,20 @@
 
 import { poll } from "../api.js";
 import { h } from "../dom.js";
-import { date, day, number } from "../format.js";
+import { date, day, gpuCount, number } from "../format.js";
 import { card, facts, meter, muted } from "../widgets.js";
 
 const POLL_SECONDS = 10;
 
 export const pollAllowance = (signal) => poll(signal, "/v1/allowance", POLL_SECONDS);
 
+/** Rounding up would promise time that is not there. */
+export const hoursLeft = (budget) => gpuCount(Math.floor(budget.gpu_hours_left * 10) / 10);
+
 export function gpuBudgetNotice(allowance) {
   const budget = allowance?.gpu_budget;
   if (!budget) return null;
-  const left = `${number(budget.gpu_hours_left)} of your ${number(budget.gpu_hours)} GPU-hours are left`;
+  const left = `${hoursLeft(budget)} of your ${number(budget.gpu_hours)} GPU-hours are left`;
   const text = `${left} until ${day(budget.renews_at_utc)}.`;
   return budget.low ? h("div.notice.warn", `${text} New work waits when they are spent.`) : h("div.hint", text);
 }
@@ -31,10 +34,10 @@ export function allowanceCard(allowance) {
   const hasOutsideBudget = allowance.outside_budget_left != null;
   const isLimited = budget > 0 || hasOutsideBudget || Object.values(rates).some(Boolean);
   return card(
-    ["Your allowance", muted(isLimited ? "for all your keys together" : "no limits")],
+    ["Your token budget", muted(isLimited ? "for all your keys together" : "no limits")],
     facts({
       [period === "day" ? "Daily budget" : "Monthly budget"]:
-        budget > 0 && meter(left / budget, `${number(left)} of ${number(budget)} tokens left`),
+        budget > 0 && meter(1 - left / budget, `${number(left)} of ${number(budget)} tokens left`),
       Renews: renewsAtUtc && date(renewsAtUtc),
       "Outside the cluster": hasOutsideBudget && `${number(allowance.outside_budget_left)} tokens left this month`,
       ...rates,

@@ -40,7 +40,7 @@ export const MONTHLY_TOKENS = {
   heading: "Tokens this month",
   unit: "tokens",
 };
-const DAILY_TOKENS = {
+export const DAILY_TOKENS = {
   ...TOKENS,
   key: "tokens_per_day",
   option: "--daily-budget",
@@ -53,7 +53,7 @@ export const OUTSIDE_TOKENS = {
   ...TOKENS,
   key: "outside_tokens_per_month",
   option: "--outside-budget",
-  label: "Outside tokens per month",
+  label: "Tokens of outside models per month",
   zero: "No request leaves the cluster.",
   used: "outside_tokens_this_month",
   heading: "Outside tokens",

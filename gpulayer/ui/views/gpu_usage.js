@@ -4,7 +4,7 @@ import { poll } from "../api.js";
 import { barChart, paintOf } from "../bars.js";
 import { h } from "../dom.js";
 import { NONE, counted, number } from "../format.js";
-import { nowUtc } from "../live.js";
+import { gpusOf, live, nowUtc } from "../live.js";
 import { isMonth, monthAfter, monthAt, monthName, startOf } from "../months.js";
 import { pageUrl, param, setParam } from "../router.js";
 import {
@@ -24,7 +24,6 @@ const POLL_SECONDS = 60;
 // Records last for 400 days, which reach into 14 months, or rarely 15.
 const MONTHS_OFFERED = 15;
 const BARS_MAX = 10;
-const CAPTION_MODELS_MAX = 3;
 const TOKEN_PREFIX = "token:";
 const TENTHS = new Intl.NumberFormat("en", { minimumFractionDigits: 1, maximumFractionDigits: 1 });
 
@@ -32,6 +31,7 @@ const hoursText = (hours) => (hours > 0 && hours < 0.05 ? "<0.1" : TENTHS.format
 const sumOf = (rows) => rows.reduce((sum, row) => sum + row.gpu_hours, 0);
 const isPerson = (owner) => owner !== "" && !owner.startsWith(TOKEN_PREFIX);
 const modelName = (model) => (model === "unknown" ? "Unknown model" : model);
+const shortName = (model) => modelName(model).replace(/^NVIDIA /, "");
 
 function shareText(hours, total) {
   const share = total ? (100 * hours) / total : 0;
@@ -92,25 +92,21 @@ function summary(month, report) {
     "dl.totals.usage-totals",
     tile(report.gaps.length ? "GPU-hours, at least" : "GPU-hours", hoursText(report.gpu_hours), period),
     tile("People", number(owners.filter((owner) => isPerson(owner.name)).length), "whose jobs held a GPU"),
-    tile("Used the most", ownerName(owners[0].name), amount(owners[0])),
-    tile("Most used GPU model", modelName(model.name), amount(model)),
+    tile("Top user", ownerName(owners[0].name), amount(owners[0])),
+    tile("Most used GPU model", shortName(model.name), amount(model)),
   );
 }
 
-function peopleChart(owners, positions) {
+function peopleChart(owners, models, positions) {
   const partOf = (row) => ({ name: modelName(row.model), value: row.gpu_hours, position: positions.get(row.model) });
-  const entry = ({ name, value, position }) =>
-    h("span", h("span.swatch", paintOf(position)), `${name.replace(/^NVIDIA /, "")}: ${hoursText(value)}`);
-  function barOf({ name, hours, rows }) {
-    // The report has the largest rows first. Every bar has its models in the same order, to be easy to compare.
-    const partsOf = (some) => some.map(partOf).sort((a, b) => a.position - b.position);
-    const named = partsOf(rows.slice(0, CAPTION_MODELS_MAX));
-    const unnamed = rows.length - named.length;
-    const caption = [named.map(entry), unnamed > 0 && h("span", `and ${unnamed} more`)];
-    return { key: name, label: ownerLabel(name), total: hours, parts: partsOf(rows), caption };
-  }
+  // Every bar has its models in the same order, to be easy to compare.
+  const partsOf = (rows) => rows.map(partOf).sort((a, b) => a.position - b.position);
+  const barOf = ({ name, hours, rows }) => ({ key: name, label: ownerLabel(name), total: hours, parts: partsOf(rows) });
+  const entry = (name) => h("span", h("span.swatch", paintOf(positions.get(name))), shortName(name));
+  const names = models.map(({ name }) => name).sort((a, b) => positions.get(a) - positions.get(b));
   return card(
     ["By person", owners.length > BARS_MAX && muted(`the ${BARS_MAX} largest; the table has the others`)],
+    h("div.legend", names.map(entry)),
     barChart(owners.slice(0, BARS_MAX).map(barOf), hoursText),
   );
 }
@@ -154,14 +150,16 @@ function breakdown(report, paging) {
   const rows = report.rows.filter((row) => matches(row.owner, ownerName(row.owner)));
   const owners = totalsBy("owner", rows);
   const models = totalsBy("model", rows);
-  // A model keeps its colour during a search.
-  const positions = new Map(totalsBy("model", report.rows).map((model, position) => [model.name, position]));
+  // A model keeps its colour during a search, and from month to month while the cluster has the same models.
+  const present = live.nodes.flatMap(gpusOf).map((gpu) => gpu.model);
+  const names = new Set([...present.sort(), ...report.rows.map((row) => row.model).sort()]);
+  const positions = new Map([...names].map((name, position) => [name, position]));
   const isFiltered = rows.length < report.rows.length;
   const scope = `${counted(owners.length, "name")} found. The figures above and the CSV still cover everyone.`;
   return [
     h("div.toolbar", searchField("Find a person"), h("span.muted", { role: "status" }, isFiltered && scope)),
     rows.length > 0 && [
-      h("div.columns", peopleChart(owners, positions), modelChart(models, positions)),
+      h("div.columns", peopleChart(owners, models, positions), modelChart(models, positions)),
       usageTable(report, owners, models, paging),
     ],
   ];

@@ -1,12 +1,12 @@
 // The home page. People who run jobs see their own things first, and operators see the whole cluster.
 
 import { h } from "../dom.js";
-import { counted, day, gpuCount, number } from "../format.js";
+import { counted, day, number } from "../format.js";
 import { gpusOf, isUp, knowsJobs, live } from "../live.js";
 import { pageUrl } from "../router.js";
 import { session } from "../session.js";
 import { badge, card, errorBox, meter, muted } from "../widgets.js";
-import { pollAllowance } from "./allowance.js";
+import { hoursLeft, pollAllowance } from "./allowance.js";
 import { notebookCard } from "./notebook_card.js";
 import { operatorsOverview, usersOverview } from "./overview.js";
 import { ownJobsCard } from "./own_jobs.js";
@@ -44,21 +44,22 @@ const figure = (value, unit) => h("p.figure", h("b", value), " ", unit);
 const pending = (error) => errorBox(error) ?? h("p.muted", "Loading…");
 
 function hoursCard({ data, error }) {
-  const title = ["GPU-hours", h("div.links", h("a", { href: pageUrl("usage") }, "Who has used them"))];
+  const name = "GPU-hours";
+  const link = h("div.links", h("a", { href: pageUrl("usage") }, "Usage by month"));
+  const title = [name, link];
   if (!data) return card(title, pending(error));
   const budget = data.gpu_budget;
   if (!budget) return card(title, figure("No limit"), h("p.muted", "You have no monthly budget."));
   const renewal = day(budget.renews_at_utc);
   const isSpent = budget.gpu_hours_left === 0;
-  // Rounding up would promise time that is not there.
-  const left = Math.floor(budget.gpu_hours_left * 10) / 10;
+  const tone = isSpent ? "bad" : budget.low && "warn";
   return card(
-    title,
-    figure(gpuCount(left), `left of ${number(budget.gpu_hours)} this month`),
-    h("div.whole", { class: budget.low && "warn" }, meter(budget.gpu_hours_left / budget.gpu_hours)),
+    [name, isSpent && badge("spent", "bad"), link],
+    figure(hoursLeft(budget), `left of ${number(budget.gpu_hours)} this month`),
+    h("div.whole", { class: tone }, meter(isSpent ? 1 : budget.gpu_hours_used / budget.gpu_hours)),
     isSpent
-      ? h("p", `New work with GPUs waits until ${renewal}, unless an admin raises your budget.`)
-      : h("p.muted", `Renews on ${renewal}. One GPU for one hour is one GPU-hour.`),
+      ? h("p", `New jobs and notebooks that need a GPU wait until ${renewal}. An admin can give you more.`)
+      : h("p.muted", `You have used ${number(budget.gpu_hours_used)}. The budget renews on ${renewal}.`),
   );
 }
 

@@ -4,6 +4,7 @@ import { cancel, keep, kill, rerun, restart, resume, rollBack, scale, stopNotebo
 import { jobPath, poll } from "../api.js";
 import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
+import { visibleText } from "../format.js";
 import { hasNoLeader, live } from "../live.js";
 import { pageUrl } from "../router.js";
 import { hasRole } from "../session.js";
@@ -70,18 +71,28 @@ export function jobView(name, tab, signal) {
       ),
       status.error?.status > 0 && errorBox({ message: `this view is not current: ${status.error.message}` }),
       !isPlain && job.reason && job.state !== "updating" && reasonNotice(job),
-      !isPlain && job.warning && job.warning.text !== job.reason?.text && h("div.notice.warn", reason(job.warning)),
+      !isPlain && warningNotice(job),
       tabs("Views of the job", entries),
       shown.describe(job, fingerprint),
     ];
   };
 }
 
+const isFailing = (job) => job.crash_looping || ["failed", "lost", "degraded"].includes(job.state);
+
 function reasonNotice(job) {
   if (job.state === "waiting") return h("div.notice.warn", foldedReason(job.reason));
+  if (!isFailing(job)) return h("div.notice", reason(job.reason));
   // What has failed is the first thing that the owner needs, so it is not folded.
-  const isBad = job.crash_looping || ["failed", "lost", "degraded"].includes(job.state);
-  return h("div.notice", { class: isBad && "bad" }, isBad && h("b", job.reason.headline), reason(job.reason));
+  const why = (job.crash_looping && job.warning) || job.reason;
+  const failed = !job.tasks && job.replicas.find((replica) => replica.state !== "ready" && replica.last_lines.length);
+  const lastLine = failed && visibleText(failed.last_lines.at(-1));
+  return h("div.notice.bad", h("b", why.headline), lastLine && h("code.command", lastLine), reason(why));
+}
+
+function warningNotice({ warning, reason: why, crash_looping: isCrashLooping, state }) {
+  const isInReasonNotice = isCrashLooping && why && !["waiting", "updating"].includes(state);
+  return warning && !isInReasonNotice && warning.text !== why?.text && h("div.notice.warn", reason(warning));
 }
 
 function keeping(job) {

@@ -11,6 +11,7 @@ import { pageUrl } from "../router.js";
 import {
   ago,
   badge,
+  batchBadge,
   card,
   errorBox,
   facts,
@@ -28,7 +29,7 @@ import { otherJobs, outlookCard } from "./job_outlook.js";
 import { openButton } from "./keys.js";
 import { notebookButton } from "./notebook_card.js";
 import { isOwnNotebook } from "./notebook_state.js";
-import { resultCard } from "./results.js";
+import { resultCard, resultsLink } from "./results.js";
 import { routesCard } from "./routes.js";
 import { taskGrid } from "./task_grid.js";
 import { updateNotice, usedModel, weightSource } from "./weight_sources.js";
@@ -82,7 +83,10 @@ export function summaryTab({ id }, signal) {
 const hasStoppableTasks = (job) => Boolean(job.tasks) && job.ended_at_utc === null && job.state !== "stopping";
 
 function tasksCard(job) {
-  return card(["Tasks", hasStoppableTasks(job) && h("div.buttons", actionButton(stopTask(job)))], taskGrid(job));
+  return card(
+    ["Tasks", h("div.buttons", resultsLink(job), hasStoppableTasks(job) && actionButton(stopTask(job)))],
+    taskGrid(job),
+  );
 }
 
 function wakePhases(wake) {
@@ -126,11 +130,8 @@ function summary(job, address) {
   const isLink = /^https?:\/\//.test(address?.url);
   return [
     facts({
-      Id: h("code", job.id),
-      Number: job.number && String(job.number),
       Revision: job.kind === "service" && job.revision,
-      GPUs: job.gpus ? `${job.gpus} per ${job.tasks ? "task" : "replica"}` : "none",
-      Priority: `${job.priority}${job.preemptible ? ", preemptible" : ""}`,
+      GPUs: gpusText(job),
       Restarts: job.kind === "service" && job.restarts,
       Owner: job.owner,
       "Agent's token": job.agent && h("code", job.agent),
@@ -148,7 +149,7 @@ function summary(job, address) {
       Submitted: ago(job.submitted_at_utc),
       Ended: job.ended_at_utc && ago(job.ended_at_utc),
       Duration: durationOf(job),
-      Results: retentionOf(job),
+      "Files and logs": retentionOf(job),
       "Mean GPU use": job.use?.gpu_percent != null && `${job.use.gpu_percent}%`,
       "Peak GPU memory": job.use?.gpu_memory_peak_mib && size(job.use.gpu_memory_peak_mib),
       "Peak memory of a process": job.use?.memory_peak_mib && size(job.use.memory_peak_mib),
@@ -176,6 +177,9 @@ function summary(job, address) {
         " ",
         muted(ago(scaling.last_decision.at_utc)),
       ],
+      Priority: `${job.priority}${job.preemptible ? ", preemptible" : ""}`,
+      Id: h("code", job.id),
+      Number: job.number && String(job.number),
     }),
     h(
       "div.long",
@@ -205,6 +209,12 @@ function summary(job, address) {
       }),
     ),
   ];
+}
+
+function gpusText({ gpus, tasks, replicas }) {
+  if (!gpus) return "none";
+  if (tasks) return `${gpus} per task`;
+  return replicas.length > 1 ? `${gpus} per replica` : gpus;
 }
 
 function directory(job) {
@@ -239,15 +249,15 @@ function replicas(job, paging) {
   const columns = [
     [job.tasks ? "Task" : "Replica", (replica) => h("b", replica.index)],
     job.replicas.some((replica) => replica.rank) && ["Rank", (replica) => replica.rank, "number"],
-    ["State", (replica) => badge(job.kind === "batch" ? batchState(replica) : replica.state)],
+    ["State", (replica) => (job.kind === "batch" ? batchBadge(batchState(replica)) : badge(replica.state))],
     ["Node", (replica) => nodeLink(replica.node)],
     isLiveService && ["Endpoint", (replica) => (replica.endpoint ? h("code.nowrap", replica.endpoint) : NONE)],
     job.gpus > 0 && ["GPU use", gpuUse],
     hasCheck && ["Check", check],
     job.kind === "batch"
-      ? ["Attempt", (replica) => replica.attempt || NONE, "number"]
+      ? ["Attempt", (replica) => replica.attempt || NONE, "number minor"]
       : ["Restarts", (replica) => replica.restarts, "number"],
-    ["Started", (replica) => ago(replica.started_at_utc), "number"],
+    ["Started", (replica) => ago(replica.started_at_utc), "number minor"],
     ["Details", (replica) => details(replica, job), "wide"],
     [
       "",
@@ -300,8 +310,8 @@ function details(replica, job) {
   const output = replica.last_lines.map(visibleText).join("\n");
   return [
     replica.state === "waiting" ? foldedReason(replica.reason) : reason(replica.reason),
-    replica.warning?.text !== replica.reason?.text && reason(replica.warning),
-    replica.state !== "waiting" && hint(replica.next),
+    ![replica.reason?.text, job.warning?.text].includes(replica.warning?.text) && reason(replica.warning),
+    replica.state !== "waiting" && !(job.tasks && replica.state === "ready") && hint(replica.next),
     successor && reason(successor.reason),
     replica.draining?.map((old) => hint(`the previous instance on ${old.node} is finishing its requests`)),
     replica.checkpoint && replica.state !== "ended" && checkpoint(replica.checkpoint),
@@ -375,5 +385,5 @@ function plots(job, series) {
 function retentionOf(job) {
   if (job.results?.kept) return "kept until released";
   if (job.results?.kept_until_utc) return `kept until ${date(job.results.kept_until_utc)}`;
-  return job.ended_at_utc && !job.workdir && "stay while the disk has room";
+  return job.ended_at_utc && !job.workdir && "stay until disk space is low";
 }

@@ -27,7 +27,7 @@ import { schedulesCard } from "./schedules.js";
 const SCHEDULES_SECONDS = 10;
 
 const FILTERS = {
-  "": ["Live", (job) => job.ended_at_utc === null],
+  "": ["Active", (job) => job.ended_at_utc === null],
   mine: ["Mine", isOwn],
   waiting: ["Waiting", isQueued],
   ended: ["Ended", (job) => job.ended_at_utc !== null],
@@ -49,16 +49,22 @@ function reasonOf(job) {
 
 const COLUMNS = [
   ["Job", jobWithCommand, "job"],
-  ["Owner", ownerOf],
-  ["Kind", kindOf],
-  ["State", stateOf],
+  ["Owner", ownerOf, "owner"],
+  ["Kind", kindOf, "minor"],
+  ["State", stateOf, "state"],
   ["Progress", progressOf, "number"],
   ["GPUs", gpusOfJob, "number"],
   ["Node", (job) => (job.nodes > 1 ? [nodeLink(job.node), muted(` +${job.nodes - 1}`)] : nodeLink(job.node)), "nowrap"],
-  ["Submitted", (job) => ago(job.submitted_at_utc), "number"],
+  ["Submitted", (job) => ago(job.submitted_at_utc), "number minor"],
   ["Duration", durationOf, "number"],
   ["Reason", reasonOf, "wide"],
 ];
+
+/** What runs comes first, so that a long queue does not hide it. */
+function stageOf(job) {
+  if (job.ended_at_utc !== null) return 2;
+  return job.state === "waiting" ? 1 : 0;
+}
 
 function emptyText(found) {
   if (found.length) return "None in this tab.";
@@ -92,14 +98,15 @@ export function jobsView(signal) {
     );
     const tab = ([state, [label, isListed]]) => {
       const query = new URLSearchParams(Object.entries({ state, q: param("q") }).filter(([, value]) => value));
-      return [`${label} ${number(found.filter(isListed).length)}`, `${pageUrl("jobs")}?${query}`, state === chosen];
+      const count = h("span.count", number(found.filter(isListed).length));
+      return [[`${label} `, count], `${pageUrl("jobs")}?${query}`, state === chosen];
     };
     const omitted = live.overview.waiting_omitted;
     const limit =
       chosen === "ended"
         ? "Only the jobs that ended last are listed."
         : omitted > 0 && `The last ${number(omitted)} jobs of the queue are not listed.`;
-    const rows = found.filter(FILTERS[chosen][1]);
+    const rows = found.filter(FILTERS[chosen][1]).sort((a, b) => stageOf(a) - stageOf(b));
     const empty = emptyText(found);
     return [
       h("div.heading", h("h1", "Jobs"), notebookButton(), searchField("Filter by name, command or owner")),

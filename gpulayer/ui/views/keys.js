@@ -172,7 +172,11 @@ function usualLifetime(lapses) {
 const COLUMNS = [
   ["Key", (key) => [h("b", key.label), " ", h("code.nowrap", key.id), " ", key.manages && badge("manages", "warn")]],
   ["Owner", (key) => key.user ?? NONE],
-  ["Service", (key) => key.job ?? key.scope?.replace("_", " ") ?? (key.own_services_only ? "own and shared" : "all")],
+  [
+    "Opens",
+    (key) =>
+      key.job ?? key.scope?.replace("_", " ") ?? (key.own_services_only ? "own and shared models" : "everything"),
+  ],
   ["Limits", limitsOf],
   ["Tokens", spent],
   ["Last used", (key) => ago(key.last_used_at_utc)],
@@ -293,7 +297,11 @@ function newKey({ token, opens, notes }, allowance) {
   const more = names.length > OPENED_NAMES_MAX && ` and ${number(names.length - OPENED_NAMES_MAX)} more`;
   return [
     notes?.map((text) => h("div.notice.warn", sentence(text))),
-    names.length > 0 && h("div.notice.good", `The key opens ${names.slice(0, OPENED_NAMES_MAX).join(", ")}`, more, "."),
+    h(
+      "div.notice.good",
+      h("b", "Copy the key below now. It is not shown again."),
+      names.length > 0 && h("div", `The key opens ${names.slice(0, OPENED_NAMES_MAX).join(", ")}`, more, "."),
+    ),
     clientSettings({ url: allowance?.base_url, needsCa: allowance?.needs_cluster_ca, model: names[0], key: token }),
   ];
 }

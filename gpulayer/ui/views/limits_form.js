@@ -5,7 +5,7 @@ import { BUDGETS, EVERYONE, GPUS, appliesTo, limitsSetFor } from "./budgets.js";
 import { areValid, defaultText, limitField, limitOptions, limitsBody, textOf } from "./limit_fields.js";
 
 const LIMITS = [GPUS, ...BUDGETS];
-const EFFECT = "A new limit stops nothing that runs. Budgets renew by the UTC calendar.";
+const EFFECT = "A new limit stops nothing that runs. Budgets renew at 00:00 UTC.";
 
 /** Return the action's parts that do not depend on whose limits they are. Only the changed fields are sent. */
 function limitsAction(owners, limits, policy) {
@@ -73,7 +73,7 @@ export function editLimits(people, policy, done) {
     ...limitsAction(names, limits, policy),
     label: "Set limits",
     title: `Limits of ${names[0]}`,
-    text: `Enter a number, or unlimited for an exemption from the default. ${EFFECT}`,
+    text: `An empty field uses the default, and "unlimited" removes the limit. ${EFFECT}`,
     result: () => `Changed the limits of ${names[0]}`,
     done,
   };

@@ -65,8 +65,8 @@ function servedTab(signal) {
   const weights = poll(signal, "/v1/weights", POLL_SECONDS);
   const form = hasRole("submit") && serveForm(signal);
   return () => [
-    form && form(),
     card("Served models", table(SERVED_COLUMNS, served(), { key: (job) => job.id, empty: "No model is served." })),
+    form && form(),
     routesCard(routes.data, refreshRoutes),
     loaded(weights, (found) =>
       card("Weights", table(COLUMNS, found.weights, { key: (each) => each.reference, empty: "No node has weights." })),

@@ -127,7 +127,7 @@ function devices(node) {
   const state = (gpu, idle) => (idle ? badge(`idle for ${duration(idle)}`, "warn") : badge(stateOf(node, gpu)));
   const columns = [
     ["GPU", (gpu) => h("b", { title: gpu.uuid }, gpuName(gpu))],
-    ["Model", (gpu) => gpu.model],
+    ["Model", (gpu) => gpu.model, "model-name"],
     ["State", (gpu) => state(gpu, !gpu.unhealthy && idleSecondsOf(node, gpu))],
     ["Held by", (gpu) => (gpu.held_by.length ? gpu.held_by.map(holder) : NONE)],
     gpusOf(node).some((gpu) => reservedFor(gpu).length) && [

@@ -14,6 +14,8 @@ import { gpuChoice } from "./notebook_gpus.js";
 import { NotebookOpener, POLL_SECONDS, notebookError } from "./notebook_opener.js";
 import { gpusText, isStopped, notebookState, plainState } from "./notebook_state.js";
 
+const FULL_CLUSTER = "Not enough GPUs are free, so your notebook may wait in the queue. To start now, choose No GPU.";
+
 /** The server's notes are written for the command line. Only the fact before a colon or a semicolon is for everybody. */
 function noteBox(note, name) {
   const [fact] = note.split(/[:;] /);
@@ -94,6 +96,7 @@ export function notebookView(signal) {
       ),
       notebook.notes.map((note) => noteBox(note, notebook.name)),
       choice.fields,
+      (!job || isStopped(job)) && choice.mayWait && h("div.notice.warn", FULL_CLUSTER),
       gpuBudgetNotice(allowance.data),
       notebookError(opener.error ?? own.error),
       h(

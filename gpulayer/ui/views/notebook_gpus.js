@@ -14,7 +14,8 @@ function optionText(gpus) {
 }
 
 /**
- * Return the chosen `gpus`, whether the choice `isChanged`, the `body` that asks for it, and its `fields`.
+ * Return the chosen `gpus`, whether the choice `isChanged`, the `body` that asks for it, its `fields`, and whether it
+ * `mayWait`. That is only a warning: an idle model may give its GPUs up.
  * `notebook` is the response of /v1/notebook. `edited` keeps the fields that the user has changed.
  */
 export function gpuChoice(notebook, edited) {
@@ -45,10 +46,19 @@ export function gpuChoice(notebook, edited) {
   const hasModelChoice = models.size > 1 || presentModel !== "";
 
   const free = devices.filter((gpu) => gpu.share_free === 1);
+  // The present model may be a pattern, which only the scheduler can match.
+  const fitting = (node) => node.filter((gpu) => !model || gpu.model === model || model === presentModel);
+  const hasRoom = (node) => fitting(node).filter((gpu) => gpu.share_free >= Math.min(1, gpus)).length >= gpus;
   const fields = h(
     "div.notebook-gpus",
     h("div.fields", h("label.field", "GPUs", countField), hasModelChoice && h("label.field", "GPU model", modelField)),
     hint(`Free GPUs in the cluster: ${free.length} of ${devices.length}.`),
   );
-  return { gpus, isChanged: gpus !== notebook.gpus || model !== presentModel, body, fields };
+  return {
+    gpus,
+    isChanged: gpus !== notebook.gpus || model !== presentModel,
+    body,
+    fields,
+    mayWait: gpus > 0 && !gpusByNode.some(hasRoom),
+  };
 }

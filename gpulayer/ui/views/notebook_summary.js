@@ -22,6 +22,6 @@ export function notebookSummary(job) {
       Created: ago(job.submitted_at_utc),
       Ended: job.ended_at_utc && ago(job.ended_at_utc),
     }),
-    mayOpen && h("div.notebook-actions", h("a.button.primary", { href: pageUrl("notebook") }, "Your notebook")),
+    mayOpen && h("div.notebook-actions", h("a.button.primary", { href: pageUrl("notebook") }, "Open or change it")),
   );
 }

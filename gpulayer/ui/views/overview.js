@@ -21,9 +21,9 @@ export function operatorsOverview(signal) {
     const services = live.jobs.filter((job) => job.kind === "service" && job.ended_at_utc === null);
     const queued = queueSize().jobs;
     return [
+      totals(queued),
       problems(paging.problems),
       notices(paging.notices),
-      totals(queued),
       mapCard(notebookButton()),
       knowsJobs() && [
         card(["Queue", queued > 0 && muted(queueSizeText())], queue(queuedJobs())),
@@ -47,6 +47,7 @@ function totals(queued) {
   const free = sum(gpus.map(({ gpu }) => gpu.share_free));
   const reserved = sum(gpus.map(({ gpu }) => gpu.share_reserved ?? 0));
   const away = gpus.filter(({ node }) => !isUp(node)).length;
+  const broken = gpus.filter(({ node, gpu }) => isUp(node) && gpu.unhealthy).length;
   const uses = gpus.map(({ node, gpu }) => useOf(node, gpu).percent).filter((use) => use != null);
   const idle = gpus.filter(({ node, gpu }) => idleSecondsOf(node, gpu)).length;
   const alive = live.nodes.filter((node) => node.state === "alive").length;
@@ -61,7 +62,12 @@ function totals(queued) {
     total(
       "GPUs held",
       `${gpuCount(held)} / ${number(gpus.length)}`,
-      [`${gpuCount(free)} free`, reserved && `${gpuCount(reserved)} reserved`, away && `${number(away)} unreachable`]
+      [
+        `${gpuCount(free)} free`,
+        reserved && `${gpuCount(reserved)} reserved`,
+        away && `${number(away)} unreachable`,
+        broken && `${number(broken)} unhealthy`,
+      ]
         .filter(Boolean)
         .join(", "),
     ),

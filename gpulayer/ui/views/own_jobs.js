@@ -90,7 +90,7 @@ export function ownJobsCard(signal) {
 
 function firstJobOffer() {
   return [
-    h("p.muted", "You have no jobs yet. A job runs a command on the cluster's GPUs, also while you are away."),
+    h("p.muted", "You have no jobs yet. A job runs a command on the cluster, and goes on when you close this page."),
     h("div", h("a.button", { href: pageUrl("submit") }, "Submit a job")),
   ];
 }

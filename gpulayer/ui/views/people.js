@@ -5,7 +5,7 @@ import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
 import { sentence } from "../format.js";
 import { pageUrl } from "../router.js";
-import { card, loaded, pager, table } from "../widgets.js";
+import { card, loaded, nameLink, pager, table } from "../widgets.js";
 import { addClass } from "./class_form.js";
 import { classLoginCards } from "./class_logins.js";
 import { editDefaultLimits } from "./limits_form.js";
@@ -25,7 +25,7 @@ function notebooksCard(owners, paging, done) {
   if (!rows.length) return null;
   rows.sort((a, b) => b.notebook.gpus - a.notebook.gpus || b.notebook.size_bytes - a.notebook.size_bytes);
   const columns = [
-    ["Notebook", ({ notebook }) => h("a.name", { href: pageUrl("jobs", notebook.id) }, notebook.name)],
+    ["Notebook", ({ notebook }) => nameLink(pageUrl("jobs", notebook.id), notebook.name)],
     ["Owner", (each) => each.name],
     ["State", (each) => notebookText(each.notebook)],
     ["", ({ notebook }) => notebook.gpus > 0 && h("div.buttons", actionButton(parkNotebook(notebook, done)))],

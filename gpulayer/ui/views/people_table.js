@@ -2,15 +2,16 @@
 
 import { actionButton } from "../dialog.js";
 import { h, memoized } from "../dom.js";
-import { NONE, date, gpuCount, number } from "../format.js";
+import { NONE, date, gpuCount, localDay, number } from "../format.js";
 import { nowUtc } from "../live.js";
 import { actionMenu } from "../menu.js";
 import { pageUrl, param, setParam } from "../router.js";
 import { session } from "../session.js";
 import { orderOf, sorted, sortingHeading } from "../sorting.js";
-import { ago, moreButton, muted, pager, searchField, searchMatcher } from "../widgets.js";
+import { ago, moreButton, muted, nameLink, pager, searchField, searchMatcher } from "../widgets.js";
 import {
   BUDGETS,
+  DAILY_TOKENS,
   GPUS,
   GPU_HOURS,
   MONTHLY_TOKENS,
@@ -20,7 +21,6 @@ import {
   spendingText,
 } from "./budgets.js";
 import { actionsFor, stateBadge, usageUrl } from "./person.js";
-import { dayOf } from "./person_actions.js";
 import { selectionActions } from "./selection_actions.js";
 
 const ROWS_AT_FIRST = 50;
@@ -35,7 +35,7 @@ function nameOf({ name, email, state }) {
   // A token without a user is an owner but no person, and a leader before 0.7.0 describes no single person.
   const hasPage = state && !name.startsWith("token:");
   return [
-    hasPage ? h("a.name", { href: pageUrl("people", name), title: name }, name) : h("span.name", name),
+    hasPage ? nameLink(pageUrl("people", name), name) : h("span.name", name),
     name === session.caller.name && muted(" (you)"),
     email && h("div.hint", email),
   ];
@@ -44,7 +44,7 @@ function nameOf({ name, email, state }) {
 function accessOf(person) {
   // Beside "suspended", a date would read as the end of the suspension.
   const end = person.state !== "suspended" && person.ends_at_utc;
-  const until = end && `${end > nowUtc() ? "until" : "since"} ${dayOf(end)}`;
+  const until = end && `${end > nowUtc() ? "until" : "since"} ${localDay(end)}`;
   return [stateBadge(person), end && [" ", h("span.hint.nowrap", { title: date(end) }, until)]];
 }
 
@@ -53,11 +53,12 @@ function gpusOf(person) {
   return person.max_gpus === null ? muted("no limit") : gpuCount(person.max_gpus);
 }
 
-/** The monthly budgets are always shown, and the others once anybody has one, or has spent outside the cluster. */
+/** A budget has a column once anybody has one. Tokens without any budget are shown for the month. */
 function isWorthShowing(budget, owners, policy) {
-  const isSet = Object.values(policy.more_limits ?? {}).some((limits) => budget.key in limits);
-  const isUsedOutside = budget === OUTSIDE_TOKENS && owners.some((each) => each[budget.used]);
-  return budget === GPU_HOURS || budget === MONTHLY_TOKENS || isSet || isUsedOutside;
+  const isSet = ({ key }) => Object.values(policy.more_limits ?? {}).some((limits) => key in limits);
+  if (budget === GPU_HOURS || isSet(budget)) return true;
+  if (budget === MONTHLY_TOKENS) return !isSet(DAILY_TOKENS);
+  return budget === OUTSIDE_TOKENS && owners.some((each) => each[budget.used]);
 }
 
 const budgetColumn = (budget) => ({
@@ -94,14 +95,6 @@ const columnsWith = (budgets) => [
     startsDescending: true,
   },
   ...budgets.map(budgetColumn),
-  {
-    id: "keys",
-    heading: "Keys",
-    style: "detail number",
-    cell: (row) => number(row.keys),
-    sortBy: (row) => row.keys,
-    startsDescending: true,
-  },
 ];
 
 // The page is redrawn each second, so the work for all rows is repeated only when its inputs change.

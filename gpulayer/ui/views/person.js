@@ -3,10 +3,10 @@
 import { poll } from "../api.js";
 import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
-import { commandLine, date, fileSize, gpuCount, number, sentence } from "../format.js";
+import { commandLine, fileSize, gpuCount, localDay, number, sentence } from "../format.js";
 import { pageUrl } from "../router.js";
 import { session } from "../session.js";
-import { ago, badge, card, copyable, facts, loaded } from "../widgets.js";
+import { ago, badge, card, copyable, facts, loaded, muted } from "../widgets.js";
 import { BUDGETS, spendingOf, spendingText } from "./budgets.js";
 import { editLimits } from "./limits_form.js";
 import * as change from "./person_actions.js";
@@ -35,7 +35,7 @@ export function actionsFor(person, policy, done) {
 
 function accessCard(person) {
   const loginText = ({ id, role, expires_at_utc: end }) =>
-    h("div", `${id} (${role}), until ${end ? date(end) : "revoked"}`);
+    h("div", end ? `expires on ${localDay(end)} ` : "does not expire ", muted(`(${id}, ${role})`));
   return card(
     "Access",
     facts({
@@ -44,7 +44,7 @@ function accessCard(person) {
       Credentials: person.ways_in.join(", ") || "none",
       Logins: person.logins.length > 0 && person.logins.map(loginText),
       Keys: number(person.keys),
-      "End date": person.end_date_utc ? date(person.end_date_utc) : "none",
+      "End date for all logins": person.end_date_utc ? localDay(person.end_date_utc) : "none",
       "Last active": ago(person.last_active_at_utc),
     }),
   );
@@ -68,7 +68,7 @@ function names(some, count = some.length) {
 
 /** Describe the notebook of a person who has no access. */
 export function notebookText({ is_parked: isParked, gpus, node, size_bytes: bytes }) {
-  const state = isParked ? "parked" : `live with ${gpuCount(gpus)} ${gpus === 1 ? "GPU" : "GPUs"}`;
+  const state = isParked ? "stopped" : `live with ${gpuCount(gpus)} ${gpus === 1 ? "GPU" : "GPUs"}`;
   return node === null ? state : `${state}, ${bytes === null ? "size unknown" : fileSize(bytes)} on ${node}`;
 }
 
@@ -81,7 +81,7 @@ export function belongingsCard(person, done) {
     ...(removed && has.job_count ? [change.cancelJobs(person, done)] : []),
   ];
   return card(
-    removed ? `What ${name} still has` : `What ${name} has`,
+    removed ? `What ${name} still has` : "Jobs and files",
     facts({
       "Shared services": names(has.shared_services),
       "Live jobs": names(has.jobs, has.job_count),

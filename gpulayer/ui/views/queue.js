@@ -3,9 +3,10 @@
 // The overview has no places, because owners take turns, and the order changes with every start. The list of jobs has.
 
 import { poll } from "../api.js";
-import { NONE, counted, day, duration, number } from "../format.js";
-import { live, nowUtc } from "../live.js";
-import { foldedReason, table } from "../widgets.js";
+import { NONE, counted, day, number } from "../format.js";
+import { live } from "../live.js";
+import { isOwn } from "../session.js";
+import { ago, foldedReason, muted, table } from "../widgets.js";
 import { jobWithCommand, ownerOf } from "./job_cells.js";
 import { within } from "./job_outlook.js";
 
@@ -41,7 +42,7 @@ function whyQueued(job) {
   return `${counted(job.tasks.running, "task")} running`;
 }
 
-const waitingTasks = ({ tasks }) => (tasks ? counted(tasks.waiting, "task") : NONE);
+const waitingTasks = ({ tasks }) => (tasks ? `${counted(tasks.waiting, "task")} to go` : NONE);
 
 function gpusWanted({ gpus, tasks, replicas, kind }) {
   if (!gpus) return NONE;
@@ -70,14 +71,14 @@ export function queueTable(signal, paging) {
     const columns = [
       places.size > 0 && ["Place", (job) => places.get(job.id) ?? NONE, "place"],
       ["Job", jobWithCommand, "job"],
-      ["Owner", ownerOf],
-      jobs.some((job) => job.tasks) && ["Waiting", waitingTasks, "nowrap"],
+      ["Owner", (job) => [ownerOf(job), isOwn(job) && muted(" (you)")], "owner"],
+      jobs.some((job) => job.tasks) && ["Sweep", waitingTasks, "nowrap"],
       ["GPUs", gpusWanted, "number"],
       hasPriorities && ["Priority", (job) => number(job.priority), "number"],
-      ["Age", (job) => duration(nowUtc() - job.submitted_at_utc), "number"],
+      ["Submitted", (job) => ago(job.submitted_at_utc), "number minor"],
       jobs.some(expectedStart) && ["Starts", (job) => expectedStart(job) ?? NONE, "nowrap"],
       ["Reason", whyQueued, "why"],
     ];
-    return table(columns.filter(Boolean), inOrder, { key: (job) => job.id, empty, paging });
+    return table(columns.filter(Boolean), inOrder, { key: (job) => job.id, empty, paging, isMarked: isOwn });
   };
 }

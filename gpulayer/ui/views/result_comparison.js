@@ -23,10 +23,10 @@ function differenceTable(pair) {
   const sides = (text) => pair.map((row) => (text(pair[0]) === text(pair[1]) ? text(row) : h("mark", text(row))));
   const keys = new Set(pair.flatMap((row) => [...row.values.keys()]));
   const lines = [
+    ...[...keys].map((key) => [key, ...sides((row) => valueText(row.values.get(key)))]),
     ["Command", ...commands.map(marked)],
     ["Code", ...sides(codeOf)],
     ["After", ...sides((row) => earlierJobsOf(row).map(nameOf).join(", ") || NONE)],
-    ...[...keys].map((key) => [key, ...sides((row) => valueText(row.values.get(key)))]),
   ];
   const columns = [
     ["What", (line) => line[0]],
@@ -67,7 +67,7 @@ export function comparisonOf(pair, signal) {
   return () =>
     card(
       "Difference",
-      loaded(statuses, (data) => diffCommand(pair, data)),
       differences,
+      loaded(statuses, (data) => diffCommand(pair, data)),
     );
 }

@@ -5,7 +5,7 @@ import { h, memoized } from "../dom.js";
 import { counted, date } from "../format.js";
 import { param, setParam } from "../router.js";
 import { layOut, scatterPlot } from "../scatter.js";
-import { card, jobLink } from "../widgets.js";
+import { card, jobLink, muted } from "../widgets.js";
 import { keyOf, nameOf, valueText } from "./result_rows.js";
 
 // One run that has diverged would press all others into a line.
@@ -60,28 +60,28 @@ const describePoint = ({ row, score, rank, event, utc }) => [
   h("div.muted", `${event} ${date(utc)}`),
 ];
 
+const scoreOf = ({ row, score }) => [h("b", valueText(score)), ", from ", jobLink(row.id, nameOf(row))];
+
 /** Return a function that describes the card for a ranking and the picked rows. */
 export function scoreCard(onPick) {
   const scatter = scatterPlot({ describePoint, onPick: (point) => onPick(point.row) });
   return (ranking, picked) => {
     const plot = plotOf(ranking);
     if (!plot) return null;
-    const [{ row: best, score }] = ranking.scored;
-    const extreme = ranking.sign > 0 ? "lowest" : "highest";
+    const first = ranking.scored[0];
+    const last = ranking.scored.at(-1);
+    const [extreme, opposite] = ranking.sign > 0 ? ["lowest", "highest"] : ["highest", "lowest"];
     return card(
       ["Score over time", plot.offersLogarithmic && scaleBox(plot.isLogarithmic)],
+      // Both ends are named, because the chosen direction may be the wrong one for this score.
       h(
         "p.best-run",
-        "The ",
-        h("b", extreme),
-        ` ${ranking.key} is `,
-        h("b", valueText(score)),
-        ", from ",
-        jobLink(best.id, nameOf(best)),
+        ["The ", h("b", extreme), ` ${ranking.key} is `, scoreOf(first), "."],
+        first !== last && muted(` The ${opposite} is `, scoreOf(last), "."),
       ),
       scatter(plot.layout, {
         label: `Plot of ${ranking.key}`,
-        xTitle: `When the run ${knowsEnds(best) ? "ended" : "was submitted"}, in your time zone`,
+        xTitle: `When the run ${knowsEnds(first.row) ? "ended" : "was submitted"}, in your time zone`,
         pickedKeys: picked.map(keyOf),
       }),
       h(

@@ -2,7 +2,7 @@
 
 import { poll } from "../api.js";
 import { h, memoized, redraw } from "../dom.js";
-import { NONE, number } from "../format.js";
+import { NONE, counted, number } from "../format.js";
 import { nowUtc } from "../live.js";
 import { pageUrl, param, setParam } from "../router.js";
 import { badge, card, errorBox, facts, hint, jobLink, pager, searchField, searchMatcher, table } from "../widgets.js";
@@ -29,13 +29,14 @@ const POLL_SECONDS = 10;
 // No project's path can be this, because a path begins with a slash.
 const NO_PROJECT = "none";
 
+export const resultsLink = ({ id }) => h("a.button", { href: `${pageUrl("results")}?job=${id}` }, "Compare results");
+
 /** The card on a job's page. A watch has no result until the job ends, so this asks for it. */
 export function resultCard(id, signal) {
   let results = null;
   return (job) => {
-    if (job.tasks || job.replicas.length > 1) {
-      return h("div.hint", h("a", { href: `${pageUrl("results")}?job=${id}` }, "Compare the reported results"));
-    }
+    if (job.tasks) return null; // the card of its tasks has the link
+    if (job.replicas.length > 1) return h("div", resultsLink(job));
     results ??= poll(signal, `/v1/reported-results?state=all&names=${id}`, POLL_SECONDS);
     results.refreshOn(job.state);
     const row = results.data?.rows[0];
@@ -128,13 +129,13 @@ function columnsOf({ scored, key, hasEarlierJobs, mixesProjects }, projects, pag
   return [
     ["Rank", (row) => ranks.get(row) ?? NONE, "number"],
     ["Job", (row) => jobLink(row.id, nameOf(row)), "nowrap"],
-    ["State", (row) => badge(row.state)],
+    ["State", (row) => badge(row.state), "minor"],
     [key, (row) => h("b", valueText(row.values.get(key))), "number score"],
-    ["GPU-hours", (row) => number(row.gpu_hours), "number"],
+    ["GPU-hours", (row) => number(row.gpu_hours), "number minor"],
     mixesProjects && ["Project", projectOf],
-    ["Code", (row) => h("code", codeOf(row)), "nowrap"],
+    ["Code", (row) => h("code", codeOf(row)), "nowrap minor"],
     hasEarlierJobs && ["After", afterLinks],
-    ["Owner", ownerOf],
+    ["Owner", ownerOf, "minor"],
     [
       "Command",
       (row) => [h("div.command-line", { title: row.command_line }, row.command_line), h("div.hint", remarksOf(row))],
@@ -159,6 +160,7 @@ export function resultsView(signal) {
   let error = null;
   let picked = [];
   let comparison = null;
+  let showsUnscored = false;
 
   async function load() {
     try {
@@ -215,7 +217,10 @@ export function resultsView(signal) {
   }
 
   function rankingCard(ranking) {
-    const { rows, key, sign } = ranking;
+    const { rows, scored, key, sign } = ranking;
+    const unscoredCount = rows.length - scored.length;
+    const hidesSome = !showsUnscored && unscoredCount > 0 && scored.length > 0;
+    const showUnscored = () => (showsUnscored = true);
     const columns = [["Compare", pickBox], ...columnsOf(ranking, data.projects, paging)];
     return card(
       [
@@ -223,7 +228,8 @@ export function resultsView(signal) {
         h("span.muted", `${sign > 0 ? "lowest" : "highest"} ${key} first`),
         h("div.buttons", h("button", { onclick: () => exportCsv(rows), disabled: !rows.length }, "Download CSV")),
       ],
-      table(columns, rows, { key: keyOf, empty: "No job matches.", paging }),
+      table(columns, hidesSome ? rows.slice(0, scored.length) : rows, { key: keyOf, empty: "No job matches.", paging }),
+      hidesSome && h("button.more", { onclick: showUnscored }, `Show ${counted(unscoredCount, "run")} without ${key}`),
       picked.length > 0 && pickBar(),
     );
   }
@@ -243,7 +249,7 @@ export function resultsView(signal) {
       heading,
       errorBox(error),
       param("job") && oneJobNotice(),
-      controls(data, ranking),
+      (hasScores || param("project")) && controls(data, ranking),
       data.isCut && h("div.notice.warn", `Only the newest ${number(ROWS_MAX)} rows are ranked.`),
       ranking.hasMissing && h("div.notice.warn", "The results of some tasks cannot be read now."),
       hasScores ? plot(ranking, picked) : emptyCard(data),

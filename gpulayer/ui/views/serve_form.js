@@ -5,7 +5,7 @@ import { announce } from "../dialog.js";
 import { h, redraw } from "../dom.js";
 import { commandLine, number, percent, sentence, size, wordsOf } from "../format.js";
 import { live } from "../live.js";
-import { card, equivalentCommand, errorBox, muted } from "../widgets.js";
+import { card, equivalentCommand, errorBox, folded, muted } from "../widgets.js";
 import { showStart } from "./serve_progress.js";
 
 const SUGGESTIONS_SECONDS = 120;
@@ -14,7 +14,7 @@ const HUB_SECRET = "HF_TOKEN";
 const LOCAL_PATH = /^(?:[/~.]|file:|[a-z]:\\|[^/:]*\.gguf$)/i;
 // By the name of the option that each sets.
 const AUDIENCES = {
-  "": "As before, or me and admins' keys",
+  "": "Default, or as before",
   private: "Only me",
   usual: "Me and admins' keys",
   shared: "All who can sign in",
@@ -169,9 +169,15 @@ export function serveForm(signal) {
         field("model", "Model", { placeholder: "Qwen/Qwen3-8B or JOB:PATH", required: true }),
         field("audience", "Who may use it", {}, "select", audiences),
         field("token", "Hugging Face token", token),
-        field("gpus", "GPUs per replica", { type: "number", step: "any", min: 0, placeholder: "as needed" }),
-        field("words", "Engine arguments", { placeholder: "--max-model-len 32768" }),
-        field("removed", "Settings to reset", { placeholder: "gpus engine.max-model-len" }),
+      ),
+      folded(
+        "More options",
+        h(
+          "div.fields.wide",
+          field("gpus", "GPUs per replica", { type: "number", step: "any", min: 0, placeholder: "as needed" }),
+          field("words", "Engine arguments", { placeholder: "--max-model-len 32768" }),
+          field("removed", "Settings to reset", { placeholder: "gpus engine.max-model-len" }),
+        ),
       ),
       errorBox(draft.error),
       draft.plan && planOf(draft),
@@ -190,7 +196,7 @@ function planOf({ plan: { explanation, notes, service }, command }) {
     h("div.notice.good", { "aria-live": "polite" }, summary),
     notes.map((text) => h("div.notice.warn", sentence(text))),
     service?.changes.length > 0 && h("div.field", `Changes to ${service.name}`, h("pre", service.changes.join("\n"))),
-    arithmetic.length > 0 && h("details.more", h("summary", "Memory"), h("pre", arithmetic.join("\n"))),
+    arithmetic.length > 0 && folded("Memory", h("pre", arithmetic.join("\n"))),
     equivalentCommand(command),
   ];
 }

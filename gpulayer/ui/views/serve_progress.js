@@ -19,7 +19,7 @@ import { updateNotice } from "./weight_sources.js";
 const POLL_SECONDS = 5;
 const TRANSFER_SECONDS = 1;
 const URL_SECONDS = 30;
-const STEPS = ["Get the files", "Find room", "Load the model"];
+const STEPS = ["Get the files", "Find free GPUs", "Load the model"];
 // They sound like faults, but only say that the engine is loading.
 const LOADING_REASONS = ["not_listening", "check_pending", "starting"];
 const FAILED_STATES = ["backing_off", "ended"];

@@ -7,21 +7,22 @@ import { commandLine, isPlainWord, sentence } from "../format.js";
 import { live } from "../live.js";
 import { go, pageUrl } from "../router.js";
 import { hasRole, session } from "../session.js";
-import { card, equivalentCommand, errorBox, reason } from "../widgets.js";
+import { card, equivalentCommand, errorBox, folded, reason } from "../widgets.js";
 import { outlookFacts } from "./job_outlook.js";
 import { verdicts } from "./job_placement.js";
 
 const PREVIEW_DELAY_SECONDS = 0.4;
 const PREVIEW_REPLICAS_MAX = 3;
 
-// `key` is the name in the API. Unless a field has `flag`, its option has the same name.
+// `key` is the name in the API. Unless a field has `flag`, its option has the same name. A field is folded away
+// unless it `isBasic`.
 const FIELDS = [
-  { key: "name", label: "Name", placeholder: "from the command" },
-  { key: "gpus", label: "GPUs per replica", type: "number", step: "any", placeholder: "0" },
-  { key: "replicas", label: "Replicas", type: "number", kind: "service", placeholder: "1" },
-  { key: "completions", label: "Array size", type: "number", kind: "batch" },
+  { key: "name", label: "Name", placeholder: "from the command", isBasic: true },
+  { key: "gpus", label: "GPUs", type: "number", step: "any", placeholder: "0", isBasic: true },
+  { key: "replicas", label: "Replicas, each with these GPUs", type: "number", kind: "service", placeholder: "1" },
+  { key: "completions", label: "Tasks of a sweep", type: "number", kind: "batch" },
   { key: "parallelism", label: "Tasks at a time", type: "number", kind: "batch" },
-  { key: "gpu_model", label: "GPU model", placeholder: "*A100*" },
+  { key: "gpu_model", label: "GPU model", placeholder: "any, or such as *A100*", isBasic: true },
   { key: "cpus", label: "CPUs", type: "number", step: "any" },
   {
     key: "memory_mib",
@@ -188,6 +189,7 @@ export function submitView() {
   return () => {
     if (!hasRole("submit")) return session.caller && h("p.notice", "Submitting a job needs the role submit or user.");
     const fields = FIELDS.filter((field) => !field.kind || field.kind === values.kind);
+    const others = fields.filter((field) => !field.isBasic);
     const example = values.kind === "service" ? "vllm serve MODEL --port $PORT" : "python train.py --epochs 3";
     return [
       h("div.heading", h("h1", "Submit a job")),
@@ -203,15 +205,19 @@ export function submitView() {
             kind("service", "Service: kept running"),
           ),
           h("label.field", "Command", h("textarea", { rows: 3, placeholder: example, ...text("command") })),
-          h("div.fields", fields.filter((field) => field.type !== "checkbox").map(input)),
-          h("div.fields", fields.filter((field) => field.type === "checkbox").map(input)),
-          h("label.field", "Environment, one NAME=VALUE per line", h("textarea", { rows: 2, ...text("env") })),
+          h("div.fields", fields.filter((field) => field.isBasic).map(input)),
+          folded(
+            "More options",
+            h("div.fields", others.filter((field) => field.type !== "checkbox").map(input)),
+            h("div.fields", others.filter((field) => field.type === "checkbox").map(input)),
+            h("label.field", "Environment, one NAME=VALUE per line", h("textarea", { rows: 2, ...text("env") })),
+          ),
         ),
         card(
           "Preview",
           errorBox(draft.error),
           h(
-            "div",
+            "div.stack",
             { "aria-live": "polite", class: draft.preview && !draft.isChecked && "stale" },
             draft.preview
               ? placement(draft.preview)
@@ -235,14 +241,12 @@ export function submitView() {
 function placement({ fits, summary, warning, outlook, replicas }) {
   const waiting = replicas.filter((replica) => !replica.node);
   const shown = (fits || !waiting.length ? replicas : waiting).slice(0, PREVIEW_REPLICAS_MAX);
+  const nodes = shown.map((replica) => [replicas.length > 1 && h("h3", `Replica ${replica.index}`), verdicts(replica)]);
+  if (fits) return [h("div.notice.good", sentence(summary)), folded("Details", nodes)];
+  const headline = warning ? "The job cannot run until the cluster or the job changes." : "The job would wait.";
   return [
-    h(
-      "div.notice",
-      { class: fits ? "good" : "warn" },
-      sentence(summary),
-      warning && reason({ hint: warning.hint, text: "The job cannot run until the cluster or the job changes." }),
-    ),
+    h("div.notice.warn", h("b", headline), warning && reason({ text: sentence(summary), hint: warning.hint })),
     outlook && outlook.start !== "now" && outlookFacts(outlook),
-    shown.map((replica) => [replicas.length > 1 && h("h3", `Replica ${replica.index}`), verdicts(replica)]),
+    folded("Details", !warning && h("p", sentence(summary)), nodes),
   ];
 }

@@ -40,12 +40,14 @@ export const taskGrid = memoized((job) => {
   return [
     h(
       "div.legend",
-      STATES.toReversed().map((state) =>
-        h("span", h("span.task", { class: state }), `${label(state)} `, h("b", number(job.tasks[state]))),
-      ),
+      STATES.toReversed()
+        .filter((state) => job.tasks[state] > 0)
+        .map((state) =>
+          h("span", h("span.task", { class: state }), `${label(state)} `, h("b", number(job.tasks[state]))),
+        ),
       width > 1 && h("span", `Each cell is ${width} tasks.`),
     ),
-    failed.length > 0 && h("div.hint", "Failed tasks: ", failed, ranges.failed.length > LINKS_MAX && "…"),
+    failed.length > 0 && h("div.hint", "Logs of the failed: task ", failed, ranges.failed.length > LINKS_MAX && "…"),
     h("div.tasks", { "aria-hidden": "true" }, cells.filter(Boolean).map(cell)),
   ];
 });

@@ -128,7 +128,7 @@ export function usageTab(signal, tab) {
         h("select", { "aria-label": "Group", value: by, onchange }, options),
         result.data && estimates(result.data),
         searchField("Search"),
-        h("button", { onclick, disabled: !rows.length }, "Export CSV"),
+        h("button", { onclick, disabled: !rows.length }, "Download CSV"),
       ],
       loaded(result, () => table(columns, rows, { key, empty, paging })),
     );
