@@ -162,18 +162,23 @@ function onChange(react) {
 
 /**
  * Request a path every `seconds`. The result has `data` and `error`, and `refreshOn(value)` repeats the request when
- * the value changes. `isStale()` tells when to read the node's own log replica instead of asking the leader.
+ * the value changes. Until that response arrives, the result `isOutdated`. `isStale()` tells when to read the node's
+ * own log replica instead of asking the leader.
  */
 export function poll(signal, path, seconds, isStale = () => false) {
   let wake = new AbortController();
-  const result = { data: null, error: null, refreshOn: onChange(() => wake.abort()) };
+  const refresh = () => {
+    result.isOutdated = true;
+    wake.abort();
+  };
+  const result = { data: null, error: null, isOutdated: false, refreshOn: onChange(refresh) };
   whileVisible(signal, async (visible) => {
     visible.addEventListener("abort", () => wake.abort());
     while (!visible.aborted) {
       const woken = (wake = new AbortController()).signal;
       try {
         const data = await request("GET", isStale() ? `${path}?stale=ok` : path, { signal: visible });
-        Object.assign(result, { data, error: null });
+        Object.assign(result, { data, error: null, isOutdated: woken.aborted });
       } catch (error) {
         if (!visible.aborted) result.error = error;
       }

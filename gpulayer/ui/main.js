@@ -21,6 +21,7 @@ const THEME_KEY = "gpulayer.theme";
 const PLAYGROUND = "/ui/models/playground";
 // Long enough for the home page to be painted, and for its own requests to go first.
 const OTHER_VIEWS_DELAY_SECONDS = 0.5;
+const OTHER_VIEWS_DELAY_SECONDS_MAX = 3;
 const SECTIONS = {
   "/ui": "Overview",
   "/ui/jobs": "Jobs",
@@ -56,7 +57,11 @@ function loadOtherViews() {
     .then(redraw);
 }
 
-const unloadedView = () => () => errorBox({ message: "this view could not be loaded", hint: "Reload the page." });
+// A browser does not request a module again that has failed to load.
+const unloadedView = () => () => [
+  errorBox({ message: "this view could not be loaded" }),
+  h("div", h("button.primary", { onclick: () => location.reload() }, "Load it again")),
+];
 
 /** Return the function that starts the view of the URL, or nothing while its module is loading. */
 function starterOfView() {
@@ -231,5 +236,7 @@ addEventListener("keydown", (event) => {
 if (localStorage.getItem(THEME_KEY)) document.documentElement.dataset.theme = localStorage.getItem(THEME_KEY);
 await redeemLink();
 mount(document.getElementById("app"), describe);
+// A tab that stays hidden or signed out must not load them after an upgrade, from another release.
+setTimeout(loadOtherViews, OTHER_VIEWS_DELAY_SECONDS_MAX * 1000);
 // Ages and countdowns change without new data.
 setInterval(redraw, 1000);

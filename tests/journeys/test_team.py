@@ -273,7 +273,7 @@ def test_an_admin_takes_a_colleague_through_her_first_month_in_the_browser(machi
     assert '"chat.completion"' in laptop.run(ask(key))
 
     row = row_of(admins, "alice")
-    act(admins, "Extend", "gpulayer cluster extend-person alice --for 90d", menu_of=row)
+    act(admins, "Extend", re.compile("^gpulayer cluster extend-person alice --until"), menu_of=row)
     expect(row).to_contain_text("active")
     about_key = json.loads(laptop.run(f"{CURL} {URL}/v1/key -H 'Authorization: Bearer {key}'"))
     assert about_key["expires_at_utc"] > time.time() + 89 * 86400

@@ -1,7 +1,7 @@
 """Run the cluster of a small lab, for screenshots and checks of every view. Its users' accounts need root.
 
 Three real daemons have 20 GPUs of a fake NVIDIA driver, of which one is broken. The lab has 30 people, about 200 jobs,
-and GPU usage for the last three months, with a gap in the month before last.
+and GPU usage for the last three months.
 """
 
 import json
@@ -88,8 +88,6 @@ def record_past_usage(hosts):
     first_of_month = now_ms // usage_db.DAY_MS - time.gmtime().tm_mday + 1
     segments = []
     for day in range(first_of_month - 92, first_of_month):
-        if first_of_month - day in (45, 46):
-            continue
         since_ms = day * usage_db.DAY_MS
         until_ms = since_ms + usage_db.DAY_MS
         spans = []
@@ -205,7 +203,7 @@ def fake_driver(host, count, model, memory_mib):
 def example_cluster():
     with ExitStack() as stack:
         directory = stack.enter_context(open_directory())
-        accounts = Accounts(directory / "accounts")
+        accounts = Accounts(directory / "accounts", has_own_etc=True)
         for name in STUDENTS:
             accounts.add(name)
         hosts = Hosts(directory, len(GPUS))

@@ -22,7 +22,7 @@ def test_a_cancelled_notebooks_files_come_back_with_one_click(browser, make_daem
     with browser.new_context(viewport=DESKTOP) as context:
         context.set_default_timeout(SECONDS_MAX * 1000)
         page = context.new_page()
-        sign_in(page, node, "admin", f"/jobs/{name}", user=node.job(name)["owner"])
+        sign_in(page, node, "admin", f"/jobs/{name}/details", user=node.job(name)["owner"])
         act(page, "Cancel job", f"gpulayer job cancel {name}")
         expect(page.get_by_role("status")).to_contain_text("kept for 30 days")
         expect(page.get_by_text("kept until")).to_be_visible()
@@ -34,7 +34,7 @@ def test_a_cancelled_notebooks_files_come_back_with_one_click(browser, make_daem
 
         page = context.new_page()
         sign_in(page, node, "admin", f"/jobs/{old['id']}")
-        page.get_by_role("button", name="Give away").click()
+        page.get_by_role("button", name="Change owner").click()
         page.get_by_label("New owner").fill("bob")
         page.get_by_role("button", name="Give", exact=True).click()
         expect(page.get_by_text("kept until released")).to_be_visible()

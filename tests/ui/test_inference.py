@@ -21,7 +21,7 @@ def edit_key(page, daemon, key):
     dialog = page.get_by_role("dialog")
     dialog.get_by_label("Label", exact=True).fill("laptop")
     dialog.get_by_label("Requests per minute").fill("60")
-    dialog.get_by_label("Token budget").fill("")
+    dialog.get_by_label("Token budget", exact=True).fill("")
     command = f"gpulayer token update {key} --label laptop --rpm 60 --budget 0"
     expect(dialog.locator("code")).to_have_text(command)
     dialog.get_by_role("button", name="Save").click()
@@ -88,7 +88,7 @@ def test_an_owner_chats_makes_a_key_and_opens_a_private_service(make_daemon, pag
         follow(page, "Keys")
         page.get_by_label("Label", exact=True).fill(MARKUP)
         page.get_by_text("Limits", exact=True).first.click()
-        page.get_by_label("Token budget").fill("5000")
+        page.get_by_label("Token budget", exact=True).fill("5000")
         page.get_by_label("Open management paths").check()
         page.get_by_role("button", name="Create").click()
         expect(region(page, "Keys")).to_contain_text("manages")

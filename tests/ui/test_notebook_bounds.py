@@ -39,6 +39,16 @@ def test_a_student_without_a_budget_opens_her_notebook_without_gpus(node, browse
     assert node.replica(NAME)["devices"] == []
 
 
+def test_a_refused_change_offers_no_button_that_would_end_the_running_kernels(node, browser):
+    node.cli("policy", "set", "--owner", "ann", "--gpu-hours", "0/month")
+    with browser.new_context(viewport=DESKTOP) as context:
+        tab = context.new_page()
+        sign_in(tab, node, "submit", user="ann")
+        ask_for_notebook(tab, gpus=2)
+        expect(tab.get_by_role("button", name="Open with the present GPUs")).to_be_visible()
+        expect(tab.get_by_role("button", name="Open without GPUs")).to_be_hidden()
+
+
 def test_an_admin_sees_the_notebook_of_a_suspended_student_and_stops_it(node, page):
     node.client().suspend_person("ann")
     sign_in(page, node, "admin", "/people", user="eve")

@@ -45,8 +45,10 @@ def test_a_student_waits_for_her_notebook_stops_it_and_resumes_it_with_one_click
         page.get_by_role("link", name="Go to the web UI").click()
         assert_plain(page, "Stopped")
 
-        page.goto(f"{address_of(node)}/jobs/{node.submit(['sleep', '600'], name='notebook-root')}")
-        expect(page.get_by_text("sleep 600")).to_be_visible()  # a name alone makes no notebook
+        page.goto(
+            f"{address_of(node)}/jobs/{node.submit(['sleep', '600', '/notebook_server.py'], name='notebook-root')}"
+        )
+        expect(page.get_by_text("sleep 600").first).to_be_visible()  # a name alone makes no notebook
         page.goto(f"{address_of(node)}/jobs/{NAME}")
         expect(region(page, "Notebook")).to_contain_text("Ownerann")
         assert not JARGON.search(page.get_by_role("main").inner_text())

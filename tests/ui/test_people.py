@@ -1,5 +1,7 @@
 """An admin's second day in Chromium: budgets, routes, a person who leaves, and a model to stop."""
 
+import re
+
 import httpx
 import pytest
 from playwright.sync_api import expect
@@ -101,7 +103,7 @@ def test_an_admin_adds_limits_extends_suspends_and_removes_a_colleague_on_a_phon
     row = row_of(page, "ann")
     choose(row, "Set limits")
     save(page, {"GPUs at a time": "0.5"}, "--owner ann --max-gpus 0.5")
-    act(page, "Extend", "gpulayer cluster extend-person ann --for 90d", menu_of=row)
+    act(page, "Extend", re.compile(r"^gpulayer cluster extend-person ann --until [\d-]{10}$"), menu_of=row)
     assert [admin.person("ann")[each] for each in ("max_gpus", "ends_soon")] == [0.5, False]
     page.goto(f"{daemon.url}/ui/models/keys")
     act(page, "Suspend", f"gpulayer token suspend {key['id']}", within=region(page, "Keys"))

@@ -2,6 +2,7 @@
 
 import csv
 import re
+from datetime import date, timedelta
 
 import pytest
 from playwright.sync_api import expect
@@ -112,7 +113,7 @@ def test_a_selection_names_hidden_people_spares_the_admin_and_reports_each_failu
     assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
 
     button(selection, "Extend").click()
-    dialog.get_by_label("Days from now").fill("30")
+    dialog.get_by_label("New last day").fill(str(date.today() + timedelta(days=30)))
     button(dialog, "Extend").click()
     expect(region(page, "Result")).to_contain_text("Extended the access of 0 of 3 people")
     button(selection, "End date").click()
@@ -157,6 +158,7 @@ def test_a_pasted_class_is_checked_first_and_its_tokens_survive_a_partial_failur
     button(dialog, "Check the names").click()
     expect(button(dialog, "Add 4 people")).to_be_disabled()
     dialog.get_by_label("known is the same person").check()
+    dialog.get_by_label("Let the nodes create the missing Unix accounts").check()
     refuse(page, "/v1/tokens", user="finn")
     refuse(page, "/v1/policy", owner="known")
     button(dialog, "Add 4 people").click()
@@ -175,6 +177,7 @@ def test_a_pasted_class_is_checked_first_and_its_tokens_survive_a_partial_failur
     assert rows[0]["sign_in_at"] == address_of(daemon)
     assert gl.connect(daemon.url, token=rows[0]["token"]).whoami()["name"] == "dana"
     assert limits_of(daemon, "dana") == {"gpu_hours_per_month": 20}
+    assert daemon.call("GET", "/v1/policy")["create_accounts"]
     button(logins, "Done").click()
     expect(logins).to_be_hidden()
 

@@ -90,6 +90,7 @@ def test_an_evaluation_links_to_its_training_and_its_csv_follows_the_rules_of_th
     follow(page, "Jobs")
     follow(page, "Results")
 
+    page.get_by_role("button", name="Show 1 run without f1").click()
     expect(region(page, "Ranking").get_by_role("link")).to_have_text(["eval", "train", "train"])
     of_page = next(csv.DictReader(exported(page).splitlines()))
     of_command = next(csv.DictReader(daemon.cli("job", "list", "--all", "--csv").stdout.splitlines()))

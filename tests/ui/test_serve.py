@@ -34,10 +34,10 @@ def test_a_gated_model_is_served_with_a_wrong_argument_corrected_and_used(page, 
         def plan(arguments):
             page.get_by_label("Model", exact=True).fill("org/gated")
             page.get_by_label("Who may use it").select_option("All who can sign in")
-            page.get_by_text("More options").click()
             page.get_by_label("Engine arguments").fill(arguments)
             page.get_by_role("button", name="Plan").click()
 
+        page.get_by_text("More options").click()
         page.get_by_label("Model", exact=True).fill("/srv/models/own.gguf")
         page.keyboard.press("Enter")
         expect(form.get_by_role("alert")).to_contain_text("gpulayer serve PATH")

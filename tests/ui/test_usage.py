@@ -78,7 +78,8 @@ def test_last_months_hours_are_shown_and_exported_as_the_command_reports_them(pa
 
     expect(page.locator(".total b")).to_have_text(["200.0", "2", "alice", "H100"])
     assert page.url.endswith(f"?month={month(-1):%Y-%m}")
-    expect(region(page, "By person").get_by_role("listitem").first).to_contain_text("H100: 100.0")
+    expect(region(page, "By person").get_by_role("listitem").first).to_have_text("alice120.5")
+    expect(page.locator("main .notice.good")).to_contain_text("has no gaps")
     assert_shows_markup_as_text(page, region(page, "By GPU model"))
     assert cells(page) == [
         ["alice", "120.5", "60%", "100.0", "20.5"],
@@ -87,7 +88,7 @@ def test_last_months_hours_are_shown_and_exported_as_the_command_reports_them(pa
         ["No recorded owner", "<0.1", "<1%", "<0.1", "–"],
         ["Total", "200.0", "100%", "160.0", "40.0"],
     ]
-    expect(page.locator("main .notice")).to_have_count(0)
+    expect(page.locator("main .notice.warn")).to_have_count(0)
 
     page.get_by_label("Find a person").fill("BOB")
     expect(page.get_by_text("the CSV still cover everyone")).to_be_visible()
@@ -106,7 +107,7 @@ def test_last_months_hours_are_shown_and_exported_as_the_command_reports_them(pa
 
 def test_a_month_without_a_whole_record_says_why(page, daemon):
     sign_in(page, daemon, "read", f"/usage?month={month(-20):%Y-%m}")
-    notice = page.locator("main .notice")
+    notice = page.locator("main .notice.warn")
     expect(notice).to_contain_text(f"The record of {month(-20):%B %Y} is incomplete")
     expect(notice).to_contain_text(f"{month(-19):%Y}, 00:00 UTC have expired")
     expect(page.get_by_role("button", name="Download CSV")).to_be_disabled()

@@ -15,6 +15,10 @@ export const hoursLeft = (budget) => gpuCount(Math.floor(budget.gpu_hours_left *
 export function gpuBudgetNotice(allowance) {
   const budget = allowance?.gpu_budget;
   if (!budget) return null;
+  if (budget.gpu_hours_left === 0) {
+    const spent = `You have no GPU-hours left until ${day(budget.renews_at_utc)}.`;
+    return h("div.notice.warn", `${spent} Jobs and notebooks without a GPU still start.`);
+  }
   const left = `${hoursLeft(budget)} of your ${number(budget.gpu_hours)} GPU-hours are left`;
   const text = `${left} until ${day(budget.renews_at_utc)}.`;
   return budget.low ? h("div.notice.warn", `${text} New work waits when they are spent.`) : h("div.hint", text);

@@ -4,13 +4,14 @@ import { request } from "../api.js";
 import { readClassList } from "../class_list.js";
 import { announce } from "../dialog.js";
 import { h } from "../dom.js";
+import { nowUtc } from "../live.js";
 import { EVERYONE, GPUS, GPU_HOURS, MONTHLY_TOKENS, appliesTo, limitsSetFor } from "./budgets.js";
 import { newClassLogins } from "./class_logins.js";
 import { checkNames, classPreview, namesIn, obstacleOf } from "./class_preview.js";
-import { textField } from "./key_form.js";
-import { areValid, defaultText, limitField, limitsBody, textOf } from "./limit_fields.js";
+import { checkField } from "./key_form.js";
+import { areValid, blockedJobsNotice, defaultText, limitField, limitsBody, textOf } from "./limit_fields.js";
 import { changeEach, failureText, peopleCount, summaryOf } from "./people_outcome.js";
-import { DAYS, DAY_SECONDS, USUAL_DAYS, roleField } from "./person_actions.js";
+import { endOfDay, lastDayField, roleField, usualLastDay } from "./person_actions.js";
 
 // A browser would silently cut a longer paste at `maxlength`, perhaps within a name, so the form refuses it instead.
 const LIST_LENGTH_MAX = 200_000;
@@ -18,6 +19,8 @@ const LIST_LENGTH_MAX = 200_000;
 const offeredLimits = (values) => [GPUS, GPU_HOURS, MONTHLY_TOKENS].filter((limit) => appliesTo(limit, values));
 const givenLimits = (values) => offeredLimits(values).filter((limit) => textOf(values, limit));
 const isTooLong = (values) => values.list.length > LIST_LENGTH_MAX;
+
+const offersAccounts = (values, policy) => values.role === "user" && policy.create_accounts === false;
 
 function listField(values) {
   const oninput = (event) => {
@@ -38,23 +41,31 @@ function describe(values, owners, policy) {
   return [
     listField(values),
     h("div.stack", classPreview(values, owners), obstacle && h("div.notice.warn", { role: "status" }, obstacle)),
-    h(
-      "div.fields",
-      roleField(values),
-      textField(values, "days", "Valid for days", { ...DAYS, placeholder: "until revoked" }),
-    ),
+    h("div.fields", roleField(values), lastDayField(values, "Last day of their logins")),
     h(
       "div.fields",
       offeredLimits(values).map((limit) =>
         limitField(values, limit, { placeholder: defaultText(defaults[limit.key]) }),
       ),
     ),
+    blockedJobsNotice(namesIn(values.lines), values),
+    offersAccounts(values, policy) && [
+      checkField(
+        values,
+        "createsAccounts",
+        "Let the nodes create the missing Unix accounts, from now on for everybody",
+      ),
+      h("div.hint", "Jobs and notebooks run under their owner's Unix account. Without one, they may not start."),
+    ],
   ];
 }
 
 async function addPeople(values, showProgress) {
   const names = namesIn(values.lines);
-  const token = { role: values.role, lasts_seconds: values.days ? values.days * DAY_SECONDS : undefined };
+  const token = {
+    role: values.role,
+    lasts_seconds: values.day ? Math.floor(endOfDay(values.day) - nowUtc()) : undefined,
+  };
   const limits = limitsBody(givenLimits(values), values);
   const batch = newClassLogins();
 
@@ -88,6 +99,9 @@ export function addClass(owners, policy, done) {
     values.check = check;
     const wasPreviewed = asked.check !== null;
     if (!wasPreviewed || obstacleOf(values)) return false;
+    if (asked.createsAccounts && offersAccounts(asked, policy)) {
+      await request("POST", "/v1/policy", { body: { create_accounts: true } });
+    }
     await addPeople(asked, showProgress);
     done();
     return true;
@@ -100,7 +114,7 @@ export function addClass(owners, policy, done) {
     text: "Paste one login name on each line. If people have Unix accounts on the nodes, use those names.",
     isWide: true,
     form: {
-      values: () => ({ list: "", lines: [], check: null, confirmed: new Set(), role: "user", days: USUAL_DAYS }),
+      values: () => ({ list: "", lines: [], check: null, confirmed: new Set(), role: "user", day: usualLastDay([]) }),
       describe: (values) => describe(values, owners(), policy),
       isReady: (values) =>
         namesIn(values.lines).length > 0 && !obstacleOf(values) && areValid(givenLimits(values), values),

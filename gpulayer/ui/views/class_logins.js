@@ -5,11 +5,11 @@
 import { downloadCsv } from "../csv.js";
 import { openAction } from "../dialog.js";
 import { h } from "../dom.js";
+import { localDay } from "../format.js";
 import { session } from "../session.js";
 import { card, copyButton, folded } from "../widgets.js";
 import { addressForOthers, loopbackNotice } from "./new_login.js";
 import { remarkList, reveal } from "./people_outcome.js";
-import { dayOf } from "./person_actions.js";
 
 const batches = new Set();
 let batchCount = 0;
@@ -23,10 +23,13 @@ export function newClassLogins() {
 
 const hasUnsavedTokens = (batch) => batch.logins.length > (batch.savedCount ?? 0);
 
+// A bare date would get an apostrophe in the CSV file.
+const validityOf = ({ expires_at_utc: end }) => `until ${end ? localDay(end) : "revoked"}`;
+
 function rowsOf(logins) {
   const address = `${addressForOthers(logins[0])}/ui`;
-  const row = (made) => [made.user, made.token, address, made.expires_at_utc ? dayOf(made.expires_at_utc) : ""];
-  return [["name", "token", "sign_in_at", "token_expires"], ...logins.map(row)];
+  const row = (made) => [made.user, made.token, address, validityOf(made)];
+  return [["name", "token", "sign_in_at", "token_is_valid"], ...logins.map(row)];
 }
 
 function dismiss(batch) {

@@ -54,7 +54,8 @@ export function obstacleOf(values) {
 /** Point out a valid name that may not be the one that the admin means. */
 function cautionOf(name, existingByLowerCase) {
   const similar = existingByLowerCase.get(name.toLowerCase());
-  if (similar && similar !== name) return `Not the same person as ${similar}.`;
+  if (similar && similar !== name)
+    return `This adds a second person beside ${similar}. For the same person, write ${similar}.`;
   if (name.includes("@")) return "The whole address becomes the name.";
   return name === name.toLowerCase() ? null : "The capitals are part of the name.";
 }
@@ -71,7 +72,10 @@ function samePersonField(line, values) {
     onchange,
   };
   const things = values.check.inherits.get(line.name).join(", ");
-  return [h("label.check", h("input", input), "Same person"), muted(`Already has ${things}.`)];
+  return [
+    h("label.check", h("input", input), "Same person"),
+    muted(`Already has ${things}, and gets a further login and the limits below.`),
+  ];
 }
 
 function verdictOf(line, values, existingByLowerCase) {
@@ -79,7 +83,8 @@ function verdictOf(line, values, existingByLowerCase) {
   const problem = problemOf(line, values);
   if (problem) return h("span.problem", sentence(problem));
   if (isKnown(line, values)) return samePersonField(line, values);
-  return [values.check && badge("new", "good"), muted(cautionOf(line.name, existingByLowerCase))];
+  const caution = cautionOf(line.name, existingByLowerCase);
+  return [values.check && badge("new", caution ? "warn" : "good"), muted(caution)];
 }
 
 /** `owners` are the rows of /v1/people. */

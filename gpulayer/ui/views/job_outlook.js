@@ -50,7 +50,8 @@ export function outlookFacts(outlook) {
   ];
 }
 
-export function outlookCard({ outlook, state }) {
+export function outlookCard({ outlook, state, tasks }) {
   if (!outlook || outlook.start === "now") return null;
-  return card(state === "idle" ? "If a request came now" : "In the queue", outlookFacts(outlook));
+  const title = tasks?.running > 0 ? "The next task in the queue" : "In the queue";
+  return card(state === "idle" ? "If a request came now" : title, outlookFacts(outlook));
 }

@@ -5,6 +5,7 @@ import { actionButton, announce } from "../dialog.js";
 import { h, redraw } from "../dom.js";
 import { NONE, date, number, sentence } from "../format.js";
 import { nowUtc } from "../live.js";
+import { param } from "../router.js";
 import { hasRole, session } from "../session.js";
 import { ago, badge, card, errorBox, loaded, meter, pager, searchField, searchMatcher, table } from "../widgets.js";
 import { allowanceCard, pollAllowance } from "./allowance.js";
@@ -291,17 +292,32 @@ function createForm(done) {
   };
 }
 
+/** Return the model that the user has come from, or else one whose prompts stay in the cluster. */
+function exampleModel(names, allowance) {
+  const models = names.map((name) => allowance?.models?.find((each) => each.name === name) ?? { name });
+  const chosen = models.find((each) => each.name === param("model"));
+  return chosen ?? models.find((each) => !each.leaves_cluster) ?? models[0] ?? {};
+}
+
 // A leader of release 0.3.0 sends neither `opens` nor `notes`.
 function newKey({ token, opens, notes }, allowance) {
   const names = opens ?? [];
+  const model = exampleModel(names, allowance);
   const more = names.length > OPENED_NAMES_MAX && ` and ${number(names.length - OPENED_NAMES_MAX)} more`;
   return [
     notes?.map((text) => h("div.notice.warn", sentence(text))),
     h(
       "div.notice.good",
-      h("b", "Copy the key below now. It is not shown again."),
+      h("b", "Your key is below."),
       names.length > 0 && h("div", `The key opens ${names.slice(0, OPENED_NAMES_MAX).join(", ")}`, more, "."),
     ),
-    clientSettings({ url: allowance?.base_url, needsCa: allowance?.needs_cluster_ca, model: names[0], key: token }),
+    clientSettings({
+      url: allowance?.base_url,
+      needsCa: allowance?.needs_cluster_ca,
+      model: model.name,
+      task: model.task ?? undefined,
+      key: token,
+    }),
+    model.leaves_cluster && h("div.notice.warn", `Prompts for ${model.name} may leave the cluster.`),
   ];
 }

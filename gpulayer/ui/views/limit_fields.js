@@ -1,7 +1,9 @@
 // The fields in which an admin types limits. Each holds a number, "unlimited", or nothing for the default.
 
 import { h } from "../dom.js";
-import { number } from "../format.js";
+import { counted, number } from "../format.js";
+import { live } from "../live.js";
+import { GPUS } from "./budgets.js";
 
 const FACTORS = { "": 1, k: 1e3, m: 1e6, b: 1e9 };
 const DECIMAL = /^(\d+(?:\.\d+)?|\.\d+)()$/;
@@ -30,6 +32,17 @@ export const limitsBody = (limits, values) =>
 
 export const limitOptions = (limits, values) =>
   limits.flatMap((each) => [each.option, textOf(values, each).toLowerCase() || "default"]);
+
+/** Warn if the GPU limit that is being typed is below what a waiting job of these owners needs. */
+export function blockedJobsNotice(owners, values) {
+  const { value: limit } = parseLimit(GPUS, textOf(values, GPUS));
+  if (typeof limit !== "number") return null;
+  const named = new Set(owners);
+  const blocked = live.jobs.filter((job) => job.state === "waiting" && named.has(job.owner) && job.gpus > limit);
+  const whose = [...new Set(blocked.map((job) => job.owner))].join(", ");
+  const text = `With this GPU limit, ${counted(blocked.length, "waiting job")} of ${whose} cannot start.`;
+  return blocked.length > 0 && h("div.notice.warn", text);
+}
 
 export const defaultText = (value) => `Default: ${typeof value === "number" ? number(value) : "no limit"}`;
 

@@ -2,10 +2,18 @@
 
 import { h } from "../dom.js";
 import { BUDGETS, EVERYONE, GPUS, appliesTo, limitsSetFor } from "./budgets.js";
-import { areValid, defaultText, limitField, limitOptions, limitsBody, textOf } from "./limit_fields.js";
+import {
+  areValid,
+  blockedJobsNotice,
+  defaultText,
+  limitField,
+  limitOptions,
+  limitsBody,
+  textOf,
+} from "./limit_fields.js";
 
 const LIMITS = [GPUS, ...BUDGETS];
-const EFFECT = "A new limit stops nothing that runs. Budgets renew at 00:00 UTC.";
+const EFFECT = "A new limit stops nothing that runs. A budget also holds for later months, until you change it.";
 
 /** Return the action's parts that do not depend on whose limits they are. Only the changed fields are sent. */
 function limitsAction(owners, limits, policy) {
@@ -52,6 +60,7 @@ function limitsAction(owners, limits, policy) {
           "Models, with all keys together",
           limits.filter((each) => !each.isForGpus),
         ),
+        changed(values).includes(GPUS) && blockedJobsNotice(owners, values),
       ],
       isReady: (values) => changed(values).length > 0 && areValid(changed(values), values),
     },

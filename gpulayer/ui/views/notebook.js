@@ -64,12 +64,14 @@ export function notebookView(signal) {
 
   function otherButtons(job) {
     const openWithoutGpus = () => {
-      edited.gpus = 0;
+      Object.assign(edited, { gpus: 0, isTyped: false });
       opener.start({ gpus: 0 });
     };
-    const isStillRunning = job?.state === "updating" && job.ready > 0;
     const cannotResume = job && isStopped(job) && job.gpus > 0 && allowance.data?.gpu_budget?.gpu_hours_left <= 0;
-    const lacksBudget = cannotResume || opener.lacksBudget(job);
+    // A notebook that runs keeps its GPUs and its kernels. Without GPUs, it would lose both.
+    const isRunning = job?.ready > 0;
+    const lacksBudget = !isRunning && (cannotResume || opener.lacksBudget(job));
+    const isStillRunning = isRunning && (job.state === "updating" || opener.lacksBudget(job));
     return [
       lacksBudget && h("button", { type: "button", onclick: openWithoutGpus }, "Open without GPUs"),
       isStillRunning && h("button", { type: "button", onclick: () => opener.enter() }, "Open with the present GPUs"),
@@ -115,7 +117,7 @@ export function notebookView(signal) {
       return h("div.notebook", h("div.heading", title), notebookError(own.error) ?? h("p.empty", "Loading…"));
     }
     const job = opener.follow(notebook.id);
-    const choice = gpuChoice(notebook, edited);
+    const choice = gpuChoice(notebook, edited, allowance.data?.gpu_budget?.gpu_hours_left !== 0);
     return h(
       "div.notebook",
       h("div.heading", title, job && links(job)),

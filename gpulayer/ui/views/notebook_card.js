@@ -15,7 +15,7 @@ export function notebookCard(signal) {
   /** Return the button's label, the sentence that says what it does, and its handler. */
   function actionFor(job) {
     const resume = () => opener.start({});
-    if (opener.lacksBudget(job)) {
+    if (opener.lacksBudget(job) && !job.ready) {
       return ["Open without GPUs", "Starts JupyterLab with your files and no GPU.", () => opener.start({ gpus: 0 })];
     }
     if (opener.awaited) return ["Opening…", "It opens here when it is ready.", null];

@@ -7,10 +7,31 @@ import { hint } from "../widgets.js";
 import { gpusText } from "./notebook_state.js";
 
 const SHARES = [0.25, 0.5];
+const OTHER = "other";
 
 function optionText(gpus) {
   if (gpus === 0) return "No GPU";
   return gpus < 1 ? `${number(gpus * 100)}% of a GPU, shared with others` : gpusText(gpus);
+}
+
+function listedCount(edited, gpus, present, most) {
+  const wholeCounts = Array.from({ length: most + 1 }, (_, count) => count);
+  const counts = [...new Set([...wholeCounts, ...(most ? SHARES : []), ...present])].sort((a, b) => a - b);
+  function onchange({ target }) {
+    edited.isTyped = target.value === OTHER;
+    edited.gpus = edited.isTyped ? gpus : +target.value;
+    edited.text = String(edited.gpus);
+  }
+  const options = counts.map((value) => h("option", { key: value, value }, optionText(value)));
+  return h("select", { value: gpus, onchange }, options, h("option", { key: OTHER, value: OTHER }, "Another amount…"));
+}
+
+function typedCount(edited) {
+  function oninput({ target }) {
+    edited.text = target.value;
+    edited.gpus = +target.value;
+  }
+  return h("input", { type: "number", min: 0, step: "any", required: true, value: edited.text, oninput });
 }
 
 /**
@@ -18,24 +39,18 @@ function optionText(gpus) {
  * `mayWait`. That is only a warning: an idle model may give its GPUs up.
  * `notebook` is the response of /v1/notebook. `edited` keeps the fields that the user has changed.
  */
-export function gpuChoice(notebook, edited) {
+export function gpuChoice(notebook, edited, hasHours) {
   const gpusByNode = live.nodes.filter(isUp).map(gpusOf);
   const devices = gpusByNode.flat();
-  const gpus = edited.gpus ?? (notebook.id ? notebook.gpus : Math.min(1, devices.length));
+  const gpus = edited.gpus ?? (notebook.id ? notebook.gpus : Math.min(hasHours ? 1 : 0, devices.length));
   const presentModel = notebook.gpu_model.join(", ");
   const model = gpus ? (edited.model ?? presentModel) : "";
   const body = { gpus };
   if (model !== presentModel) body.gpu_model = model ? [model] : [];
 
   // A notebook runs on one node.
-  const most = Math.max(0, ...gpusByNode.map((each) => each.length));
-  const wholeCounts = Array.from({ length: most + 1 }, (_, count) => count);
-  const counts = [...new Set([...wholeCounts, ...(most ? SHARES : []), notebook.gpus, gpus])].sort((a, b) => a - b);
-  const countField = h(
-    "select",
-    { value: gpus, onchange: (event) => (edited.gpus = +event.target.value) },
-    counts.map((value) => h("option", { key: value, value }, optionText(value))),
-  );
+  const most = Math.max(0, ...live.nodes.map((node) => gpusOf(node).length));
+  const countField = edited.isTyped ? typedCount(edited) : listedCount(edited, gpus, [notebook.gpus, gpus], most);
 
   const models = new Set([presentModel, ...devices.map((gpu) => gpu.model)].filter(Boolean));
   const modelField = h(

@@ -115,7 +115,9 @@ export function notebookError(error) {
   return h(
     "div.notice.bad",
     { role: "alert" },
-    isSpent ? "You have no GPU-hours left. You can still reach your files without a GPU." : sentence(error.message),
+    isSpent
+      ? "You have no GPU-hours left, so the notebook cannot start with GPUs. Your files are kept."
+      : sentence(error.message),
     (isSpent || error.hint) && folded("Details", isSpent && h("p", error.message), hint(error.hint)),
   );
 }

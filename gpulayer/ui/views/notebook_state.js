@@ -10,6 +10,8 @@ import { within } from "./job_outlook.js";
 const LOADING_REASONS = ["not_listening", "check_pending", "starting", "updating", "replaced", "draining"];
 // Only an admin can act on it.
 const ADMINS_WARNING = "cgroup_unavailable";
+// That of core/serving/notebooks.py, with the quotes of a list of jobs or without. Any other command is never hidden.
+const COMMAND = /^sh -c '?exec "\$GPULAYER_WEIGHTS\/bin\/python" -I "\$GPULAYER_WEIGHTS\/notebook_server\.py"'?$/;
 const READABLE_CHARS_MAX = 42;
 
 /** Mirrors notebook_name() in model/serving/notebooks.py, apart from the digest at the end of some names. */
@@ -26,7 +28,7 @@ export function isNotebook(job) {
   if (job.kind !== "service" || !job.name.startsWith("notebook-") || !hasNotebookName(job)) return false;
   const command = job.command_line ?? job.command?.join(" ");
   // The role user does not see the commands of other people.
-  return command ? command.includes("/notebook_server.py") : Boolean(job.gateway?.private && job.gateway.keep_prefix);
+  return command ? COMMAND.test(command) : Boolean(job.gateway?.private && job.gateway.keep_prefix);
 }
 
 export const isOwnNotebook = (job) =>
@@ -86,7 +88,8 @@ function stateOf(job) {
 function queueNote({ outlook, expected_start_utc: expectedUtc }) {
   if (!outlook) return expectedUtc && ["It should start ", within(expectedUtc), "."];
   if (outlook.start === "now") return null;
-  if (outlook.start === "never") return "It cannot start as things stand. Choose other GPUs, or ask your admin.";
+  if (outlook.start === "never")
+    return "It cannot start as things stand. The details say why, and your admin can help.";
   const start = outlook.start === "known" ? ["It should start ", within(outlook.start_by_utc), "."] : null;
   const place = `Place ${number(outlook.position)} of ${number(outlook.waiting)} in the queue. `;
   return [place, start ?? "Its start time is not known yet."];

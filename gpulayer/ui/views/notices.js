@@ -52,9 +52,9 @@ export function notices(paging) {
   const listed = new Set(faults?.map((problem) => problem.job_id));
   const jobs = live.jobs.filter((job) => job.ended_at_utc === null && !listed.has(job.id));
   const found = [
+    ...ofIdleGpus(() => true),
     ...jobs.flatMap((job) => [...ofJob(job)]),
     ...live.nodes.filter(isUp).flatMap(ofNode),
-    ...ofIdleGpus(() => true),
   ];
   return found.length > 0 && entryList("Notices", found, paging);
 }

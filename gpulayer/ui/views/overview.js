@@ -3,6 +3,7 @@
 import { h } from "../dom.js";
 import { NONE, gpuCount, number, percent } from "../format.js";
 import { gpusOf, idleSecondsOf, isUp, knowsJobs, live, useOf } from "../live.js";
+import { setParam } from "../router.js";
 import { card, jobBadge, jobLink, muted, pager, searchField, table } from "../widgets.js";
 import { gpuMap } from "./gpu_map.js";
 import { ownerOf, progressOf, rateOf } from "./job_cells.js";
@@ -15,7 +16,7 @@ const mapCard = (...buttons) =>
   card(["GPUs", buttons, searchField("Highlight a job, owner or node")], gpuMap(live.nodes));
 
 export function operatorsOverview(signal) {
-  const paging = { problems: pager(5), notices: pager(3), services: pager(10) };
+  const paging = { problems: pager(5), notices: pager(5), services: pager(10) };
   const queue = queueTable(signal, pager(10));
   return () => {
     const services = live.jobs.filter((job) => job.kind === "service" && job.ended_at_utc === null);
@@ -40,6 +41,15 @@ export function usersOverview() {
 }
 
 const sum = (values) => values.reduce((total, value) => total + value, 0);
+
+function idleText(count) {
+  const text = `${count} held but idle`;
+  function onclick() {
+    setParam("q", "idle");
+    document.querySelector(".map").scrollIntoView({ block: "center" });
+  }
+  return count ? h("button.link", { onclick, title: "Highlight them in the map" }, text) : text;
+}
 
 function totals(queued) {
   const gpus = live.nodes.flatMap((node) => gpusOf(node).map((gpu) => ({ node, gpu })));
@@ -74,7 +84,7 @@ function totals(queued) {
     total(
       "GPU use",
       uses.length ? percent(sum(uses) / uses.length) : NONE,
-      uses.length ? `${idle} held but idle` : "not reported",
+      uses.length ? idleText(idle) : "not reported",
       idle && "warn",
     ),
     total(

@@ -15,9 +15,14 @@ const POLL_SECONDS = 15;
 const ENDED_POLL_SECONDS = 60;
 const LIVE_MAX = 200;
 const ENDED_MAX = 4;
+const WAITS_FOR_GPUS = ["no_capacity", "blocked"];
 
 function placeAndStart(job, place) {
   const start = expectedStart(job);
+  // The list gives no place to a job that waits for GPUs whose holders never end by themselves.
+  if (place === null && !start && WAITS_FOR_GPUS.includes(job.reason?.code)) {
+    return h("div.muted", "It starts only when somebody stops or changes a job.");
+  }
   const parts = [
     place && `${ordinal(place)} in the queue`,
     start ? ["starts ", start] : place && "start not known yet",
@@ -35,6 +40,8 @@ function tasksText({ succeeded, failed, running, waiting, total }, isLive) {
   return [done, ...counts.map(([state, count]) => `${number(count)} ${state}`)].join(", ");
 }
 
+const logLink = (job) => h("a.underlined", { href: pageUrl("jobs", job.id, "logs") }, "View the log");
+
 function statusOf(job, place) {
   const isLive = job.ended_at_utc === null;
   const isPlain = ["succeeded", "cancelled"].includes(job.state);
@@ -45,7 +52,7 @@ function statusOf(job, place) {
     job.tasks && h("div", tasksText(job.tasks, isLive)),
     isQueued(job) && placeAndStart(job, place),
     hasRun && h("div.muted", `for ${duration(nowUtc() - job.started_at_utc)}`, job.node && ` on ${job.node}`),
-    !isLive && h("div", muted("ended ", ago(job.ended_at_utc))),
+    !isLive && h("div", muted("ended ", ago(job.ended_at_utc)), job.state === "failed" && [" ", logLink(job)]),
   ];
 }
 

@@ -35,7 +35,11 @@ function notebooksCard(owners, paging, done) {
 
 function notices(owners) {
   const notes = owners.flatMap((each) => each.notes ?? []).slice(0, NOTES_SHOWN_MAX);
-  return notes.map((text) => h("div.notice.warn", sentence(text)));
+  const lacksHours = owners.some((each) => each.gpu_hours_this_month === undefined);
+  return [
+    lacksHours && h("div.notice", "Spent GPU budgets are shown once the leader is upgraded. Usage has the GPU-hours."),
+    notes.map((text) => h("div.notice.warn", sentence(text))),
+  ];
 }
 
 export function peopleView(signal) {
@@ -69,7 +73,7 @@ export function peopleView(signal) {
     if (!owners) return h("p.empty", "This table needs a leader of release 0.5.0 or later.");
     return [
       h("div", notices(owners)),
-      loaded(policy, (found) => describeTable(owners, found)),
+      loaded(policy, (found) => describeTable(owners, found, people.isOutdated || policy.isOutdated)),
       notebooksCard(owners, notebookPaging, done),
     ];
   }

@@ -53,9 +53,10 @@ const withoutName = ({ name, text }) => text.replace(/[\w.@-]+/g, (word) => (wor
 /** List remarks of the form { name, text }. People with the same remark share a line. */
 export function remarkList(label, tone, remarks) {
   if (!remarks.length) return null;
-  function line([shared, some]) {
-    const names = some.map((each) => each.name).join(", ");
-    return h("li", h("b", names), ": ", sentence(some.length > 1 ? shared : some[0].text));
+  function line([, [first, ...others]]) {
+    const alike =
+      others.length > 0 && h("div", "The same holds for ", h("b", others.map((each) => each.name).join(", ")), ".");
+    return h("li", h("b", first.name), ": ", sentence(first.text), alike);
   }
   const lines = [...Map.groupBy(remarks, withoutName)].map(line);
   return h("div.notice", { class: tone }, h("h3", label), h("ul.scrolls", { tabindex: 0, "aria-label": label }, lines));

@@ -175,7 +175,7 @@ export function peopleTable(done, showOutcome) {
     return h("div.table", h("table", h("thead", head), h("tbody", body)), moreButton(paging, shown.length));
   }
 
-  function selectionBar(rows, { shownNames }, policy) {
+  function selectionBar(rows, { shownNames }, policy, isOutdated) {
     const selected = rows.filter((row) => selection.has(row.name));
     if (!selected.length) return null;
     const hiddenCount = selected.filter((row) => !shownNames.has(row.name)).length;
@@ -188,11 +188,16 @@ export function peopleTable(done, showOutcome) {
         hiddenCount > 0 && `, ${number(hiddenCount)} of them hidden`,
       ),
       h("button.quiet", { type: "button", onclick: () => selection.clear() }, "Clear"),
-      h("div.buttons", selectionActions(selected, shownNames, policy, showOutcome).map(actionButton)),
+      // An action chooses its people by their states, which the previous action may just have changed.
+      h(
+        "fieldset.buttons",
+        { disabled: isOutdated },
+        selectionActions(selected, shownNames, policy, showOutcome).map(actionButton),
+      ),
     );
   }
 
-  return (owners, policy) => {
+  return (owners, policy, isOutdated) => {
     const all = tableOf(owners, policy);
     const listing = listingOf(all, location.search);
     return h(
@@ -200,7 +205,7 @@ export function peopleTable(done, showOutcome) {
       { key: "people", "aria-label": "People" },
       h("div.toolbar", searchField("Search by name, email or role"), filterButtons(listing)),
       table(all.columns, listing, policy),
-      selectionBar(all.rows, listing, policy),
+      selectionBar(all.rows, listing, policy, isOutdated),
     );
   };
 }

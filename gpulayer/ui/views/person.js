@@ -86,7 +86,7 @@ export function belongingsCard(person, done) {
       "Shared services": names(has.shared_services),
       "Live jobs": names(has.jobs, has.job_count),
       Notebook: person.notebook && `${person.notebook.name}: ${notebookText(person.notebook)}`,
-      Held: has.held_jobs > 0 && "What runs goes on, but no queued job, task or retry starts.",
+      Held: has.held_jobs > 0 && "Their running jobs continue. Their waiting jobs, tasks and retries do not start.",
       "Files of ended jobs": names(has.ended_jobs, has.ended_job_count),
       Schedules: !removed && names(has.schedules),
       Secrets: names(has.secrets),

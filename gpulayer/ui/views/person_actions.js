@@ -7,9 +7,10 @@ import { pageUrl } from "../router.js";
 import { session } from "../session.js";
 import { checkField, textField } from "./key_form.js";
 
-export const DAY_SECONDS = 86400;
-export const USUAL_DAYS = "90";
-export const DAYS = { type: "number", min: 1, max: 3650 };
+const DAY_SECONDS = 86400;
+const USUAL_DAYS = "90";
+const USUAL_MONTHS = 3;
+const DAYS = { type: "number", min: 1, max: 3650 };
 const GPUS = { type: "number", min: 0, step: "any" };
 const ROLES = {
   user: "user: notebooks, jobs and models",
@@ -78,7 +79,20 @@ export function addPerson(people, show) {
 
 export const hasEnd = (person) => person.end_date_utc != null || person.logins?.some((each) => each.expires_at_utc);
 
-export function extend({ name, logins }, done) {
+export const endOfDay = (day) => new Date(`${day}T23:59:59`) / 1000;
+
+/** Return the day three months after the latest end of these people's access, or after today. */
+export function usualLastDay(people) {
+  const end = new Date(1000 * Math.max(nowUtc(), ...people.map((each) => each.ends_at_utc ?? 0)));
+  end.setMonth(end.getMonth() + USUAL_MONTHS);
+  return dayOf(end / 1000);
+}
+
+export const lastDayField = (values, label, attributes) =>
+  textField(values, "day", label, { type: "date", min: dayOf(nowUtc()), ...attributes });
+
+export function extend(person, done) {
+  const { name, logins } = person;
   const offered = logins.filter((each) => each.expires_at_utc || each.is_usual);
   const chosen = (values) => offered.filter((each) => values[each.id]).map((each) => each.id);
   const isUsual = (values) => offered.every((each) => values[each.id] === each.is_usual);
@@ -89,19 +103,22 @@ export function extend({ name, logins }, done) {
     title: `Extend the access of ${name}`,
     text: "This moves their end date, their login, and the keys that expire with it. Their tools need no change.",
     form: {
-      values: () => ({ days: USUAL_DAYS, ...Object.fromEntries(offered.map((each) => [each.id, each.is_usual])) }),
+      values: () => ({
+        day: usualLastDay([person]),
+        ...Object.fromEntries(offered.map((each) => [each.id, each.is_usual])),
+      }),
       describe: (values) => [
-        textField(values, "days", "Days from now", { ...DAYS, required: true, autofocus: true }),
+        lastDayField(values, "New last day", { required: true, autofocus: true }),
         offered.map((each) => checkField(values, each.id, labelOf(each))),
       ],
     },
     command: (values) => [
-      ...["cluster", "extend-person", name, "--for", `${values.days || "N"}d`],
+      ...["cluster", "extend-person", name, "--until", values.day || "DATE"],
       ...(isUsual(values) ? [] : chosen(values).flatMap((id) => ["--login", id])),
     ],
     path: `${personPath(name)}/extend`,
     body: (values) => ({
-      until_utc: nowUtc() + values.days * DAY_SECONDS,
+      until_utc: endOfDay(values.day),
       logins: isUsual(values) ? undefined : chosen(values),
     }),
     result: (made) => withNotes(extensionText(made), made),
@@ -115,7 +132,7 @@ export const isExtended = (made) =>
 
 function extensionText(made) {
   const { name, extended_logins: logins, extended_keys: keys } = made;
-  if (!isExtended(made)) return `Nothing has changed for ${name}`;
+  if (!isExtended(made)) return `Nothing has changed, because the access of ${name} already lasts longer`;
   return `Extended the access of ${name}, with ${counted(logins.length, "login")} and ${counted(keys.length, "key")}`;
 }
 
@@ -133,11 +150,11 @@ export const setEndDate = ({ name, end_date_utc: end }, done) => ({
     "Leave it empty for no end date.",
   form: {
     values: () => ({ day: end ? dayOf(end) : "" }),
-    describe: (values) => textField(values, "day", "Last day", { type: "date", min: dayOf(nowUtc()) }),
+    describe: (values) => lastDayField(values, "Last day"),
   },
   command: ({ day }) => ["cluster", "end-date", name, day || "none"],
   path: `${personPath(name)}/end-date`,
-  body: ({ day }) => ({ end_date_utc: day ? new Date(`${day}T23:59:59`) / 1000 : null }),
+  body: ({ day }) => ({ end_date_utc: day ? endOfDay(day) : null }),
   result: (made) => withNotes(`Changed the end date of ${name}`, made),
   done,
 });
@@ -169,14 +186,15 @@ export const restore = ({ name, removed }, done) => ({
   done,
 });
 
-export const remove = ({ name }, done) => ({
+export const remove = ({ name, live_jobs: jobCount }, done) => ({
   label: "Remove",
   isDangerous: true,
   role: "admin",
   title: name === session.caller.name ? "Remove yourself?" : `Remove ${name}?`,
   text:
     "They are locked out, and their tokens, keys and schedules end permanently. Their jobs, files and secrets stay. " +
-    "A notebook with GPUs is stopped.",
+    "A notebook with GPUs is stopped." +
+    (jobCount > 0 ? ` They have ${counted(jobCount, "live job")}, which you can cancel afterwards.` : ""),
   isDestructive: () => true,
   command: () => ["cluster", "remove-person", name],
   method: "DELETE",

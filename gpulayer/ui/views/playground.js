@@ -61,7 +61,11 @@ export function playgroundView(signal) {
     // The choice must not follow the order, which changes with the models' states.
     const model = models.get(param("model")) ?? models.get(conversation.model) ?? models.values().next().value;
     conversation.model = model.name;
-    const keysLink = h("a", { href: pageUrl("models", "keys") }, "Create a key");
+    const keysLink = h(
+      "a",
+      { href: `${pageUrl("models", "keys")}?${new URLSearchParams({ model: model.name })}` },
+      "Create a key",
+    );
     const keyOffer = mayCreateKeys(allowance.data) ? keysLink : "Ask an admin.";
     return h(
       "div.columns.playground",

@@ -50,8 +50,8 @@ export function problems(paging) {
 function affects(problem, jobs) {
   if (problem.job_id) {
     const job = live.overview.jobs.get(problem.job_id);
-    const isSharedModel = job?.gateway?.models.length > 0 && (job.gateway.shared || job.gateway.public);
-    return !job || isOwn(job) || isSharedModel;
+    // Even a model that is not shared may be the target of a shared route.
+    return !job || isOwn(job) || job.gateway?.models.length > 0;
   }
   const stopsTheCluster = problem.severity === "error";
   const isOnTheNode = (job) => job.node_names.includes(problem.node);

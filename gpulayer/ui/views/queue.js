@@ -4,13 +4,14 @@
 
 import { poll } from "../api.js";
 import { NONE, counted, day, number } from "../format.js";
-import { live } from "../live.js";
+import { live, nowUtc } from "../live.js";
 import { isOwn } from "../session.js";
 import { ago, foldedReason, muted, table } from "../widgets.js";
 import { jobWithCommand, ownerOf } from "./job_cells.js";
 import { within } from "./job_outlook.js";
 
 const POLL_SECONDS = 15;
+const REFRESH_SECONDS_MIN = 2;
 // A longer list would cost the leader too much, so a longer queue is shown without places.
 const LISTED_JOBS_MAX = 500;
 
@@ -53,10 +54,23 @@ function gpusWanted({ gpus, tasks, replicas, kind }) {
 /** Return a function that describes the jobs that it gets as the queue. */
 export function queueTable(signal, paging) {
   let listed = null;
+  let refreshedAtUtc = 0;
+  let queuedIds;
+
+  function refreshAfterChange() {
+    const ids = queuedJobs()
+      .map((job) => `${job.id} ${job.priority}`)
+      .join();
+    if (ids === queuedIds || nowUtc() < refreshedAtUtc + REFRESH_SECONDS_MIN) return;
+    queuedIds = ids;
+    refreshedAtUtc = nowUtc();
+    listed.refreshOn(ids);
+  }
 
   function currentPlaces() {
     if (live.jobs.filter(isLive).length > LISTED_JOBS_MAX) return new Map();
     listed ??= poll(signal, `/v1/jobs?limit=${LISTED_JOBS_MAX}`, POLL_SECONDS);
+    refreshAfterChange();
     const isComplete = listed.data && !listed.data.next;
     return new Map(isComplete ? listed.data.jobs.map((job) => [job.id, job.queue_position]) : []);
   }

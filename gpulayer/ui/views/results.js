@@ -26,6 +26,7 @@ import {
 } from "./result_rows.js";
 
 const POLL_SECONDS = 10;
+const RISING_SCORES = /(^|[^a-z])(acc|accuracy|auc|bleu|f1|precision|recall|reward|rouge|top\d+)($|[^a-z])/i;
 // No project's path can be this, because a path begins with a slash.
 const NO_PROJECT = "none";
 
@@ -102,6 +103,20 @@ function directionChoice(sign) {
     { role: "radiogroup", "aria-label": "Direction" },
     option("Lower is better", "", sign > 0),
     option("Higher is better", "yes", sign < 0),
+  );
+}
+
+/** A name is only a guess at the direction, so this warns and changes nothing. */
+function directionNotice({ key, sign }) {
+  const onclick = () => setParam("descending", "yes");
+  return (
+    sign > 0 &&
+    RISING_SCORES.test(key) &&
+    h(
+      "div.notice.warn.toolbar",
+      `The lowest ${key} is ranked first, but a higher one is usually better.`,
+      h("button", { onclick }, "Rank the highest first"),
+    )
   );
 }
 
@@ -252,6 +267,7 @@ export function resultsView(signal) {
       (hasScores || param("project")) && controls(data, ranking),
       data.isCut && h("div.notice.warn", `Only the newest ${number(ROWS_MAX)} rows are ranked.`),
       ranking.hasMissing && h("div.notice.warn", "The results of some tasks cannot be read now."),
+      hasScores && directionNotice(ranking),
       hasScores ? plot(ranking, picked) : emptyCard(data),
       comparison && h("div", { id: "comparison", tabindex: -1 }, comparison()),
       hasScores && rankingCard(ranking),

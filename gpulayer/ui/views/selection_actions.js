@@ -4,9 +4,9 @@
 
 import { announce, send } from "../dialog.js";
 import { h } from "../dom.js";
-import { nowUtc } from "../live.js";
+import { localDay } from "../format.js";
 import { session } from "../session.js";
-import { checkField, textField } from "./key_form.js";
+import { checkField } from "./key_form.js";
 import { editLimits } from "./limits_form.js";
 import { changeEach, peopleCount, summaryOf } from "./people_outcome.js";
 import * as change from "./person_actions.js";
@@ -35,15 +35,24 @@ function limits(people, policy) {
   };
 }
 
+function presentEnds(people) {
+  const ends = people.map((each) => each.ends_at_utc).filter(Boolean);
+  if (!ends.length) return null;
+  const days = new Set([Math.min(...ends), Math.max(...ends)].map(localDay));
+  return h("p.muted", `Present last day: ${[...days].join(" to ")}.`);
+}
+
 const extend = (people) => ({
   title: `Extend the access of ${peopleCount(people.length)}`,
-  text: "This moves each person's end date, usual login, and the keys that expire with it. Nothing gets an earlier end.",
+  text: "This moves each person's end date, login, and the keys that expire with it. Nothing gets an earlier end.",
   form: {
-    values: () => ({ days: change.USUAL_DAYS }),
-    describe: (values) =>
-      textField(values, "days", "Days from now", { ...change.DAYS, required: true, autofocus: true }),
+    values: () => ({ day: change.usualLastDay(people) }),
+    describe: (values) => [
+      presentEnds(people),
+      change.lastDayField(values, "New last day", { required: true, autofocus: true }),
+    ],
   },
-  command: ({ days }) => ["cluster", "extend-person", namesOf(people).join(","), "--for", `${days || "N"}d`],
+  command: ({ day }) => ["cluster", "extend-person", namesOf(people).join(","), "--until", day || "DATE"],
   verb: "Extended the access of",
   // Without logins to choose from, the request extends the usual one.
   requestFor: ({ name }) => change.extend({ name, logins: [] }),
@@ -52,7 +61,6 @@ const extend = (people) => ({
 
 function endDate(people) {
   const dayIn = (values) => ({ day: values.isEndless ? "" : values.day });
-  const day = { type: "date", min: change.dayOf(nowUtc()) };
   return {
     title: `End date of ${peopleCount(people.length)}`,
     text: "After this day they are treated as suspended, and a notebook with GPUs is stopped. It extends no login.",
@@ -61,7 +69,7 @@ function endDate(people) {
     form: {
       values: () => ({ day: "", isEndless: false }),
       describe: (values) => [
-        textField(values, "day", "Last day", { ...day, disabled: values.isEndless }),
+        change.lastDayField(values, "Last day", { disabled: values.isEndless }),
         checkField(values, "isEndless", "Remove their end dates"),
       ],
       isReady: (values) => values.isEndless || values.day !== "",
@@ -79,7 +87,7 @@ function endDate(people) {
 function repeated(actionFor, verb) {
   return (people) => {
     // What a restore does depends on whether the person was removed.
-    const texts = new Set(people.map((each) => actionFor(each).text));
+    const texts = new Set(people.map(({ name, removed }) => actionFor({ name, removed }).text));
     const { label, isDestructive, command } = actionFor({ name: namesOf(people).join(",") });
     const title = `${label} ${peopleCount(people.length)}?`;
     const text = texts.size > 1 ? RESTORE_BOTH : [...texts][0];

@@ -37,6 +37,7 @@ function incompleteNotice(month, { gaps, omitted_rows: omitted }) {
 export function recordNotices(month, report) {
   return [
     !report.is_complete && incompleteNotice(month, report),
+    report.is_complete && report.is_exact && h("div.notice.good", `The record of ${monthName(month)} has no gaps.`),
     !report.is_exact &&
       h("div.notice.warn", "The figures are estimates: some merged records reach beyond this period."),
   ];
