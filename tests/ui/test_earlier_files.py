@@ -34,7 +34,7 @@ def test_a_cancelled_notebooks_files_come_back_with_one_click(browser, make_daem
 
         page = context.new_page()
         sign_in(page, node, "admin", f"/jobs/{old['id']}")
-        page.get_by_role("button", name="Change owner").click()
+        page.get_by_role("button", name="Hand over files").click()
         page.get_by_label("New owner").fill("bob")
         page.get_by_role("button", name="Give", exact=True).click()
         expect(page.get_by_text("kept until released")).to_be_visible()

@@ -147,7 +147,7 @@ def test_two_runs_of_a_project_are_picked_in_the_plot_and_their_command_works(pa
     page.get_by_role("button", name="Sign out").click()
     sign_in(page, daemon, "user", "/results", user="bob")
     expect(page.get_by_text("No job that you can see has reported a score")).to_be_visible()
-    expect(options_of(page, "Project")).to_have_text(["All projects"])
+    assert "gpt" not in page.content()
 
 
 def test_each_task_of_a_sweep_has_its_own_end(make_daemon):

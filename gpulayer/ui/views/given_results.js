@@ -5,7 +5,7 @@ import { giveService } from "./person_actions.js";
 
 export const giveResults = (job) => ({
   ...giveService(job.id),
-  label: "Change owner",
+  label: "Hand over files",
   title: `Give the files of ${job.name} to another owner`,
   text:
     (job.ended_at_utc === null ? "The notebook ends, and its links are revoked. " : "") +

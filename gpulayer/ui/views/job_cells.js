@@ -1,7 +1,7 @@
 // The cells that several tables of jobs have.
 
 import { h } from "../dom.js";
-import { NONE, number } from "../format.js";
+import { NONE, date, number } from "../format.js";
 import { live } from "../live.js";
 import { jobLink, muted } from "../widgets.js";
 import { isNotebook } from "./notebook_state.js";
@@ -29,4 +29,10 @@ export function gpusOfJob({ gpus, replicas, nodes, tasks }) {
 export function progressOf(job) {
   if (job.tasks) return `${number(job.tasks.succeeded)} / ${number(job.tasks.total)} done`;
   return job.kind === "service" && job.ended_at_utc === null ? `${job.ready} / ${job.replicas}` : NONE;
+}
+
+export function retentionOf(job) {
+  if (job.results?.kept) return "kept until released";
+  if (job.results?.kept_until_utc) return `kept until ${date(job.results.kept_until_utc)}`;
+  return job.ended_at_utc && !job.workdir && "stay until disk space is low";
 }

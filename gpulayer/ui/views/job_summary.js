@@ -4,7 +4,7 @@ import { restart, stopTask } from "../actions.js";
 import { jobPath, poll } from "../api.js";
 import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
-import { NONE, commandLine, date, duration, latency, number, percent, size, visibleText } from "../format.js";
+import { NONE, commandLine, duration, latency, number, percent, size, visibleText } from "../format.js";
 import { gpusOf, idleSecondsOf, live, useOf } from "../live.js";
 import { firstIndex, plot } from "../plot.js";
 import { pageUrl } from "../router.js";
@@ -24,6 +24,7 @@ import {
   reason,
   table,
 } from "../widgets.js";
+import { retentionOf } from "./job_cells.js";
 import { durationOf, hasStarted, outcomeCards } from "./job_outcome.js";
 import { otherJobs, outlookCard } from "./job_outlook.js";
 import { openButton } from "./keys.js";
@@ -380,10 +381,4 @@ function plots(job, series) {
         used: series.gpu_memory_mib.map((mib) => mib && mib / 1024),
       }),
   ];
-}
-
-function retentionOf(job) {
-  if (job.results?.kept) return "kept until released";
-  if (job.results?.kept_until_utc) return `kept until ${date(job.results.kept_until_utc)}`;
-  return job.ended_at_utc && !job.workdir && "stay until disk space is low";
 }

@@ -6,6 +6,7 @@ import { gpusOf, idleSecondsOf, live } from "../live.js";
 import { pageUrl } from "../router.js";
 import { hasRole } from "../session.js";
 import { ago, card, facts, nodeLink } from "../widgets.js";
+import { retentionOf } from "./job_cells.js";
 import { gpusText, hostOf, isOwnNotebook, notebookState } from "./notebook_state.js";
 
 function idleSecondsOfJob({ id }) {
@@ -30,6 +31,7 @@ export function notebookSummary(job) {
       "GPU-hours used": job.gpu_hours >= 0.01 && number(job.gpu_hours),
       Created: ago(job.submitted_at_utc),
       Ended: job.ended_at_utc && ago(job.ended_at_utc),
+      Files: job.ended_at_utc && retentionOf(job),
     }),
     mayOpen && h("div.notebook-actions", h("a.button.primary", { href: pageUrl("notebook") }, "Open or change it")),
   );
