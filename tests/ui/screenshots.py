@@ -3,7 +3,7 @@
     python -m tests.ui.screenshots DIRECTORY [--seconds 75] [--stay]
 
 It needs root. The cluster of example_cluster.py runs for `--seconds` first, so that the plots have data. `--stay` keeps
-it running afterwards, and prints a link for an admin. docs/reference/overview.png is the top of
+it running afterwards, and prints a link for an admin. docs/reference/overview.png is
 alice-home-desktop-light.png.
 """
 
