@@ -25,6 +25,7 @@ export const scale = (job, count) => ({
 
 export const stopModel = (job) => ({
   label: "Stop",
+  isDangerous: true,
   role: "submit",
   job,
   title: `Stop ${job.name}?`,
@@ -129,6 +130,7 @@ export function stopTask(job, index) {
   return {
     label: index === undefined ? "Stop a task" : "Stop",
     confirmation: "Stop task",
+    isDangerous: true,
     role: "submit",
     job,
     title: index === undefined ? `Stop a task of ${job.name}` : `Stop task ${index} of ${job.name}?`,
@@ -218,6 +220,7 @@ export const uncordon = (node) => ({
 
 export const drain = (node) => ({
   label: "Drain",
+  isDangerous: true,
   role: "admin",
   title: `Drain ${node.name}?`,
   text:

@@ -24,9 +24,9 @@ def test_a_reserved_gpu_leads_to_its_job_and_to_the_job_in_the_way(page, make_da
     expect(queue.locator(".facts")).to_contain_text("Expected startwithin 1h")
     page.set_viewport_size(PHONE)
     assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
-    queue.get_by_text("The jobs that hold what it needs").click()
+    queue.get_by_text("Jobs that are in its way").click()
     queue.get_by_role("link", name="train.0").click()
-    expect(page.locator(".facts div", has_text="Waiting for its GPUs").first).to_contain_text("big")
+    expect(page.locator(".facts div", has_text="Next on its GPUs").first).to_contain_text("big")
     page.get_by_role("link", name="n1", exact=True).first.click()
     expect(page.locator("td[data-label='Reserved for']", has_text="big")).to_have_count(2)
 

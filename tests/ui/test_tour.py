@@ -15,6 +15,7 @@ from tests.integration.programs import serve, sh
 from tests.ui.browser import relay
 from tests.ui.steps import MARKUP, act, assert_shows_markup_as_text, follow, region
 
+WEIGHTS_CARD = "Weights and programs on the nodes"
 CONFIG = f"""
 [labels]
 note = {json.dumps(MARKUP)}
@@ -198,10 +199,10 @@ def serve_model(page, hub):
     for view, name in (("Playground", "Chat"), ("Models", "Served models")):
         follow(page, view)
         expect(region(page, name)).to_contain_text("org/tiny")
-    for view, name in (("Keys", "Your token budget"), ("Token usage", "Tokens"), ("Served", "Weights")):
+    for view, name in (("Keys", "Your token budget"), ("Token usage", "Tokens"), ("Served", WEIGHTS_CARD)):
         follow(page, view)
         expect(region(page, name)).to_be_visible()
-    expect(region(page, "Weights")).to_contain_text("50%")
+    expect(region(page, WEIGHTS_CARD)).to_contain_text("50%")
     page.get_by_label("Model", exact=True).fill("https://huggingface.co/org/tiny/tree/main")
     page.get_by_role("button", name="Plan").click()
     expect(page.get_by_role("button", name="Open tiny")).to_be_visible()

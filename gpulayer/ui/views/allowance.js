@@ -41,7 +41,7 @@ export function allowanceCard(allowance) {
     ["Your token budget", muted(isLimited ? "for all your keys together" : "no limits")],
     facts({
       [period === "day" ? "Daily budget" : "Monthly budget"]:
-        budget > 0 && meter(1 - left / budget, `${number(left)} of ${number(budget)} tokens left`),
+        budget > 0 && meter(left / budget, `${number(left)} of ${number(budget)} tokens left`),
       Renews: renewsAtUtc && date(renewsAtUtc),
       "Outside the cluster": hasOutsideBudget && `${number(allowance.outside_budget_left)} tokens left this month`,
       ...rates,

@@ -72,12 +72,11 @@ const snippet = (label, text) => h("div.field.snippet", label, copyable(text));
  */
 export function clientSettings({ url, needsCa, model, task = "chat", key, keyOffer }) {
   return [
+    key && h("div.field", "API key. Copy it now: it is not shown again.", copyable(key)),
     url && h("div.field", "Base URL, for any client of OpenAI's API", copyable(url)),
     url && needsCa && caOffer(),
     model && h("div.field", "Model name", copyable(model)),
-    key
-      ? h("div.field", "API key. Copy it now: it is not shown again.", copyable(key))
-      : h("div.field", "API key", h("div", keyOffer)),
+    !key && h("div.field", "API key", h("div", keyOffer)),
     url &&
       model &&
       h(

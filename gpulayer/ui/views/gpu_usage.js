@@ -88,9 +88,10 @@ function summary(month, report) {
   const tile = (name, value, detail) => h("div.total", h("dt", name), h("dd", h("b", value), h("span", detail)));
   const amount = ({ hours }) => `${hoursText(hours)} GPU-hours, ${shareText(hours, report.gpu_hours)}`;
   const period = isUnfinished(month, report) ? `so far, until ${moment(report.until_utc)}` : `in ${monthName(month)}`;
+  const total = report.gaps.length ? "GPU-hours, at least" : "GPU-hours";
   return h(
     "dl.totals.usage-totals",
-    tile(report.gaps.length ? "GPU-hours, at least" : "GPU-hours", hoursText(report.gpu_hours), period),
+    tile(total, hoursText(report.gpu_hours), `by everyone ${period}`),
     tile("People", number(owners.filter((owner) => isPerson(owner.name)).length), "whose jobs held a GPU"),
     tile("Top user", ownerName(owners[0].name), amount(owners[0])),
     tile("Most used GPU model", shortName(model.name), amount(model)),

@@ -56,7 +56,7 @@ function hoursCard({ data, error }) {
   return card(
     [name, isSpent && badge("spent", "bad"), link],
     figure(hoursLeft(budget), `left of ${number(budget.gpu_hours)} this month`),
-    h("div.whole", { class: tone }, meter(isSpent ? 1 : budget.gpu_hours_used / budget.gpu_hours)),
+    h("div.whole", { class: tone }, meter(budget.gpu_hours_left / budget.gpu_hours)),
     isSpent
       ? h("p", `New jobs and notebooks that need a GPU wait until ${renewal}. An admin can give you more.`)
       : h("p.muted", `You have used ${number(budget.gpu_hours_used)}. The budget renews on ${renewal}.`),

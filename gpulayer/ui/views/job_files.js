@@ -7,6 +7,7 @@ import { live } from "../live.js";
 import { pageUrl, param, setParam } from "../router.js";
 import { hasRole } from "../session.js";
 import { ago, card, copyable, errorBox, loaded, meter, muted, nodeLink, pager, table } from "../widgets.js";
+import { retentionOf } from "./job_cells.js";
 
 // A browser has six connections to the node, and the page needs the others.
 const DOWNLOADS_MAX = 2;
@@ -56,6 +57,7 @@ export function filesCard(signal, rows) {
       ["Files", field, h("div.buttons", refresh)],
       h("div", trail(job, place), listing.data && muted(" on ", nodeLink(listing.data.node))),
       hasWorkdir(job) && h("div.hint", "This is the directory as it is now, also with files of other programs."),
+      retentionOf(job) && h("div.hint", `Results: ${retentionOf(job)}.`),
       errorBox(failures.get(job.id)),
       loaded(listing, (data) => contents(job, listing, data)),
     );

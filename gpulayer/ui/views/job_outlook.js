@@ -46,7 +46,7 @@ export function outlookFacts(outlook) {
       Behind: outlook.behind.length > 0 && otherJobs(outlook.behind),
     }),
     ["unknown", "never"].includes(start) && reason(outlook),
-    inTheWay.length > 0 && folded("The jobs that hold what it needs", table(columns, inTheWay)),
+    inTheWay.length > 0 && folded("Jobs that are in its way", table(columns, inTheWay)),
   ];
 }
 

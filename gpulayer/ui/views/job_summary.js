@@ -172,7 +172,7 @@ function summary(job, address) {
       Uses: job.uses?.length > 0 && job.uses.map(usedModel),
       "Weights from": job.weight_sources?.length > 0 && job.weight_sources.map(weightSource),
       "Kept loaded for": job.kept_for?.length > 0 && otherJobs(job.kept_for),
-      "Waiting for its GPUs": job.reserved_for?.length > 0 && otherJobs(job.reserved_for),
+      "Next on its GPUs": job.reserved_for?.length > 0 && otherJobs(job.reserved_for),
       "Last scaling": scaling?.last_decision && [
         scaling.last_decision.text,
         " ",

@@ -100,6 +100,7 @@ const edit = (key, done) => ({
 
 const revoke = (key, done) => ({
   label: "Revoke",
+  isDangerous: true,
   role: "admin",
   isAllowed: isOwn(key),
   title: `Revoke ${key.label || key.id}?`,

@@ -21,11 +21,12 @@ import { weightSource } from "./weight_sources.js";
 const POLL_SECONDS = 1;
 const ROUTES_SECONDS = 10;
 const MIB = 2 ** 20;
+const withCommas = (links) => (links.length ? links.map((link, at) => [at > 0 && ", ", link]) : NONE);
 const COLUMNS = [
   ["Name", (each) => [h("b", { title: each.reference }, each.name), each.source && weightSource(each.source)]],
   ["Size", (each) => size(each.size_bytes / MIB), "number"],
-  ["Nodes", (each) => (each.nodes.length ? each.nodes.map((name) => [nodeLink(name), " "]) : NONE)],
-  ["Jobs", (each) => each.jobs.map((name) => [nameLink(pageUrl("jobs", name), name), " "])],
+  ["Nodes", (each) => withCommas(each.nodes.map((name) => nodeLink(name)))],
+  ["Jobs", (each) => withCommas(each.jobs.map((name) => nameLink(pageUrl("jobs", name), name)))],
   ["Fetching", (each) => (each.transfers.length ? each.transfers.map(transfer) : NONE), "wide"],
 ];
 
@@ -69,7 +70,10 @@ function servedTab(signal) {
     form && form(),
     routesCard(routes.data, refreshRoutes),
     loaded(weights, (found) =>
-      card("Weights", table(COLUMNS, found.weights, { key: (each) => each.reference, empty: "No node has weights." })),
+      card(
+        "Weights and programs on the nodes",
+        table(COLUMNS, found.weights, { key: (each) => each.reference, empty: "No node has weights." }),
+      ),
     ),
   ];
 }

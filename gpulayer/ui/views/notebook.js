@@ -41,7 +41,8 @@ function mainAction(job, choice, isAwaited) {
     return ["Restart and open", `Restarts JupyterLab with ${gpus}. Your files stay, and running cells end.`];
   }
   if (!job || isStopped(job) || choice.isChanged) {
-    return ["Open notebook", `Starts JupyterLab with ${gpus}, and opens it in this tab.`];
+    const when = choice.mayWait ? " when there is room" : "";
+    return ["Open notebook", `Starts JupyterLab with ${gpus}${when}, and opens it in this tab.`];
   }
   if (isAwaited) return ["Opening…", "It opens here when it is ready. If you leave this page, it still starts."];
   const isDue = job.state === "running";

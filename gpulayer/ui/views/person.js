@@ -41,10 +41,10 @@ function accessCard(person) {
     facts({
       Role: person.role,
       Email: person.email,
-      Credentials: person.ways_in.join(", ") || "none",
+      "Signs in with": person.ways_in.join(", ") || "none",
       Logins: person.logins.length > 0 && person.logins.map(loginText),
       Keys: number(person.keys),
-      "End date for all logins": person.end_date_utc ? localDay(person.end_date_utc) : "none",
+      "End date for all logins": person.end_date_utc && localDay(person.end_date_utc),
       "Last active": ago(person.last_active_at_utc),
     }),
   );

@@ -83,6 +83,7 @@ export const setRoute = (route, done) => ({
 
 export const removeRoute = ({ name }, done) => ({
   label: "Remove",
+  isDangerous: true,
   role: "admin",
   title: `Remove the route ${name}?`,
   text: "Requests for this name then fail, unless a served model has it.",
