@@ -202,7 +202,7 @@ export const cordon = (node) => ({
   label: "Cordon",
   role: "admin",
   title: `Cordon ${node.name}`,
-  text: "No new replica is placed on this node. Its current replicas keep running.",
+  text: "No new job or replica starts on this node. Those that run there keep running.",
   command: () => ["node", "cordon", node.name],
   path: nodePath(node.id, "/cordon"),
   result: () => `Cordoned ${node.name}`,

@@ -163,6 +163,7 @@ def visit_nodes_and_cluster(page, node):
     follow(page, name)
     assert_shows_markup_as_text(page, page.locator(".notice", has_text="injected").first)
     expect(region(page, "Replicas")).to_contain_text("web.0")
+    expect(region(page, "Replicas")).to_contain_text(node.job("web")["owner"])
     expect(page.locator("figure h3").last).to_have_text("Host")
     act(page, "Cordon", f"gpulayer node cordon {name}")
     expect(page.locator(".heading")).to_contain_text("cordoned")

@@ -7,7 +7,7 @@ import { h } from "../dom.js";
 import { nowUtc } from "../live.js";
 import { EVERYONE, GPUS, GPU_HOURS, MONTHLY_TOKENS, appliesTo, limitsSetFor } from "./budgets.js";
 import { newClassLogins } from "./class_logins.js";
-import { checkNames, classPreview, namesIn, obstacleOf } from "./class_preview.js";
+import { checkNames, classPreview, namesIn, newNamesIn, obstacleOf } from "./class_preview.js";
 import { checkField } from "./key_form.js";
 import { areValid, blockedJobsNotice, defaultText, limitField, limitsBody, textOf } from "./limit_fields.js";
 import { changeEach, failureText, peopleCount, summaryOf } from "./people_outcome.js";
@@ -15,6 +15,7 @@ import { endOfDay, lastDayField, roleField, usualLastDay } from "./person_action
 
 // A browser would silently cut a longer paste at `maxlength`, perhaps within a name, so the form refuses it instead.
 const LIST_LENGTH_MAX = 200_000;
+const NAMES_SHOWN_MAX = 5;
 
 const offeredLimits = (values) => [GPUS, GPU_HOURS, MONTHLY_TOKENS].filter((limit) => appliesTo(limit, values));
 const givenLimits = (values) => offeredLimits(values).filter((limit) => textOf(values, limit));
@@ -35,6 +36,17 @@ function listField(values) {
   ];
 }
 
+function accountsField(values) {
+  const lacking = values.createsAccounts ? [] : newNamesIn(values);
+  const who = lacking.length > NAMES_SHOWN_MAX ? peopleCount(lacking.length) : lacking.join(", ");
+  const warning = `No node has a Unix account for ${who}. Tick the box below, unless you create the accounts yourself.`;
+  return [
+    lacking.length > 0 && h("div.notice.warn", warning),
+    checkField(values, "createsAccounts", "Let the nodes create the missing Unix accounts, from now on for everybody"),
+    h("div.hint", "Jobs and notebooks run under their owner's Unix account. Without one, they may not start."),
+  ];
+}
+
 function describe(values, owners, policy) {
   const defaults = limitsSetFor(policy, EVERYONE);
   const obstacle = isTooLong(values) ? "This text is too long for a class list." : obstacleOf(values);
@@ -49,14 +61,7 @@ function describe(values, owners, policy) {
       ),
     ),
     blockedJobsNotice(namesIn(values.lines), values),
-    offersAccounts(values, policy) && [
-      checkField(
-        values,
-        "createsAccounts",
-        "Let the nodes create the missing Unix accounts, from now on for everybody",
-      ),
-      h("div.hint", "Jobs and notebooks run under their owner's Unix account. Without one, they may not start."),
-    ],
+    offersAccounts(values, policy) && accountsField(values),
   ];
 }
 

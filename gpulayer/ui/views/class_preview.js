@@ -38,6 +38,12 @@ const problemOf = (line, { check }) => line.problem ?? check?.unusable.get(line.
 const isKnown = (line, { check }) => check?.inherits.get(line.name)?.length > 0;
 const isUnconfirmed = (line, values) => isKnown(line, values) && !line.isSame && !values.confirmed.has(line.name);
 
+/** Return the checked names that neither the cluster nor a node knows, and that therefore have no Unix account. */
+export function newNamesIn(values) {
+  if (!values.check) return [];
+  return namesIn(values.lines.filter((line) => !problemOf(line, values) && !isKnown(line, values)));
+}
+
 /** Return why nobody can be added yet, or null. */
 export function obstacleOf(values) {
   const { lines } = values;

@@ -27,6 +27,8 @@ import { isOpen, labelsOf } from "./nodes.js";
 
 const POLL_SECONDS = 10;
 
+const ownerOf = (job) => live.overview?.jobs.get(job)?.owner;
+
 export function nodeView(name, signal) {
   const status = poll(signal, nodePath(name), POLL_SECONDS);
   const series = poll(signal, nodePath(name, "/series"), POLL_SECONDS);
@@ -121,7 +123,7 @@ function diskCard(disk) {
 
 function devices(node) {
   const holder = ({ job, name, replica, share }) =>
-    h("div", jobLink(job, `${name}.${replica}`), share < 1 && muted(` share ${share}`));
+    h("div", jobLink(job, `${name}.${replica}`), " ", muted(ownerOf(job)), share < 1 && muted(` share ${share}`));
   const memory = (gpu, used) =>
     used == null ? size(gpu.memory_mib) : meter(used / gpu.memory_mib, `${size(used)} / ${size(gpu.memory_mib)}`);
   const state = (gpu, idle) => (idle ? badge(`idle for ${duration(idle)}`, "warn") : badge(stateOf(node, gpu)));
@@ -151,6 +153,7 @@ function replicas(rows, remaining, paging) {
   const waitOf = (row) => remaining.find((each) => each.job === row.job && each.replica === row.replica)?.waits_for;
   const columns = [
     ["Replica", (row) => jobLink(row.job, `${row.name}.${row.replica}`)],
+    ["Owner", (row) => ownerOf(row.job) ?? NONE],
     ["Kind", (row) => row.kind],
     ["State", (row) => badge(row.state)],
     ["Endpoint", (row) => (row.endpoint ? h("code.nowrap", row.endpoint) : NONE)],
