@@ -10,7 +10,6 @@ the one that shows every GPU, and has nothing that is still loading.
 import argparse
 import json
 import statistics
-import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -68,8 +67,8 @@ def main():
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         pages = {}
         for source in stack.enter_context(beside.sources(options.only)):
-            command = ["env", f"PYTHONPATH={source.directory}", sys.executable, "-m", "gpulayer"]
-            node = Daemon(directory / source.label, config=CONFIG, command=command, env={timing.VARIABLE: "production"})
+            env = {timing.VARIABLE: "production"}
+            node = Daemon(directory / source.label, config=CONFIG, command=source.command, env=env)
             stack.callback(node.end)
             for role, token in fill(node.start(), options.people, options.jobs).items():
                 pages[role, source.label] = node, token

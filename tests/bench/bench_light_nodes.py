@@ -1,9 +1,10 @@
 """Load a real leader, which has a core to itself, with light nodes (light_node.py) that run a sweep.
 
-    python -m tests.bench.bench_light_nodes [--nodes 200] [--task-seconds 60] [--seconds 120] [--jobs]
+    python -m tests.bench.bench_light_nodes [--nodes 200] [--task-seconds 60] [--seconds 120] [--jobs] [--only now]
 
 Two more real voters share the other core with the light nodes. A GPU counts as allocated from its assignment's arrival
-at its node until its task's end. Tasks take from half to one and a half times `--task-seconds`.
+at its node until its task's end. Tasks take from half to one and a half times `--task-seconds`. The voters
+run the latest release first, and then the present source.
 """
 
 import argparse
@@ -23,6 +24,7 @@ import trio
 import gpulayer
 from gpulayer.node.config import Seed
 from gpulayer.wire.peer.join_token import parse_join_token
+from tests.bench import beside
 from tests.bench.light_node import GPUS, HOST, LightNode
 from tests.bench.many_nodes import Gpulayer, cpu_seconds, join, until
 
@@ -98,19 +100,10 @@ async def load(real, leader, options):
         nursery.cancel_scope.cancel()
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    for name, default in {"nodes": 200, "task-seconds": 60, "seconds": 120}.items():
-        parser.add_argument(f"--{name}", type=int, default=default)
-    parser.add_argument("--jobs", action="store_true", help="submit separate jobs instead of one array")
-    options = parser.parse_args()
-    sys.stdout.reconfigure(line_buffering=True)
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    leaders_core, other_core, *_ = sorted(os.sched_getaffinity(0))
-    pin(os.getpid(), other_core)
+def measure(source, leaders_core, options):
     with tempfile.TemporaryDirectory(prefix="light", ignore_cleanup_errors=True) as home:
         real = Gpulayer(Path(home))
+        real.program = source.command
         real.without_gpus = VOTERS
         try:
             join(real, VOTERS)
@@ -120,6 +113,24 @@ def main():
             trio.run(load, real, leader, options)
         finally:
             real.end()
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    for name, default in {"nodes": 200, "task-seconds": 60, "seconds": 120}.items():
+        parser.add_argument(f"--{name}", type=int, default=default)
+    parser.add_argument("--jobs", action="store_true", help="submit separate jobs instead of one array")
+    beside.add_option(parser)
+    options = parser.parse_args()
+    sys.stdout.reconfigure(line_buffering=True)
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    leaders_core, other_core, *_ = sorted(os.sched_getaffinity(0))
+    pin(os.getpid(), other_core)
+    with beside.sources(options.only) as sources:
+        for source in sources:
+            print(source.label)
+            measure(source, leaders_core, options)
 
 
 if __name__ == "__main__":

@@ -67,7 +67,7 @@ def main():
         commands = {}
         try:
             for source in both:
-                python = ["env", f"PYTHONPATH={source.directory}", sys.executable, "-P", "-m", "gpulayer"]
+                python = source.command
                 daemons.append(Daemon(Path(home, source.label), command=python).start())
                 gpulayer = ["env", f"GPULAYER_DATA_DIR={daemons[-1].data_dir}", *python]
                 commands[f"{source.label}: run --snapshot true"] = [*gpulayer, "run", "--snapshot", "true"]

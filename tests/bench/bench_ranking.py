@@ -1,6 +1,8 @@
-"""Time `job list --all --sort` beside `job list --all`, over many ended jobs that have each reported a result.
+"""Time `job list --all`, with and without `--sort`, beside the latest release.
 
-python -m tests.bench.bench_ranking [--jobs 10000] [--rounds 9]
+    python -m tests.bench.bench_ranking [--jobs 10000] [--rounds 9] [--only now]
+
+A daemon of each source runs the jobs, which each report a result. The commands then take turns, and write to a pipe.
 """
 
 import argparse
@@ -8,8 +10,10 @@ import statistics
 import tempfile
 import time
 from collections import deque
+from contextlib import ExitStack
 from pathlib import Path
 
+from tests.bench import beside
 from tests.integration.daemon import Daemon
 
 IN_FLIGHT = 16
@@ -38,16 +42,22 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--jobs", type=int, default=10_000)
     parser.add_argument("--rounds", type=int, default=9)
+    beside.add_option(parser)
     given = parser.parse_args()
-    with tempfile.TemporaryDirectory() as directory:
-        node = Daemon(Path(directory))
-        try:
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        nodes = {}
+        for source in stack.enter_context(beside.sources(given.only)):
+            node = nodes[source.label] = Daemon(directory / source.label, command=source.command)
+            stack.callback(node.end)
             run_jobs(node.start(), given.jobs)
-            rounds = [[seconds_of(node, each, given.jobs) for each in COMMANDS.values()] for _ in range(given.rounds)]
-        finally:
-            node.end()
-    for name, times in zip(COMMANDS, zip(*rounds, strict=True), strict=True):
-        print(f"job list {name}: median {statistics.median(times):.2f} s, from {min(times):.2f} to {max(times):.2f}")
+        times = {(name, label): [] for name in COMMANDS for label in nodes}
+        for _ in range(given.rounds):
+            for (name, label), samples in times.items():
+                samples.append(seconds_of(nodes[label], COMMANDS[name], given.jobs))
+    for (name, label), samples in times.items():
+        spread = f"from {min(samples):.2f} to {max(samples):.2f}"
+        print(f"job list {name}, {label}: median {statistics.median(samples):.2f} s, {spread}")
 
 
 if __name__ == "__main__":

@@ -10,7 +10,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 import tempfile
 import time
 from contextlib import contextmanager
@@ -140,7 +139,7 @@ class Paths:
 def measure(path, source, home, data):
     hosts = Hosts(home, 2, config=ONE_GPU)
     for each in hosts.all:
-        each.command = ["env", f"PYTHONPATH={source.directory}", sys.executable, "-P", "-m", "gpulayer"]
+        each.command = source.command
         each.env["XDG_CACHE_HOME"] = str(home / "cache")
     try:
         getattr(Paths(hosts.start(), source.label, data), path)()

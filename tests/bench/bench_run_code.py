@@ -6,7 +6,6 @@ release, which records nothing, and `git status` run in the same rounds.
 
 import os
 import statistics
-import sys
 import tempfile
 from pathlib import Path
 
@@ -37,7 +36,7 @@ def main():
         commands = {"git status": ["git", "status", "--porcelain"]}
         try:
             for source in both:
-                python = ["env", f"PYTHONPATH={source.directory}", sys.executable, "-P", "-m", "gpulayer"]
+                python = source.command
                 daemons.append(Daemon(Path(home, source.label), command=python).start())
                 run = [*python, "run", "--data-dir", str(daemons[-1].data_dir)]
                 commands[f"{source.label}: run true"] = [*run, "true"]

@@ -53,7 +53,7 @@ print(time.monotonic() - began)
 def daemon_of(source, **options):
     """Start a daemon of this source. Its commands use the same."""
     with tempfile.TemporaryDirectory() as home:
-        command = ["env", f"PYTHONPATH={source.directory}", sys.executable, "-P", "-m", "gpulayer"]
+        command = source.command
         daemon = Daemon(Path(home), command=command, **options)
         try:
             yield daemon.start()

@@ -1,6 +1,7 @@
 """Provide the latest release's source and the present source, for a benchmark that runs the daemons of both."""
 
 import argparse
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,6 +16,11 @@ ROOT = Path(__file__).parents[2]
 class Source(NamedTuple):
     label: str
     directory: Path
+
+    @property
+    def command(self) -> list[str]:
+        """-P keeps the working directory, which may be this repository, out of Python's path."""
+        return ["env", f"PYTHONPATH={self.directory}", sys.executable, "-P", "-m", "gpulayer"]
 
 
 def add_option(parser: argparse.ArgumentParser) -> None:
