@@ -9,12 +9,13 @@ import trio
 from starlette.requests import Request
 
 from gpulayer import __version__
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, caller_of_request, views_of
+from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, caller_of_request, node_of, views_of
 from gpulayer.api.http.to_leader import ask_leader, why_no_answer
 from gpulayer.api.scheduling.leaders_view import catch_up_with_leader
 from gpulayer.core.views.addresses import gateway_of, serving_nodes
-from gpulayer.core.views.job_status import is_waiting
+from gpulayer.core.views.job_status import is_running_array, is_waiting
 from gpulayer.core.views.resolve import resolve_node
 from gpulayer.model.errors import GpulayerError
 from gpulayer.wire.api.current_problems import CurrentProblemJson, problem_to_json, problems_for_user
@@ -36,13 +37,17 @@ LEADER_SECONDS_MAX = 1.0
 @operation("GET", PATH, role="read", users="all", served_by="any_node")
 async def status(request: Request) -> StatusJson:
     """Summarize the nodes, GPUs, jobs and warnings of the cluster."""
-    current = await _capacity_view(request)
-    node = current.node
-    usage = current.usage
-    if node.cluster.leads:
-        jobs = _jobs_of_log(current)
-    else:
-        jobs = await _jobs_elsewhere(current, may_ask=PEER_REQUEST not in request.scope)
+    node = node_of(request)
+    is_from_peer = PEER_REQUEST in request.scope
+    leaders_jobs = _LeadersJobs(node)
+    async with trio.open_nursery() as nursery:
+        if not node.cluster.leads and not is_from_peer:
+            nursery.start_soon(leaders_jobs.ask)  # the leader counts jobs while this node describes the nodes
+        current = await _capacity_view(request)
+        # Another node asks only for the jobs.
+        usage = () if is_from_peer else current.usage
+        nodes = [] if is_from_peer else current.node_documents
+    jobs = _jobs_of_log(current) if node.cluster.leads else leaders_jobs.or_those_of_gossip(current)
     if (user := caller_of_request(request).user) is not None:
         jobs["problems"] = problems_for_user(jobs["problems"], user)
     return {
@@ -53,8 +58,7 @@ async def status(request: Request) -> StatusJson:
         "uptime_seconds": round(current.now_utc - node.started_at_utc, 3),
         "nodes_by_state": nodes_by_state(usage),
         "away": away_to_json(usage),
-        # Another node asks only for the jobs.
-        "nodes": [] if PEER_REQUEST in request.scope else current.node_documents,
+        "nodes": nodes,
         "gpus": gpu_capacity(usage),
         "warnings": list(node.lifecycle.warnings),
         **jobs,
@@ -93,7 +97,9 @@ def _jobs_of_log(current: ClusterView) -> JobCounts:
         }
         for job, view in shown
     ]
-    views = [(job, current.view(job)) for job in live if not is_waiting(job)]
+    # The view of an array describes each of its running tasks, which may be thousands, and none of them is shown.
+    by_state.update(running=sum(map(is_running_array, live)))
+    views = [(job, current.view(job)) for job in live if not is_waiting(job) and not is_running_array(job)]
     by_state.update(view.state for _, view in views)
     services = [
         (job, view) for job, view in views if view.state in ("running", "idle", "parked") and job.spec.kind == "service"
@@ -113,35 +119,46 @@ def _jobs_of_log(current: ClusterView) -> JobCounts:
     }
 
 
-async def _jobs_elsewhere(current: ClusterView, *, may_ask: bool) -> JobCounts:
-    """Return the leader's job summary or, if it does not respond in time, one built from gossip records."""
-    why = f"{current.node.node_name} is not the leader"
-    if may_ask:
+class _LeadersJobs:
+    """The leader's summary of the jobs, for the status of another node."""
+
+    def __init__(self, node: NodeFacade) -> None:
+        self._node = node
+        self._summary: dict[str, object] | None = None
+        self._why_unknown = f"{node.node_name} is not the leader"
+
+    async def ask(self) -> None:
         head = RequestHead(method="GET", path=PATH, query="", headers=(), role="node", body=b"")
         try:
             with trio.fail_after(LEADER_SECONDS_MAX):
-                # A leader of release 0.1.0 lists no services.
-                from_leader = {"services": []} | json.loads(await ask_leader(current.node, head))
-            if "problems" not in from_leader:  # before 0.6.0
-                from_leader["problems"] = _problems(current)
-            return cast(JobCounts, {key: from_leader[key] for key in JobCounts.__annotations__})
+                answer = await ask_leader(self._node, head)
+            # Release 0.1.0 lists no services, and those before 0.6.0 no problems.
+            status = {"services": [], "problems": None} | json.loads(answer)
+            self._summary = {key: status[key] for key in JobCounts.__annotations__}
         except trio.TooSlowError:
-            why = why_no_answer(current.node.peers.table(), LEADER_SECONDS_MAX)
+            self._why_unknown = why_no_answer(self._node.peers.table(), LEADER_SECONDS_MAX)
         except GpulayerError as error:
-            why = error.message
+            self._why_unknown = error.message
         except (ValueError, KeyError, TypeError) as error:
-            why = "the leader's response is malformed"
+            self._why_unknown = "the leader's response is malformed"
             log.warning("status.answer_not_understood", reason=repr(error))
-    return {
-        "cluster_id": current.state.cluster_id,
-        "index": current.state.index,
-        "jobs": _jobs_of_records(current),
-        "queued": [],
-        "services": [],
-        "unhealthy": [],
-        "problems": _problems(current),
-        "log_unknown": why,
-    }
+
+    def or_those_of_gossip(self, current: ClusterView) -> JobCounts:
+        """Return the summary or, if the leader has not responded in time, one built from gossip records."""
+        if self._summary is not None:
+            if self._summary["problems"] is None:
+                self._summary["problems"] = _problems(current)
+            return cast(JobCounts, self._summary)
+        return {
+            "cluster_id": current.state.cluster_id,
+            "index": current.state.index,
+            "jobs": _jobs_of_records(current),
+            "queued": [],
+            "services": [],
+            "unhealthy": [],
+            "problems": _problems(current),
+            "log_unknown": self._why_unknown,
+        }
 
 
 def _jobs_of_records(current: ClusterView) -> dict[str, int]:

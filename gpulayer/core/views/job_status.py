@@ -201,6 +201,11 @@ def is_waiting(job: Job) -> bool:
     return job.stopping is None and is_unplaced and (job.tasks is not None or job.size > 0)
 
 
+def is_running_array(job: Job) -> bool:
+    """Return whether an array is `running` whatever its tasks report, without building a view."""
+    return job.tasks is not None and _job_state(job, replicas=()) == "running"
+
+
 def _job_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
     if job.outcome is not None:
         return job.outcome.result
