@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 # A daemon creates its socket about 0.1 s after its data directory, or later if it has a large log to read.
 _START_SECONDS_MAX = 15.0
 _START_POLL_SECONDS = 0.05
+# At Python's default of 700, the collector walks a list of 10,000 jobs many times while it is read and printed.
+_OBJECTS_PER_COLLECTION = 100_000
 
 
 class Connection:
@@ -99,6 +101,7 @@ class Connection:
 
         if not gc.isenabled():
             gc.freeze()  # otherwise the first collection would traverse everything that was imported
+            gc.set_threshold(_OBJECTS_PER_COLLECTION)
             gc.enable()
         NOTICES.report = lambda text: note(f"warning: {text}")
         self.finds_a_daemon()

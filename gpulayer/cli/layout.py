@@ -155,12 +155,9 @@ class Table:
         pending = 0
         for place, width in widths.items():
             column = self.columns[place]
-            cell = _line(row[place])
-            if column.is_name and len(cell) == 1:
-                cell = [(shortened(cell[0][0], width), cell[0][1])]
-            cell = fitted(cell, width)
-            free = width - line_width(cell)
-            if free < width:
+            cell, used = _in_column(row[place], column, width)
+            free = width - used
+            if used:
                 # Numbers are aligned to the right, and text to the left.
                 before, after = (free, 0) if column.is_number else (0, free)
                 line += [(" " * (pending + before), ""), *cell]
@@ -170,10 +167,21 @@ class Table:
         return line
 
 
+def _in_column(cell: Cell, column: Column, width: int) -> tuple[Line, int]:
+    """Return the cell as the column shows it, and its width."""
+    if isinstance(cell, str) and len(cell) <= width and cell.isascii() and cell.isprintable():
+        return [(cell, "")], len(cell)  # the usual cell of a long table needs no escaping, measuring or cutting
+    line = _line(cell)
+    if column.is_name and len(line) == 1:
+        line = [(shortened(line[0][0], width), line[0][1])]
+    line = fitted(line, width)
+    return line, line_width(line)
+
+
 def plain(cell: Cell) -> str:
     """Return the text without its styles."""
     if isinstance(cell, str):
         return cell
     if isinstance(cell, tuple):
         return cell[0]
-    return "".join(text for text, _ in cell)
+    return "".join([text for text, _ in cell])

@@ -17,6 +17,7 @@ from functools import cached_property
 from time import perf_counter
 from typing import cast
 
+import msgspec
 import trio
 from msgspec.structs import replace
 from starlette.requests import Request
@@ -279,4 +280,8 @@ def body_of(request: Request) -> bytes:
 
 
 def json_response(document: object, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
-    return Response(dump(document), status_code=status, headers=headers, media_type=JSON)
+    try:
+        body = msgspec.json.encode(document)  # ten times as fast as `dump`, which shows in a list of 1,000 jobs
+    except UnicodeEncodeError:
+        body = dump(document)  # only this can escape the lone surrogate of a file name that is not UTF-8
+    return Response(body, status_code=status, headers=headers, media_type=JSON)

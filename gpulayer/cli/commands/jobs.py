@@ -15,7 +15,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from gpulayer.cli.commands.routes import print_routes
 from gpulayer.cli.commands.status import print_events
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.gateway.urls import url_lines
@@ -222,6 +221,8 @@ def job_status(job: JobOrReplica, /, *, json: Json = False, connection: Connecti
     if is_served and (gateway := found["gateway"]) and gateway["models"]:
         with suppress(GpulayerError):  # an earlier release has no routes
             if routes := connection.client().routes(found["id"]):
+                from gpulayer.cli.commands.routes import print_routes  # a slow import, and few jobs have routes
+
                 print_line()
                 print_routes(routes)
 

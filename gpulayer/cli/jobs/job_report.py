@@ -26,7 +26,6 @@ from gpulayer.cli.render import ago, exit_text, job_state, pairs, print_line, re
 from gpulayer.cli.scheduling.outlook import job_names, outlook_lines, start_by_text
 from gpulayer.cli.weights.weight_sources import source_lines, used_model_lines
 from gpulayer.client.waits import ENDED_STATES
-from gpulayer.model.jobs.snapshot_paths import workdir_of_task
 from gpulayer.model.units import counted, format_bytes, format_duration
 
 if TYPE_CHECKING:
@@ -125,6 +124,8 @@ def _code_text(code: JobCode) -> str:
 def _directory_text(workdir: str, code: JobCode | None, task: int | None) -> str:
     if code is None or not code.get("task_directories"):  # absent before 0.8.0
         return workdir
+    from gpulayer.model.jobs.snapshot_paths import workdir_of_task  # a slow import, which `job list` would pay for
+
     if task is not None:
         return f"{workdir_of_task(workdir, code['snapshot'], task)} for task {task}"
     return f"{workdir_of_task(workdir, code['snapshot'], 0)} for task 0, and so on"
