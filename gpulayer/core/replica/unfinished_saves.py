@@ -49,7 +49,6 @@ _FATAL_SIGNALS = (6, 7, 9, 11)
 _FRAMEWORKS_SAVE = re.compile(rb"(?:checkpoint[-_]|global_step_?|step[-_]|epoch_|iter_)[0-9]+|.+\.ckpt")
 _COUNTS_PROGRESS = re.compile(rb"(?:step|epoch|iter|ckpt|checkpoint-)[-_=]?[0-9]")
 _SHARD = re.compile(rb"(?i)[0-9]-of-[0-9]|(?:rank|shard|part)[-_]?[0-9]|\.distcp$")
-_TEMPORARY = re.compile(rb"(?s).*\.(?:tmp|part|partial)|\.tmp.+|.*(?:tmp-checkpoint|checkpoint-tmp).*")
 _TRAINER_SAVE = re.compile(rb"checkpoint-[0-9]+")
 # Trainer begins with what `save_pretrained` writes, continues with its arguments, and ends with its state.
 _PRETRAINED = re.compile(rb"(?:model|adapter_|tokenizer|special_tokens|vocab|chat_template).*(?<!\.pt)|.*config\.json")
@@ -82,24 +81,15 @@ class Settled(Struct, frozen=True):
 @dataclass(slots=True)
 class _Save:
     path: bytes
+    parent: bytes
+    name: bytes
     is_directory: bool
+    is_temporary: bool
     files: dict[bytes, CheckpointEntry] = field(default_factory=dict)
     """By their path within the save. A save that is one file has it under the empty path."""
     mtime_ns: int = 0
     is_announced: bool = False
     """A pointer has named it since its last write."""
-
-    @property
-    def parent(self) -> bytes:
-        return self.path.rpartition(b"/")[0]
-
-    @property
-    def name(self) -> bytes:
-        return self.path.rpartition(b"/")[2]
-
-    @property
-    def is_temporary(self) -> bool:
-        return bool(_TEMPORARY.fullmatch(self.name))
 
     @property
     def size(self) -> int:
@@ -108,7 +98,7 @@ class _Save:
     @property
     def kinds_of_files(self) -> Counter[bytes]:
         """Its files without the temporary ones, and without their numbers, which may be the step."""
-        return Counter(series_of(path) for path in self.files if not _TEMPORARY.fullmatch(path.rpartition(b"/")[2]))
+        return Counter(series_of(path) for path in self.files if not _is_temporary(path.rpartition(b"/")[2]))
 
     def add(self, file: CheckpointEntry) -> None:
         # Only an empty save has the time of its directory, because deleting a file changes that too.
@@ -313,11 +303,12 @@ def _saves(entries: Sequence[CheckpointEntry]) -> list[_Save]:
         parent, _, name = each.path.rpartition(b"/")
         save = enclosing.get(parent)
         if save is None:
-            has_known_name = bool(_FRAMEWORKS_SAVE.fullmatch(name) or _TEMPORARY.fullmatch(name))
-            is_directory = each.kind == "directory" and has_known_name and each.path not in with_series
+            is_temporary = _is_temporary(name)
+            has_known_name = each.kind == "directory" and (is_temporary or bool(_FRAMEWORKS_SAVE.fullmatch(name)))
+            is_directory = has_known_name and each.path not in with_series
             if not is_directory and not each.is_saved_state:
                 continue
-            save = _Save(each.path, is_directory, mtime_ns=each.mtime_ns)
+            save = _Save(each.path, parent, name, is_directory, is_temporary, mtime_ns=each.mtime_ns)
             saves.append(save)
         if each.kind == "directory":
             enclosing[each.path] = save
@@ -327,6 +318,11 @@ def _saves(entries: Sequence[CheckpointEntry]) -> list[_Save]:
     occupied = {each.path.rpartition(b"/")[0] for each in entries if each.kind != "directory"}
     filled = {enclosing[path].path for path in occupied & enclosing.keys()}
     return [save for save in saves if save.files or save.path not in filled]
+
+
+def _is_temporary(name: bytes) -> bool:
+    has_suffix = name.endswith((b".tmp", b".part", b".partial"))
+    return has_suffix or name.startswith(b".tmp") or b"tmp-checkpoint" in name or b"checkpoint-tmp" in name
 
 
 def _directories_with_series(entries: Sequence[CheckpointEntry]) -> set[bytes]:
@@ -357,7 +353,7 @@ def _is_broken(save: _Save, states: Mapping[bytes, FileState], *, is_trainers: b
 
 def _begins_like_trainers(save: _Save) -> bool:
     """Trainer would fail to resume from its first save, if it was killed before it had written its arguments."""
-    return all(_PRETRAINED.fullmatch(name) or _TEMPORARY.fullmatch(name) for name in save.files)
+    return all(_PRETRAINED.fullmatch(name) or _is_temporary(name) for name in save.files)
 
 
 def _is_much_shorter(save: _Save, previous: _Save | None, states: Mapping[bytes, FileState]) -> bool:
