@@ -232,8 +232,14 @@ def _variable_notes(
     if other := [name for name, checksum in checksums.items() if recorded.credentials.get(name) != checksum]:
         names = changed_text(other, _NAMES_SHOWN_MAX)
         yield f"warning: these look like credentials, so they come from this shell, where they differ: {names}"
-    if not takes_recorded and (differing := differences(recorded.variables, callers)):
-        yield f"warning: it has this shell's variables, which differ: {changed_text(differing, _NAMES_SHOWN_MAX)}"
+    if not (differing := differences(recorded.variables, callers)):
+        return
+    names = changed_text(differing, _NAMES_SHOWN_MAX)
+    if takes_recorded:
+        yield f"it has the earlier job's variables, and not this shell's, which differ: {names}"
+        yield "  to change one, repeat the command after: -- env NAME=VALUE"
+    else:
+        yield f"warning: it has this shell's variables, which differ: {names}"
         yield f"  to repeat the earlier job: {_command(earlier, body, '--recorded-variables')}"
 
 

@@ -262,7 +262,9 @@ def _note_staying(jobs: "list[StayingJobJson]") -> None:
                 f"to delete its files: gpulayer job prune --free {job['id']}"
             )
         else:
-            note(f"{job['name']} stays listed, because {job['needed_by']} needs its files")
+            is_namesake = job["needed_by"] == job["name"]
+            user = "another job of that name" if is_namesake else job["needed_by"]
+            note(f"{job['name']} stays listed, because {user} needs its files")
     if len(jobs) > STAYING_SHOWN_MAX:
         note(f"{counted(len(jobs) - STAYING_SHOWN_MAX, 'more job stays', 'more jobs stay')} for the same reason")
 

@@ -19,14 +19,12 @@ from typing import Annotated, Self
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.jobs.handles import job_with_its_owner_noted
+from gpulayer.cli.jobs.handles import job_with_its_owner_noted, run_with_task
 from gpulayer.cli.options import Json, job_and_replica
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.progress_bar import ProgressBar
 from gpulayer.cli.render import note, print_json
-from gpulayer.client.earlier_code import status_of_run
-from gpulayer.client.internal import transport_of
-from gpulayer.client.sync import Client, Job
+from gpulayer.client.sync import Job
 from gpulayer.files.transfers.tree_copy import is_excluded, name_of
 from gpulayer.files.transfers.tree_stream import is_standard_output
 from gpulayer.model.errors import GpulayerError, InvalidRequest
@@ -98,7 +96,7 @@ def job_cp(
     job = job_with_its_owner_noted(client, name)
     if is_download:
         if replica is not None:
-            job = _run_with_task(client, job, replica)
+            job = run_with_task(client, job, replica)
         if attempt is None and not json:
             _note_earlier_attempts(job, replica)
         with CopyBar() as progress:
@@ -168,16 +166,6 @@ class CopyBar:
         self._bar.clear()
         for text in getattr(error, "__notes__", ()):
             note(text)
-
-
-def _run_with_task(client: Client, job: Job, task: int) -> Job:
-    """After `job rerun --failed`, a task that had succeeded belongs to an earlier run of the sweep."""
-    with suppress(GpulayerError):  # the copy reports its own errors
-        found = status_of_run(transport_of(client), job.id, task)
-        if found["id"] != job.id:
-            note(f"task {task} comes from the earlier run {found['id']}")
-            return Job(client, found["id"], found["name"])
-    return job
 
 
 def _note_earlier_attempts(job: Job, index: int | None) -> None:

@@ -13,6 +13,7 @@ from msgspec.structs import asdict, replace
 from gpulayer.cli.commands.jobs import check_replica
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
+from gpulayer.cli.jobs.handles import run_with_task
 from gpulayer.cli.jobs.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.jobs.waiting_news import WaitingNews
 from gpulayer.cli.options import Follow, JobOrReplica, JsonLines, job_and_replica, parse_time
@@ -76,7 +77,7 @@ def job_logs(
     chosen = _chosen_replica(job, index, replica)
     _check_selection(previous=previous, run=run, tail=tail)
     since_utc = None if since is None else parse_time("since", since)
-    handle, status = _find(connection.client(), name)
+    handle, status = _find(connection.client(), name, chosen)
     is_unstarted = False
     has_ended = False
     if status is not None:
@@ -151,11 +152,14 @@ def _check_selection(*, previous: bool, run: int | None, tail: int | None) -> No
         raise InvalidRequest("--previous and --run cannot be combined", hint="remove one of them")
 
 
-def _find(client: Client, name: str) -> tuple[Job, JobStatusJson | None]:
+def _find(client: Client, name: str, index: int | None) -> tuple[Job, JobStatusJson | None]:
     """Return the job and its status. The status is None if the cluster has no leader."""
     try:
         handle = client.job(name)
-        return handle, handle.status()
+        status = handle.status()
+        if index is not None and status.get("tasks") and (run := run_with_task(client, handle, index)) is not handle:
+            return run, run.status()
+        return handle, status
     except Unreachable as error:
         if error.code != "no_leader":
             raise

@@ -19,7 +19,7 @@ from gpulayer.cli.commands.status import print_events
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.gateway.urls import url_lines
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.jobs.handles import job_handle
+from gpulayer.cli.jobs.handles import job_handle, run_with_task
 from gpulayer.cli.jobs.job_report import (
     is_same_reason,
     print_outlook,
@@ -206,12 +206,15 @@ def job_status(job: JobOrReplica, /, *, json: Json = False, connection: Connecti
     For an array, it shows the indices in each state, and the first tasks that run or have failed.
     """
     name, index = job_and_replica(job, connection)
-    handle = job_handle(connection.client(), name)
+    client = connection.client()
+    handle = job_handle(client, name)
     found = handle.status()
     count = replica_count(found)
     if index is not None:
         check_replica(found, index)
-        found = handle.status(index) if found.get("tasks") else found
+        if found.get("tasks"):
+            handle = run_with_task(client, Job(client, found["id"], found["name"]), index)
+            found = handle.status(index)
         found["replicas"] = [replica for replica in found["replicas"] if replica["index"] == index]
     if json:
         print_json(found)

@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from gpulayer.cli.render import note
 from gpulayer.client.calls import is_model_name
+from gpulayer.client.internal import transport_of
 from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import GpulayerError
 
@@ -23,4 +24,16 @@ def job_with_its_owner_noted(client: Client, name: str) -> Job:
             owner = job.status().get("owner")
             if owner and owner != client.whoami()["name"]:
                 note(f"{job.name} is the job {job.id} of {owner}")
+    return job
+
+
+def run_with_task(client: Client, job: Job, task: int) -> Job:
+    """After `job rerun --failed`, a task that had succeeded belongs to an earlier run of the sweep."""
+    from gpulayer.client.earlier_code import status_of_run
+
+    with suppress(GpulayerError):  # the command reports its own errors
+        found = status_of_run(transport_of(client), job.id, task)
+        if found["id"] != job.id:
+            note(f"task {task} comes from the earlier run {found['id']}")
+            return Job(client, found["id"], found["name"])
     return job

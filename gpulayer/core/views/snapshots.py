@@ -13,6 +13,7 @@ from gpulayer.model.jobs.code import RUNS_DIRECTORY, Snapshot
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.snapshot_paths import divided_snapshot, moved, run_directory, task_directory
 from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.features import level_of
 
 
 def with_earlier_snapshots(state: ClusterState, spec: JobSpec) -> JobSpec:
@@ -27,7 +28,19 @@ def with_earlier_snapshots(state: ClusterState, spec: JobSpec) -> JobSpec:
     followed = [divided_snapshot(job.spec) for job in alike if job.id in spec.after_each]
     after_each = tuple(filter(None, followed)) if spec.snapshot.has_task_directories else ()
     snapshot = replace(spec.snapshot, after=after, after_each=after_each, project_outputs_since_utc=since_utc)
+    if state.feature_level >= level_of("Snapshot.shared_by_tasks"):
+        shared = (_shared_by_tasks(job, spec) for job in alike)
+        snapshot = replace(snapshot, shared_by_tasks=tuple(filter(None, shared)))
     return _with_snapshot(spec, snapshot)
+
+
+def _shared_by_tasks(earlier: Job, spec: JobSpec) -> str | None:
+    """Return the snapshot of a sweep whose tasks share it, if `spec` follows single tasks of that sweep."""
+    snapshot = earlier.spec.snapshot
+    if snapshot is None or snapshot.has_task_directories or (earlier.spec.completions or 1) == 1:
+        return None
+    follows_tasks = earlier.id in spec.after_each or bool(spec.awaited_tasks_of(earlier.id))
+    return snapshot.directory if follows_tasks else None
 
 
 def _directories_of(earlier: Job, spec: JobSpec) -> list[str]:

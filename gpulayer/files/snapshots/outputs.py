@@ -32,6 +32,7 @@ from gpulayer.files.snapshots.manifest import (
 )
 from gpulayer.files.snapshots.plan import LARGE_BYTES, WEIGHTS_SUFFIXES
 from gpulayer.model.jobs.code import OWN_DIRECTORY, Snapshot, is_source
+from gpulayer.model.jobs.job_end import numbers_in
 from gpulayer.model.jobs.snapshot_paths import TASK_PREFIX, frozen_directory
 
 if sys.platform != "win32":
@@ -65,9 +66,11 @@ class Taken(NamedTuple):
     """Several tasks of an earlier sweep have written these, so the job gets none of them."""
     sweep: str
     """The name of that sweep."""
+    of_any_task: list[str]
+    """The job follows single tasks, but any task of their sweep may have written these."""
 
 
-NOTHING_TAKEN = Taken([], [], [], [], "")
+NOTHING_TAKEN = Taken([], [], [], [], "", [])
 
 
 def take_outputs(project: str, wanted: Snapshot, awaited_end_utc: float | None = None) -> Taken:
@@ -100,7 +103,16 @@ def take_outputs(project: str, wanted: Snapshot, awaited_end_utc: float | None =
         write_manifest(snapshot, manifest)
         open(f"{snapshot}/{OUTPUTS_DONE_PATH}", "wb").close()
     late = [path for path, output in latest.items() if awaited_end_utc and output.written_at_utc > awaited_end_utc]
-    return taken._replace(late=sorted(late), collided=sorted(collided - latest.keys()), sweep=sweep)
+    of_any_task = [path for path, output in latest.items() if _may_be_of_any_task(output, wanted)]
+    return taken._replace(
+        late=sorted(late), collided=sorted(collided - latest.keys()), sweep=sweep, of_any_task=sorted(of_any_task)
+    )
+
+
+def _may_be_of_any_task(output: Output, wanted: Snapshot) -> bool:
+    """A path such as out/3/model.pt says itself whose it is."""
+    is_shared = output.source.startswith(tuple(f"{directory}/" for directory in wanted.shared_by_tasks))
+    return is_shared and not numbers_in(output.path)
 
 
 def paired_sweeps(frozen: str, after_each: Sequence[str]) -> list[str]:

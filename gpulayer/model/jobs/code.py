@@ -41,6 +41,8 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     """Each task works in a copy of it (snapshot_paths.py)."""
     after_each: tuple[str, ...] = ()
     """The private sweeps in `after` from which each task gets only the outputs of the task with its index."""
+    shared_by_tasks: tuple[str, ...] = ()
+    """The snapshots in `after` in which all tasks of a sweep write, although the job follows single tasks."""
     left_out: tuple[str, ...] = ()
     """The first few paths of the project that it lacks. A directory ends with a slash."""
     left_out_count: int = 0

@@ -23,7 +23,10 @@ DEPENDENCY_FAILED = ReasonKind(
     headline="A job that it needs has failed",
     meaning="A job that this job names in `--after` did not succeed.",
     states=("stopping", "ended", "job"),
-    hint="fix that job and run it again, then run this one with `RERUN`",
+    hint=(
+        "fix that job and run it again, then run this one with `RERUN`; "
+        "if the fixed job has another name, submit this one again with that name in --after"
+    ),
     slurm_reason="DependencyNeverSatisfied",
     slurm_state="CANCELLED",
 )

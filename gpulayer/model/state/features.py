@@ -487,7 +487,7 @@ _ROWS: tuple[Feature, ...] = (
     Feature(level=7, name="trying a new directory", formats=("TryOtherDirectory", "Replica.directory_trial")),
     Feature(level=7, name="a record of who keeps results", formats=("KeepResults.agent", "Retention.kept_by_agent")),
     Feature(level=7, name="private snapshots", formats=("Snapshot.is_private", "Snapshot.has_task_directories")),
-    Feature(level=7, name="outputs for each task", formats=("Snapshot.after_each",)),
+    Feature(level=7, name="outputs for each task", formats=("Snapshot.after_each", "Snapshot.shared_by_tasks")),
     Feature(level=7, name="naming what a snapshot lacks", formats=("Snapshot.left_out", "Snapshot.left_out_count")),
     Feature(level=7, name="extending an agent's token", formats=("ExtendAgent",)),
     Feature(level=7, name="waiting for a single task", formats=("JobSpec.after_tasks",)),

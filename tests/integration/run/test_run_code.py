@@ -111,7 +111,9 @@ def test_a_rerun_names_what_differs_and_prints_the_command_that_repeats_the_job(
     assert "which differ: LR (now unset), SEED (new)\n" in errors
     assert "where they differ: API_KEY\n" in errors
     assert repeat in errors
-    assert project.cli(*repeat.split()[1:], env={"API_KEY": "new", "LR": "5"})[:2] == (0, b"0.01 new\n")
+    code, output, errors = project.cli(*repeat.split()[1:], env={"API_KEY": "new", "LR": "5"})
+    assert (code, output) == (0, b"0.01 new\n")
+    assert "and not this shell's, which differ: LR (changed)" in errors
 
 
 @pytest.mark.full

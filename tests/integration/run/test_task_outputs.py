@@ -1,5 +1,6 @@
 """A task of a private sweep that follows or continues another gets the outputs of that task, and of no other."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -33,10 +34,26 @@ def test_a_task_that_continues_with_new_code_gets_its_own_outputs_and_no_others(
     code, output, errors = project.cli("job", "cp", f"{again}.0:saved", "-")
     assert (code, output, f"from the earlier run {grid}" in errors) == (0, b"0", True)
     assert "/task-1 for task 1\n" in project.cli("job", "status", f"{again}.1")[1].decode()
+    assert json.loads(project.cli("job", "status", "--json", f"{again}.0")[1])["id"] == grid
+    assert project.cli("job", "logs", f"{again}.0")[0] == 0
 
     code, output, errors = project.run("--after", again, "sh", "-c", "ls done-* saved")
     assert (code, output.split()) == (2, [b"done-0", b"done-1"])
     assert "several tasks of" in errors
+
+
+def test_a_job_keeps_a_warning_if_it_gets_files_that_any_task_of_a_shared_directory_may_have_written(project):
+    commit(project.directory, {"train.py": ""})
+    script = "mkdir -p out/$GPULAYER_INDEX; echo $GPULAYER_INDEX | tee out/model.pt > out/$GPULAYER_INDEX/own.pt"
+    grid = project.queue("--snapshot", "--completions", "2", "sh", "-c", script)
+    of_one = project.queue("--after", f"{grid}.0", "true")
+    of_each = project.queue("--completions", "2", "--after-each", grid, "true")
+    of_all = project.queue("--after", grid, "true")
+    for job in (of_one, of_each):
+        (warning,) = ended(project, job)[0]["warnings"]
+        assert warning["code"] == "input_changed"
+        assert "may be from another task: out/model.pt;" in warning["text"]
+    assert ended(project, of_all)[0]["warnings"] == []
 
 
 @pytest.mark.full

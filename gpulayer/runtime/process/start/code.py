@@ -21,6 +21,7 @@ from gpulayer.files.snapshots.manifest import PYTHON_DIRECTORY
 from gpulayer.files.snapshots.outputs import Taken
 from gpulayer.model.errors import escaped
 from gpulayer.model.jobs.code import Code, changed_text
+from gpulayer.model.jobs.warnings import SEPARATE_TASKS, naming
 from gpulayer.model.reasons.files import FETCHING, INPUTS_UNAVAILABLE
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
@@ -101,6 +102,9 @@ async def _report_outputs(context: AttemptContext, order: Order, taken: Taken, n
     if taken.skipped:
         text = f"it keeps its own version of files that an earlier job has written: {changed_text(taken.skipped)}"
         await record_warning(context, "input_changed", text, notes)
+    if taken.of_any_task:
+        fact = "the earlier tasks share one directory, so these files may be from another task"
+        await record_warning(context, "input_changed", naming(fact, taken.of_any_task, SEPARATE_TASKS), notes)
     # A job that names inputs has followed this advice.
     if taken.collided and not order.spec.inputs:
         await record_warning(context, "input_changed", _collision_text(order, taken), notes)
