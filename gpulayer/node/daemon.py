@@ -302,6 +302,7 @@ class Daemon:
             user_group=config.user_group,
             env=dict(config.env),
             service_ports=range(config.service_ports[0], config.service_ports[1] + 1),
+            accounts=config.accounts,
             cluster=self._cluster,
             peers=self._peers,
             lifecycle=self._lifecycle,

@@ -72,7 +72,7 @@ def test_a_service_works_on_any_address_and_is_named_if_that_is_open(nodes, name
     printed = submit(nodes, name, address.format(far.address), "--check", "/", *options.split())
     port = own_port(nodes, name)
     assert answers(near, f"http://{port}") == is_open
-    assert ("requests need a key" in printed) != is_open
+    assert "requests to the gateway need a key" in printed
     assert (f"open to other machines at {port}" in printed) == is_open
     assert (port in far.cli("doctor").stdout) == is_open
     assert [each["severity"] for each in far.status()["problems"] if each["job"] == name] == ["warning"] * is_open

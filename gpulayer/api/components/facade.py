@@ -24,6 +24,7 @@ from gpulayer.model.serving.gateway import Catalog
 from gpulayer.runtime.checkpoints.restore import Restorer
 from gpulayer.runtime.net.blob_links import BlobLinks
 from gpulayer.runtime.net.bundle_fetch import BundleFetcher
+from gpulayer.runtime.process.account_lookup import AccountSettings
 from gpulayer.runtime.storage.event_store import EventStore
 from gpulayer.runtime.storage.usage_ledger import UsageLedger
 from gpulayer.runtime.watch import Watch
@@ -58,6 +59,7 @@ class NodeFacade:
     proxy_url: str = ""
     """The cluster's public address, if it may also lead to the API."""
     user_group: str = ""
+    accounts: AccountSettings = field(default_factory=AccountSettings)
     started_at_utc: float = field(default_factory=time.time)
 
     cluster: Cluster

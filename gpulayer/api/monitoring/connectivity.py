@@ -88,6 +88,8 @@ async def connectivity(request: Request) -> ConnectivityJson:
         "peers": sorted(peers, key=lambda peer: peer["node"]),
         "leader": node.lifecycle.leader_name or None,
         "lacks_backup": needs_backup(node.cluster.state, time.time()) and not node.lifecycle.has_backup,
+        "run_as": node.accounts.run_as or None,
+        "fallback_account": node.accounts.fallback_account or None,
         "recent_errors": recent_errors(),
         **_health(node),
     }

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from gpulayer.model.nodes.finding import Finding
     from gpulayer.node.config import Config
     from gpulayer.runtime.accelerators.survey import DriverQuery, Survey
+    from gpulayer.runtime.process.account_lookup import AccountSettings
     from gpulayer.wire.api.node_types import DiskJson, NodeJson
     from gpulayer.wire.api.responses.access import PolicyJson
     from gpulayer.wire.api.responses.cluster import StatusJson
@@ -187,8 +188,9 @@ def _findings(config: Config, query: DriverQuery, daemon: _Daemon) -> Iterator[F
 
     if daemon.connectivity and daemon.status:
         yield from check_cluster(daemon.connectivity, daemon.status)
+    accounts = _accounts_in_effect(config, daemon.connectivity)
     if daemon.policy:
-        yield from check_access(daemon.policy, has_accounts=bool(config.accounts.run_as))
+        yield from check_access(daemon.policy, has_accounts=bool(accounts.run_as))
     for warning in config.warnings:
         yield Finding("config", "warning", warning)
     found = survey(
@@ -199,12 +201,21 @@ def _findings(config: Config, query: DriverQuery, daemon: _Daemon) -> Iterator[F
         foreign_processes=config.foreign_processes,
     )
     yield from _gpu_findings(config, found, daemon.own_node)
-    yield from diagnosis.check_accounts(config.accounts)
+    yield from diagnosis.check_accounts(accounts)
     may_use_nccl = len(found.devices) > 1 or len(daemon.nodes) > 1
     # The pid is 0 if the daemon is in another pid namespace.
     yield from _process_findings(config, daemon.pid or os.getpid(), may_use_nccl=may_use_nccl)
     yield from _disk_findings(config, daemon)
     yield from _network_findings(daemon)
+
+
+def _accounts_in_effect(config: Config, connectivity: ConnectivityJson | None) -> AccountSettings:
+    """The daemon may have got --run-as, or have started before its configuration was edited."""
+    from gpulayer.runtime.process.account_lookup import AccountSettings
+
+    if connectivity is None or "run_as" not in connectivity:  # absent before 0.8.0
+        return config.accounts
+    return AccountSettings(run_as=connectivity["run_as"] or "", fallback_account=connectivity["fallback_account"] or "")
 
 
 def _ask_daemon(config: Config) -> tuple[_Daemon, Finding]:

@@ -218,6 +218,8 @@ def cluster_restore(
             up += [option, value]
     jobs = counted(len(found.state.jobs), "job")
     note(f"restored {jobs} as of {utc(found.made_at_utc)}; start the daemon with: {shlex.join(up)}")
+    if len(found.state.nodes) > 1 and given.bind == "127.0.0.1":
+        note("add --bind 0.0.0.0 to that command, so that other hosts can reach this one")
     if not is_whole and (bundled := sorted(job.name for job in found.state.live_jobs() if job.spec.bundle)):
         named = ", ".join(bundled[:5]) + (" and others" if len(bundled) > 5 else "")
         note(f"warning: only a backup with --whole has bundles; unless another node has them, upload those of {named}")

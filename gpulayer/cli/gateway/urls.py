@@ -12,6 +12,9 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson
     from gpulayer.wire.api.responses.endpoints import UrlJson
 
+# Other accounts of a replica's host may still reach its own port, so nothing is promised about all requests.
+KEY_RULE = "requests to the gateway need a key"
+
 
 def url_lines(job: Job, *, wait: bool) -> list[str]:
     """Return the lines that `submit` and `job status` print. A missing URL does not fail those commands."""
@@ -26,14 +29,8 @@ def url_lines(job: Job, *, wait: bool) -> list[str]:
     if found["tcp"]:
         lines.append(f"tcp: {found['tcp']} (no authentication)")
     if is_http and not found["public"]:
-        lines.append(f"{key_rule(found)}: gpulayer token create --role invoke --job {found['name']}")
+        lines.append(f"{KEY_RULE}: gpulayer token create --role invoke --job {found['name']}")
     return lines + open_port_lines(found)
-
-
-def key_rule(found: UrlJson) -> str:
-    """Say that all requests need a key only if the leader has confirmed it."""
-    is_only_way = "open_port" in found and found["open_port"] is None and not found["tcp"]
-    return "requests need a key" if is_only_way else "requests to the gateway need a key"
 
 
 def open_port_lines(found: UrlJson | JobStatusJson) -> list[str]:

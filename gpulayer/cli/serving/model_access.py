@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, ClassVar
 from urllib.parse import urlsplit
 
-from gpulayer.cli.gateway.urls import key_rule
+from gpulayer.cli.gateway.urls import KEY_RULE
 from gpulayer.client.logins import fingerprint, logins_directory
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import GpulayerError, StorageFailed
@@ -66,7 +66,7 @@ def access_to(client: Client, job: str, *others: str, label: str, key: str | Non
         except GpulayerError:
             command = "gpulayer token create --role invoke" + (f" --job {scope}" if scope else "")
             is_private = (gateway := client.job(job).status().get("gateway")) and gateway.get("private")
-            problem = f"{key_rule(found)} from its owner{'' if is_private else ' or an admin'}: {command}"
+            problem = f"{KEY_RULE} from its owner{'' if is_private else ' or an admin'}: {command}"
     access = ModelAccess(url, key, key_id, problem, _authority_of(client, url))
     if key_id and found["base_url"]:
         _wait_or_revoke(client, access)

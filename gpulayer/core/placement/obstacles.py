@@ -10,7 +10,7 @@ from gpulayer.core.placement.allowed_nodes import hosts_of_its_files, refusal_of
 from gpulayer.core.placement.fit import Choice, fit, left_of
 from gpulayer.core.placement.gangs import domains
 from gpulayer.core.placement.index import Index
-from gpulayer.core.placement.permanence import permanent_obstacles
+from gpulayer.core.placement.permanence import may_fit_on_nodes, permanent_obstacles
 from gpulayer.core.placement.refusal import OverQuota, Refusal, is_permanent
 from gpulayer.core.placement.refusal_text import NAMES_SHOWN
 from gpulayer.core.placement.waiting_reason import quota_reason, waiting_reason
@@ -61,22 +61,27 @@ def _beside_permanent_work(index: Index, spec: JobSpec, owner: str) -> Reason | 
         f"{state.jobs[each.replica.job].name}.{each.replica.index} on {state.nodes[each.node].name}" for each in staying
     ]
     listed = ", ".join(names[:NAMES_SHOWN]) + (f" and {len(names) - NAMES_SHOWN} more" if names[NAMES_SHOWN:] else "")
-    return BLOCKED.reason(
-        f"the job cannot start beside {listed}: such a service never yields, and cannot be moved away",
-        hint=_hint_beside([state.jobs[each.replica.job] for each in staying]),
+    services = [state.jobs[each.replica.job] for each in staying]
+    may_be_the_limit = all(each.owner == owner for each in services) and bool(limits_of(state, owner))
+    if may_be_the_limit and may_fit_on_nodes(index, job):
+        text = f"the job cannot start beside {listed}: together they exceed a limit of {owner}"
+        hint = "request less, stop those services, or ask an administrator to raise the limit"
+    else:
+        text = f"the job cannot start beside {listed}: such a service never yields, and cannot be moved away"
+        hint = "request less, add a node, or have those services stopped"
+        if not all(map(is_notebook, services)):
+            hint += "; one that keeps no state can be given --movable"
+    return BLOCKED.reason(text, hint=hint + _hint_about_notebook(services))
+
+
+def _hint_about_notebook(services: list[Job]) -> str:
+    notebook = next(filter(is_notebook, services), None)
+    if notebook is None:
+        return ""
+    return (
+        f"; {notebook.name} keeps its files if its owner runs `gpulayer notebook --stop`, "
+        f"or an admin runs `gpulayer job scale {notebook.name} 0`"
     )
-
-
-def _hint_beside(services: list[Job]) -> str:
-    hint = "request less, add a node, or have those services stopped"
-    if not all(map(is_notebook, services)):
-        hint += "; one that keeps no state can be given --movable"
-    if (notebook := next(filter(is_notebook, services), None)) is not None:
-        hint += (
-            f"; {notebook.name} keeps its files if its owner runs `gpulayer notebook --stop`, "
-            f"or an admin runs `gpulayer job scale {notebook.name} 0`"
-        )
-    return hint
 
 
 def _on_empty_nodes(index: Index, spec: JobSpec, owner: str) -> Reason | None:

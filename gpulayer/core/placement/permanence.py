@@ -41,6 +41,11 @@ def permanent_obstacles(index: Index, job: Job) -> list[Assignment] | None:
     return None if None in answers else answers[0]
 
 
+def may_fit_on_nodes(index: Index, job: Job) -> bool:
+    """Return whether the job may start one day, if its owner's limits are disregarded."""
+    return _Question(index, job, kept=()).on_nodes() is None
+
+
 def _replicas_that_may_stay(service: Job) -> list[tuple[ReplicaId, ...]]:
     placed = [each.assignment.replica for each in service.wanted if each.assignment is not None]
     return list(islice(combinations(placed, len(placed) - surplus(service, during_updates=True)), _TRIED_MAX + 1))
@@ -60,7 +65,7 @@ class _Question:
         self._ranks = job.spec.nodes or (max(1, unplaced) if job.starts_together else 1)
 
     def obstacles(self) -> list[Assignment] | None:
-        on_nodes = self._on_nodes()
+        on_nodes = self.on_nodes()
         return self._in_limits() if on_nodes is None else on_nodes
 
     def _in_limits(self) -> list[Assignment] | None:
@@ -78,7 +83,7 @@ class _Question:
                 return staying
         return None
 
-    def _on_nodes(self) -> list[Assignment] | None:
+    def on_nodes(self) -> list[Assignment] | None:
         spec = self._job.spec
         nodes = self._state.nodes
         owner = self._job.owner

@@ -192,9 +192,10 @@ class _Judge:
 
     def _of_unrelated_job(self, file: _File, visit: Visit) -> Refused:
         where = "project" if self._source.is_linked else "directory"
+        other = "another job of that name" if visit.name == self._end.name else f"the job {visit.name}"
         message = (
             f"{changed_text([file.name])} was written after the job {self._end.name} had ended, "
-            f"while the job {visit.name} ran in the same {where}; "
+            f"while {other} ran in the same {where}; "
             # A job that fails for its inputs shows no hint, and must not show the directory to other owners.
             "name only the files that you need, or read this one directly from that directory"
         )

@@ -34,7 +34,10 @@ def awaits_host(replica: str, host: str, *, how: str, limit_seconds: float = mat
 
 
 def hint_for_absent_host(replica: str, host: str) -> str:
-    return f"bring {host} back; to start elsewhere without the files, run `gpulayer job move {replica} --empty`"
+    return (
+        f"bring {host} back; to start elsewhere from a save, run `gpulayer job files {replica} --load FILE`, "
+        f"or without the files, `gpulayer job move {replica} --empty`"
+    )
 
 
 AWAITS_RESTORE = ReasonKind(

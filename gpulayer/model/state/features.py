@@ -527,9 +527,10 @@ _ROWS: tuple[Feature, ...] = (
     ),
     Feature(level=7, name="a record that files were loaded", formats=("Job.has_loaded_files",)),
     Feature(level=7, name="giving results away", formats=("GiveResults",)),
-    # These two add no format, and change what `apply` computes (LEVEL_OF_0_8).
+    # These three add no format, and change what `apply` computes (LEVEL_OF_0_8).
     Feature(level=7, name="bounding notebooks by budgets and end dates", formats=()),
     Feature(level=7, name="retaining earlier weights, and narrow automatic rollbacks", formats=()),
+    Feature(level=7, name="the warning about a shared checkpoint directory", formats=()),
     Feature(
         level=7,
         name="the warning about a driver that is too old",

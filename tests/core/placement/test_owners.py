@@ -41,6 +41,14 @@ def test_work_above_the_quota_waits_with_the_numbers(spec, held):
     assert reason.text == f"the GPU quota of ann is 2.5: {held} in use, {needed:g} more needed"
 
 
+@pytest.mark.parametrize(("gpus", "advice"), [(4, "raise the limit"), (1, "add a node")])
+def test_the_warning_about_an_owners_service_says_whether_her_limit_or_the_nodes_lack_room(gpus, advice):
+    cluster = Shared(gpus, ann=1)
+    cluster.start("ann", service("a", gpus=1))
+    reason = Planner().obstacle(cluster.state, batch("b", gpus=1), "ann")
+    assert (reason.code, advice in reason.hint) == ("blocked", True)
+
+
 def test_a_gang_is_admitted_as_a_whole():
     cluster = Shared(2, 2, ann=4)
     cluster.start("ann", batch("one", gpus=1), batch("gang", gpus=2, nodes=2, replicas=2))

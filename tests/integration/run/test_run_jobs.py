@@ -67,6 +67,23 @@ def test_a_sweep_is_one_flag_more_and_each_task_has_its_own_checkpoint_in_place(
 
 
 @shared
+def test_a_rerun_keeps_a_warning_if_another_job_has_since_used_its_checkpoint_directory(project):
+    def resume():
+        code, output, errors = project.cli("job", "rerun", "first-user", "--resume", "--json")
+        assert code == 0, errors
+        status = json.loads(project.cli("job", "wait", "--json", json.loads(output)["id"])[1])
+        return [each["code"] for each in status["warnings"]], errors
+
+    assert project.run("--name", "first-user", "--checkpoint", "saves", "false")[0] == 1
+    assert project.run("--name", "apart", "--checkpoint", "others", "true")[0] == 0
+    assert resume()[0] == []
+    assert project.run("--name", "second-user", "--checkpoint", "./saves", "true")[0] == 0
+    codes, errors = resume()
+    assert codes == ["input_changed"]
+    assert "second-user" in errors
+
+
+@shared
 @pytest.mark.parametrize(
     ("arguments", "expected", "text"),
     [

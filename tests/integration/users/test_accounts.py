@@ -92,7 +92,8 @@ def test_other_jobs_run_as_the_configured_account(site):
     job = site.daemon.batch(["sh", "-c", "id -un; umask"])
     site.daemon.wait_ended(job)
     assert site.daemon.output(job) == ["jobs", "0022"]
-    findings = site.daemon.cli("doctor", "--config", str(site.daemon.config_path)).stdout
+    # The daemon's setting counts, although this command is not given its configuration.
+    findings = site.daemon.cli("doctor").stdout
     assert "jobs of the roles admin and submit run as jobs" in findings
 
 

@@ -19,6 +19,7 @@ from gpulayer.core.cluster.access.agent_rights import refusal_of_work
 from gpulayer.core.cluster.access.secrets import obstacle_to_secrets, pinned
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, free_name, name_in_use, rejected
 from gpulayer.core.cluster.checkpoints.resumption import resumed
+from gpulayer.core.cluster.checkpoints.shared_checkpoints import shared_checkpoint_warnings
 from gpulayer.core.cluster.gateway.exposure import exposure_conflict
 from gpulayer.core.cluster.gateway.keys import with_keys_bound
 from gpulayer.core.cluster.jobs.dependencies import (
@@ -49,7 +50,7 @@ from gpulayer.model.scheduling.autoscaling import within_range
 from gpulayer.model.shared_map import shared
 from gpulayer.model.state.cluster import ClusterState, IdempotentResult, Job
 from gpulayer.model.state.event import Event
-from gpulayer.model.state.features import level_of
+from gpulayer.model.state.features import LEVEL_OF_0_8, level_of
 from gpulayer.model.state.replicas import Replica, Tasks
 from gpulayer.model.state.stored_job import AwaitedTasks
 from gpulayer.model.units import counted
@@ -128,6 +129,8 @@ def _job_of(state: ClusterState, command: cmd.SubmitJob) -> Job | Rejected:
         job = replace(job, models_wait=NOT_LOADED, warnings=warnings_of_use(state, spec))
     if command.rerun_of is not None:
         job = as_rerun(state, job, command.rerun_of)
+        if (earlier := state.jobs.get(command.rerun_of)) is not None and state.feature_level >= LEVEL_OF_0_8:
+            job = replace(job, warnings=job.warnings + shared_checkpoint_warnings(state, earlier, spec))
     if command.variant_of is not None:
         job = replace(as_rerun(state, job, command.variant_of), first_run=None)
     if command.begin_utc > 0:

@@ -60,6 +60,8 @@ class ConnectivityJson(Health):
     peers: Annotated[list[PeerPaths], doc(f"The results of at most {PEERS_MAX} other nodes.")]
     leader: str | None
     lacks_backup: Annotated[bool, doc("It is the only node, has something to lose, and has made no whole backup.")]
+    run_as: Annotated[str | None, doc("The Unix account for the roles admin and submit; null for the daemon's own.")]
+    fallback_account: Annotated[str | None, doc("The Unix account for users who have none of their own.")]
     recent_errors: Annotated[list[LoggedError], doc("The latest warnings and errors in the daemon's log.")]
 
 
