@@ -60,7 +60,7 @@ from gpulayer.core.cluster.description.set_members import (
     stored,
     without_removed,
 )
-from gpulayer.core.views.earlier_services import notes_on_earlier_files
+from gpulayer.core.views.earlier_services import notes_on_earlier_files, notes_on_removal
 from gpulayer.model.errors import GpulayerError, NotFound, PermissionDenied, Refused
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
@@ -362,8 +362,6 @@ def _change_json(node: NodeFacade, change: Change, strangers: Mapping[str, str],
     text = None if warning is None else warning["text"]
     if change.redirected:
         text = f"the target {wanted.id} of {', '.join(change.redirected)} will mean this route"
-    is_new_service = wanted.kind == "services" and before is None
-    notes = notes_on_earlier_files(change.state, change.state.jobs[JobId(wanted.id)]) if is_new_service else ()
     return {
         "path": wanted.path,
         "action": _action(change),
@@ -371,9 +369,16 @@ def _change_json(node: NodeFacade, change: Change, strangers: Mapping[str, str],
         "differences": differences_of(change),
         "restarts": change.restarts,
         "warning": text,
-        "notes": list(notes),
+        "notes": _notes_on_files(change),
         "set_owner": strangers.get(wanted.path),
     }
+
+
+def _notes_on_files(change: Change) -> list[str]:
+    job = change.state.jobs.get(JobId(change.wanted.id)) if change.wanted.kind == "services" else None
+    if job is None or _action(change) == "update":
+        return []
+    return list(notes_on_earlier_files(change.state, job) if _action(change) == "create" else notes_on_removal(job))
 
 
 def _action(change: Change) -> Literal["create", "update", "remove"]:

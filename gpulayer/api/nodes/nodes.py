@@ -21,7 +21,12 @@ from starlette.requests import Request
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ClusterView, caller_of_request, node_of, view_of
-from gpulayer.api.services.staying_files import directories_on, files_on_absent_node, require_no_stateful_files
+from gpulayer.api.services.staying_files import (
+    directories_on,
+    ended_jobs_on,
+    files_on_absent_node,
+    require_no_stateful_files,
+)
 from gpulayer.core.cluster.checkpoints import checkpoints
 from gpulayer.core.cluster.commands import BlockNode, CordonNode, DrainNode, RemoveNode, UnblockNode, UncordonNode
 from gpulayer.core.cluster.nodes.outages import has_default_times
@@ -274,6 +279,7 @@ def _maintenance_json(current: ClusterView, named: NodeId, gpu: str = "") -> Nod
         "stops_at_utc": node.drained_by_utc,
         "left": left,
         "directories": directories_on(current.state, named),
+        "results": ended_jobs_on(current.state, named) if "draining" in node.shown_marks else [],
     }
 
 

@@ -11,12 +11,13 @@ import trio
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.core.views.directories import directories_of
-from gpulayer.core.views.needed_files import needed_on
+from gpulayer.core.views.needed_files import needed_on, results_on
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.hosts import stateful_replicas_on
 from gpulayer.wire.api.directories import JobDirectoryJson, StayingFilesJson, directory_to_json
+from gpulayer.wire.api.jobs import Named
 
 LISTED_MAX = 100
 REPLICAS_NAMED_MAX = 5
@@ -54,6 +55,10 @@ def directories_on(state: ClusterState, node: NodeId) -> list[JobDirectoryJson]:
                 # Every user may ask about a drain.
                 found.append({**directory_to_json(view), "workdir": None, "job": job.id, "name": job.name})
     return found[:LISTED_MAX]
+
+
+def ended_jobs_on(state: ClusterState, node: NodeId) -> list[Named]:
+    return [{"id": job.id, "name": job.name} for job in results_on(state, node)[:LISTED_MAX]]
 
 
 def files_on_absent_node(state: ClusterState, node: NodeId) -> list[StayingFilesJson]:

@@ -113,7 +113,7 @@ def belonging_lines(name: str, has: BelongingsJson, *, is_removed: bool) -> Iter
         jobs += " (what runs goes on, but no queued job, task or retry starts)"
     shared = has["shared_services"]
     kinds = (
-        ("shared services", _some(shared), f"hand one over with: gpulayer job give {_only(shared)} OWNER"),
+        ("shared services", _some(shared), f"hand a model over with: gpulayer job give {_only(shared)} OWNER"),
         ("live jobs", jobs, f"cancel them with: gpulayer cluster remove-person {name} --cancel-jobs"),
         (
             "files of ended jobs",

@@ -53,9 +53,21 @@ def leave(*, stop_all: bool = False, abandon_files: bool = False, connection: Co
     if stop_all:
         _print_what_ends(client)
     leave_and_wait(client, stop_all=stop_all, abandon_files=abandon_files)
+    _note_sandboxes(address)
     _check_nothing_is_kept(address)
     _make_data_removable(address)
     note("left the cluster; the daemon has exited")
+
+
+def _note_sandboxes(address: Address) -> None:
+    """The daemon names only the files that something needs, and its list must not pass for a complete one."""
+    place = "its data directory"
+    if isinstance(address, UnixSocket):
+        sandboxes = Path(address.path).with_name("sandboxes")
+        if not any(sandboxes.glob("j-*")):
+            return
+        place = str(sandboxes)
+    note(f"note: the logs and results of all jobs that ran here stay in {place}; copy what you need before you wipe it")
 
 
 def _check_nothing_is_kept(address: Address) -> None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated
 from gpulayer.cli.commands.recovery import confirm
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.jobs.left_files import note_directories, note_staying_files
+from gpulayer.cli.jobs.left_files import note_directories, note_results, note_staying_files
 from gpulayer.cli.options import Json, NodeName
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, print_json, print_line, reason_sentence
@@ -188,6 +188,7 @@ def node_drain(
         print_line(f"{state['name']}: drained; no replicas remain")
     if not json:
         note_directories(state.get("directories", []))  # absent before 0.7.0
+        note_results(state.get("results", []), state["name"])  # absent before 0.8.0
 
 
 @Help(

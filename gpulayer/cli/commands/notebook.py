@@ -18,7 +18,7 @@ from gpulayer.model.errors import InvalidRequest, JobEnded, NotFound, WaitTimeou
 from gpulayer.model.reasons.health import CHECK_PENDING, NOT_LISTENING
 from gpulayer.model.reasons.kind import codes_of
 from gpulayer.model.reasons.nodes import NODE_DRAINED
-from gpulayer.model.reasons.queue import NEVER_FITS, NO_CAPACITY, QUEUED
+from gpulayer.model.reasons.queue import GPU_HOURS_SPENT, NEVER_FITS, NO_CAPACITY, QUEUED, QUOTA
 from gpulayer.model.reasons.services import UPDATING
 from gpulayer.model.reasons.starts import STARTING
 
@@ -89,6 +89,8 @@ def notebook(
             raise WaitTimeout(f"{job.name} is not ready after {wait}", hint=hint) from None
         except KeyboardInterrupt:
             raise Interrupted(f"{job.name} is not ready yet", hint=hint) from None
+    elif detach:
+        _note_owners_limit(job)
 
     # No browser is started, because other users of this machine could read the link in its arguments.
     opened = client.notebook_link()
@@ -100,6 +102,14 @@ def notebook(
     note_directory(client, job)
     print_line(opened["link"])
     note("open this link, and do not share it; to stop and keep the files: gpulayer notebook --stop")
+
+
+def _note_owners_limit(job: Job) -> None:
+    """A spent budget may keep the notebook waiting for weeks, which its link would not reveal."""
+    reason = _reason_of(job.status())
+    if reason is not None and reason["code"] in codes_of(GPU_HOURS_SPENT, QUOTA):
+        note(f"warning: {job.name} waits: {reason_sentence(reason)}")
+        note_hint(reason["hint"])
 
 
 def _stop(client: Client, id: str | None, wait_seconds: float | None, *, detach: bool, json: bool) -> None:

@@ -428,7 +428,8 @@ def _note_given_results(before: "JobStatusJson", after: "JobStatusJson", given: 
         note(f"note: the files in {after['workdir']} are outside its sandbox, and keep their owner")
     if warning := given["warning"]:
         raise Refused(warning["text"], hint=warning["hint"])
-    note(f"{owner} can fetch the files with: gpulayer job cp {id}:. {name}")
+    source = f"'{id}.*:.'" if after.get("tasks") else f"{id}:."
+    note(f"{owner} can fetch the files with: gpulayer job cp {source} {name}")
     if after["kind"] == "service":
         note(f"or load them into a notebook or stateful service with: gpulayer job files NAME --load {id}")
 

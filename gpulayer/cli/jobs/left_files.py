@@ -13,7 +13,7 @@ from gpulayer.model.units import counted, format_bytes
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.directories import DirectoryJson, JobDirectoryJson, StayingFilesJson
-    from gpulayer.wire.api.jobs import JobStatusJson
+    from gpulayer.wire.api.jobs import JobStatusJson, Named
 
 # Each replica takes a request to its node.
 SEARCHED_MAX = 5
@@ -101,6 +101,15 @@ def note_directories(directories: Sequence[JobDirectoryJson]) -> None:
     if len(directories) > NAMED_MAX:
         others = counted(len(directories) - NAMED_MAX, "more directory stays", "more directories stay")
         note(f"note: {others} there too")
+
+
+def note_results(jobs: Sequence[Named], node: str) -> None:
+    """Name the ended jobs whose results stay on a node which is drained, while they can still be fetched."""
+    if not jobs:
+        return
+    names = list(dict.fromkeys(job["name"] for job in jobs))
+    listed = ", ".join(names[:NAMED_MAX]) + (" and more" if names[NAMED_MAX:] else "")
+    note(f"note: the results of {listed} stay on {node}; before you retire the host, copy them with gpulayer job cp")
 
 
 def note_staying_files(files: Sequence[StayingFilesJson], host: str) -> None:

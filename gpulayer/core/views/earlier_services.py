@@ -48,6 +48,13 @@ def notes_on_earlier_files(state: ClusterState, job: Job) -> Iterator[str]:
         yield f"the files of an even earlier {job.name} are kept too; see gpulayer job list --kept"
 
 
+def notes_on_removal(job: Job) -> Iterator[str]:
+    """A service that is renamed in its file is removed, and the new one starts empty."""
+    if job.spec.stateful and job.attempts and not _works_elsewhere(job.spec):
+        command = f"gpulayer job files NAME --load {job.id}"
+        yield f"no other service gets the files of {job.name}; if you have renamed it, load them with: {command}"
+
+
 def _works_elsewhere(spec: JobSpec) -> bool:
     """The files in a --workdir stay where they are, and a load does not replace them."""
     return spec.workdir is not None and spec.image is None

@@ -79,6 +79,14 @@ def has_ended_on_former_node(job: Job, members: Container[NodeId]) -> bool:
     return not job.is_live and any(node not in members for node in _last_nodes(job))
 
 
+def results_on(state: ClusterState, node: NodeId) -> list[Job]:
+    """Return the ended jobs that may have left files on a node: those that are kept first, and then the newest."""
+    ended = (job for job in state.jobs.values() if not job.is_live and not job.retention.is_empty)
+    found = [job for job in ended if node in _last_nodes(job)]
+    found.sort(key=lambda job: (job.results.is_kept or job.results.is_protected, job.ended_at_utc or 0), reverse=True)
+    return found
+
+
 def _last_nodes(job: Job) -> set[NodeId]:
     recorded = (*job.replicas, *(job.tasks.records if job.tasks else ()))
     return {each.last_node for each in recorded if each.last_node is not None}

@@ -157,6 +157,8 @@ def test_giving_a_job_says_how_its_new_owner_gets_the_files(shell):
     shell.run("job give web bob", gives(done, done | {"workdir": "/srv/app"}, updated()))
     failure = updated("owner", warning=reason("files", "gpu1 has not handed over the files", "repeat this"))
     shell.run("job give web bob", gives(done, done | {"workdir": "/app", "image": {"reference": "app"}}, failure))
+    sweep = done | {"tasks": {"total": 4}}
+    shell.run("job give web bob", gives(sweep, sweep, updated("owner")), "an array")
     shell.run("job give web.0 bob")
     shell.assert_transcript()
 

@@ -58,6 +58,18 @@ def test_a_cancelled_service_survives_a_prune_and_its_successor_loads_the_files(
     assert not list(daemon.data_dir.glob(f"sandboxes/{old}.*"))
 
 
+def test_a_service_that_is_renamed_in_its_file_is_told_how_to_get_its_files(daemon):
+    def apply(name):
+        path = daemon.home / "cluster.toml"
+        path.write_text(f'[services.{name}]\ncommand = ["sleep", "300"]\nstateful = true\nport = false\n')
+        return ok(daemon, "apply", str(path), "--prune", "--wait", "1m").stderr
+
+    apply("notes")
+    ok(daemon, "job", "exec", "notes", "--", "sh", "-c", "echo mine > rows")
+    run_printed(daemon, apply("wiki").replace("NAME", "wiki"), "--load")
+    assert ok(daemon, "job", "exec", "wiki", "--", "cat", "rows").stdout == "mine\n"
+
+
 def test_a_service_that_was_parked_before_its_cancel_can_be_loaded(daemon):
     with_rows(daemon)
     ok(daemon, "job", "scale", "db", "0")

@@ -132,8 +132,7 @@ def test_an_earlier_directory_is_fetched_from_its_sandbox_after_an_update_to_a_w
     assert fetched(daemon, daemon.cli("job", "status", "notebook").stdout, tmp_path / "a") == "attempt 1\n"
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("way", ["leave", "remove"])
+@pytest.mark.parametrize("way", ["leave", pytest.param("remove", marks=pytest.mark.full)])
 def test_a_node_that_goes_names_the_needed_files_that_stay_on_its_host(cluster, way):
     leader, node = cluster(2).all
     client = leader.client()
@@ -142,9 +141,12 @@ def test_a_node_that_goes_names_the_needed_files_that_stay_on_its_host(cluster, 
     kept, plain = (result(client, name, 0) for name in ("train", "plain"))
     kept.keep()
     client.uncordon("n1")
-    assert leader.cli("node", "drain", "n2", "--wait").returncode == 0
+    drained = leader.cli("node", "drain", "n2", "--wait")
+    assert drained.returncode == 0
+    assert "the results of train, plain stay on n2" in drained.stderr
     if way == "leave":
         done = node.cli("leave")
+        assert f"the logs and results of all jobs that ran here stay in {node.data_dir}/sandboxes" in done.stderr
     else:
         node.stop()
         wait_for(lambda: client.node("n2")["state"] not in ("alive", "suspect"))

@@ -70,6 +70,7 @@ def test_a_spent_budget_gives_a_notebook_no_more_gpus_and_it_opens_without_any(n
 @pytest.mark.full
 def test_a_first_notebook_waits_for_the_budget_and_opens_without_gpus(node):
     node.cli("policy", "set", "--gpu-hours", "0/month")
+    assert "gpulayer notebook --gpus 0" in node.cli("notebook", "--gpus", "1", "--detach").stderr
     waited = node.cli("notebook", "--gpus", "1", "--wait", "2s")
     assert "gpulayer notebook --gpus 0" in waited.stderr
     assert node.cli_json("notebook", "--gpus", "0")["gpus"] == 0

@@ -85,7 +85,10 @@ def _obstacle_in_job(state: ClusterState, job: Job) -> Rejected | None:
     spec = job.revisions.intended_spec
     name = job.name
     if not spec.models or job.stands_in_for is not None:
-        return _refused(f"{name} is not a served model", "its results can be given once it has ended")
+        hint = "its results can be given once it has ended"
+        if spec.kind == "service":
+            hint = f"cancel it and give it then; its new owner starts it again with gpulayer job rerun {job.id}"
+        return _refused(f"{name} is not a served model", hint)
     if job.stopping is not None:
         return _refused(f"{name} is stopping, or has ended", "the new owner can serve it again")
     # The keys and jobs of the former owner would lose an unshared model. A removed person has no access to lose.

@@ -135,6 +135,9 @@ class NodeCareJson(Named):
     directories: NotRequired[
         Annotated[list[JobDirectoryJson], doc("Up to 100 directories that live services need on the node.")]
     ]
+    results: NotRequired[
+        Annotated[list[Named], doc("In a drain: up to 100 ended jobs with results there, kept and recent ones first.")]
+    ]
 
 
 class RemovedJson(Named):
