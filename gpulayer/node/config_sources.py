@@ -84,6 +84,7 @@ _OTHER_ENVIRONMENT = (
     "config",
     "url",
     "token",
+    "key",
     "ca_file",
     "failpoints",
     "container_engine",

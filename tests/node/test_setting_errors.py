@@ -50,6 +50,11 @@ def test_a_flag_overrides_a_variable_which_overrides_the_file(tmp_path, monkeypa
     assert sources.warnings == []
 
 
+def test_the_variables_of_the_commands_are_known_to_the_daemon(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert read("", {f"GPULAYER_{name}": "x" for name in ("URL", "TOKEN", "KEY", "CA_FILE")}).warnings == []
+
+
 def test_the_variables_of_a_replica_are_known_only_inside_one(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     warning = "the environment variable GPULAYER_PORT is not a gpulayer setting: did you mean GPULAYER_API_PORT?"
