@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Sequence
 
+from gpulayer.files.jobs.project import is_output
 from gpulayer.files.snapshots.plan import Plan
 from gpulayer.files.snapshots.private_plan import NAMED_BYTES_MAX
 from gpulayer.files.snapshots.protection import shared_weights
@@ -21,6 +22,9 @@ def plan_notes(plan: Plan) -> Iterator[str]:
         yield f"  copied as they are now: {changed_text(copied)}"
     if plan.left_out:
         yield f"  left out as earlier outputs: {changed_text(sorted(plan.left_out))}"
+    if named := _named_outputs(plan):
+        yield f"warning: the command names {changed_text(named)}, so the job starts with its earlier files"
+        yield "  a program may resume from them; to start from nothing, name a new directory"
     if plan.too_large:
         names = changed_text(plan.too_large)
         limit = format_bytes(NAMED_BYTES_MAX)
@@ -30,6 +34,12 @@ def plan_notes(plan: Plan) -> Iterator[str]:
         yield f"warning: a job that saves to {changed_text(weights)} overwrites the project's and other jobs' files"
     if not plan.is_private:
         yield from _declaration(plan)
+
+
+def _named_outputs(plan: Plan) -> list[str]:
+    """Return the whole directories of outputs that are copied. The command may mean only to write to them."""
+    directories = (path for path in plan.copied_whole if path.endswith("/")) if plan.is_private else ()
+    return sorted(path for path in directories if is_output(path.removesuffix("/"), plan.outputs))
 
 
 def _unexpected_copies(plan: Plan) -> list[str]:

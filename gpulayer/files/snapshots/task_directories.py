@@ -122,6 +122,10 @@ def _copy_frozen(task: TaskDirectory) -> Taken:
     for path in manifest.files:
         with suppress(FileNotFoundError):  # the check of the code names it
             copy_file(f"{frozen}/{path}", f"{directory}/{path}")
+    # The daemon's umask has closed what was made, and a copy of the task's results would keep those modes.
+    for path in (".", *directories, *manifest.files):
+        with suppress(FileNotFoundError):
+            shutil.copymode(f"{frozen}/{path}", f"{directory}/{path}")
     stamps = {}
     for output in inherited:
         if output.path not in manifest.files:

@@ -42,6 +42,19 @@ def test_a_task_that_continues_with_new_code_gets_its_own_outputs_and_no_others(
     assert "several tasks of" in errors
 
 
+def test_a_tasks_directory_has_the_modes_of_the_project_and_a_named_output_is_announced(project):
+    commit(project.directory, {"pyproject.toml": '[tool.gpulayer]\nprivate = true\noutputs = ["out"]\n'})
+    write(project.directory, {"out/model.pt": "old"})
+    command = ["sh", "-c", 'stat -c %a . "$0" pyproject.toml | tee modes', "out"]
+    code, of_job, errors = project.run(*command)
+    assert code == 0
+    assert "warning: the command names out/, so the job starts with its earlier files" in errors
+    grid = project.queue("--completions", "1", *command)
+    ended(project, grid)
+    assert project.cli("job", "cp", f"{grid}.0:modes", "-")[1] == of_job
+    assert "warning" not in project.run("cat", "out/model.pt")[2]
+
+
 def test_a_job_keeps_a_warning_if_it_gets_files_that_any_task_of_a_shared_directory_may_have_written(project):
     commit(project.directory, {"train.py": ""})
     script = "mkdir -p out/$GPULAYER_INDEX; echo $GPULAYER_INDEX | tee out/model.pt > out/$GPULAYER_INDEX/own.pt"
