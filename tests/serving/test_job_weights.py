@@ -83,6 +83,18 @@ def hinted(text, command):
     return re.search(f"gpulayer ({command} [^`]*)`", text)[1].split()
 
 
+def test_the_rerun_of_a_score_says_that_its_model_has_changed(node, tmp_path):
+    training(node, tmp_path / "1", chat_model())()
+    serve(node, "train:out")
+    job, _ = score(node)
+    assert "has changed" not in node.cli("job", "rerun", job).stderr
+    training(node, tmp_path / "2", chat_model() | {"vocab.txt": b"v"})()
+    serve(node, "train:out")
+    assert (
+        "tuned has changed since the earlier job; this one uses its revision 2" in node.cli("job", "rerun", job).stderr
+    )
+
+
 def test_the_hints_after_a_failed_training_lead_to_a_score_of_the_new_weights(node, tmp_path):
     training(node, tmp_path / "1", chat_model())()
     serve(node, "train:out")

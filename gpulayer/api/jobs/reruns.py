@@ -35,7 +35,7 @@ from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.views.dependencies import run_with_task, spec_of_rerun
 from gpulayer.core.views.resolve import dependencies_of_rerun, resolve_job
 from gpulayer.core.views.snapshots import with_earlier_snapshots
-from gpulayer.core.views.variants import as_variant, check_variant, shared_directory_notes
+from gpulayer.core.views.variants import as_variant, check_variant, other_revision_notes, shared_directory_notes
 from gpulayer.model import ranges
 from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused
 from gpulayer.model.jobs.batch import COMPLETIONS_MAX
@@ -123,6 +123,8 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
 
     # The new job may have been pruned already.
     again = node.cluster.state.jobs.get(command.job)
+    if again is not None:
+        document["notes"] += other_revision_notes(job.spec, again.spec)
     return {
         **document,
         "rerun_of": job.id,

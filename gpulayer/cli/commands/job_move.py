@@ -26,7 +26,7 @@ if TYPE_CHECKING:
         "Start it elsewhere, because its host is gone.": "gpulayer job move notebook --empty",
         "Move one of several replicas, and do not wait.": "gpulayer job move db.1 gpu3 --detach",
     },
-    arguments="JOB [NODE]",
+    arguments="[NODE]",
 )
 def job_move(
     job: JobOrReplica,
@@ -69,7 +69,7 @@ def job_move(
     else:
         summary = f"moving {replica} to {moved['node']}"
         if previous := moved["previous_node"]:
-            note(f"note: only its working directory moves; its $HOME and any --workdir stay on {previous}")
+            note(f"note: only its working directory moves; files outside it, as in a --workdir, stay on {previous}")
 
     is_scaled_away = all(each["index"] != moved["replica"] for each in before["replicas"])
     if is_scaled_away:

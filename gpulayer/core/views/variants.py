@@ -58,6 +58,15 @@ def as_variant(state: ClusterState, spec: JobSpec, command: Sequence[str] | None
     return spec
 
 
+def other_revision_notes(earlier: JobSpec, spec: JobSpec) -> list[str]:
+    """A rerun looks its models up again, so its score may belong to other weights."""
+    before = {used.name: used for used in earlier.used_models}
+    changed = (used for used in spec.used_models if before.get(used.name, used) != used)
+    return [
+        f"{used.name} has changed since the earlier job; this one uses its revision {used.revision}" for used in changed
+    ]
+
+
 def shared_directory_notes(earlier: Job, spec: JobSpec) -> list[str]:
     """Only a sandbox or a snapshot can be made again. A --workdir is the user's own."""
     if spec.workdir is None or spec.image is not None or spec.snapshot is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -237,10 +237,10 @@ class Stores:
         return self._job_files(before, after=self._bytes_by_job(self.sandboxes.attempts_of(before)))
 
     def _bytes_by_job(self, attempts: Iterable[AttemptId]) -> Counter[JobId]:
-        sizes = Counter[JobId]()
+        by_job = defaultdict[JobId, list[AttemptId]](list)
         for attempt in attempts:
-            sizes[attempt.replica.job] += self._usage.size_of(attempt).bytes
-        return sizes
+            by_job[attempt.replica.job].append(attempt)
+        return Counter({job: self._usage.total_size_of(own).bytes for job, own in by_job.items()})
 
     def _job_files(self, before: Counter[JobId], after: Counter[JobId]) -> list[JobFiles]:
         directory = str(self.sandboxes.root)

@@ -70,6 +70,15 @@ def test_a_service_that_is_renamed_in_its_file_is_told_how_to_get_its_files(daem
     assert ok(daemon, "job", "exec", "wiki", "--", "cat", "rows").stdout == "mine\n"
 
 
+def test_a_prune_counts_a_directory_once_although_several_attempts_have_worked_in_it(daemon):
+    job = with_rows(daemon)
+    ok(daemon, "job", "exec", "db", "--", "sh", "-c", "head -c 3M /dev/zero > data")
+    for size in ("0", "1"):
+        ok(daemon, "job", "scale", "db", size)
+    ok(daemon, "job", "cancel", "db", "--wait", "30s")
+    assert "freed 3." in ok(daemon, "job", "prune", "--free", job).stderr
+
+
 def test_a_service_that_was_parked_before_its_cancel_can_be_loaded(daemon):
     with_rows(daemon)
     ok(daemon, "job", "scale", "db", "0")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -81,6 +81,11 @@ class SandboxUsage:
 
     def size_of(self, attempt: AttemptId) -> Size:
         return Size(*usage_below(self._sandboxes.directories_in_use(attempt)))
+
+    def total_size_of(self, attempts: Iterable[AttemptId]) -> Size:
+        """Count a directory once, although later attempts have worked in the sandbox of an earlier one."""
+        roots = {each.resolve() for attempt in attempts for each in self._sandboxes.directories_in_use(attempt)}
+        return Size(*usage_below(root for root in roots if roots.isdisjoint(root.parents)))
 
     def is_as_surveyed(self, attempt: AttemptId) -> bool:
         """Measure a sandbox that is about to go. If it has changed, the next survey has the new figures."""
