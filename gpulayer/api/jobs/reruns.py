@@ -28,8 +28,8 @@ from gpulayer.api.jobs.submission import GIT_HEADERS, commit_job, new_job_id, wi
 from gpulayer.api.scheduling.explain import resolved, with_checked_models
 from gpulayer.core.cluster.access.agent_rights import as_rerun_by
 from gpulayer.core.cluster.checkpoints import resumption
-from gpulayer.core.cluster.checkpoints.shared_checkpoints import shared_checkpoint_warnings
 from gpulayer.core.cluster.commands import SubmitJob
+from gpulayer.core.cluster.jobs.rerun_warnings import rerun_warnings
 from gpulayer.core.cluster.weights.renewed_updates import left_behind, placeholders_to_submit, waiting_for
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.views.dependencies import run_with_task, spec_of_rerun
@@ -118,8 +118,7 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
     document = await (_commit_resumption(node, job, command) if copies_checkpoint else commit_job(node, command))
     if body.is_variant:
         document["notes"] += shared_directory_notes(job, spec)
-    else:
-        document["notes"] += [each.text for each in shared_checkpoint_warnings(state, job, spec)]
+    document["notes"] += [each.text for each in rerun_warnings(state, job, spec)]
 
     # The new job may have been pruned already.
     again = node.cluster.state.jobs.get(command.job)

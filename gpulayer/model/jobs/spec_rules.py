@@ -194,7 +194,8 @@ def _validate_secrets(spec: JobFields) -> None:
             raise InvalidOption(option, problem, hint=hint, key=variable, other=OPTIONS["env"])
         # Messages about a command that is not found quote PATH.
         if variable == "PATH" or is_controlled(variable):
-            raise InvalidOption(option, ": {key} is reserved by gpulayer", hint="use NAME=VAR", key=variable)
+            hint = "name another variable with NAME=VAR, and let the command itself set {key} from that"
+            raise InvalidOption(option, ": {key} is reserved by gpulayer", hint=hint, key=variable)
 
 
 def _validate_container(spec: JobFields) -> None:

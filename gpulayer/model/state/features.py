@@ -530,7 +530,7 @@ _ROWS: tuple[Feature, ...] = (
     # These three add no format, and change what `apply` computes (LEVEL_OF_0_8).
     Feature(level=7, name="bounding notebooks by budgets and end dates", formats=()),
     Feature(level=7, name="retaining earlier weights, and narrow automatic rollbacks", formats=()),
-    Feature(level=7, name="the warning about a shared checkpoint directory", formats=()),
+    Feature(level=7, name="warnings about the inputs of a rerun", formats=()),
     Feature(
         level=7,
         name="the warning about a driver that is too old",

@@ -55,6 +55,32 @@ def test_a_tasks_directory_has_the_modes_of_the_project_and_a_named_output_is_an
     assert "warning" not in project.run("cat", "out/model.pt")[2]
 
 
+def rerun_warnings(project, job, *options):
+    code, output, errors = project.cli("job", "rerun", "--detach", *options, job)
+    assert code == 0, errors
+    texts = [each["text"] for each in ended(project, output.decode().strip())[0]["warnings"]]
+    assert all(text in errors for text in texts)
+    return texts
+
+
+def test_a_rerun_warns_if_the_job_before_it_was_repaired_with_other_code_or_has_been_pruned(project):
+    commit(project.directory, {"pyproject.toml": "[tool.gpulayer]\nprivate = true\n", "model.sh": "exit 1"})
+    training = project.queue("--name", "repaired", "sh", "-c", "sh model.sh && touch weights")
+    evaluation = project.queue("--name", "its-score", "--after", training, "true")
+    assert project.cli("job", "wait", evaluation)[0] == 1
+    write(project.directory, {"model.sh": "exit 0"})
+    assert rerun_warnings(project, training, "--current-code") == []
+    (text,) = rerun_warnings(project, evaluation)
+    assert "repaired" in text
+    assert "--current-code" in text
+    assert rerun_warnings(project, "its-score", "--current-code") == []
+    assert rerun_warnings(project, "its-score") == []
+
+    assert project.cli("job", "prune", "repaired")[0] == 0
+    (text,) = rerun_warnings(project, "its-score")
+    assert "has been pruned" in text
+
+
 def test_a_job_keeps_a_warning_if_it_gets_files_that_any_task_of_a_shared_directory_may_have_written(project):
     commit(project.directory, {"train.py": ""})
     script = "mkdir -p out/$GPULAYER_INDEX; echo $GPULAYER_INDEX | tee out/model.pt > out/$GPULAYER_INDEX/own.pt"

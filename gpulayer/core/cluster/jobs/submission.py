@@ -19,7 +19,6 @@ from gpulayer.core.cluster.access.agent_rights import refusal_of_work
 from gpulayer.core.cluster.access.secrets import obstacle_to_secrets, pinned
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, free_name, name_in_use, rejected
 from gpulayer.core.cluster.checkpoints.resumption import resumed
-from gpulayer.core.cluster.checkpoints.shared_checkpoints import shared_checkpoint_warnings
 from gpulayer.core.cluster.gateway.exposure import exposure_conflict
 from gpulayer.core.cluster.gateway.keys import with_keys_bound
 from gpulayer.core.cluster.jobs.dependencies import (
@@ -31,6 +30,7 @@ from gpulayer.core.cluster.jobs.dependencies import (
     with_dependent,
     with_pending,
 )
+from gpulayer.core.cluster.jobs.rerun_warnings import rerun_warnings
 from gpulayer.core.cluster.jobs.termination import after_end_of, finish
 from gpulayer.core.cluster.scheduling.owner_limits import obstacle_to_queue, within_limits
 from gpulayer.core.cluster.serving.model_access import with_used_models
@@ -129,10 +129,11 @@ def _job_of(state: ClusterState, command: cmd.SubmitJob) -> Job | Rejected:
         job = replace(job, models_wait=NOT_LOADED, warnings=warnings_of_use(state, spec))
     if command.rerun_of is not None:
         job = as_rerun(state, job, command.rerun_of)
-        if (earlier := state.jobs.get(command.rerun_of)) is not None and state.feature_level >= LEVEL_OF_0_8:
-            job = replace(job, warnings=job.warnings + shared_checkpoint_warnings(state, earlier, spec))
     if command.variant_of is not None:
         job = replace(as_rerun(state, job, command.variant_of), first_run=None)
+    repeated = command.rerun_of or command.variant_of
+    if repeated is not None and repeated in state.jobs and state.feature_level >= LEVEL_OF_0_8:
+        job = replace(job, warnings=job.warnings + rerun_warnings(state, state.jobs[repeated], spec))
     if command.begin_utc > 0:
         job = replace(job, begin_utc=command.begin_utc)
     return job if command.resumes is None else resumed(state, command, job)
