@@ -52,11 +52,20 @@ def leave(*, stop_all: bool = False, abandon_files: bool = False, connection: Co
     address = find_address(connection.url, connection.data_dir, os.environ)
     if stop_all:
         _print_what_ends(client)
+    is_retired = _has_other_nodes(client)
     leave_and_wait(client, stop_all=stop_all, abandon_files=abandon_files)
-    _note_sandboxes(address)
+    if is_retired:
+        _note_sandboxes(address)
     _check_nothing_is_kept(address)
     _make_data_removable(address)
     note("left the cluster; the daemon has exited")
+
+
+def _has_other_nodes(client: Client) -> bool:
+    try:
+        return any(not node["is_self"] and node["state"] != "left" for node in client.nodes())
+    except GpulayerError:
+        return False  # the leave request will report the error
 
 
 def _note_sandboxes(address: Address) -> None:
