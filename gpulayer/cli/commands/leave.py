@@ -63,7 +63,7 @@ def leave(*, stop_all: bool = False, abandon_files: bool = False, connection: Co
 
 def _has_other_nodes(client: Client) -> bool:
     try:
-        return any(not node["is_self"] and node["state"] != "left" for node in client.nodes())
+        return len(client.nodes()) > 1
     except GpulayerError:
         return False  # the leave request will report the error
 

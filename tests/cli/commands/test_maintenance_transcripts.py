@@ -94,7 +94,7 @@ def test_leave_reports_its_progress_and_every_way_to_fail(shell):
     left = {"state": "left"}
     stopping = [{"state": "stopping", "left": count} for count in (2, 2, 1, 0)]
     copying = {"state": "stopping", "copying": "the checkpoint of train"}
-    shell.script = {"GET /readyz": GONE, "POST /leave": Stream(left)}
+    shell.script = {"GET /readyz": GONE, "POST /leave": Stream(left), "GET /nodes": [{"is_self": True}]}
     whole = Stream(*stopping, copying, left | {"files": FILES})
     shell.run("leave --abandon-files", {"POST /leave": whole, "GET /readyz": InTurn({}, GONE)})
     shell.run("leave", {"POST /leave": Stream(left, ConnectionResetError())}, "it exits during its response")
