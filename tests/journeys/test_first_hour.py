@@ -27,7 +27,9 @@ import only_in_venv, utils
 
 try:
     print("training on", utils.read("data/rows"), "for", os.environ["EPOCHS"], "epochs")
-    time.sleep(300 if sys.argv[1] == "long" else 0)
+    # Python notices a signal that comes just before a sleep only when that sleep has ended.
+    for _ in range(3000 if sys.argv[1] == "long" else 0):
+        time.sleep(0.1)
 except KeyboardInterrupt:
     print("saving early")
 with open(f"out/{sys.argv[1]}.txt", "w") as file:
