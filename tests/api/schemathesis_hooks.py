@@ -69,6 +69,8 @@ def before_call(context: schemathesis.HookContext, case: schemathesis.Case, kwar
         case.body["create_accounts"] = False  # the daemon would change this host's user database
     if case.path.endswith("/update") and isinstance(case.body, dict):
         _name_what_goes_with_the_job(case.body)
+    if case.path.endswith("/save") and isinstance(case.body, dict) and case.body.get("is_held") is True:
+        case.body["is_held"] = False  # nobody has held the replica, so the daemon would wait ten minutes for its stop
     if case.operation.label == "POST /v1/leave" and isinstance(case.body, dict) and case.body.get("stop_all") is True:
         case.body["stop_all"] = False
 

@@ -25,7 +25,7 @@ def test_a_cancelled_notebooks_files_come_back_with_one_click(browser, make_daem
         sign_in(page, node, "admin", f"/jobs/{name}/details", user=node.job(name)["owner"])
         act(page, "Cancel job", f"gpulayer job cancel {name}")
         expect(page.get_by_role("status")).to_contain_text("kept for 30 days")
-        expect(page.get_by_text("kept until")).to_be_visible()
+        expect(page.get_by_text("kept until").first).to_be_visible()
 
         page.goto(f"{address_of(node)}/notebook")
         with page.expect_request("**/v1/notebook/link"):
