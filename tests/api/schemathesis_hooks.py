@@ -100,6 +100,10 @@ def filter_failure(
         return False  # no schema can compare two parameters
     if isinstance(failure, RejectedPositiveData) and b"the move names no node" in response.content:
         return False  # only the description says that `node` is required without `empty`
+    if isinstance(failure, RejectedPositiveData) and b"together with command and origin" in response.content:
+        return False  # only the description says that `workdir` needs those two
+    if isinstance(failure, RejectedPositiveData) and b"has several replicas" in response.content:
+        return False  # whether `replica` may be omitted depends on the job
     is_submit = case.operation.label == "POST /v1/jobs"
     if isinstance(failure, RejectedPositiveData) and is_submit and not isinstance(case.body, dict):
         return False  # the schema requires an object, but the generator labels a scalar as valid

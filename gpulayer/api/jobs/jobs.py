@@ -98,7 +98,7 @@ async def job_status(request: Request, query: _StatusQuery) -> JobStatusJson:
     """Show the status of a job and its replicas."""
     current = view_of(request)
     job = resolve_job(current.state, request.path_params["job"])
-    if query.earlier_runs:
+    if query.earlier_runs and job.tasks is not None:
         job = current.state.jobs[run_with_task(current.state, job, query.task)]
     also = () if query.task is None or job.tasks is None else (query.task,)
     for index in also:
