@@ -107,6 +107,21 @@ def _job_of(state: ClusterState, command: cmd.SubmitJob) -> Job | Rejected:
         return Rejected(code="refused", message=f"job id {command.job} is already in use", hint="submit the job again")
     if (refusal := refusal_of_work(state, command.agent)) is not None:
         return refusal
+    if isinstance(spec := _spec_of(state, command), Rejected):
+        return spec
+
+    job = new_job(state, command.job, spec, command.indices, owner=command.owner, agent=command.agent)
+    job = _with_current_rules(state, job)
+    if spec.used_models:
+        job = replace(job, models_wait=NOT_LOADED, warnings=warnings_of_use(state, spec))
+    job = _with_earlier_run(state, command, job)
+    if command.begin_utc > 0:
+        job = replace(job, begin_utc=command.begin_utc)
+    return job if command.resumes is None else resumed(state, command, job)
+
+
+def _spec_of(state: ClusterState, command: cmd.SubmitJob) -> JobSpec | Rejected:
+    """Return the specification that the job gets, or why the state does not allow it."""
     if isinstance(name := _name_of(state, command), Rejected):
         return name
     if isinstance(spec := admitted(state, command.owner, command.spec.named(name)), Rejected):
@@ -121,22 +136,19 @@ def _job_of(state: ClusterState, command: cmd.SubmitJob) -> Job | Rejected:
         return Rejected(code="invalid_request", message=f"{name} does not have the requested tasks")
     if (obstacle := obstacle_to_wait(state, spec) or obstacle_to_queue(state, command.owner)) is not None:
         return obstacle
+    return pinned(state, command.owner, spec)
 
-    spec = pinned(state, command.owner, spec)
-    job = new_job(state, command.job, spec, command.indices, owner=command.owner, agent=command.agent)
-    job = _with_current_rules(state, job)
-    if spec.used_models:
-        job = replace(job, models_wait=NOT_LOADED, warnings=warnings_of_use(state, spec))
+
+def _with_earlier_run(state: ClusterState, command: cmd.SubmitJob, job: Job) -> Job:
+    """Link a rerun or a variant to the job that it repeats, and warn if their inputs may differ."""
     if command.rerun_of is not None:
         job = as_rerun(state, job, command.rerun_of)
     if command.variant_of is not None:
         job = replace(as_rerun(state, job, command.variant_of), first_run=None)
     repeated = command.rerun_of or command.variant_of
-    if repeated is not None and repeated in state.jobs and state.feature_level >= LEVEL_OF_0_8:
-        job = replace(job, warnings=job.warnings + rerun_warnings(state, state.jobs[repeated], spec))
-    if command.begin_utc > 0:
-        job = replace(job, begin_utc=command.begin_utc)
-    return job if command.resumes is None else resumed(state, command, job)
+    if repeated is None or repeated not in state.jobs or state.feature_level < LEVEL_OF_0_8:
+        return job
+    return replace(job, warnings=job.warnings + rerun_warnings(state, state.jobs[repeated], job.spec))
 
 
 def _with_current_rules(state: ClusterState, job: Job) -> Job:
