@@ -87,6 +87,19 @@ def _head(text: str, width: int) -> str:
     return text
 
 
+def aligned(rows: Sequence[Sequence[object]]) -> list[str]:
+    """Return the lines of a table whose width has no limit. With nothing to fit, this is much faster than `Table`."""
+    columns = []
+    for values in zip(*rows, strict=True):
+        cells = list(map(str, values))
+        # Most columns of a long table repeat a few values, so each value is measured once.
+        texts = {cell: escaped(cell) for cell in set(cells)}
+        width = max(map(width_of, texts.values())) + _GAP
+        padded = {cell: text + " " * (width - width_of(text)) for cell, text in texts.items()}
+        columns.append([padded[cell] for cell in cells])
+    return ["".join(row).rstrip() for row in zip(*columns, strict=True)]
+
+
 class Table:
     """Rows under headers. Cells beyond the columns are only searched."""
 
@@ -169,8 +182,6 @@ class Table:
 
 def _in_column(cell: Cell, column: Column, width: int) -> tuple[Line, int]:
     """Return the cell as the column shows it, and its width."""
-    if isinstance(cell, str) and len(cell) <= width and cell.isascii() and cell.isprintable():
-        return [(cell, "")], len(cell)  # the usual cell of a long table needs no escaping, measuring or cutting
     line = _line(cell)
     if column.is_name and len(line) == 1:
         line = [(shortened(line[0][0], width), line[0][1])]

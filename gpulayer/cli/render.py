@@ -112,7 +112,10 @@ def print_table(
     """
     from gpulayer.cli.layout import Column, Table, plain
 
-    width = sys.maxsize if is_whole_elsewhere and not sys.stdout.isatty() else screen_width()
+    if is_whole_elsewhere and not sys.stdout.isatty():
+        _print_whole_table(headers, rows)
+        return
+    width = screen_width()
     columns = [
         Column(
             header,
@@ -130,6 +133,17 @@ def print_table(
     for row, lines in zip(rows, body, strict=True):
         for line in lines:
             print_line(plain(line).rstrip())
+        for sentence in row.notes:
+            print_wrapped(sentence, indent=_NOTE_INDENT)
+
+
+def _print_whole_table(headers: Sequence[str], rows: Sequence[Row]) -> None:
+    from gpulayer.cli.layout import aligned
+
+    heading, *lines = aligned([headers, *(row.cells for row in rows)])
+    print_line(heading)
+    for row, line in zip(rows, lines, strict=True):
+        print_line(line)
         for sentence in row.notes:
             print_wrapped(sentence, indent=_NOTE_INDENT)
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gpulayer.cli.layout import line_width
+from gpulayer.cli.layout import Column, Table, aligned, line_width, plain
 from gpulayer.cli.top.paint import paint
 from gpulayer.cli.top.screen import PAGES, Link, View, layout, pressed, snapshot
 from gpulayer.cli.top.tables import Tables
@@ -126,9 +126,17 @@ def test_every_frame_fits_the_terminal_and_has_no_control_character(width, heigh
     for line in (*lines, *snapshot(tables, width)):
         assert line_width(line) <= width
         assert paint(line, colour=None).isprintable()
-        plain = paint(line, colour=None, is_unicode=False)
-        assert (plain.isascii(), len(plain)) == (True, line_width(line))
+        in_ascii = paint(line, colour=None, is_unicode=False)
+        assert (in_ascii.isascii(), len(in_ascii)) == (True, line_width(line))
 
 
 def test_a_filter_finds_a_job_by_any_of_its_nodes(large):
     assert "No row matches" not in after_keys(large, "/", *"second-host", "enter", "4")
+
+
+@given(st.lists(st.tuples(*[st.sampled_from(["", "web", "a b ", 7, HOSTILE])] * 3), max_size=4))
+def test_a_piped_table_has_the_lines_of_one_that_is_fitted_to_a_very_wide_terminal(rows):
+    headers = ("NAME", "N", "REASON")
+    columns = [Column(header, stays_if_empty=True) for header in headers]
+    table = Table(columns, [[str(cell) for cell in row] for row in rows])
+    assert aligned([headers, *rows]) == [plain(line).rstrip() for line in table.lines(10_000)]

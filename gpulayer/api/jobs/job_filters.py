@@ -1,5 +1,6 @@
 """The parameters with which a list selects jobs."""
 
+from operator import attrgetter
 from typing import Annotated, Literal, TypeAlias
 
 from msgspec import Meta, Struct
@@ -40,21 +41,23 @@ class JobFilter(Struct, frozen=True):
 
     def select(self, state: ClusterState, caller: Caller, *, before: int | None) -> list[Job]:
         """Return the jobs that were submitted before a log index, newest first."""
-        jobs = [
-            job
-            for job in (state.live_jobs() if self.state == "live" else state.jobs.values())
-            if (before is None or job.submitted_at_index < before)
-            and (self.state != "ended" or not job.is_live)
-            and self.owner in (None, job.owner)
-            and (not self.mine or caller.owns(job))
-            and (self.since_utc is None or job.submitted_at_utc >= self.since_utc)
-        ]
+        jobs = list(state.live_jobs() if self.state == "live" else state.jobs.values())
+        if before is not None:
+            jobs = [job for job in jobs if job.submitted_at_index < before]
+        if self.state == "ended":
+            jobs = [job for job in jobs if not job.is_live]
+        if self.owner is not None:
+            jobs = [job for job in jobs if job.owner == self.owner]
+        if self.mine:
+            jobs = [job for job in jobs if caller.owns(job)]
+        if self.since_utc is not None:
+            jobs = [job for job in jobs if job.submitted_at_utc >= self.since_utc]
         if self.names is not None:
             patterns = self.names.split(",")
             jobs = [job for job in jobs if job.id in patterns or self._has_name(job, patterns, caller)]
         if self.directory is not None:
             jobs = [job for job in jobs if caller.may_enter(job) and self._is_in_directory(job)]
-        jobs.sort(key=lambda job: job.submitted_at_index, reverse=True)
+        jobs.sort(key=attrgetter("submitted_at_index"), reverse=True)
         return jobs
 
     def _is_in_directory(self, job: Job) -> bool:

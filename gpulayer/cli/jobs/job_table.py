@@ -22,7 +22,8 @@ _ENDPOINT_WIDTH = 25
 
 def print_jobs(jobs: Sequence[JobJson], *, wide: bool) -> None:
     columns = _columns(jobs, wide=wide)
-    rows = [Row(tuple(cell_of(job) for cell_of in columns.values())) for job in jobs]
+    cells_by_column = [map(cell_of, jobs) for cell_of in columns.values()]
+    rows = [Row(cells) for cells in zip(*cells_by_column, strict=True)]
     print_table(
         tuple(columns),
         rows,
