@@ -184,7 +184,6 @@ def _findings(config: Config, query: DriverQuery, daemon: _Daemon) -> Iterator[F
     from gpulayer.cli.doctor.cluster import check_access, check_cluster
     from gpulayer.model.nodes.finding import Finding
     from gpulayer.runtime.accelerators.survey import survey
-    from gpulayer.runtime.host import diagnosis
 
     if daemon.connectivity and daemon.status:
         yield from check_cluster(daemon.connectivity, daemon.status)
@@ -201,7 +200,7 @@ def _findings(config: Config, query: DriverQuery, daemon: _Daemon) -> Iterator[F
         foreign_processes=config.foreign_processes,
     )
     yield from _gpu_findings(config, found, daemon.own_node)
-    yield from diagnosis.check_accounts(accounts)
+    yield from _account_findings(accounts, config.accounts)
     may_use_nccl = len(found.devices) > 1 or len(daemon.nodes) > 1
     # The pid is 0 if the daemon is in another pid namespace.
     yield from _process_findings(config, daemon.pid or os.getpid(), may_use_nccl=may_use_nccl)
@@ -216,6 +215,19 @@ def _accounts_in_effect(config: Config, connectivity: ConnectivityJson | None) -
     if connectivity is None or "run_as" not in connectivity:  # absent before 0.8.0
         return config.accounts
     return AccountSettings(run_as=connectivity["run_as"] or "", fallback_account=connectivity["fallback_account"] or "")
+
+
+def _account_findings(in_effect: AccountSettings, configured: AccountSettings) -> Iterator[Finding]:
+    """Check the daemon's accounts, and add the faults that a restart with an edited configuration would bring."""
+    from msgspec.structs import replace
+
+    from gpulayer.runtime.host.diagnosis import check_accounts
+
+    present = list(check_accounts(in_effect))
+    yield from present
+    for finding in check_accounts(configured):
+        if finding.status in ("warning", "error") and finding not in present:
+            yield replace(finding, text=f"after a restart, {finding.text}")
 
 
 def _ask_daemon(config: Config) -> tuple[_Daemon, Finding]:

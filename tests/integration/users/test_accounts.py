@@ -97,6 +97,14 @@ def test_other_jobs_run_as_the_configured_account(site):
     assert "jobs of the roles admin and submit run as jobs" in findings
 
 
+def test_doctor_checks_the_account_of_an_edited_configuration_before_the_restart(site, tmp_path):
+    (edited := tmp_path / "edited.toml").write_text('supervision.run_as = "nobody-here"\n')
+    done = site.daemon.cli("doctor", "--config", str(edited))
+    assert done.returncode == 1
+    assert "after a restart, supervision.run_as: there is no Unix account nobody-here" in " ".join(done.stdout.split())
+    assert "run as jobs" in done.stdout
+
+
 def test_a_job_reaches_nothing_of_the_daemon_or_of_another_account(site):
     daemon, data = site.daemon, site.daemon.data_dir
     others = running(daemon, site.bob.submit(["sh", "-c", "echo x >mine; echo x >$TMPDIR/mine; exec sleep 300"]))
