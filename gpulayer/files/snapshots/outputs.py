@@ -42,6 +42,7 @@ COPIED_BYTES_MAX = 16 * 2**30
 OUTPUTS_DONE_PATH = f"{OWN_DIRECTORY}/outputs.done"
 # A file server has a clock of its own.
 _CLOCK_SLACK_SECONDS = 300.0
+_NOTED_BYTES_MAX = 2**20
 _NO_OUTPUTS = (".git", OWN_DIRECTORY, "__pycache__")
 
 
@@ -81,7 +82,7 @@ def take_outputs(project: str, wanted: Snapshot, awaited_end_utc: float | None =
     snapshot = frozen_directory(wanted.directory) if wanted.has_task_directories else wanted.directory
     with locked(f"{snapshot}/{OWN_DIRECTORY}/outputs.lock"):
         if os.path.exists(f"{snapshot}/{OUTPUTS_DONE_PATH}"):
-            return NOTHING_TAKEN
+            return NOTHING_TAKEN._replace(of_any_task=_noted_for_later_tasks(snapshot))
         manifest = read_manifest(snapshot)
         latest = {}
         if (since_utc := wanted.project_outputs_since_utc) is not None:
@@ -101,12 +102,20 @@ def take_outputs(project: str, wanted: Snapshot, awaited_end_utc: float | None =
             with suppress(FileNotFoundError):
                 os.unlink(f"{snapshot}/{path}")
         write_manifest(snapshot, manifest)
-        open(f"{snapshot}/{OUTPUTS_DONE_PATH}", "wb").close()
+        of_any_task = sorted(path for path, output in latest.items() if _may_be_of_any_task(output, wanted))
+        with open(f"{snapshot}/{OUTPUTS_DONE_PATH}", "wb") as done:
+            done.writelines(os.fsencode(path) + b"\0" for path in of_any_task)
     late = [path for path, output in latest.items() if awaited_end_utc and output.written_at_utc > awaited_end_utc]
-    of_any_task = [path for path, output in latest.items() if _may_be_of_any_task(output, wanted)]
     return taken._replace(
-        late=sorted(late), collided=sorted(collided - latest.keys()), sweep=sweep, of_any_task=sorted(of_any_task)
+        late=sorted(late), collided=sorted(collided - latest.keys()), sweep=sweep, of_any_task=of_any_task
     )
+
+
+def _noted_for_later_tasks(snapshot: str) -> list[str]:
+    """Return the first task's `of_any_task`. The other tasks read the same files, and need the same warning."""
+    with open(f"{snapshot}/{OUTPUTS_DONE_PATH}", "rb") as done:
+        *paths, _cut_off = done.read(_NOTED_BYTES_MAX).split(b"\0")
+    return [os.fsdecode(path) for path in paths]
 
 
 def _may_be_of_any_task(output: Output, wanted: Snapshot) -> bool:

@@ -81,6 +81,19 @@ def test_a_rerun_warns_if_the_job_before_it_was_repaired_with_other_code_or_has_
     assert "has been pruned" in text
 
 
+def test_a_rerun_that_gets_the_same_inputs_has_no_warning(project):
+    commit(project.directory, {"evaluate.sh": ""})
+    download = project.queue("--no-snapshot", "true")
+    training = project.queue("--snapshot", "touch", "weights")
+    write(project.directory, {"evaluate.sh": "test -e weights"})
+    evaluation = project.queue("--snapshot", "--after", training, "--after", download, "sh", "evaluate.sh")
+    assert project.cli("job", "wait", evaluation)[0] == 0
+    assert project.cli("job", "prune", download)[0] == 0
+    assert rerun_warnings(project, evaluation) == []
+    assert rerun_warnings(project, training) == []
+    assert rerun_warnings(project, evaluation) == []
+
+
 def test_a_job_keeps_a_warning_if_it_gets_files_that_any_task_of_a_shared_directory_may_have_written(project):
     commit(project.directory, {"train.py": ""})
     script = "mkdir -p out/$GPULAYER_INDEX; echo $GPULAYER_INDEX | tee out/model.pt > out/$GPULAYER_INDEX/own.pt"
@@ -92,6 +105,7 @@ def test_a_job_keeps_a_warning_if_it_gets_files_that_any_task_of_a_shared_direct
         (warning,) = ended(project, job)[0]["warnings"]
         assert warning["code"] == "input_changed"
         assert "may be from another task: out/model.pt;" in warning["text"]
+    assert ended(project, of_each)[0]["warnings"][0]["replicas"] == "0-1"
     assert ended(project, of_all)[0]["warnings"] == []
 
 

@@ -11,8 +11,8 @@ import posixpath
 from collections.abc import Iterator
 
 from gpulayer.model.ids import JobId
-from gpulayer.model.jobs.code import Code
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.snapshot_paths import run_directory
 from gpulayer.model.jobs.warnings import JobWarning, naming
 from gpulayer.model.state.cluster import ClusterState, Job
 
@@ -33,21 +33,28 @@ def _of_other_code(state: ClusterState, earlier: Job, spec: JobSpec) -> Iterator
         return  # it has got new code itself
     newer_ids = (JobId(id) for id in spec.dependencies if id not in earlier.spec.dependencies)
     newer_runs = (state.jobs[id] for id in newer_ids if id in state.jobs)
-    names = [job.name for job in newer_runs if _is_other_version(job.spec.code, code)]
+    # The evaluation may have been written after the submit of the training, whose code thus differed from the start.
+    known = {job.spec.code.identity for job in (earlier, *_listed_dependencies(state, earlier)) if job.spec.code}
+    codes = ((job.name, job.spec.code) for job in newer_runs if job.spec.code is not None)
+    names = [name for name, other in codes if other.project == code.project and other.identity not in known]
     if names:
         fact = "it has the earlier job's code, and gets outputs of a later run with other code"
         yield naming(fact, names, "if those do not fit together, rerun it with --current-code")
 
 
-def _is_other_version(other: Code | None, code: Code) -> bool:
-    return other is not None and other.project == code.project and other.identity != code.identity
+def _listed_dependencies(state: ClusterState, job: Job) -> list[Job]:
+    return [state.jobs[JobId(id)] for id in job.spec.dependencies if id in state.jobs]
 
 
 def _of_pruned_jobs(state: ClusterState, earlier: Job, spec: JobSpec) -> Iterator[str]:
     old = earlier.spec.snapshot
     new = spec.snapshot
-    if old is None or new is None or not old.after:
+    if old is None or new is None:
         return
+    snapshots = (job.spec.snapshot for job in _listed_dependencies(state, earlier))
+    listed = {run_directory(snapshot.directory) for snapshot in snapshots if snapshot is not None}
+    if listed.issuperset(map(run_directory, old.after)):
+        return  # whatever has been pruned had no outputs for it
     has_earlier_files = old.directory in (new.directory, *new.after)
     pruned = [id for id in earlier.spec.dependencies if id not in state.jobs]
     if pruned and not has_earlier_files:
