@@ -56,6 +56,8 @@ RETRY_SECONDS = Duration(1.0)
 AWAY_SECONDS = Duration(60.0)
 # A restarted daemon reports nothing as ready until it has probed it, which can be slow on a busy host.
 UNREADY_SECONDS = Duration(30.0)
+# A node reports within milliseconds that an instance stops. One that gets no orders must not hold an update up.
+UNLISTING_SECONDS = Duration(3.0)
 # A replica that fails again this long after its first failure in a rollback is in a crash loop.
 CRASH_LOOP_SECONDS = Duration(60.0)
 
@@ -126,6 +128,8 @@ class Rollouts:
         self._trials: dict[_Key, _Trial] = {}
         self._backing_off: dict[NodeId, frozenset[AttemptId]] = {}
         self._proposed: dict[JobId, tuple[object, Instant]] = {}
+        self._finished: dict[tuple[JobId, int], Instant] = {}
+        """Since when the rollout of each (job, revision) has only been waiting for old instances to be unlisted."""
         self._due_at: Instant = NEVER
 
     @property
@@ -173,6 +177,7 @@ class Rollouts:
             self._without_place = {}
             self._trials = {}
             self._proposed = {}
+            self._finished = {}
             return found
         self._still_without_place = set()
         for id in sorted(self._updating):
@@ -202,6 +207,7 @@ class Rollouts:
         }
         revisions = {(id, state.jobs[id].revision) for id in self._updating}
         self._trials = {key: trial for key, trial in self._trials.items() if key[:2] in revisions}
+        self._finished = {key: since for key, since in self._finished.items() if key in revisions}
         return found
 
     def _must_postpone(self, state: ClusterState, job: Job, now: Instant) -> bool:
@@ -252,7 +258,9 @@ class Rollouts:
             return self._begin_turns(job, survey, pulling, now)
 
         # 4. The rollout ends.
-        return EndRollout(job=job.id, revision=job.revision) if self._is_finished(job, survey) else None
+        if not self._is_finished(job, survey) or self._awaits_unlisting(job, now):
+            return None
+        return EndRollout(job=job.id, revision=job.revision)
 
     def _survey(self, job: Job, now: Instant) -> _Survey:
         assert job.rollout is not None
@@ -336,6 +344,13 @@ class Rollouts:
         is_proven = len(survey.unplaced) < sum(each.outcome is None for each in job.wanted)
         has_stopped_them = not set(survey.unplaced).isdisjoint(job.rollout.moving)
         return is_proven and not has_stopped_them and not job.claims and self._is_unplaceable(job, survey)
+
+    def _awaits_unlisting(self, job: Job, now: Instant) -> bool:
+        """Return whether a replaced instance still gets requests, because its node has yet to report that it stops."""
+        others = (instance for replica in job.replicas for instance in replica.others)
+        if not any(each.revision != job.revision and self._readiness.is_ready(each) for each in others):
+            return False
+        return now < self._finished.setdefault((job.id, job.revision), now) + UNLISTING_SECONDS
 
     def _is_unplaceable(self, job: Job, survey: _Survey) -> bool:
         """Return whether replicas are unplaced, and the first of them fits nowhere."""
