@@ -57,7 +57,7 @@ from gpulayer.system.host import IS_WINDOWS
 ENTRIES_MAX = 1_000_000
 DEPTH_MAX = 200
 SKIPPED_LISTED_MAX = 100
-_LINKS_NAMED_MAX = 3
+_NAMED_MAX = 3
 _STAGED_TOP = "tree"
 _UNSTORABLE_HINT = "skip it with --exclude, copy it alone under another name, or pack the directory with tar"
 
@@ -149,6 +149,7 @@ class TreeReceiver:
         self.warning = ""
         """The sender's warning."""
         self._replaced_links: list[str] = []
+        self._replaced_files: list[str] = []
         self._protect = protect
         self._protects_top = protects_top
         self._destination = os.path.abspath(destination)
@@ -355,14 +356,15 @@ class TreeReceiver:
             self._drop_files_of_snapshot()
         moves = list(_moves(self._tree, self._top_for(name)))
         if edited := [target for source, target in moves if self._is_protected(source, target)]:
-            more = f" and {len(edited) - 3} more" if len(edited) > 3 else ""
             raise Refused(
-                f"the copy would replace local files that differ: {', '.join(map(repr, sorted(edited)[:3]))}{more}",
+                f"the copy would replace local files that differ: {_some([repr(each) for each in edited])}",
                 hint="copy to a new directory, skip them with --exclude, or add --overwrite; nothing was changed",
             )
         for source, target in moves:
             if os.path.islink(target) and not os.path.islink(source):
                 self._replaced_links.append(f"{target!r} (to {os.readlink(target)!r})")
+            elif self._protect == "newer" and source != self._tree and _is_older_file(target, than=source):
+                self._replaced_files.append(repr(target))
             os.replace(source, target)
 
     def _is_protected(self, source: str, target: str) -> bool:
@@ -375,10 +377,10 @@ class TreeReceiver:
     def warnings(self) -> list[str]:
         found = [self.warning] if self.warning else []
         if links := self._replaced_links:
-            named = ", ".join(sorted(links)[:_LINKS_NAMED_MAX])
-            more = f" and {len(links) - _LINKS_NAMED_MAX} more" if len(links) > _LINKS_NAMED_MAX else ""
             subject = "a file has replaced the link" if len(links) == 1 else "files have replaced the links"
-            found.append(f"{subject} {named}{more}; nothing was written through a link")
+            found.append(f"{subject} {_some(links)}; nothing was written through a link")
+        if self._replaced_files:
+            found.append(f"the copy has replaced older local files: {_some(self._replaced_files)}")
         return found
 
     @property
@@ -387,6 +389,15 @@ class TreeReceiver:
         if warnings := self.warnings:
             copied["warnings"] = warnings
         return copied
+
+
+def _some(names: list[str]) -> str:
+    more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
+    return ", ".join(sorted(names)[:_NAMED_MAX]) + more
+
+
+def _is_older_file(path: str, *, than: str) -> bool:
+    return os.path.isfile(path) and os.stat(path).st_mtime_ns < os.lstat(than).st_mtime_ns
 
 
 def _leaves_the_directory(name: str) -> GpulayerError:

@@ -1,6 +1,7 @@
 """The code of a snapshot comes back to the project, and nothing else of the project changes."""
 
 import json
+import os
 import subprocess
 
 import pytest
@@ -20,6 +21,15 @@ def trial(project):
     job = project.queue("--snapshot", "sh", "-c", "mkdir -p out; cp model.py out/weights")
     git(project.directory, "checkout", "model.py")
     return ended(project, job)[0]
+
+
+def test_a_copied_directory_names_the_older_local_files_that_it_replaces(project, trial):
+    write(project.directory, {"out/weights": "baseline", "out/notes": "mine"})
+    os.utime(project.directory / "out/weights", (1, 1))
+    code, _, errors = project.cli("job", "cp", f"{trial['id']}:out", ".")
+    assert code == 0
+    assert f"replaced older local files: '{project.directory}/out/weights'\n" in errors
+    assert "warning" not in project.cli("job", "cp", f"{trial['id']}:out", ".")[2]
 
 
 def test_a_commit_in_a_snapshot_is_merged_without_its_links(project, trial):
