@@ -47,7 +47,7 @@ def whole_job(text: str, command: str, otherwise: str = "") -> str:
     if separator and NAME_PATTERN.fullmatch(job) and index.isdecimal():
         raise InvalidRequest(
             f"{command} takes a job, but {text} is a replica",
-            hint=f"use gpulayer job {command} {job}{otherwise and f'; {otherwise} {text}'}",
+            hint=f"for the whole job, use gpulayer job {command} {job}{otherwise and f'; {otherwise} {text}'}",
         )
     return text
 

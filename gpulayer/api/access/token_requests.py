@@ -99,9 +99,9 @@ class TokenRequestBody(GivenLimits, frozen=True, kw_only=True):
             return
         if self.lasts_seconds is None or self.lasts_seconds > agents.SECONDS_MAX:
             raise invalid("lasts_seconds", "an agent's token must end within 7 days", "give its time, as in --for 10h")
-        for key in ("user", "max_gpus"):
+        for key, advice in (("user", "omit it"), ("max_gpus", "limit its GPU time with --gpu-hours instead")):
             if getattr(self, key) is not None:
-                raise invalid(key, "an agent's token acts for its creator, and has their limits", "omit it")
+                raise invalid(key, "an agent's token acts for its creator, and has their limits", advice)
 
 
 class LimitsRequestBody(GivenLimits, frozen=True, kw_only=True):

@@ -115,7 +115,8 @@ OF_ANY_BUILD = (
     ),
     Cause(
         "shared_memory_full",
-        r"/dev/shm|insufficient shared memory|workers are out of shared memory|shared memory\(shm\)",
+        r"/dev/shm/nccl|(space|memory).*/dev/shm|/dev/shm.*(space|size|small|full)|"
+        r"insufficient shared memory|workers are out of shared memory|shared memory\(shm\)",
         "/dev/shm is too small or full; in a container, raise --shm-size",
     ),
     Cause(

@@ -31,6 +31,8 @@ BAD_FILE = [
         (["gpu1:7:9 [0] net_ib.cc:1 NCCL WARN NET/IB : Got completion with error 12"], "gpu1", "NCCL_IB_DISABLE"),
         (["INFO 01-31 12:00:00 [a.py:1] failed once", "NCCL Error 2: system", "done"], "NCCL Error", "NCCL_DEBUG"),
         (["WARNING 01-31 12:00:00 [a.py:1] ImportError: undefined symbol", "ValueError: x"], "ValueError", None),
+        (["FileNotFoundError: [Errno 2] No such file or directory: '/dev/shm/model'"], "FileNotFoundError", None),
+        (["RuntimeError: Insufficient space in /dev/shm: 160 MiB required"], "RuntimeError", "--shm-size"),
         (["10%\r50%\r", ""], "50%", None),
     ],
 )
