@@ -156,6 +156,8 @@ def test_an_upgrade_under_load_restarts_no_replica_and_fails_no_request(fleet, t
     assert [node for node, _, _ in replicas] == ["gpu1", "gpu2", "gpu3"]
     leader, followers = leader_and_followers(three)
     backups = set(leader.path("/var/backups/gpulayer").glob("*"))
+    # The earlier release's playbook has closed the exposed ports, and an admin has opened them again.
+    leader.run(GPULAYER, "policy", "set", "--no-close-exposed")
 
     traffic = Traffic([machine.address for machine in three], "/s/web/", connect=over_tls)
     with fleet.on_the_network(), traffic:

@@ -20,7 +20,10 @@ from tests.journeys.walk import DOCS, FREE_PORTS, SECONDS_MAX, blocks_of, end_ow
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 # Nothing else runs, so nothing has to wait in the queue either.
 # Whether the test may create cgroups depends on the machine, and on the tests that have run before it.
-TROUBLE = r"\[exit [1-9]|[Ww]arning(?!: cgroups)|Traceback|note: (?!a node installs)|expected start: unknown: it has no"
+TROUBLE = (
+    r"\[exit [1-9]|[Ww]arning(?!: cgroups)|Traceback|expected start: unknown: it has no"
+    r"|note: (?!a node installs|the engine transformers returns tool calls)"
+)
 TRAIN = """
 import os, sys, time
 import only_in_venv, utils

@@ -17,6 +17,8 @@ pytestmark = pytest.mark.full
 
 SYSTEM_MODULES = ("errno", "fcntl", "mmap", "os", "resource", "select", "signal", "socket", "time")
 ONLY_ON_WINDOWS = {("errno", "WSABASEERR"), ("os", "O_BINARY"), ("signal", "SIGBREAK")}
+# pytest and the plugins that `addopts` in pyproject.toml loads.
+TEST_PACKAGES = ("pytest", "pytest-trio", "pytest-xdist", "hypothesis", "syrupy")
 CORE_TESTS = [
     "tests/integration/jobs/test_services.py",
     "tests/integration/node/test_supervision.py",
@@ -56,7 +58,7 @@ def test_conda_python_has_every_system_name_that_the_source_uses(version):
 def test_the_core_integration_tests_pass_on_conda_python(tmp_path):
     run(conda_environment("python=3.13") / "bin/python", "-m", "venv", tmp_path / "venv")
     python = tmp_path / "venv/bin/python"
-    run(python, "-m", "pip", "install", "-q", "-e", REPOSITORY, "pytest", "pytest-trio", "pytest-xdist", "hypothesis")
+    run(python, "-m", "pip", "install", "-q", "-e", REPOSITORY, *TEST_PACKAGES)
     assert run(python, "-c", "import os; print(hasattr(os, 'pidfd_open'))").stdout == "False\n"
     assert passed_in_pytest(*CORE_TESTS, python=python) > 30
 
@@ -67,7 +69,7 @@ def test_the_lowest_versions_of_the_dependencies_work(tmp_path):
     install = (uv, "pip", "install", "--python", python)
     run(*install, "--resolution", "lowest-direct", "--editable", REPOSITORY)
     # They leave the installed packages as they are.
-    run(*install, "pytest", "pytest-trio", "pytest-xdist", "hypothesis")
+    run(*install, *TEST_PACKAGES)
     hub_floor = re.search(r"huggingface-hub>=([0-9.]+)", (REPOSITORY / "pyproject.toml").read_text())[1]
     assert f"huggingface-hub=={hub_floor}" in run(uv, "pip", "freeze", "--python", python).stdout
     assert passed_in_pytest(*DEPENDENCY_TESTS, python=python) > 10

@@ -200,6 +200,8 @@ def test_the_examples_of_the_batch_page_work(tmp_path):
         node.env["PATH"] = path
     source.mkdir(), (tmp_path / "failures").mkdir()
     (source / "train.py").write_text(TRAIN.format(marker=str(tmp_path / "failures")))
+    (source / "dinov2/train").mkdir(parents=True)
+    (source / "dinov2/train/train.py").write_text("import os; assert 'MASTER_ADDR' not in os.environ")
     page = (Path(__file__).parents[3] / "docs/reference/batch.md").read_text()
     script = f'set -eu\ngpulayer() {{ {shlex.join(hosts[2].command)} "$@"; }}\n'
     for language, code in re.findall(r"^```(\w+)\n(.*?)^```", page, re.MULTILINE | re.DOTALL):
