@@ -157,7 +157,7 @@ def test_an_upgrade_under_load_restarts_no_replica_and_fails_no_request(fleet, t
     leader, followers = leader_and_followers(three)
     backups = set(leader.path("/var/backups/gpulayer").glob("*"))
     # The earlier release's playbook has closed the exposed ports, and an admin has opened them again.
-    leader.run(GPULAYER, "policy", "set", "--no-close-exposed")
+    leader.run(GPULAYER, "policy", "set", "--close-exposed=false")
 
     traffic = Traffic([machine.address for machine in three], "/s/web/", connect=over_tls)
     with fleet.on_the_network(), traffic:
