@@ -1,5 +1,6 @@
 """The parameters with which a list selects jobs."""
 
+from collections.abc import Callable, Iterator
 from operator import attrgetter
 from typing import Annotated, Literal, TypeAlias
 
@@ -44,21 +45,26 @@ class JobFilter(Struct, frozen=True):
         jobs = list(state.live_jobs() if self.state == "live" else state.jobs.values())
         if before is not None:
             jobs = [job for job in jobs if job.submitted_at_index < before]
-        if self.state == "ended":
-            jobs = [job for job in jobs if not job.is_live]
-        if self.owner is not None:
-            jobs = [job for job in jobs if job.owner == self.owner]
-        if self.mine:
-            jobs = [job for job in jobs if caller.owns(job)]
-        if self.since_utc is not None:
-            jobs = [job for job in jobs if job.submitted_at_utc >= self.since_utc]
-        if self.names is not None:
-            patterns = self.names.split(",")
-            jobs = [job for job in jobs if job.id in patterns or self._has_name(job, patterns, caller)]
-        if self.directory is not None:
-            jobs = [job for job in jobs if caller.may_enter(job) and self._is_in_directory(job)]
+        for condition in self._conditions(caller):
+            jobs = list(filter(condition, jobs))
         jobs.sort(key=attrgetter("submitted_at_index"), reverse=True)
         return jobs
+
+    def _conditions(self, caller: Caller) -> Iterator[Callable[[Job], bool]]:
+        """Yield a condition for each parameter that is given, the cheapest first."""
+        if self.state == "ended":
+            yield lambda job: not job.is_live
+        if self.owner is not None:
+            yield lambda job: job.owner == self.owner
+        if self.mine:
+            yield caller.owns
+        if (since_utc := self.since_utc) is not None:
+            yield lambda job: job.submitted_at_utc >= since_utc
+        if self.names is not None:
+            patterns = self.names.split(",")
+            yield lambda job: job.id in patterns or self._has_name(job, patterns, caller)
+        if self.directory is not None:
+            yield lambda job: caller.may_enter(job) and self._is_in_directory(job)
 
     def _is_in_directory(self, job: Job) -> bool:
         """A job in a snapshot also counts for the directory in which its command was typed."""
