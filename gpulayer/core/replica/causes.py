@@ -116,7 +116,7 @@ OF_ANY_BUILD = (
     Cause(
         "shared_memory_full",
         r"/dev/shm/nccl|(space|memory).*/dev/shm|/dev/shm.*(space|size|small|full)|"
-        r"insufficient shared memory|workers are out of shared memory|shared memory\(shm\)",
+        r"insufficient shared memory|workers are out of shared memory|shared memory\(shm\)|write to file </torch_",
         "/dev/shm is too small or full; in a container, raise --shm-size",
     ),
     Cause(

@@ -14,6 +14,13 @@ BAD_FILE = [
     "0.00.009.204 I srv    operator(): operator(): cleaning up before exit...",
     "0.00.009.616 E srv          main: exiting due to model loading error",
 ]
+# Of vLLM, of NCCL, and of a new and an old PyTorch.
+SMALL_SHM = [
+    "RuntimeError: Insufficient space in /dev/shm for a buffer: 160 MiB required, 64 MiB free.",
+    "NCCL WARN Error while creating shared memory segment /dev/shm/nccl-pZafXL (size 7340384)",
+    "RuntimeError: unable to allocate shared memory(shm) for file </torch_2_4_0>: No space left on device (28)",
+    "RuntimeError: unable to write to file </torch_739_144252761_4>: No space left on device (28)",
+]
 
 
 @pytest.mark.parametrize(
@@ -32,7 +39,7 @@ BAD_FILE = [
         (["INFO 01-31 12:00:00 [a.py:1] failed once", "NCCL Error 2: system", "done"], "NCCL Error", "NCCL_DEBUG"),
         (["WARNING 01-31 12:00:00 [a.py:1] ImportError: undefined symbol", "ValueError: x"], "ValueError", None),
         (["FileNotFoundError: [Errno 2] No such file or directory: '/dev/shm/model'"], "FileNotFoundError", None),
-        (["RuntimeError: Insufficient space in /dev/shm: 160 MiB required"], "RuntimeError", "--shm-size"),
+        *(([line], line, "--shm-size") for line in SMALL_SHM),
         (["10%\r50%\r", ""], "50%", None),
     ],
 )
