@@ -163,6 +163,8 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
     """The job has a setup command that has not succeeded in this sandbox."""
     is_setup: bool = False
     """The latest run is that command."""
+    relies_on_old_setup: bool = False
+    """That command ran before a reboot or for an earlier attempt, and no start has succeeded since."""
     is_holding: bool = False
     """The shell was told to keep the sandbox ready for sessions."""
     next_image: WantedImage | None = None

@@ -128,7 +128,7 @@ def begin(order: msg.Order, now: Instant, *, advertise: str) -> Step:
     """Start the first run of a new assignment."""
     serial = order.assignment.restart_serial
     life = Lifecycle(order=order, advertise=advertise, phase=Launching(), serial_wanted=serial, run_serial=serial)
-    life = replace(life, needs_setup=order.spec.setup is not None)
+    life = replace(life, needs_setup=order.spec.setup is not None, relies_on_old_setup=_inherits_setup(order))
     if order.outcome_known:
         return release(order, None, now, advertise=advertise)
     if order.assignment.withdrawn is not None:
@@ -142,6 +142,13 @@ def begin(order: msg.Order, now: Instant, *, advertise: str) -> Step:
     return _finish_step(life, launch(life, "first start" + (f" of revision {revision}" if revision > 1 else "")), now)
 
 
+def _inherits_setup(order: msg.Order) -> bool:
+    """Return whether the attempt gets a directory in which this revision's setup has already run."""
+    own, directory = order.assignment, order.assignment.inherits
+    is_unchanged = directory is not None and directory.node == own.node and directory.revision == own.revision
+    return is_unchanged and order.spec.setup is not None
+
+
 def adopt(order: msg.Order, found: msg.FoundAttempt, now: Instant, *, advertise: str) -> Step:
     """Resume an attempt that a previous daemon started, without starting anything twice (P8)."""
     last = found.last
@@ -153,6 +160,8 @@ def adopt(order: msg.Order, found: msg.FoundAttempt, now: Instant, *, advertise:
         # Without a marker nothing was executed, so this is safe for a batch too.
         return begin(order, now, advertise=advertise)
     life = as_found(order, last, now, advertise)
+    if found.has_host_rebooted and order.spec.setup is not None and not last.is_setup:
+        life = replace(life, relies_on_old_setup=True)
     if found.first_started_seconds_ago is not None:
         life = with_time(life, Instant(now - found.first_started_seconds_ago))
     if last.start_failure is not None:

@@ -372,6 +372,8 @@ class FoundAttempt(Struct, frozen=True, kw_only=True):
     shim_alive: bool
     first_started_seconds_ago: float | None
     last: FoundRun | None
+    has_host_rebooted: bool = False
+    """Its last run was in an earlier boot."""
 
 
 # --- agent ------------------------------------------------------------------------------------------------------

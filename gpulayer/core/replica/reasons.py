@@ -9,10 +9,13 @@ JOB and RERUN in a hint are placeholders, which are filled in before a user sees
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from gpulayer.core.replica import command_lint
 from gpulayer.core.replica.engine_output import start_failure
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Exit
+from gpulayer.model.reasons.catalog import kind_of
 from gpulayer.model.reasons.commands import RESTART_BY_USER, STOPPED_FOR_HOLD
 from gpulayer.model.reasons.exits import (
     EXIT_NONZERO,
@@ -162,6 +165,17 @@ def setup_failed(exit: Exit, cause: Reason) -> Reason:
         return SETUP_FAILED.reason(f"the setup command ran {cause.text}", hint=cause.hint)
     how = f"exited with code {exit.code}" if exit.signal is None else f"was killed by signal {exit.signal_text}"
     return SETUP_FAILED.reason(f"the setup command {how} after {seconds(exit.uptime_seconds)}")
+
+
+def with_advice_on_setup(failure: Reason, spec: JobSpec) -> Reason:
+    """Advise a service that fails after its setup was skipped. Only its owner can tell that a second run is safe."""
+    keeps_directory = spec.stateful or spec.workdir is not None
+    advice = (
+        "if a reboot has removed files that its --setup had put in /tmp or /dev/shm, "
+        f"`gpulayer job update JOB --renew` runs the setup again{'' if keeps_directory else ' in a new directory'}"
+    )
+    usual = failure.hint or kind_of(failure.code).hint
+    return replace(failure, hint=f"{usual}; {advice}" if usual else advice)
 
 
 def timed_out(spec: JobSpec) -> Reason:

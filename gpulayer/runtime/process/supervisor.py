@@ -532,6 +532,7 @@ class Supervisor:
             shim_alive=False,
             first_started_seconds_ago=disk.first_started_seconds_ago(self._services.node.boot_id),
             last=found,
+            has_host_rebooted=found is not None and not disk.is_of_boot(self._services.node.boot_id),
         )
 
     def _remember_ports(self, disk: OnDisk, found: FoundRun | None) -> None:

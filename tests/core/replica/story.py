@@ -70,6 +70,7 @@ class Story:
         found: FoundRun | None = None,
         shim_alive: bool = True,
         first_started_seconds_ago: float | None = None,
+        has_host_rebooted: bool = False,
         **ordered: Any,
     ):
         self.order = order(spec, **ordered)
@@ -84,6 +85,7 @@ class Story:
                 shim_alive=shim_alive,
                 first_started_seconds_ago=first_started_seconds_ago,
                 last=found,
+                has_host_rebooted=has_host_rebooted,
             )
             stepped = lifecycle.adopt(self.order, attempt, Instant(self.now), advertise="10.0.0.5")
         self.life, self.effects = stepped

@@ -698,6 +698,23 @@ def test_after_a_reboot_a_service_runs_again_uncounted_and_a_batch_does_not() ->
     assert story.asked(StartRun) == []
 
 
+@pytest.mark.parametrize(
+    ("setup", "has_host_rebooted", "is_advised"), [("make", True, True), ("make", False, False), (None, True, False)]
+)
+def test_a_setup_is_suspected_from_a_reboot_until_a_start_succeeds(setup, has_host_rebooted, is_advised):
+    found = found_run(alive=False, gone=True, exit=Exit(run=1, ended_by="interrupted"))
+    story = Story(service(setup=setup), found=found, shim_alive=False, has_host_rebooted=has_host_rebooted)
+    story.crash()
+    assert "gpulayer job logs" in story.status.reason.hint
+    assert ("--renew" in story.status.reason.hint) == is_advised
+
+    story.wait(60)
+    story.ready()
+    story.exit(1, after=3600)
+    story.gone()
+    assert story.life.relies_on_old_setup is False
+
+
 @pytest.mark.parametrize("alive", [True, False])
 def test_a_run_whose_supervisor_is_dead_is_swept_before_anything_follows(alive: bool) -> None:
     story = Story(service(), found=found_run(alive=alive), shim_alive=False)

@@ -251,6 +251,7 @@ def _back_off(life: Lifecycle, end: _RunEnd, now: Instant) -> Step:
     failures = backoff.failures_after(life.failures, end.uptime_seconds)
     delay = backoff.delay(failures) if end.waits else 0.0
     until = Instant(end.ended + delay)
+    reason = replace(end.reason, text=end.description)
     if end.is_host_fault:
         cause = end.reason.text
         then = "starts again" + (f" in {reasons.seconds(delay)}" if delay else "")
@@ -261,13 +262,17 @@ def _back_off(life: Lifecycle, end: _RunEnd, now: Instant) -> Step:
         ready_seconds = None if life.first_ready is None else end.ended - life.first_ready
         updated = streaks.after_run(life.streaks, code=end.reason.code, failed=end.failed, ready_seconds=ready_seconds)
         life = replace(life, streaks=updated)
+        if not updated.failed_starts:
+            life = replace(life, relies_on_old_setup=False)
+        if life.relies_on_old_setup:
+            reason = reasons.with_advice_on_setup(reason, life.spec)
     note = f"{end.description}; {then}"
     waiting = BackingOff(
         until=until,
         next_start_at_utc=end.ended_at_utc + delay if end.ended_at_utc is not None else None,
         gone=end.gone,
         counts=not end.is_host_fault,
-        reason=replace(end.reason, text=end.description),
+        reason=reason,
         cause=cause,
     )
     life = replace(life, phase=waiting, failures=failures if end.waits else life.failures)
