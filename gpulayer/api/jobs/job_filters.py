@@ -51,7 +51,7 @@ class JobFilter(Struct, frozen=True):
         return jobs
 
     def _conditions(self, caller: Caller) -> Iterator[Callable[[Job], bool]]:
-        """Yield a condition for each parameter that is given, the cheapest first."""
+        """Yield a condition for each parameter that is given."""
         if self.state == "ended":
             yield lambda job: not job.is_live
         if self.owner is not None:

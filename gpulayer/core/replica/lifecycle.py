@@ -159,9 +159,7 @@ def adopt(order: msg.Order, found: msg.FoundAttempt, now: Instant, *, advertise:
     if last is None:
         # Without a marker nothing was executed, so this is safe for a batch too.
         return begin(order, now, advertise=advertise)
-    life = as_found(order, last, now, advertise)
-    if found.has_host_rebooted and order.spec.setup is not None and not last.is_setup:
-        life = replace(life, relies_on_old_setup=True)
+    life = as_found(order, last, now, advertise, has_host_rebooted=found.has_host_rebooted)
     if found.first_started_seconds_ago is not None:
         life = with_time(life, Instant(now - found.first_started_seconds_ago))
     if last.start_failure is not None:
@@ -189,7 +187,7 @@ def release(order: msg.Order, found: msg.FoundAttempt | None, now: Instant, *, a
     life = Lifecycle(order=order, advertise=advertise, phase=Ended(outcome=None, gone=True))
     if last is None or found is None:
         return _finish_step(life, (life, [msg.ReportReleased(), msg.Discard()]), now)
-    life = as_found(order, last, now, advertise)
+    life = as_found(order, last, now, advertise, has_host_rebooted=found.has_host_rebooted)
     life = replace(life, phase=Ended(outcome=None, gone=last.gone), last_exit=last.exit)
     if last.gone:
         return _finish_step(life, (life, [msg.ReportReleased(), msg.Discard()]), now)

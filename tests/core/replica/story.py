@@ -37,10 +37,10 @@ def batch(**changes: Any) -> JobSpec:
     return JobSpec(kind="batch", name="train", argv=("train",), restart="never", **changes)
 
 
-def order(spec: JobSpec, *, serial: int = 0, withdrawn: Reason | None = None, outcome_known: bool = False) -> Order:
+def order(spec: JobSpec, *, serial: int = 0, outcome_known: bool = False, **assigned: Any) -> Order:
     replica = ReplicaId(JobId("j-aaaaaaaaaa"), 0)
     assignment = Assignment(
-        replica=replica, attempt=1, node=NodeId("n-1"), revision=1, restart_serial=serial, withdrawn=withdrawn
+        replica=replica, attempt=1, node=NodeId("n-1"), revision=1, restart_serial=serial, **assigned
     )
     return Order(assignment=assignment, spec=spec, job_name=spec.name, outcome_known=outcome_known)
 

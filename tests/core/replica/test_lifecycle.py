@@ -33,6 +33,7 @@ from gpulayer.core.replica.messages import (
     Unkillable,
     Withdrawn,
 )
+from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Endpoint, Exit
 from gpulayer.model.nodes.node import Accelerator
@@ -710,9 +711,21 @@ def test_a_setup_is_suspected_from_a_reboot_until_a_start_succeeds(setup, has_ho
 
     story.wait(60)
     story.ready()
-    story.exit(1, after=3600)
+    story.wait(3600)
+    story.observe(RestartRequested(serial=1))
+    story.exit(0, ended_by="stop:restart_requested")
     story.gone()
-    assert story.life.relies_on_old_setup is False
+    story.crash()
+    assert story.status.state == "backing_off"
+    assert "--renew" not in story.status.reason.hint
+
+
+@pytest.mark.parametrize(("node", "revision", "is_advised"), [("n-1", 1, True), ("n-2", 1, False), ("n-1", 2, False)])
+def test_a_setup_is_suspected_in_an_inherited_directory_only_if_it_was_skipped(node, revision, is_advised):
+    story = Story(service(setup="make"), inherits=Directory(node=node, attempt=1, revision=revision))
+    story.crash(0)  # the setup
+    story.crash()
+    assert ("--renew" in story.status.reason.hint) == is_advised
 
 
 @pytest.mark.parametrize("alive", [True, False])

@@ -20,7 +20,9 @@ from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import NEVER, Instant
 
 
-def as_found(order: msg.Order, last: msg.FoundRun, now: Instant, advertise: str) -> Lifecycle:
+def as_found(
+    order: msg.Order, last: msg.FoundRun, now: Instant, advertise: str, *, has_host_rebooted: bool
+) -> Lifecycle:
     spec = order.spec
     wanted = order.assignment.restart_serial if spec.kind == "service" else 0
     # The marker file may be corrupt, so clamp its numbers.
@@ -39,6 +41,7 @@ def as_found(order: msg.Order, last: msg.FoundRun, now: Instant, advertise: str)
         has_been_ready=last.start_failure is None and not last.is_setup,
         needs_setup=last.is_setup,
         is_setup=last.is_setup,
+        relies_on_old_setup=has_host_rebooted and spec.setup is not None and not last.is_setup,
         health=CheckStatus(stage="starting" if spec.check is None else last.check_stage),
         grace_seconds_max=order.assignment.grace_seconds_max,
         kill_at=NEVER if last.kill_in_seconds is None else Instant(now + last.kill_in_seconds),

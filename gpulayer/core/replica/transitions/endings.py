@@ -174,6 +174,9 @@ def on_exited(life: Lifecycle, process: Process, exit: Exit, now: Instant) -> St
     )
     stopped_for = phase.reason if isinstance(phase, Stopping) and not phase.cancelled else None
     end = _run_end(life, process, exit, stopped_for, now)
+    has_served = life.first_ready is not None and end.ended - life.first_ready >= streaks.START_SECONDS
+    if has_served:
+        life = replace(life, relies_on_old_setup=False)
     kind = "replica.supervisor_killed" if end.reason.code == SUPERVISOR_KILLED.code else "replica.exited"
     announce = announcement(life, kind, f"run {life.run}: {end.description}", **_exit_data(exit))
     if isinstance(phase, Stopping) and phase.cancelled:
@@ -262,9 +265,7 @@ def _back_off(life: Lifecycle, end: _RunEnd, now: Instant) -> Step:
         ready_seconds = None if life.first_ready is None else end.ended - life.first_ready
         updated = streaks.after_run(life.streaks, code=end.reason.code, failed=end.failed, ready_seconds=ready_seconds)
         life = replace(life, streaks=updated)
-        if not updated.failed_starts:
-            life = replace(life, relies_on_old_setup=False)
-        if life.relies_on_old_setup:
+        if life.relies_on_old_setup and updated.failed_starts:
             reason = reasons.with_advice_on_setup(reason, life.spec)
     note = f"{end.description}; {then}"
     waiting = BackingOff(
