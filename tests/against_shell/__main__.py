@@ -7,13 +7,17 @@ from pathlib import Path
 
 from tests.against_shell.comparison import compare
 from tests.against_shell.scripts import draw
+from tests.compat.release import LEVELS
+
+# Earlier releases have no `run`.
+RELEASES = [version for version, level in LEVELS.items() if level >= 5]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.against_shell", description=__doc__)
     parser.add_argument("--seed", type=int, default=1, help="the first seed")
     parser.add_argument("--count", type=int, default=1, help="the number of consecutive seeds")
-    parser.add_argument("--release", choices=("0.6.0", "0.7.0"), help="test a release instead of this code")
+    parser.add_argument("--release", choices=RELEASES, help="test a release instead of this code")
     parser.add_argument("--show", action="store_true", help="only print the scripts")
     arguments = parser.parse_args()
     seeds = range(arguments.seed, arguments.seed + arguments.count)

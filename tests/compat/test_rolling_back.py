@@ -7,12 +7,14 @@ import subprocess
 
 import pytest
 
+from gpulayer.model.state.features import SUPPORTED_LEVEL
 from tests.compat.release import LATEST, ROOT, upgrade
 from tests.integration.daemon import wait_for
 from tests.integration.local_cluster import Hosts
 from tests.integration.preempting import running
 
-pytestmark = [pytest.mark.parametrize("version", [LATEST]), pytest.mark.full]
+# 0.7.0 cannot read the upgraded state, even while the last release still can.
+pytestmark = [pytest.mark.parametrize("version", ["0.7.0", LATEST]), pytest.mark.full]
 
 
 def ok(release, node, *arguments):
@@ -53,11 +55,10 @@ def test_every_stateful_service_has_its_latest_files_afterwards(release, tmp_pat
             for other in others:
                 ok(release, n1, "node", "uncordon", other)
         ok(release, n1, "cluster", "backup", backup, "--whole")
-        level = hosts.status()["feature_level"]
 
         for node in (n3, n2, n1):
             upgrade(node)
-        wait_for(lambda: hosts.status()["feature_level"] > level)
+        wait_for(lambda: hosts.status()["feature_level"] == SUPPORTED_LEVEL)
         ok(release, n1, "job", "move", "moved", "n3")
         for name in homes:
             ok(release, n1, "job", "exec", name, "--", "sh", "-c", "echo after >> rows")

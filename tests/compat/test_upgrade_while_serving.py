@@ -22,9 +22,10 @@ from tests.own_ports import free_port
 from tests.serving.serve_command import engine_in_wheel, offline_index
 from tests.suite import gate_runs_only
 
-pytestmark = pytest.mark.parametrize("version", gate_runs_only(["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"], LATEST))
+VERSIONS = [version for version, level in LEVELS.items() if level >= 2]
+pytestmark = pytest.mark.parametrize("version", gate_runs_only(VERSIONS, LATEST))
 
-WITH_SPECS = ("evaluation", "typed", "db")
+WITH_SPECS = ("evaluation", "typed", "db", "second-task")
 CHAT = {"model": "chat", "messages": [{"role": "user", "content": "hi"}]}
 # The first attempt saves and waits. A later one succeeds only with that checkpoint.
 TRAIN = sh('[ "$(cat saved/step)" = 7 ] && exit; echo 7 >saved/step; echo saved; exec sleep 1000')
@@ -97,8 +98,28 @@ def populate(release, node, engine, directory):
         node.client().set_policy(limits={"gpu_hours_per_month": 100}, owner="alice")
         node.submit(SERVER, name="db", stateful=True, gpus=1, gpu_model="none-such")
         node.wait_ended(node.batch(["sh", "-c", """echo '{"loss": 0.5}' > "$GPULAYER_RESULT" """], name="scored"))
+    if LEVELS[release.version] >= 7:
+        populate_level_7(release, node)
     node.wait_ended(node.batch(["true"], name="measured"))
     return {"Authorization": f"Bearer {key}"}
+
+
+def populate_level_7(release, node):
+    def run(command):
+        return output_of(release.cli(node, *command.split()))
+
+    run("policy set --account-uids 71000-71999")
+    agent = json.loads(run("token create --role agent --gpu-hours 1 --for 1h --json"))
+    run(f"token update {agent['id']} --gpu-hours 2 --for 2h")
+    run("submit --detach --name grid --completions 2 --begin +1d -- true")
+    run("submit --detach --name second-task --after grid.1 --torchrun-variables pet -- true")
+    node.wait_ended(node.batch(["true"], name="original"))
+    variant = run("job rerun original --detach -- echo changed").strip()
+    node.wait_ended(variant)
+    node.submit(SERVER, name="ended-db", stateful=True)
+    node.wait_ready("ended-db")
+    node.cancel("ended-db")
+    assert node.wait_ended("ended-db")["results"]["kept_until_utc"]
 
 
 def bring_weights_everywhere(hosts, job):
@@ -122,6 +143,10 @@ def stored(node):
     found |= {job["name"]: get(f"/v1/jobs/{job['id']}/spec") for job in jobs if job["name"] in WITH_SPECS}
     if any(job["name"] == "scored" for job in jobs):
         found["score"] = get("/v1/jobs/scored")["result"]
+    if any(job["name"] == "ended-db" for job in jobs):
+        found["kept_until_utc"] = get("/v1/jobs/ended-db")["results"]["kept_until_utc"]
+        found["account_uids"] = get("/v1/policy")["account_uids"]
+        found["agents"] = [each["agent"] for each in get("/v1/tokens")["tokens"] if each["role"] == "agent"]
     return found | {path: get(path) for path in ("/v1/jobs/tiny/spec", "/v1/export")}
 
 

@@ -9,7 +9,7 @@ import pytest
 import gpulayer as gl
 from gpulayer.model.jobs.access_options import ACCESS_OPTIONS
 from gpulayer.model.jobs.declarations import OPTIONS
-from tests.compat.release import LATEST, extract
+from tests.compat.release import extract
 from tests.integration.conftest import cancel_live_jobs
 from tests.integration.daemon import Daemon
 from tests.integration.programs import PYTHON
@@ -41,7 +41,8 @@ KINDS = {
     "python": lambda node: "\n".join(node.client().job("web").rollback(min_healthy=0)["rollback"]["notes"]),
     # The web UI's request. tests/ui/test_rollback.py presses its buttons.
     "page": lambda node: "\n".join(node.call("POST", "/v1/jobs/web/rollback", {})["rollback"]["notes"]),
-    "old client": lambda node: extract(LATEST).cli(node, "job", "rollback", "web", *FAST).stderr,
+    # The last release whose client does not know that a rollback keeps the access.
+    "old client": lambda node: extract("0.7.0").cli(node, "job", "rollback", "web", *FAST).stderr,
     "automatic": None,
 }
 CASES = [f"{name}-{kind}" for name in ACCESS_OPTIONS for kind in KINDS]
