@@ -51,6 +51,16 @@ COMPOSITOR_MIB_MAX = 256
 # So is a remote desktop or a browser that encodes video. At this size, the process's name tells it from a training.
 ENCODER_MIB_MAX = 1024
 _TRAINING_NAMES = (b"python", b"ipython", b"pt_", b"ray::")
+# The driver may list a remote desktop only as computing, because its video encoder needs a CUDA context.
+_REMOTE_DESKTOP_NAMES = (
+    b"gnome-remote-de",  # gnome-remote-desktop-daemon, as the kernel shortens it
+    b"dcvagent",  # Amazon DCV
+    b"nxnode.bin",  # NoMachine
+    b"nxcodec.bin",
+    b"rustdesk",
+    b"sunshine",
+    b"ToDesk_Session",
+)
 # An idle MPS server holds about 30 MiB. Its clients are listed separately, or before Volta as part of its memory.
 MPS_SERVER_MIB_IGNORED = 128
 # A GPU with unified memory is listed with this share of the host's, and --memory reserves from the rest.
@@ -525,6 +535,8 @@ class Driver:
             return {"processes": None, "process_count": 0}
         computing = compute.memory_mib | (mps.memory_mib if mps is not None else {})
         drawing = graphics.memory_mib if graphics is not None else {}
+        if not is_exclusive:  # there, even a remote desktop's context keeps a job from creating its own
+            drawing = _remote_desktops(computing) | drawing
         working = {
             pid
             for pid in computing.keys() & drawing.keys()
@@ -701,6 +713,11 @@ def _with_own_memory(instance: Json, instances: list[Json]) -> Json:
         "visible_mib": instance["memory_mib"],
         "memory_used_mib": instance["memory_used_mib"] and instance["memory_used_mib"] // sharers,
     }
+
+
+def _remote_desktops(memory_mib: dict[int, int | None]) -> dict[int, int | None]:
+    """Return the processes that have the name of a remote-desktop program, with their memory."""
+    return {pid: mib for pid, mib in memory_mib.items() if _process_name(pid) in _REMOTE_DESKTOP_NAMES}
 
 
 def _is_compute_work(pid: int, memory_mib: int, is_exclusive: bool) -> bool:

@@ -99,6 +99,16 @@ def test_a_job_starts_beside_a_remote_desktop(other_pid, make_daemon, tmp_path):
     assert "shares its memory with a desktop" in logs.stdout + logs.stderr
 
 
+def test_a_job_starts_beside_a_remote_desktop_that_the_driver_lists_only_as_computing(make_daemon, tmp_path):
+    nvml = FakeNvml(tmp_path, gpus=1)
+    (program := tmp_path / "gnome-remote-desktop-daemon").symlink_to("/bin/sh")
+    with subprocess.Popen([program], stdin=subprocess.PIPE) as process:
+        nvml.processes(0, {process.pid: 157})
+        daemon = make_daemon(env=nvml.env()).start()
+        assert wait_for(lambda: devices(daemon))[nvml.uuids[0]]["foreign"] is None
+        assert held(daemon, ready(daemon, gpus=1)) == nvml.uuids[0]
+
+
 def test_the_status_of_a_job_names_a_foreign_process_on_its_gpu(make_daemon, tmp_path, other_pid):
     nvml = FakeNvml(tmp_path, gpus=2)
     daemon = make_daemon(env=nvml.env()).start()

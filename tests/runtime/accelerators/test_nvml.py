@@ -190,12 +190,19 @@ def test_a_process_that_computes_and_draws_is_told_once(fake: FakeNvml) -> None:
         ("gnome-remote-desktop", 1024, True, 0, True),
         ("gnome-remote-desktop", 1025, True, 0, False),
         ("gnome-remote-desktop", 504, True, 3, False),
+        ("gnome-remote-desktop-daemon", 157, False, 0, True),
+        ("gnome-remote-desktop-daemon", 157, False, 3, False),
+        ("rustdesk", 1024, False, 0, True),
+        ("rustdesk", 1025, False, 0, False),
+        ("rustdesk", None, False, 0, False),
+        ("dcvagent", 249, False, 0, True),
+        ("sunshine-train", 157, False, 0, False),
         ("llama-server", 504, False, 0, False),
         ("python3", 504, True, 0, False),
     ],
 )
 def test_which_computing_process_is_part_of_a_desktop(
-    fake: FakeNvml, tmp_path: Path, name: str, mib: int, draws: bool, mode: int, is_desktop: bool
+    fake: FakeNvml, tmp_path: Path, name: str, mib: int | None, draws: bool, mode: int, is_desktop: bool
 ) -> None:
     (tmp_path / name).symlink_to("/bin/sh")
     with subprocess.Popen([tmp_path / name], stdin=subprocess.PIPE) as process:
