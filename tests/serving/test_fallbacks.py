@@ -57,10 +57,11 @@ class Host:
         env = self.nvml.env() | hub.env(home / "hf") | offline_index(home) | {"PATH": path}
         self.node = Daemon(home / "node", env=env)
 
-    def publish(self, version, **faults):
+    def publish(self, version, triton="", **faults):
         with zipfile.ZipFile(self._home / f"vllm-{version}-py3-none-any.whl", "w") as wheel:
             wheel.writestr("vllm.py", engine(**faults))
             wheel.writestr("torch.py", TORCH)
+            wheel.writestr("triton.py", triton)
             for name, content in {
                 "METADATA": f"Metadata-Version: 2.1\nName: vllm\nVersion: {version}\nProvides-Extra: audio\n",
                 "WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
@@ -146,6 +147,15 @@ def test_a_chosen_build_that_fails_its_probe_ends_the_job_before_the_download(ho
     assert node.output(passed["id"])[0].startswith("kernel on GPU-")
     node.wait_ready(node.client().submit(gl.model("org/other")).id)
     assert len(host.probes()) == 2
+
+
+def test_wheels_whose_triton_finds_no_compiler_end_the_job_before_the_download(host):
+    host.publish("0.99.0", triton="raise RuntimeError('Failed to find C compiler.')")
+    node = host.start()
+    served = node.cli("serve", "org/m", "--engine", "vllm==0.99.0")
+    assert served.returncode == 1
+    assert "apt install gcc" in served.stderr
+    assert [each["reference"] for each in node.client().weights()] == ["env://vllm[audio]==0.99.0"]
 
 
 def test_a_kernel_that_does_not_load_selects_another_backend_which_an_update_keeps(host):

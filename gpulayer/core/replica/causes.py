@@ -160,6 +160,14 @@ CAUSES = (
         fault=BuildFault("it lacks a kernel for the GPU", is_of_kernel=True),
     ),
     Cause(
+        "kernel_missing",
+        r"Cannot find ptxas|Triton only support CUDA|^ptxas.*is not defined for option 'gpu-name'"
+        r"|PTX version \S+ does not support target",
+        f"Triton has no assembler for the GPU; unset any TRITON_PTXAS variable, or {_ANOTHER_BUILD}",
+        job_step="Triton has no assembler for the GPU; unset any TRITON_PTXAS variable, or install another Triton",
+        fault=BuildFault("its assembler does not suit the GPU"),
+    ),
+    Cause(
         "gpu_too_old",
         r"only supported on GPUs with compute capability|only supports Ampere|not supported for the current GPU"
         r"|not supported in this architecture",

@@ -46,7 +46,8 @@ _ERROR = re.compile(
     r"|: (?:command )?not found$"  # a shell
     r"|^\s*what\(\): |^Fatal Python error"  # an abort
     r"|Watchdog caught collective| NCCL WARN |^nccl\w+Error"
-    r"|: fatal error: |^(?:nvcc|ptxas) fatal|error while loading shared libraries"  # compilers, and the loader
+    r"|: fatal error: |^(?:nvcc|ptxas\S*) fatal|^LLVM ERROR: "  # compilers
+    r"|error while loading shared libraries"
     r"|^CUDA error|^ERROR: Unexpected bus error"
     r"|terminated with exception|Assertion `.*` failed|died unexpectedly|^Duplicate GPU"
     r"|exitcode ?: -[679]\b|exitcode ?: -11\b"  # torchrun, about a rank that a signal has ended

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
+from importlib.resources import files
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -28,11 +29,13 @@ RUN_SECONDS_MAX = 300.0
 _IMPORTS: Mapping[str, str] = {"vllm": "from vllm import LLM", "sglang": "import sglang"}
 _KERNEL = 'import torch; float(torch.ones(8, device="cuda").sum())'
 # An environment has its interpreter beside the engine's program, and an image may have it elsewhere.
-_SCRIPT = (
+_FIND_PYTHON = (
     'PATH="${GPULAYER_WEIGHTS:+$GPULAYER_WEIGHTS/bin:}$PATH"; '
     'PATH="$(dirname "$(readlink -f "$(command -v "$0")")"):$PATH"; '
-    'exec python3 -c "$1"'
 )
+_SCRIPT = _FIND_PYTHON + 'exec python3 -c "$1"'
+# The program travels as an argument, because the node may run a release that lacks it.
+_SCRIPT_WITH_TRITON = _FIND_PYTHON + 'python3 -c "$1" && printf %s "$2" >kernel.py && exec python3 kernel.py'
 
 
 class Probe(NamedTuple):
@@ -65,8 +68,12 @@ def probe_for(state: ClusterState, job: Job, builds: Builds, free: Mapping[NodeI
     return Probe(spec, node, covers_all_nodes=all(_kind_of(each) == _kind_of(node) for each in able))
 
 
-def command_for(engine: str) -> tuple[str, ...]:
-    return "sh", "-c", _SCRIPT, engine, f"{_IMPORTS[engine]}; {_KERNEL}"
+def command_for(engine: str, *, tests_triton: bool = False) -> tuple[str, ...]:
+    first_step = f"{_IMPORTS[engine]}; {_KERNEL}"
+    if not tests_triton:
+        return "sh", "-c", _SCRIPT, engine, first_step
+    program = files("gpulayer.probes").joinpath("triton_kernel.py").read_text(encoding="utf-8")
+    return "sh", "-c", _SCRIPT_WITH_TRITON, engine, first_step, program
 
 
 def probes_like(state: ClusterState, spec: JobSpec, owner: str) -> Sequence[Job]:
@@ -86,12 +93,15 @@ def _kind_of(node: Node) -> object:
 
 
 def _spec_of(model: JobSpec, builds: Builds, engine: str, node: Node) -> JobSpec:
-    digest = hashlib.sha256(repr((builds.title, _kind_of(node))).encode()).hexdigest()[:10]
+    # Only wheels depend on the host's compiler. The success of an earlier probe without that step does not count.
+    tests_triton = engine == "vllm" and bool(builds.environment)
+    tested = f"{builds.title} with Triton" if tests_triton else builds.title
+    digest = hashlib.sha256(repr((tested, _kind_of(node))).encode()).hexdigest()[:10]
     environments = tuple(each for each in model.requirements.weights if each == builds.environment)
     return JobSpec(
         kind="batch",
         name=f"probe-{engine}-{digest}",
-        argv=command_for(engine),
+        argv=command_for(engine, tests_triton=tests_triton),
         requirements=replace(
             model.requirements, gpus_milli=min(MILLI, model.requirements.gpus_milli), weights=environments
         ),

@@ -82,6 +82,17 @@ def test_a_probe_takes_one_gpu_once_yields_to_all_and_needs_only_the_engine():
     assert (spec.priority, spec.preemptible, spec.retry_max_attempts, spec.port) == (0, True, 0, False)
 
 
+def test_only_vllms_wheels_are_tested_with_triton_and_an_earlier_probe_without_it_does_not_count():
+    spec = planned()
+    of_wheels = probe(host("a")).spec
+    cluster = state(host("a"))
+    free = {id: left_of(each) for id, each in cluster.nodes.items()}
+    of_image = probe_for(cluster, job(spec), replace(builds_in(spec), environment=""), free).spec
+    of_sglang = probe(host("a"), spec=planned("sglang")).spec
+    assert ["triton" in each.argv[-1] for each in (of_wheels, of_image, of_sglang)] == [True, False, False]
+    assert of_wheels.name != of_image.name
+
+
 WITH_ENGINE = {"labels": INSTALLED, "software": (("vllm", "0.36.0"),)}
 
 
