@@ -24,7 +24,7 @@ def _red_png(side=32):
 
 
 class Probes:
-    """Each public method has the name of a feature, and returns whether the engine has it."""
+    """Each public method has the name of a feature or of a part of one, and returns whether the engine has it."""
 
     def __init__(self, base_url, model, key="unused"):
         self._base_url = base_url
@@ -54,6 +54,13 @@ class Probes:
         """The model would call the tool, so only an engine that reads `tool_choice` returns no call."""
         reply = self._reply([tool_calls.QUESTION], tools=_TOOLS, tool_choice="none")
         return bool(reply) and not reply.get("tool_calls")
+
+    def named_tool_choice(self):
+        """The model would call `weather`, so only an engine that enforces the name returns a call of `clock`."""
+        clock = {"type": "function", "function": {"name": "clock", "parameters": tool_calls.SCHEMA}}
+        choice = {"type": "function", "function": {"name": "clock"}}
+        reply = self._reply([tool_calls.QUESTION], tools=[*_TOOLS, clock], tool_choice=choice)
+        return [call["function"]["name"] for call in reply.get("tool_calls") or ()] == ["clock"]
 
     def json_schema(self):
         wanted = {"type": "json_schema", "json_schema": {"name": "place", "schema": tool_calls.SCHEMA}}

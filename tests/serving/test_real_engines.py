@@ -175,7 +175,8 @@ def test_llama_cpp_has_the_features_of_its_row(serve, tmp_path):
     random_gguf.write_projector(model / "mmproj-f32.gguf", text_width=576)
     (template := tmp_path / "tools.jinja").write_text(tool_calls.TEMPLATE)
     found, _ = serve(str(model), "--", "--threads", "1", "--chat-template-file", str(template))
-    assert missing(probes_of(found), "images") == set(found["lacks"]) == set(FEATURES["llama.cpp"].gaps)
+    assert missing(probes_of(found), "images") == set(found["lacks"])
+    assert probes_of(found).named_tool_choice() == ("tool_choice" not in FEATURES["llama.cpp"].gaps)
 
 
 def test_transformers_has_the_features_of_its_row(serve, tmp_path):

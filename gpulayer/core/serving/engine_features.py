@@ -33,19 +33,25 @@ class Features(NamedTuple):
 
 _NO_MESSAGES = Gap("has no /v1/messages")
 _OLD_LLAMA = f"llama.cpp b{FOR_ALL_CARDS.number}"
+# llama.cpp reads tool_choice as a string, and takes an object for "auto".
+_IGNORES_NAMED_TOOL = "ignores a tool_choice that names a tool"
+_FORCE_TOOL = 'to force a call, send only that tool, and set tool_choice to "required"'
 
 FEATURES: Mapping[str, Features] = {
     "vllm": Features(),
     "sglang": Features(),
-    "llama.cpp": Features(),
+    "llama.cpp": Features(
+        gaps={"tool_choice": Gap(_IGNORES_NAMED_TOOL, only="without a tool's name")},
+        remedy=_FORCE_TOOL,
+    ),
     _OLD_LLAMA: Features(
         gaps={
             "tools": Gap("takes tools only with -- --jinja", only="with `-- --jinja`"),
-            "tool_choice": Gap("", only="with `-- --jinja`"),
+            "tool_choice": Gap(_IGNORES_NAMED_TOOL, only="with `-- --jinja`, and without a tool's name"),
             "responses": Gap("has no /v1/responses"),
             "messages": _NO_MESSAGES,
         },
-        remedy="newer builds of llama.cpp have all of these",
+        remedy=f"{_FORCE_TOOL}. Newer builds of llama.cpp have both APIs, and need no --jinja",
     ),
     "transformers": Features(
         gaps={
@@ -73,7 +79,7 @@ def notes_on_features(engine: str, weights: Sequence[str]) -> list[str]:
     """Name what a built-in engine lacks for a chat model."""
     row = _row_of(engine, weights)
     features = FEATURES[row]
-    effects = [gap.effect for gap in features.gaps.values() if gap.effect]
+    effects = [gap.effect for gap in features.gaps.values()]
     if not effects:
         return []
     return [f"the engine {row} {'; it '.join(effects)}. {features.remedy[0].upper()}{features.remedy[1:]}"]

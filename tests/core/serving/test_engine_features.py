@@ -43,11 +43,18 @@ def test_each_engine_for_chat_has_a_row_that_agrees_with_its_arguments(engine):
     assert ("adapters" not in FEATURES[engine.name].gaps) == bool(engine.lora_arguments)
 
 
-def test_only_the_old_build_of_llama_cpp_has_gaps():
+def test_only_the_old_build_of_llama_cpp_lacks_whole_features():
     old, new = (["hf://org/m", f"env://{each.name}"] for each in (FOR_ALL_CARDS, NEWEST[0]))
     assert (lacks_of(record("llama.cpp"), old), lacks_of(record("llama.cpp"), new)) == (["responses", "messages"], [])
     assert "only with -- --jinja" in notes_on_features("llama.cpp", old)[0]
-    assert notes_on_features("llama.cpp", new) == []
+    assert "--jinja" not in notes_on_features("llama.cpp", new)[0]
+
+
+@pytest.mark.parametrize("weights", [[], *([f"env://{each.name}"] for each in (FOR_ALL_CARDS, NEWEST[0]))])
+def test_no_build_of_llama_cpp_is_said_to_obey_a_tool_choice_that_names_a_tool(weights):
+    [note] = notes_on_features("llama.cpp", weights)
+    assert "ignores a tool_choice that names a tool" in note
+    assert '"required"' in note
 
 
 def test_the_table_says_nothing_of_other_tasks_or_of_a_declared_engine_with_a_known_name():
