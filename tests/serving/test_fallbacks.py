@@ -15,6 +15,7 @@ from tests.fakes.hub import FakeHub, chat_model
 from tests.fakes.nvml import FakeNvml
 from tests.gateway.harness import request
 from tests.integration.daemon import Daemon, wait_for
+from tests.integration.gpus import held
 from tests.integration.local_cluster import Hosts
 from tests.integration.traffic import gateway_port
 from tests.serving.serve_command import in_background, offline_index
@@ -40,7 +41,7 @@ def engine(on_import="", on_start=""):
 class Host:
     """It has an installed vLLM, and a package index with the wheels of another."""
 
-    def __init__(self, home, hub):
+    def __init__(self, home, hub, gpus=1):
         self.hub = hub
         self._home = home
         venv.create(home / "own", symlinks=True)
@@ -50,7 +51,7 @@ class Host:
         (home / "own/bin/vllm").write_text(f"#!{home}/own/bin/python3\nimport vllm\nvllm.main()\n")
         (home / "own/bin/vllm").chmod(0o755)
         self.publish("0.36.0")
-        self.nvml = FakeNvml(home, gpus=1)
+        self.nvml = FakeNvml(home, gpus=gpus)
         self.nvml.cuda = 13000
         self.nvml.write()
         path = f"{home}/own/bin:{os.path.dirname(sys.executable)}:/usr/bin:/bin"
@@ -79,6 +80,12 @@ class Host:
         wait_for(lambda: self.node.call("GET", "/v1/nodes")[0]["devices"])
         return self.node
 
+    def add_slow_self_tests(self):
+        """They end later than the leader could read the engine's output. Call this before `start`."""
+        self.nvml.add_runtime()
+        self.nvml.on("cuInit", "delay", 1500)
+        self.node.env |= self.nvml.env()
+
     def probes(self):
         jobs = self.node.cli_json("job", "list", "--all")
         return [each for each in jobs if each["name"].startswith("probe-")]
@@ -88,13 +95,13 @@ class Host:
 
 
 @pytest.fixture
-def host(tmp_path):
+def host(tmp_path, request):
     if not {"compiler", "python-headers"} <= detect_software(os.environ).keys():
         pytest.skip("needs gcc and python3-dev")
     with closing(FakeHub()) as hub:
         hub.add("org/m", chat_model())
         hub.add("org/other", chat_model())
-        host = Host(tmp_path, hub)
+        host = Host(tmp_path, hub, gpus=getattr(request, "param", 1))
         try:
             yield host
         finally:
@@ -166,6 +173,33 @@ def test_a_kernel_that_does_not_load_selects_another_backend_which_an_update_kee
     updated = node.cli("serve", "org/m", "--", "--seed", "1")
     assert updated.returncode == 0, updated.stderr
     assert (host.spec()["revision"], host.spec()["labels"]) == (3, {"vllm": "installed"})
+
+
+@pytest.mark.parametrize("host", [2], indirect=True)
+@pytest.mark.parametrize("error", ["assert False", pytest.param(NO_LIBRARY, marks=pytest.mark.full)])
+def test_a_model_keeps_its_build_and_leaves_a_gpu_that_fails_its_self_test(host, error):
+    host.add_slow_self_tests()
+    node = host.start()
+    until_failure = f"until grep -q self_test_failed {node.log_path}; do sleep 0.1; done"
+    other = node.batch(["sh", "-c", until_failure], gpus=1)
+    good = host.nvml.uuids.index(held(node, other))
+    host.nvml.on("cuMemAlloc_v2", "error", 214, gpu=1 - good)
+    host.install(on_start=f"if 'self_test_failed' not in open({str(node.log_path)!r}).read(): {error}")
+
+    served = node.cli("serve", "org/m")
+    assert (served.returncode, host.spec()["revision"]) == (0, 1), served.stderr
+    assert "nothing needs to be done" not in served.stderr
+    assert "another build" not in served.stderr
+
+
+@pytest.mark.full
+def test_a_model_whose_only_gpu_fails_its_self_test_waits_with_its_build(host):
+    host.add_slow_self_tests()
+    host.nvml.on("cuMemAlloc_v2", "error", 214)
+    served = host.start(on_start="assert False").cli("serve", "org/m", "--wait", "15s")
+    assert "its self-test failed" in served.stderr
+    assert "another build" not in served.stderr
+    assert host.spec()["revision"] == 1
 
 
 @pytest.mark.full

@@ -138,8 +138,10 @@ def _add_next_steps(status: JobStatusJson, *, is_model: bool) -> None:
     for replica in status["replicas"]:
         reason = replica["reason"]
         exit = replica["last_exit"]
-        if reason is None or exit is None or exit["ended_by"] != "itself" or reason["code"] == GPU_BROKEN.code:
+        if reason is None or exit is None or exit["ended_by"] != "itself":
             continue
+        if any(each and each["code"] == GPU_BROKEN.code for each in (reason, replica["warning"])):
+            continue  # a broken GPU causes all kinds of errors
         if (cause := start_error(replica["last_lines"]).cause) is None:
             continue
         replica["failure"] = cause.code

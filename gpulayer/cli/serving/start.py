@@ -32,6 +32,7 @@ from gpulayer.model.reasons.containers import IMAGE_FAILURES
 from gpulayer.model.reasons.engines import BUILD_REPLACED
 from gpulayer.model.reasons.exits import EXIT_NONZERO, EXIT_ZERO, INTERRUPTED, SIGNAL
 from gpulayer.model.reasons.files import DISK_FULL, WEIGHTS_UNAVAILABLE
+from gpulayer.model.reasons.gpus import GPU_BROKEN
 from gpulayer.model.reasons.health import CHECK_PENDING, CRASH_LOOP, NOT_LISTENING
 from gpulayer.model.reasons.kind import codes_of
 from gpulayer.model.reasons.queue import NEVER_FITS, NO_CAPACITY
@@ -209,6 +210,8 @@ class ModelStart:
         last_exit = replica["last_exit"]
         if replica["state"] == "ready" or replica["surplus"] or reason_code(reason) in _TRANSIENT_ENDS:
             return
+        if reason_code(replica["warning"]) == GPU_BROKEN.code:
+            return  # it is queued again, for a GPU that works
         if replica["state"] == "waiting" and reason and reason["code"] in IMAGE_FAILURES:
             raise StartFailed(reason["text"], hint=reason["hint"], end_code=reason["code"])
         # A group, or a replica that is moved, is placed again instead of being restarted.

@@ -15,6 +15,7 @@ from gpulayer.core.replica.causes import CAUSES, DRIVER_ERROR, NO_GPU, OF_ANY_BU
 from gpulayer.model.reasons.containers import IMAGE_FAILURES
 from gpulayer.model.reasons.exits import EXIT_NONZERO, EXIT_ZERO, OUT_OF_MEMORY, SIGNAL
 from gpulayer.model.reasons.files import DISK_FULL, SANDBOX_FULL
+from gpulayer.model.reasons.gpus import GPU_BROKEN
 from gpulayer.model.reasons.health import NEVER_READY
 from gpulayer.model.reasons.kind import codes_of
 from gpulayer.model.reasons.reason import Reason
@@ -62,6 +63,7 @@ _CONSEQUENCE = re.compile(
 _HARMLESS = re.compile(r"\b(?:WARNING|INFO|DEBUG)\S* \S*\d\d-\d\d [0-9:.]+")
 # The ends of a run that the program has brought about, unlike a limit, a taken port or a lost device.
 _OWN_FAILURES = codes_of(EXIT_NONZERO, EXIT_ZERO, SIGNAL, NEVER_READY)
+_OF_THE_HOST = codes_of(DISK_FULL, SANDBOX_FULL, OUT_OF_MEMORY, GPU_BROKEN)
 # The kernel kills for lack of memory, and a shutdown or a person terminates.
 _FROM_OUTSIDE = re.compile(r"SIG(?:KILL|TERM|INT|HUP)\b|code (?:137|143)\b")
 
@@ -86,7 +88,7 @@ def start_error(output: Sequence[str]) -> StartError:
 
 def build_fault(cause: Cause | None, end: Reason) -> BuildFault | None:
     """Return why a model should try its next build after a failed first start, or None if that would not help."""
-    if cause in OF_ANY_BUILD or end.code in (DISK_FULL.code, SANDBOX_FULL.code, OUT_OF_MEMORY.code):
+    if cause in OF_ANY_BUILD or end.code in _OF_THE_HOST:
         return None
     if end.code in IMAGE_FAILURES:
         is_disk_full = any(re.search(known.pattern, end.text, re.IGNORECASE) for known in OF_ANY_BUILD)

@@ -41,7 +41,7 @@ from gpulayer.model.reasons.commands import CANCELLED, RESTART_REQUESTED
 from gpulayer.model.reasons.containers import PULLING
 from gpulayer.model.reasons.engines import BUILD_REPLACED
 from gpulayer.model.reasons.exits import EXIT_NONZERO, EXIT_ZERO, INTERRUPTED, OUT_OF_MEMORY, SIGNAL, SUPERVISOR_KILLED
-from gpulayer.model.reasons.gpus import DEVICE_UNHEALTHY, gpu_shared
+from gpulayer.model.reasons.gpus import DEVICE_UNHEALTHY, GPU_BROKEN, gpu_shared
 from gpulayer.model.reasons.health import NOT_LISTENING, UNHEALTHY, crash_looping
 from gpulayer.model.reasons.nodes import (
     NO_CURRENT_ORDERS,
@@ -214,10 +214,16 @@ def _with_run_warnings(
 ) -> ReplicaView:
     """Choose the one warning that a view has: an unhealthy GPU, the node's own, a crash loop, or a shared GPU."""
     node = nodes.get(assignment.node)
-    if node is not None and (unhealthy := _unhealthy_device(job.spec, view, node)) is not None:
+    unhealthy = None if node is None else _unhealthy_device(job.spec, view, node)
+    if unhealthy is not None:
         view = replace(view, warning=unhealthy)
     if status is None:
         return view
+    # The next run may have begun, and then nothing else shows why the last start has failed.
+    if status.start_failed == GPU_BROKEN.code:
+        text = "its last start failed on a GPU that then failed its self-test" if unhealthy is None else unhealthy.text
+        hint = "that GPU takes no work until it passes the test, so the model waits for a GPU that works"
+        view = replace(view, warning=GPU_BROKEN.reason(text, hint=hint))
     was_moved = assignment.carried_restarts > 0
     view = _with_crash_loop(view, _crash_loop(job, was_moved, status, now_utc))
     if node is not None and view.warning is None and (shared := _shared_device(view, node)) is not None:

@@ -36,6 +36,7 @@ from gpulayer.model.reasons.containers import IMAGE_FAILURES
 from gpulayer.model.reasons.engines import BUILD_FAILED, BUILD_REPLACED
 from gpulayer.model.reasons.exits import EXIT_NONZERO
 from gpulayer.model.reasons.files import FETCHING
+from gpulayer.model.reasons.gpus import GPU_BROKEN
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.pool import measured_start
 from gpulayer.model.serving.fallback import BuildFault, builds_in, fallback_for, install_fault
@@ -141,7 +142,8 @@ class EngineTrials:
                 attempt = AttemptId(ReplicaId(job.id, replica.index), replica.attempts)
                 # A rank also ends when another runs out of memory, so only its output can blame the build.
                 is_of_image = job.spec.image is not None and replica.last_failure.code in IMAGE_FAILURES
-                failed.append((attempt, replica.last_node, 0, replica.last_failure if is_of_image else _UNKNOWN_END))
+                is_known = is_of_image or GPU_BROKEN.matches(replica.last_failure)
+                failed.append((attempt, replica.last_node, 0, replica.last_failure if is_known else _UNKNOWN_END))
         for attempt, node, run, end in failed:
             if not trial.has_been_ready and trial.read.get(attempt.replica.index) != (attempt.attempt, run):
                 trial.read[attempt.replica.index] = attempt.attempt, run

@@ -33,6 +33,7 @@ from gpulayer.model.reasons.gpus import GPU_BROKEN, UUID_REJECTED
 from gpulayer.model.reasons.nodes import NO_CURRENT_ORDERS
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.starts import CGROUP_UNAVAILABLE, SPAWN_FAILED
+from gpulayer.model.serving.fallback import builds_in
 from gpulayer.runtime.process import adoption, orphans
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.driver_watch import watch_driver
@@ -260,24 +261,28 @@ class RunTracker:
             is_failure = exit.ended_by in _OWN_ENDS and not exit.succeeded
             if is_failure and any(self._context.host.devices.inventory.reading(share.uuid) for share in shares):
                 run.gpus_tested = trio.Event()
-                self._context.start_soon(self._on_failure, exit, run.gpus_tested)
+                self._context.start_soon(self._on_failure, exit, run.gpus_tested, self._end_awaits_test(run))
             else:
                 self._emit(messages.RunExited(exit=exit))
 
-    async def _on_failure(self, exit: Exit, tested: trio.Event) -> None:
-        """Test the run's GPUs. A batch's end waits for the result, whereas a service must stop getting requests."""
-        id = self._context.id
+    def _end_awaits_test(self, run: Run) -> bool:
+        """A service must stop getting requests at once. A starting model has none, and its end may change its build."""
+        if (order := self._context.cluster.order(self._context.id)) is None:
+            return False
+        is_starting_model = builds_in(order.spec) is not None and not run.start_ended.is_set()
+        return order.spec.kind == "batch" or is_starting_model
+
+    async def _on_failure(self, exit: Exit, tested: trio.Event, awaits_test: bool) -> None:
+        """Test the run's GPUs, and report its end before or after that."""
         test = self._context.host.devices.test_suspects
-        order = self._context.cluster.order(id)
-        is_batch = order is not None and order.spec.kind == "batch"
-        if not is_batch:
+        if not awaits_test:
             self._emit(messages.RunExited(exit=exit))
         lines = await output_of(self._context, exit.run)
         output = "\n".join(line.text[-LINE_CHARS_MAX:] for line in lines)
         if test is not None and (broken := await test(self._context.shares, has_driver_error(output))):
             text = f"{broken.label} on {self._context.node.name}: {broken.unhealthy}"
             self._emit(messages.RunWarning(run=exit.run, warning=GPU_BROKEN.reason(text)))
-        if is_batch:
+        if awaits_test:
             self._emit(messages.RunExited(exit=exit))
         tested.set()
 

@@ -24,6 +24,7 @@ from gpulayer.core.replica.messages import (
     RestartRequested,
     RunExited,
     RunStarted,
+    RunWarning,
     ShimDied,
     StartFailed,
     StartRefused,
@@ -123,6 +124,15 @@ def test_a_run_that_is_not_ready_in_time_is_stopped_and_restarted_with_its_cause
     assert "127.0.0.1:8000" in reason.text
     story.wait(1.0)
     assert [start.run for start in story.asked(StartRun)] == [2]
+
+
+def test_a_start_that_hung_on_a_broken_gpu_is_blamed_on_the_gpu() -> None:
+    story = Story(service(start_timeout_seconds=60.0))
+    story.start()
+    story.wait(61.0)
+    story.observe(RunWarning(run=1, warning=Reason(code="gpu_broken", text="GPU 0: its self-test failed")))
+    story.exit(0, after=0.1, ended_by="stop:never_ready")
+    assert story.status.start_failed == "gpu_broken"
 
 
 def test_a_service_that_was_ready_is_not_ended_for_its_start_timeout() -> None:

@@ -134,6 +134,7 @@ def test_the_steps_for_a_volume_never_link_to_the_weights_of_another_node(tmp_pa
         ("disk_full", "", False),
         ("out_of_memory", "", False),
         ("port_taken", "", False),
+        ("gpu_broken", "", False),
     ],
 )
 def test_only_the_request_and_the_host_excuse_a_build(code, text, is_replaced):

@@ -51,6 +51,7 @@ from gpulayer.model.reasons.exits import (
     SUPERVISOR_KILLED,
     TIMEOUT,
 )
+from gpulayer.model.reasons.gpus import GPU_BROKEN
 from gpulayer.model.reasons.health import NEVER_READY, UNHEALTHY
 from gpulayer.model.reasons.nodes import NO_CURRENT_ORDERS
 from gpulayer.model.reasons.reason import Reason
@@ -219,7 +220,7 @@ def _run_end(life: Lifecycle, process: Process, exit: Exit, stopped_for: Reason 
     if life.is_setup and reason.code in (EXIT_NONZERO.code, SIGNAL.code, OUT_OF_MEMORY.code):
         reason = reasons.setup_failed(exit, reason)
     is_explained = stopped_for is not None and stopped_for.code in (NEVER_READY.code, UNHEALTHY.code, INTERRUPTED.code)
-    if stopped_for is not None and is_explained and exit.ended_by != "timeout":
+    if stopped_for is not None and is_explained and exit.ended_by != "timeout" and reason.code != GPU_BROKEN.code:
         reason = stopped_for
     uptime = exit.uptime_seconds
     return _RunEnd(
