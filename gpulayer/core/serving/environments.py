@@ -72,6 +72,11 @@ def name_for(engine: str, version: str) -> str:
     return ",".join(packages[engine])
 
 
+def needs_headers(name: str) -> bool:
+    """Return whether an environment needs Python.h, because its engine's Triton compiles a C extension."""
+    return name.startswith(("vllm==", "vllm[", "sglang==", "sglang["))
+
+
 def packages_of(name: str) -> tuple[str, ...]:
     """Return the requirements for the name of an env:// reference."""
     known = ENVIRONMENTS.get(name, Environment())

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
@@ -17,6 +18,7 @@ VERSIONS = ("3.12", "3.13", "3.11", "3.14")
 PRIVATE_PYTHON_HINT = "jobs with an account cannot run it; install Python 3.11 to 3.14 under /usr or /usr/local"
 _PREFIXES = ("/usr", "/usr/local")
 _START_SECONDS_MAX = 5.0
+_OWN_PACKAGE_SOURCE = re.compile(r"(UV|PIP)_(.*INDEX(_URL)?|FIND_LINKS|OFFLINE)")
 
 
 class Python(NamedTuple):
@@ -40,6 +42,19 @@ def choose_python(prefixes: Sequence[str] = _PREFIXES) -> Python | None:
         return not python.has_wheels, runs_accounts and not python.is_public, not python.has_headers
 
     return min(_candidates(prefixes), key=faults, default=None)  # min() takes the first of equals
+
+
+def can_download_python(env: Mapping[str, str]) -> bool:
+    """Return whether uv is expected to reach an interpreter. Only the settings decide, so that no request is sent.
+
+    A host without the internet needs a package source of its own to install anything. So a host that has one, and no
+    mirror for Python, is taken to be offline.
+    """
+    if env.get("UV_PYTHON_DOWNLOADS") in ("never", "manual"):
+        return False
+    if env.get("UV_PYTHON_INSTALL_MIRROR"):
+        return True
+    return not any(value and _OWN_PACKAGE_SOURCE.fullmatch(variable) for variable, value in env.items())
 
 
 def _candidates(prefixes: Sequence[str]) -> Iterator[Python]:

@@ -28,7 +28,7 @@ from gpulayer.model.nodes.software import (
     X64,
 )
 from gpulayer.runtime.host.environments import is_plain_container, is_wsl
-from gpulayer.runtime.host.pythons import VERSIONS, choose_python
+from gpulayer.runtime.host.pythons import VERSIONS, can_download_python, choose_python
 from gpulayer.shim import tree
 
 _VERSION = r"[0-9]{1,9}(?:\.[0-9]{1,9}){0,3}"
@@ -61,6 +61,8 @@ def detect_software(env: Mapping[str, str]) -> dict[str, str]:
         found[PYTHON_HEADERS] = VERSIONS[0]  # the one that uv downloads has them
     elif python.has_headers:
         found[PYTHON_HEADERS] = python.version
+    elif can_download_python(env):
+        found[PYTHON_HEADERS] = VERSIONS[0]
     if ARCHITECTURE:
         found[ARCHITECTURE] = ""
     return found | dict.fromkeys(_libraries(env), "") | dict(_engine_versions(path))

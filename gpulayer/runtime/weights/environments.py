@@ -15,10 +15,10 @@ from pathlib import Path
 import structlog
 import trio
 
-from gpulayer.core.serving.environments import ENVIRONMENTS, Environment, packages_of
+from gpulayer.core.serving.environments import ENVIRONMENTS, Environment, needs_headers, packages_of
 from gpulayer.model.errors import Refused
 from gpulayer.runtime.accelerators.host_root import host_root
-from gpulayer.runtime.host.pythons import PRIVATE_PYTHON_HINT, VERSIONS, choose_python
+from gpulayer.runtime.host.pythons import PRIVATE_PYTHON_HINT, VERSIONS, can_download_python, choose_python
 from gpulayer.runtime.host.software import find_uv
 from gpulayer.runtime.storage.removal import remove_tree
 from gpulayer.runtime.weights.installers import InstallerFailed, run_installer
@@ -39,6 +39,10 @@ _DRIVER_FILES = ("proc/driver/nvidia", "dev/nvidiactl", "dev/dxg")
 _NO_PYTHON_HINT = (
     "let the node reach uv's Python downloads or a mirror (UV_PYTHON_INSTALL_MIRROR under [env]), "
     "or install Python 3.12 with its headers under /usr or /usr/local"
+)
+_NO_HEADERS_HINT = (
+    "install Python's headers (apt install python3-dev, or dnf install python3-devel), "
+    "or set UV_PYTHON_INSTALL_MIRROR under [env]"
 )
 # A host that is set up for pip needs no second set-up.
 _PIP_SETTINGS = {"PIP_INDEX_URL": "UV_DEFAULT_INDEX", "PIP_FIND_LINKS": "UV_FIND_LINKS"}
@@ -80,7 +84,7 @@ async def install(name: str, directory: Path, env: Mapping[str, str], written_by
     uv = await _prepare_uv(directory, cache, env, written_bytes)
     environment = ENVIRONMENTS.get(name, Environment())
     try:
-        await _create(uv, directory, is_built_in=name in ENVIRONMENTS)
+        await _create(uv, directory, name, env)
         await uv("pip", "install", *await _options(environment, directory, env), "--", *packages_of(name))
     except Refused as error:
         if os.strerror(errno.ENOSPC) in error.message:
@@ -120,11 +124,13 @@ async def _prepare_uv(
     return partial(_run_uv, program, {**of_pip, **env, **own}, written_bytes)
 
 
-async def _create(uv: Callable[..., Awaitable[None]], directory: Path, *, is_built_in: bool) -> None:
+async def _create(uv: Callable[..., Awaitable[None]], directory: Path, name: str, env: Mapping[str, str]) -> None:
     """Create an empty environment whose interpreter every job of this node may run."""
     create = ("venv", "--allow-existing", "--no-project", str(directory), "--python")
     python = await trio.to_thread.run_sync(choose_python)
-    if python is not None and python.has_wheels and (python.is_public or os.geteuid()):
+    # In this case, the node has reported headers that only the download brings (runtime/host/software.py).
+    wants_headers = python is not None and not python.has_headers and needs_headers(name) and can_download_python(env)
+    if python is not None and python.has_wheels and (python.is_public or os.geteuid()) and not wants_headers:
         await uv(*create, python.path)
         return
     try:
@@ -132,9 +138,12 @@ async def _create(uv: Callable[..., Awaitable[None]], directory: Path, *, is_bui
         await uv(*create, VERSIONS[0], "--managed-python")
     except Refused as error:
         # A declared engine may have wheels for further versions, which the installation will show.
-        if python is None or (is_built_in and not python.has_wheels):
+        if python is None or (name in ENVIRONMENTS and not python.has_wheels):
             text = f"the node has no final release of Python 3.11 to 3.14, and {error.message}"
             raise Refused(text, hint=_NO_PYTHON_HINT, code="install_failed") from error
+        if wants_headers:
+            text = f"the node's Python has no headers, so the engine needs another Python, and {error.message}"
+            raise Refused(text, hint=_NO_HEADERS_HINT, code="install_failed") from error
         if not python.is_public and not os.geteuid():
             log.warning("weights.private_python", python=python.path, reason=error.message, hint=PRIVATE_PYTHON_HINT)
         await uv(*create, python.path)

@@ -26,7 +26,7 @@ def detect(tmp_path, monkeypatch):
         monkeypatch.setattr(software, "_LIBRARY_DIRECTORIES", ())
         monkeypatch.setattr(software, "sys", SimpleNamespace(executable=str(tmp_path / "own/python")))
         paths = {"PATH": str(tmp_path / "bin"), "LD_LIBRARY_PATH": f":{tmp_path}/lib"}
-        return software.detect_software(paths | (env or {}))
+        return software.detect_software(paths | {"UV_OFFLINE": "1"} | (env or {}))
 
     return detect
 
@@ -54,3 +54,21 @@ def detect(tmp_path, monkeypatch):
 )
 def test_a_node_reports_exactly_what_it_has(detect, host, expected):
     assert detect(**host) == {"glibc": "2.36", "x64": ""} | expected
+
+
+@pytest.mark.parametrize(
+    ("env", "has_headers"),
+    [
+        ({}, True),
+        ({"UV_TORCH_BACKEND": "cu129", "HTTPS_PROXY": "http://proxy.invalid"}, True),
+        ({"UV_DEFAULT_INDEX": "https://mirror.invalid"}, False),
+        ({"PIP_INDEX_URL": "https://mirror.invalid"}, False),
+        ({"PIP_FIND_LINKS": "/wheels"}, False),
+        ({"UV_DEFAULT_INDEX": "https://mirror.invalid", "UV_PYTHON_INSTALL_MIRROR": "file:///pythons"}, True),
+        ({"UV_PYTHON_DOWNLOADS": "never", "UV_PYTHON_INSTALL_MIRROR": "file:///pythons"}, False),
+    ],
+)
+def test_a_node_that_can_download_a_python_has_headers_and_one_with_only_a_package_mirror_has_none(
+    detect, env, has_headers
+):
+    assert ("python-headers" in detect(env={"UV_OFFLINE": ""} | env)) == has_headers

@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 import trio
 
+from gpulayer.core.serving.environments import VLLM
 from gpulayer.model.errors import Refused
 from gpulayer.runtime.host.pythons import choose_python
 from gpulayer.runtime.weights import environments
@@ -53,3 +54,13 @@ def test_without_a_suitable_python_or_a_download_the_error_has_the_next_step(tmp
             lambda: 0,
         )
     assert "UV_PYTHON_INSTALL_MIRROR" in raised.value.hint
+
+
+def test_if_a_python_with_headers_cannot_be_downloaded_no_package_is_and_the_error_names_them(tmp_path, monkeypatch):
+    bare = prefix_with(tmp_path / "bare", f'#!/bin/sh\nexec {REAL} "$@"\n')
+    monkeypatch.setattr(environments, "choose_python", partial(choose_python, [bare]))
+    env = {"PATH": os.defpath, "UV_PYTHON_INSTALL_MIRROR": (tmp_path / "empty").as_uri()} | offline_index(tmp_path)
+    with pytest.raises(Refused, match="the node's Python has no headers") as raised:
+        trio.run(environments.install, VLLM, tmp_path / "env", env, lambda: 0)
+    assert "apt install python3-dev" in raised.value.hint
+    assert not (tmp_path / "env/pyvenv.cfg").exists()

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import httpx
 import pytest
 
-from gpulayer.core.serving.environments import Environment
+from gpulayer.core.serving.environments import JUPYTERLAB, TRANSFORMERS, VLLM, Environment, name_for
 from gpulayer.model.errors import Refused
 from gpulayer.runtime.host.pythons import VERSIONS
 from gpulayer.runtime.weights import environments
@@ -17,8 +17,8 @@ BUILT_IN, DECLARED = "engine==1", "other==2"
 MANAGED = f"{VERSIONS[0]} --managed-python"
 
 
-def python(*, has_wheels=True, is_public=True):
-    return SimpleNamespace(path="/bin/py", has_wheels=has_wheels, is_public=is_public)
+def python(*, has_wheels=True, is_public=True, has_headers=True):
+    return SimpleNamespace(path="/bin/py", has_wheels=has_wheels, is_public=is_public, has_headers=has_headers)
 
 
 @pytest.fixture
@@ -81,6 +81,24 @@ async def test_python_is_downloaded_unless_every_job_can_use_the_nodes(node, fou
     await environments.install(DECLARED, node.directory, {}, int)
     assert interpreters(node) == expected
     assert node.commands[-1].endswith("--compile-bytecode -- other==2")
+
+
+@pytest.mark.parametrize(
+    ("name", "has_headers", "env", "expected"),
+    [
+        (VLLM, False, {}, MANAGED),
+        (name_for("sglang", "2"), False, {}, MANAGED),
+        (VLLM, True, {}, "/bin/py"),
+        (VLLM, False, {"UV_OFFLINE": "1"}, "/bin/py"),
+        (TRANSFORMERS, False, {}, "/bin/py"),
+        (JUPYTERLAB, False, {}, "/bin/py"),
+        ("vllm-proxy==1", False, {}, "/bin/py"),
+    ],
+)
+async def test_python_is_downloaded_for_its_headers_only_if_the_engine_compiles(node, name, has_headers, env, expected):
+    node.python = python(has_headers=has_headers)
+    await environments.install(name, node.directory, env, int)
+    assert interpreters(node) == [expected]
 
 
 @pytest.mark.parametrize(("found", "name"), [(None, DECLARED), (python(has_wheels=False), BUILT_IN)])
