@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+import time
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import reason_code, reason_sentence
 from gpulayer.cli.serving.steps import Step
+from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Client, Job
 from gpulayer.core.replica.start_errors import plain_line
 from gpulayer.model.errors import GpulayerError
@@ -20,7 +22,21 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, SuccessorInstance
     from gpulayer.wire.api.responses.models import WeightsJson, WeightTransfer
 
-_TAIL_LINES = 8
+# An engine prints dozens of lines within one stage.
+_TAIL_LINES = 100
+# A healthy compilation can take minutes.
+_STALL_SECONDS = 300.0
+# The line with which vLLM, SGLang, llama.cpp or transformers begins each stage. Their other lines include warnings
+# about our own settings, such as "FlashInfer kernels are disabled".
+_STAGES = (
+    (r"Initializing a V1 LLM engine", "starting the engine"),
+    (r"Loading model from scratch|Starting to load model|Load weight begin|: loading model", "reading the weights"),
+    (r"(?:checkpoint shards|loading shards|^Loading weights).*?: +(\d+%)", r"reading the weights, \1"),
+    (r"Model loading took|Load weight end", "compiling, and measuring memory"),
+    (r"KV cache size: |Graph capturing finished", "warming up"),
+    (r"Capturing .*CUDA graphs|Capturing batches|CUDA graph begin", "capturing CUDA graphs"),
+    (r"init engine \(", "starting the server"),
+)
 # An engine logs each request of the health check.
 _REQUEST_LINE = re.compile(r"\b(?:GET|HEAD) /")
 # Engines also log their settings, as JSON or as Python's form of a dict or an object, on one line or on many.
@@ -54,9 +70,9 @@ def step_of(client: Client, job: Job, references: Collection[str], status: JobSt
     if reason_code(reason) == PULLING.code:
         return Step("getting the engine's image", reason_sentence(reason))
     if node and reason_code(reason) == SETTING_UP.code:
-        return Step(f"running the setup on {node}", _latest_line(job, index))
+        return Step(f"running the setup on {node}", _latest_line(_lines_of_run(job, index)))
     if node and instance["state"] in ("assigned", "starting"):
-        return Step(f"loading the model on {node}", _latest_line(job, index))
+        return Step(f"loading the model on {node}", _stage_or_stall(_lines_of_run(job, index)))
     with suppress(GpulayerError):
         if not node and (step := _transfer_step(transfers_of(client, references))):
             return step
@@ -92,15 +108,38 @@ def _download_step(name: str, transfer: WeightTransfer) -> Step:
     return Step(f"fetching {name.rpartition('/')[2]}", detail, fraction)
 
 
-def _latest_line(job: Job, replica: int) -> str:
+def _lines_of_run(job: Job, replica: int) -> list[LogLine]:
+    """Return the last output of the replica's current run, beginning with the newest line."""
+    lines: list[LogLine] = []
     with suppress(GpulayerError):
         for line in reversed(list(job.logs(replica=replica, tail=_TAIL_LINES))):
             if line.kind == "run_started":
                 break
-            text = plain_line(line.text).strip()
-            if line.kind == "output" and is_progress(text):
-                return text
+            if line.kind == "output":
+                lines.append(line)
+    return lines
+
+
+def _stage_or_stall(lines: Sequence[LogLine]) -> str:
+    """Name the engine's stage. If that lasts too long, quote its latest line instead, which may say why."""
+    if not lines:
+        return ""
+    beginning = next((line for line in lines if _stage_of(line)), lines[-1])
+    has_stalled = time.time() - beginning.at_utc >= _STALL_SECONDS
+    return _latest_line(lines) if has_stalled else _stage_of(beginning)
+
+
+def _stage_of(line: LogLine) -> str:
+    text = plain_line(line.text)
+    for pattern, stage in _STAGES:
+        if found := re.search(pattern, text):
+            return found.expand(stage)
     return ""
+
+
+def _latest_line(lines: Sequence[LogLine]) -> str:
+    texts = (plain_line(line.text).strip() for line in lines)
+    return next(filter(is_progress, texts), "")
 
 
 def is_progress(line: str) -> bool:

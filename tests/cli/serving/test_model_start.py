@@ -1,5 +1,7 @@
 """What `gpulayer serve` shows while a model starts, and which failures end its wait."""
 
+import pytest
+
 from gpulayer.cli.serving.progress import step_of
 from gpulayer.cli.serving.start import ModelStart, StartFailed
 from gpulayer.cli.serving.steps import Step, Steps
@@ -11,6 +13,7 @@ from tests.cli.statuses import (
     LOADING,
     NEVER_FITS,
     NO_CAPACITY,
+    NOW,
     PULLING,
     QUEUED,
     ROLLOUT,
@@ -157,6 +160,7 @@ def test_the_step_names_the_download_the_installation_or_the_engines_latest_line
         "pulling": (service(replica("starting", PULLING)), [], []),
         "setting up": (service(replica("starting", reason("setting_up", ""))), [], [log_line("pip install")]),
         "loading": (service(replica(), loading), [], [log_line("shard 1"), log_line("\x1b[1mshard 2 "), *noise]),
+        "stalled": (service(loading), [], [log_line(SHARDS, at_utc=NOW - 300), log_line("\x1b[1mwaiting "), *noise]),
         "a new run": (service(loading), [], [log_line("of run 1"), log_line("run 2", kind="run_started")]),
         "backing off": (service(replica("backing_off", EXIT_1)), [model(timed)], []),
         "queued": (waiting, [model()], []),
@@ -170,6 +174,40 @@ def test_the_step_names_the_download_the_installation_or_the_engines_latest_line
             client = shown.handle(weights=weights, quiet=["weights"])
             shown.returns(step_of(client, shown.handle(logs=log), REFERENCES, status))
     assert shown.text == shown.snapshot
+
+
+# Of vLLM 0.36.0, in the order of a first start.
+CORE = "(EngineCore pid=7) INFO 01-31 12:00:00 [core.py:163] "
+SHARDS = "Loading safetensors checkpoint shards:  50% Completed | 2/4 [00:01<00:01,  1.7it/s]"
+ON_PURPOSE = (
+    "(EngineCore pid=7) WARNING 01-31 12:00:00 [flashinfer.py:107] FlashInfer kernels are disabled: flashinfer-cubin "
+    "is not installed and nvcc (CUDA_HOME, CUDA_PATH, PATH or /usr/local/cuda) or ninja (PATH) is missing. Set "
+    "CUDA_HOME to a CUDA toolkit and put ninja on PATH, or run `vllm download-kernels`."
+)
+
+
+@pytest.mark.parametrize(
+    ("line", "stage"),
+    [
+        (f"{CORE}Resolved architecture: Qwen3ForCausalLM", ""),
+        (f"{CORE}Initializing a V1 LLM engine (v0.36.0) with config: model='/w'", "starting the engine"),
+        (f"{CORE}Loading model from scratch...", "reading the weights"),
+        (SHARDS, "reading the weights, 50%"),
+        (f"{CORE}Model loading took 15.27 GiB memory and 3.1 seconds", "compiling, and measuring memory"),
+        (f"{CORE}GPU KV cache size: 39,872 tokens, Maximum concurrency for 17,408 tokens per request", "warming up"),
+        ("Capturing CUDA graphs (FULL):   0%|   | 0/7\rCapturing CUDA graphs (FULL): 100%|#", "capturing CUDA graphs"),
+        (f"{CORE}Graph capturing finished in 4 secs, took 0.21 GiB", "warming up"),
+        (f"{CORE}init engine (profile, create kv cache, warmup model) took 61.20 s", "starting the server"),
+        # Of SGLang 1.0.1 and llama.cpp.
+        ("[2026-10-02 09:14:07] Load weight begin. avail mem=78.60 GB", "reading the weights"),
+        ("Multi-thread loading shards:  25% Completed | 1/4", "reading the weights, 25%"),
+        ("0.00.008.263 I srv    load_model: loading model 'a.gguf'", "reading the weights"),
+    ],
+)
+def test_a_healthy_start_shows_its_stage_and_no_other_line(shown, line, stage):
+    log = [log_line(line), *[log_line(ON_PURPOSE)] * 20]
+    step = step_of(shown.handle(), shown.handle(logs=log), REFERENCES, service(replica("starting", LOADING)))
+    assert step.detail == stage
 
 
 def test_a_brief_step_leaves_no_line_and_a_long_one_is_repeated(shown):
