@@ -1,9 +1,16 @@
 /* A fake libnvidia-ml.so.1 that answers from a text file, which a test may replace at any time.
  *
- * tests/fakes/nvml.py writes the file (its path is in FAKE_NVML_STATE) and defines its format. With -DOLD, the library
- * lacks the functions that drivers before 2020 lack. Only the functions that gpulayer calls are implemented.
+ * tests/fakes/nvml.py writes the file and defines its format. It is beside the library's directory, because a job does
+ * not inherit the daemon's environment. FAKE_NVML_STATE names it for a library that is elsewhere. With -DOLD, the library
+ * lacks the functions that drivers before 2020 lack. Only the functions that gpulayer, PyTorch and vLLM call are
+ * implemented, so any other fails to resolve.
  */
 
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <fcntl.h>
+#include <libgen.h>
+#include <limits.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -52,6 +59,7 @@ typedef struct {
     int parent, mig; /* mig: -1 unsupported, 0 off, 1 on */
     char uuid[TEXT_MAX], name[TEXT_MAX], pci[32];
     unsigned long long memory, used;
+    unsigned long long reserved; /* the driver keeps it, so CUDA's total is smaller than NVML's */
     int capability_major, capability_minor;
     int ecc, retired, remap[4]; /* -1: not supported */
     int fault, handle_error;
@@ -77,7 +85,7 @@ static struct {
     Rule rules[RULES_MAX];
 } state;
 
-static int is_initialised;
+static int is_initialised; /* a count: vLLM nests its uses when CUDA_VISIBLE_DEVICES has UUIDs */
 static unsigned frozen_count; /* GPUs at nvmlInit: a real library sees no others until it is initialised again */
 
 /* --- the state file ------------------------------------------------------------------------------------------------ */
@@ -153,6 +161,7 @@ static void read_line(char *line)
         sscanf(value, "%d %d %d %d", &device->remap[0], &device->remap[1], &device->remap[2], &device->remap[3]);
     else if (!strcmp(line, "recovery")) device->recovery = atoi(value);
     else if (!strcmp(line, "used")) device->used = strtoull(value, NULL, 10);
+    else if (!strcmp(line, "reserved")) device->reserved = strtoull(value, NULL, 10);
     else if (!strcmp(line, "busy")) device->busy = atoi(value);
     else if (!strcmp(line, "mode")) device->compute_mode = atoi(value);
     else if (!strcmp(line, "fabric")) sscanf(value, "%d %d", &device->fabric_state, &device->fabric_status);
@@ -171,12 +180,38 @@ static void read_line(char *line)
     else if (!strcmp(line, "flood")) device->processes[COMPUTE].flood = (unsigned)strtoul(value, NULL, 10);
 }
 
+static const char *state_path(void)
+{
+    static const char *found;
+    if (!found) {
+        Dl_info self;
+        char *beside;
+        dladdr((void *)state_path, &self);
+        if (asprintf(&beside, "%s/../state", dirname(strdup(self.dli_fname))) < 0)
+            abort();
+        const char *named = getenv("FAKE_NVML_STATE");
+        found = named && access(beside, F_OK) != 0 ? strdup(named) : beside;
+    }
+    return found;
+}
+
+/* Opens a path that is relative to the directory of the state file. */
+static int open_at_home(const char *name, int flags)
+{
+    char directory[PATH_MAX], path[2 * PATH_MAX];
+    snprintf(directory, sizeof directory, "%s", state_path());
+    snprintf(path, sizeof path, "%s/%s", dirname(directory), name);
+    return open(path, flags | O_CLOEXEC);
+}
+
+#include "cuda/ledger.c"
+
 static void reload(void)
 {
     static struct stat last;
-    const char *path = getenv("FAKE_NVML_STATE");
+    const char *path = state_path();
     struct stat now;
-    if (!path || stat(path, &now) != 0)
+    if (stat(path, &now) != 0)
         return;
     if (now.st_ino == last.st_ino && now.st_mtim.tv_sec == last.st_mtim.tv_sec &&
         now.st_mtim.tv_nsec == last.st_mtim.tv_nsec && now.st_size == last.st_size)
@@ -308,15 +343,19 @@ int nvmlInitWithFlags(unsigned flags)
     int error = obey_rules(__func__, -1);
     if (error || state.init)
         return error ? error : state.init;
-    is_initialised = 1;
+    is_initialised++;
     frozen_count = count_of(-1);
     return SUCCESS;
 }
 
+int nvmlInit_v2(void) { return nvmlInitWithFlags(0); }
+
+int nvmlInit(void) { return nvmlInitWithFlags(0); }
+
 int nvmlShutdown(void)
 {
     BEGIN_WITHOUT_DEVICE();
-    is_initialised = 0;
+    is_initialised--;
     return SUCCESS;
 }
 
@@ -372,6 +411,29 @@ int nvmlDeviceGetHandleByIndex_v2(unsigned index, void **handle)
     return state.devices[place].handle_error;
 }
 
+int nvmlDeviceGetHandleByUUID(const char *uuid, void **handle)
+{
+    BEGIN_WITHOUT_DEVICE();
+    for (uintptr_t place = 0; place < state.device_count; place++)
+        if (!strcmp(state.devices[place].uuid, uuid)) {
+            *handle = (void *)(place + 1);
+            return SUCCESS;
+        }
+    return NOT_FOUND;
+}
+
+/* The domain, which comes first, may have four or eight digits. */
+int nvmlDeviceGetHandleByPciBusId_v2(const char *bus_id, void **handle)
+{
+    BEGIN_WITHOUT_DEVICE();
+    for (uintptr_t place = 0; place < state.device_count; place++)
+        if (!strcasecmp(strchrnul(state.devices[place].pci, ':'), strchrnul(bus_id, ':'))) {
+            *handle = (void *)(place + 1);
+            return SUCCESS;
+        }
+    return NOT_FOUND;
+}
+
 /* --- one device ---------------------------------------------------------------------------------------------------- */
 
 int nvmlDeviceGetUUID(void *handle, char *to, unsigned size)
@@ -390,9 +452,23 @@ int nvmlDeviceGetMemoryInfo(void *handle, unsigned long long memory[3])
 {
     BEGIN(handle);
     memory[0] = device->memory;
-    memory[1] = device->memory - device->used;
-    memory[2] = device->used;
+    memory[2] = device->used + device->reserved + ledger_total(device - state.devices);
+    memory[1] = memory[0] - memory[2];
     return SUCCESS;
+}
+
+int nvmlDeviceGetIndex(void *handle, unsigned *index)
+{
+    BEGIN(handle);
+    *index = (unsigned)gpu_of(handle);
+    return SUCCESS;
+}
+
+int nvmlDeviceGetNumaNodeId(void *handle, unsigned *node)
+{
+    (void)node;
+    BEGIN(handle);
+    return NOT_SUPPORTED;
 }
 
 int nvmlDeviceGetCudaComputeCapability(void *handle, int *major, int *minor)
@@ -502,11 +578,22 @@ static int give_processes(const Processes *processes, unsigned *count, void *to,
     return total > room ? INSUFFICIENT_SIZE : SUCCESS;
 }
 
+/* Those that the test has listed, and those that really use the fake CUDA. */
+static Processes processes_of(const Device *device, int kind)
+{
+    Processes all = device->processes[kind];
+    for (int i = 0; kind == COMPUTE && i < ENTRIES_MAX && all.count < PROCESSES_MAX; i++)
+        if (ledger_has(i, device - state.devices))
+            all.listed[all.count++] = (Process){ledger()[i].pid, ledger()[i].bytes};
+    return all;
+}
+
 #define PROCESSES(name, kind, size)                                                                                    \
     int name(void *handle, unsigned *count, void *to)                                                                  \
     {                                                                                                                  \
         BEGIN(handle);                                                                                                 \
-        return give_processes(&device->processes[kind], count, to, size);                                              \
+        Processes all = processes_of(device, kind);                                                                    \
+        return give_processes(&all, count, to, size);                                                                  \
     }
 
 PROCESSES(nvmlDeviceGetComputeRunningProcesses, COMPUTE, sizeof(ProcessV1))
@@ -518,6 +605,7 @@ PROCESSES(nvmlDeviceGetGraphicsRunningProcesses, GRAPHICS, sizeof(ProcessV1))
 
 #define V3_SIZE (sizeof(ProcessV2) + (state.has_wide_processes ? 8 : 0))
 
+PROCESSES(nvmlDeviceGetComputeRunningProcesses_v2, COMPUTE, sizeof(ProcessV2))
 PROCESSES(nvmlDeviceGetComputeRunningProcesses_v3, COMPUTE, V3_SIZE)
 PROCESSES(nvmlDeviceGetGraphicsRunningProcesses_v3, GRAPHICS, V3_SIZE)
 PROCESSES(nvmlDeviceGetMPSComputeRunningProcesses_v3, MPS, V3_SIZE)
@@ -527,6 +615,22 @@ int nvmlDeviceGetUtilizationRates(void *handle, unsigned rates[2]) /* GPU, memor
     BEGIN(handle);
     rates[0] = device->busy;
     rates[1] = 0;
+    return SUCCESS;
+}
+
+/* vLLM asks about NVLink. */
+int nvmlDeviceGetP2PStatus(void *handle, void *peer, int capability, int *status)
+{
+    (void)peer, (void)capability;
+    BEGIN(handle);
+    *status = device->link_count ? 0 : 5; /* NVML_P2P_STATUS_OK, or _NOT_SUPPORTED */
+    return SUCCESS;
+}
+
+int nvmlSystemGetConfComputeState(unsigned is_on[3])
+{
+    BEGIN_WITHOUT_DEVICE();
+    memset(is_on, 0, 3 * sizeof *is_on);
     return SUCCESS;
 }
 

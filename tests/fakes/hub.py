@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import mmap
 import os
 import re
 import struct
@@ -114,9 +115,12 @@ class FakeHub(ThreadingHTTPServer):
         entries = []
         for path, content in files.items():
             entry = {"type": "file", "path": path, "size": len(content)}
-            entry["oid"] = hashlib.sha1(b"blob %d\0" % len(content) + content).hexdigest()
+            in_git = content
             if len(content) > 1000:
                 entry["lfs"] = {"oid": hashlib.sha256(content).hexdigest(), "size": len(content), "pointerSize": 130}
+            if isinstance(content, mmap.mmap):  # it is too large to be copied, and Git has only a pointer to it
+                in_git = json.dumps(entry).encode()
+            entry["oid"] = hashlib.sha1(b"blob %d\0" % len(in_git) + in_git).hexdigest()
             entries.append(entry)
         commit = hashlib.sha1(json.dumps([name, entries]).encode()).hexdigest()
         self.repositories[name] = self.repositories[name, commit] = Repository(dict(files), commit, entries, token)

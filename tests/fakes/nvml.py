@@ -32,6 +32,7 @@ SOURCE = Path(__file__).with_name("fake_nvml.c")
 LIBRARY = "libnvidia-ml.so.1"
 MIB = 2**20
 LISTED_MAX = 64  # PROCESSES_MAX of the C source
+LEDGER_BYTES = 4096  # ENTRIES_MAX entries of the C source
 
 ERRORS = {
     "uninitialized": 1,
@@ -107,6 +108,8 @@ class FakeGpu:
     compute_mode: int = 0
     busy_percent: int = 0
     used_mib: int = 0
+    reserved_mib: int = 0
+    """What the driver keeps for itself. NVML counts it as used, and CUDA leaves it out of the total."""
     fabric: tuple[int, int] = (0, 0)
     """The NVLink fabric's state and status. State 0 means that there is no fabric."""
     fault: int = 0
@@ -149,6 +152,7 @@ class FakeGpu:
             f"recovery {self.recovery_action}",
             f"busy {self.busy_percent}",
             f"used {self.used_mib * MIB}",
+            f"reserved {self.reserved_mib * MIB}",
             f"mode {self.compute_mode}",
             f"fabric {self.fabric[0]} {self.fabric[1]}",
             *(f"xid {xid}" for xid in self.xids),
@@ -241,6 +245,18 @@ class FakeNvml:
         """Install the library of fake_cuda.c, which can also be libamdhip64.so. `on` overrides its functions too."""
         shutil.copy(built("cuda"), self.library.with_name(name))
         return self
+
+    def keep_records(self) -> FakeNvml:
+        """Let all processes share the GPUs' memory (cuda/ledger.c), and collect their `reports`."""
+        for name, size in (("ledger", LEDGER_BYTES), ("reports", 0)):
+            (self.directory / name).write_bytes(bytes(size))
+            (self.directory / name).chmod(0o666)
+        return self
+
+    def reports(self, kind: str) -> list[str]:
+        """Return the distinct reports of one kind, such as `unmodelled`, `refused` or `launched`, without that word."""
+        lines = (self.directory / "reports").read_text(errors="replace").splitlines()
+        return list(dict.fromkeys(line.partition(" ")[2] for line in lines if line.startswith(kind)))
 
     def remove(self) -> None:
         """Uninstall the driver. Processes that have already loaded it are unaffected."""

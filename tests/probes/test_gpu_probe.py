@@ -22,15 +22,12 @@ def from_nvidia(name):
 
 @pytest.mark.full
 def test_error_codes_and_functions_are_those_of_cuda_h():
-    header, fake = from_nvidia("cuda_runtime/include/cuda.h").read_text(errors="replace"), FAKE.read_text()
-    codes = dict(re.findall(r"(CUDA_ERROR_\w+)\s*= (\d+)", header))
-    assert dict(re.findall(r"X\((CUDA_ERROR_\w+), (\d+)\)", fake)).items() < codes.items()
-    assert {name for name in CAUSES if name.startswith("CUDA")} < codes.keys()
-    for name, parameters in re.findall(r"^int (cu\w+)\((.*?)\)", fake, re.MULTILINE | re.DOTALL):
-        declared = re.search(rf"CUDAAPI (?:{name}|{name.removesuffix('_v2')})\((.*?)\);", header, re.DOTALL)
-        assert declared[1].count(",") == parameters.count(","), name
-        # A function that has a newer version takes 32-bit sizes or addresses under its old name.
-        assert name.endswith("_v2") or not re.search(rf"#define {name} .*{name}_v\d", header), name
+    header = from_nvidia("cuda_runtime/include/cuda.h")
+    codes = re.findall(r"(CUDA_ERROR_\w+)\s*= \d+", header.read_text(errors="replace"))
+    assert {name for name in CAUSES if name.startswith("CUDA")} < set(codes)
+    # The compiler holds the fake's numbers and signatures against the header.
+    options = ["-fsyntax-only", "-Wall", "-Werror", "-DHAS_TOOLKIT", f"-I{header.parent}"]
+    subprocess.run(["gcc", *options, FAKE], check=True)
 
 
 @pytest.mark.full
