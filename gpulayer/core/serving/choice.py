@@ -152,7 +152,11 @@ def _can_run(build: Build, size: Size) -> bool:
 
 
 def _with_others(chosen: Chosen, offers: Sequence[EngineOffer]) -> Chosen:
-    alike = [each for each in offers if each.engine is chosen.engine and each.hardware == chosen.size.hardware]
+    size = chosen.size
+    gpus = -(-size.gpus_milli // MILLI)
+    # The size's hardware has only the memory that a desktop leaves.
+    alike = [each for each in offers if size.hardware in (each.hardware, each.hardware.left_on(gpus, size.nodes))]
+    alike = [each for each in alike if each.engine is chosen.engine]
     node = next((each.node for each in alike if each.build == chosen.build), "")
     distinct: dict[str, EngineOffer] = {}
     for each in alike:
