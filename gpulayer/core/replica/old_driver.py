@@ -14,6 +14,8 @@ from gpulayer.model.reasons.reason import Reason
 
 _WARNING = re.compile(r"CUDA initialization: The NVIDIA driver on your system is too old \(found version (\d{4,5})\)")
 _WHEELS_FOR_CUDA_12 = "https://download.pytorch.org/whl/cu126"
+# Those wheels have no kernels for Blackwell cards, which need a driver for at least this version.
+_BLACKWELL_CUDA = 12080
 
 
 def old_driver_warning(output: Iterable[str]) -> Reason | None:
@@ -26,6 +28,8 @@ def old_driver_warning(output: Iterable[str]) -> Reason | None:
     hint = f"upgrade the driver, or install a PyTorch that is built for CUDA {major}"
     if major == 12:
         hint += f", such as from the index {_WHEELS_FOR_CUDA_12}"
+    if major == 12 and int(found[1]) >= _BLACKWELL_CUDA:
+        hint += " (for an RTX 50 or a B200: cu129)"
     return DRIVER_TOO_OLD.reason(f"{text}; the job may be running on the CPU", hint=hint)
 
 

@@ -50,6 +50,13 @@ def test_only_the_warning_of_pytorch_counts(line, is_warned):
     assert (old_driver_warning(["epoch 1", line]) is not None) == is_warned
 
 
+@pytest.mark.parametrize(("version", "may_be_blackwell"), [("12040", False), ("12080", True), ("12090", True)])
+def test_the_recommended_pytorch_has_kernels_for_every_card_that_the_driver_runs(version, may_be_blackwell):
+    """PYTORCH_RELEASES_CODE_CC in torch/cuda/__init__.py lists the cards of each index."""
+    hint = old_driver_warning([WARNING.replace("12040", version)]).hint
+    assert ("cu126" in hint, "cu129" in hint) == (True, may_be_blackwell)
+
+
 def test_a_driver_for_cuda_11_is_not_sent_to_wheels_for_cuda_12():
     warning = old_driver_warning([WARNING.replace("12040", "11080")])
     assert ("CUDA 11.8" in warning.text, "cu126" in warning.hint) == (True, False)
