@@ -35,11 +35,3 @@ def lacks_default_backend(build: Build, capability: str, served_cuda: str) -> bo
         return build.source == "wheels"
     # These default to FlashAttention 2, which vLLM has for them only as PTX.
     return capability.startswith("12.") and not accepts(f">={PTX_CUDA[build.version]}", served_cuda)
-
-
-def lacks_quantized_kernels(build: Build, facts: ModelFacts, capability: str, served_cuda: str) -> bool:
-    """Marlin repacks these weights with kernels that an RTX 50 gets only as PTX. No backend avoids them."""
-    if build.source not in ("wheels", "image") or build.version not in PTX_CUDA or not served_cuda:
-        return False
-    uses_ptx = facts.quantization in ("awq", "gptq") and capability.startswith("12.")
-    return uses_ptx and not accepts(f">={PTX_CUDA[build.version]}", served_cuda)

@@ -23,6 +23,8 @@ CHECKPOINTS = 2
 # Engines repack these in memory.
 _WEIGHT_FACTORS: Mapping[str, float] = {"mxfp4": 1.10, "Llama4ForConditionalGeneration": 1.06}
 USUAL_WEIGHT_FACTOR = 1.01
+# For the driver's context, and whatever else PyTorch does not count.
+CONTEXT_GIB = 0.85
 # vLLM runs three Python processes, each with PyTorch.
 _CPU_POOL_WORKING = 3 * GIB
 
@@ -114,7 +116,7 @@ def _context_working(facts: ModelFacts, shape: Shape, gpus: int, load: Load) -> 
 
 
 def _pool_working(facts: ModelFacts, shape: Shape, gpus: int, load: Load, *, is_tight: bool) -> int:
-    gib = 0.85 + (1.9 if gpus > 1 else 0)
+    gib = CONTEXT_GIB + (1.9 if gpus > 1 else 0)
     if facts.task not in POOLING_TASKS:
         # The logits of the largest batch dominate the activations.
         gib += shape.vocabulary * 1.4e-5 * min(1, load.sequences / SEQUENCES)

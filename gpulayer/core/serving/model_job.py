@@ -15,6 +15,7 @@ from gpulayer.core.serving import environments
 from gpulayer.core.serving.builds import is_built_in
 from gpulayer.core.serving.choice import Chosen
 from gpulayer.core.serving.command import Part, concurrency_of, filled, script_of
+from gpulayer.core.serving.driver_limits import USE_OTHER_ASSEMBLER, uses_other_assembler
 from gpulayer.core.serving.embedding_limit import notes_on_limit
 from gpulayer.core.serving.engine_features import notes_on_features
 from gpulayer.core.serving.engines import BUILT_IN, INSTALLED
@@ -67,6 +68,8 @@ def job_for(
                 script += _WITHOUT_DEEP_GEMM
             # vLLM would compile kernels with any nvcc that it finds, however old. This directory has none.
             script += f'export CUDA_HOME="${{CUDA_HOME:-$GPULAYER_WEIGHTS_{len(weights)}}}"; '
+        if any(uses_other_assembler(chosen, each.capabilities) for each in nodes if each.name == chosen.node):
+            script += USE_OTHER_ASSEMBLER
         weights += [build.environment]
     if engine is BUILT_IN["llama.cpp"] and size.gpus_milli:
         # This is its default, but only a given value makes it warn if it finds no GPU.

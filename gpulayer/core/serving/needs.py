@@ -121,12 +121,14 @@ def _gpu_obstacles(
     wanted = _highest((needs.cuda, _BLACKWELL_CUDA if is_blackwell else ""))
     served = dict(has.drivers)["cuda"]
     if not _reaches(served, wanted):
-        driver = f"{_DRIVERS[wanted]} or newer" if wanted in _DRIVERS else f"one that serves CUDA {wanted}"
         problem = f"needs CUDA {wanted}, and the driver serves {served}"
-        yield Obstacle(problem, _driver_remedy(driver, dict(has.software or ())), Effort.DRIVER)
+        yield Obstacle(problem, driver_remedy(wanted, has), Effort.DRIVER)
 
 
-def _driver_remedy(driver: str, reported: Mapping[str, str]) -> str:
+def driver_remedy(cuda: str, has: Capabilities) -> str:
+    """Return how a node gets a driver that serves this CUDA version."""
+    driver = f"{_DRIVERS[cuda]} or newer" if cuda in _DRIVERS else f"one that serves CUDA {cuda}"
+    reported = dict(has.software or ())
     if IN_WSL in reported:
         return f"upgrade Windows's NVIDIA driver to {driver}"
     if IN_CONTAINER in reported:

@@ -27,10 +27,11 @@ from msgspec.structs import replace
 
 from gpulayer.core.serving.adapter_templates import choose_template
 from gpulayer.core.serving.addressing import names_and_rest, notes_on_address, refuse_key_variables
-from gpulayer.core.serving.backends import lacks_default_backend, lacks_quantized_kernels, portable_backend
+from gpulayer.core.serving.backends import lacks_default_backend, portable_backend
 from gpulayer.core.serving.builds import Source, is_built_in
 from gpulayer.core.serving.choice import Chosen, choose
 from gpulayer.core.serving.command import Part
+from gpulayer.core.serving.driver_limits import lacks_quantized_kernels, notes_on_driver
 from gpulayer.core.serving.embedding_limit import engine_for_truncation
 from gpulayer.core.serving.engines import Engine
 from gpulayer.core.serving.families import Family, with_family
@@ -47,7 +48,7 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.nodes.disk import DiskUse
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.serving.fallback import builds_in, has_portable_backend
-from gpulayer.model.serving.model_facts import AdapterTrait, ModelFacts, Task
+from gpulayer.model.serving.model_facts import AdapterTrait, Task
 from gpulayer.model.serving.plan_record import BASE_SUFFIX, Builds, record_in
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 
@@ -137,11 +138,15 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
         chosen = chosen.last_resort.on_cpu._replace(unused_gpus=_STAYS_ON_CPU)
 
     # 3. Order the builds. An update goes on with the result of earlier fallbacks.
-    served_cuda = _cuda_served_by(nodes, chosen.node)
+    has = next(each.capabilities for each in nodes if each.name == chosen.node)
+    served_cuda = dict(has.drivers).get("cuda", "")
     backend = portable_backend(chosen.engine, chosen.build, facts, arguments)
     tried = _after_fallback(order.earlier)
     kept_title = tried.title or _proven_conda_build(order, chosen)
-    chosen, *others = _in_order_of_trial(chosen, facts, served_cuda, first=kept_title)
+    choices = _with_each_build(chosen)
+    lacking = [each for each in choices if lacks_quantized_kernels(each, facts, has, arguments)]
+    lacking = [each for each in lacking if not _has_worked_with(order, each)]
+    chosen, *others = _in_order_of_trial(choices, first=kept_title, last=lacking)
 
     # 4. Write the job of each build.
     def planned(choice: Chosen) -> PlannedBuild:
@@ -177,7 +182,12 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
         task=facts.task,
         job=first.job,
         explanation=explanation_of(asked, chosen),
-        notes=[*template_notes, *notes_on(asked, chosen, arguments, candidates), *notes_on_address(arguments)],
+        notes=[
+            *template_notes,
+            *notes_on_driver(chosen, choices[0], lacking, has),
+            *notes_on(asked, chosen, arguments, candidates),
+            *notes_on_address(arguments),
+        ],
         size=chosen.size,
         builds=builds if may_fall_back else None,
         others=replacements if may_fall_back else [],
@@ -208,12 +218,6 @@ def _names_and_arguments(order: ModelOrder) -> tuple[list[str], list[str]]:
         if not _NAME.fullmatch(name):
             raise InvalidRequest(f"{name!r:.120} is unusable as a model's name", hint="choose one with --model")
     return names, arguments
-
-
-def _cuda_served_by(nodes: Sequence[Node], name: str) -> str:
-    """Return the CUDA version that the named node's driver supports, or an empty string if that is unknown."""
-    drivers = next((dict(each.capabilities.drivers) for each in nodes if each.name == name), {})
-    return drivers.get("cuda") or ""
 
 
 def _parts_of(order: ModelOrder, name: str) -> tuple[list[Part], list[str]]:
@@ -263,6 +267,18 @@ def _proven_conda_build(order: ModelOrder, chosen: Chosen) -> str:
     return builds.title if conda_build_in(builds.environment) else ""
 
 
+def _has_worked_with(order: ModelOrder, choice: Chosen) -> bool:
+    """Return whether the job has served these weights with this build on a Blackwell card, against our expectation."""
+    earlier = order.earlier
+    builds = None if earlier is None else builds_in(earlier)
+    if earlier is None or builds is None or not order.has_earlier_worked:
+        return False
+    # Every plan for such a card and driver has the portable backend.
+    is_for_blackwell = has_portable_backend(earlier, builds)
+    has_same_weights = order.model.reference in earlier.requirements.weights
+    return is_for_blackwell and has_same_weights and builds.title == title_of(choice.engine, choice.build)
+
+
 def _has_worked_on_cpu(order: ModelOrder) -> bool:
     """A failed update is rolled back instead of trying other builds, so it must not depend on conda-forge."""
     earlier = order.earlier
@@ -281,14 +297,9 @@ def _with_each_build(chosen: Chosen) -> list[Chosen]:
     return [chosen, *others]
 
 
-def _in_order_of_trial(chosen: Chosen, facts: ModelFacts, served_cuda: str, *, first: str) -> list[Chosen]:
-    """Return a choice for each build: the one titled `first` comes first, and those that will fail come last."""
-
-    def rank(choice: Chosen) -> tuple[bool, bool]:
-        will_fail = lacks_quantized_kernels(choice.build, facts, choice.size.hardware.compute_capability, served_cuda)
-        return title_of(choice.engine, choice.build) != first, will_fail
-
-    return sorted(_with_each_build(chosen), key=rank)
+def _in_order_of_trial(choices: Sequence[Chosen], *, first: str, last: Sequence[Chosen]) -> list[Chosen]:
+    """Put the build titled `first` first, and those that are expected to fail last."""
+    return sorted(choices, key=lambda each: (title_of(each.engine, each.build) != first, each in last))
 
 
 def _chosen_among(asked: Asked, nodes: Sequence[Node]) -> tuple[Sequence[Node], Chosen]:

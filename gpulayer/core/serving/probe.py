@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.placement.allowed_nodes import is_allowed
 from gpulayer.core.placement.fit import Choice, Free, fit, suits
+from gpulayer.core.serving.driver_limits import USE_OTHER_ASSEMBLER
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.requirements import Requirements
@@ -35,7 +36,7 @@ _FIND_PYTHON = (
 )
 _SCRIPT = _FIND_PYTHON + 'exec python3 -c "$1"'
 # The program travels as an argument, because the node may run a release that lacks it.
-_SCRIPT_WITH_TRITON = _FIND_PYTHON + 'python3 -c "$1" && printf %s "$2" >kernel.py && exec python3 kernel.py'
+_STEPS_WITH_TRITON = 'python3 -c "$1" && printf %s "$2" >kernel.py && exec python3 kernel.py'
 
 
 class Probe(NamedTuple):
@@ -68,12 +69,12 @@ def probe_for(state: ClusterState, job: Job, builds: Builds, free: Mapping[NodeI
     return Probe(spec, node, covers_all_nodes=all(_kind_of(each) == _kind_of(node) for each in able))
 
 
-def command_for(engine: str, *, tests_triton: bool = False) -> tuple[str, ...]:
+def command_for(engine: str, *, tests_triton: bool = False, preparation: str = "") -> tuple[str, ...]:
     first_step = f"{_IMPORTS[engine]}; {_KERNEL}"
     if not tests_triton:
         return "sh", "-c", _SCRIPT, engine, first_step
     program = files("gpulayer.probes").joinpath("triton_kernel.py").read_text(encoding="utf-8")
-    return "sh", "-c", _SCRIPT_WITH_TRITON, engine, first_step, program
+    return "sh", "-c", _FIND_PYTHON + preparation + _STEPS_WITH_TRITON, engine, first_step, program
 
 
 def probes_like(state: ClusterState, spec: JobSpec, owner: str) -> Sequence[Job]:
@@ -98,10 +99,12 @@ def _spec_of(model: JobSpec, builds: Builds, engine: str, node: Node) -> JobSpec
     tested = f"{builds.title} with Triton" if tests_triton else builds.title
     digest = hashlib.sha256(repr((tested, _kind_of(node))).encode()).hexdigest()[:10]
     environments = tuple(each for each in model.requirements.weights if each == builds.environment)
+    has_other_assembler = any(USE_OTHER_ASSEMBLER in word for word in model.argv)
+    preparation = USE_OTHER_ASSEMBLER if has_other_assembler else ""
     return JobSpec(
         kind="batch",
         name=f"probe-{engine}-{digest}",
-        argv=command_for(engine, tests_triton=tests_triton),
+        argv=command_for(engine, tests_triton=tests_triton, preparation=preparation),
         requirements=replace(
             model.requirements, gpus_milli=min(MILLI, model.requirements.gpus_milli), weights=environments
         ),

@@ -26,7 +26,7 @@ CARDS = {
     "H100": ("NVIDIA H100 80GB HBM3", 81559, "9.0"),
     "B200": ("NVIDIA B200", 183359, "10.0"),
 }
-CUDA = {535: "12.2", 550: "12.4", 570: "12.8", 580: "13.0", 595: "13.2"}
+CUDA = {535: "12.2", 550: "12.4", 570: "12.8", 575: "12.9", 580: "13.0", 595: "13.2", 620: "13.5"}
 SHAPE = Shape(layers=36, heads=32, kv_heads=8, head_dim=128, vocabulary=151936, context=40960)
 
 
@@ -37,6 +37,7 @@ class Host(NamedTuple):
     """Empty, `docker`, or `toolkit` for Docker with NVIDIA's toolkit."""
     has_gcc: bool = True
     glibc: str = "2.35"
+    desktop_mib: int = 0
 
     def node(self, name="n", **software):
         model, memory_mib, capability = CARDS[self.card]
@@ -48,6 +49,7 @@ class Host(NamedTuple):
                 model=model,
                 memory_mib=memory_mib,
                 compute_capability=capability,
+                desktop_mib=self.desktop_mib,
             )
             for n in range(2)
         )

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.placement.fit import left_of
-from gpulayer.core.serving.backends import lacks_default_backend, lacks_quantized_kernels, portable_backend
+from gpulayer.core.serving.backends import lacks_default_backend, portable_backend
 from gpulayer.core.serving.builds import Build
 from gpulayer.core.serving.cpu_builds import slow_build
 from gpulayer.core.serving.engines import BUILT_IN
@@ -142,22 +142,20 @@ def build(**fields):
 
 
 @pytest.mark.parametrize(
-    ("used", "capability", "cuda", "lacks_backend", "lacks_kernels"),
+    ("used", "capability", "cuda", "lacks_backend"),
     [
-        (WHEELS, "12.0", "13.0", True, True),
-        (WHEELS, "12.0", "13.2", False, False),
-        (WHEELS, "12.0", "", True, False),
-        (WHEELS, "9.0", "13.0", False, False),
-        (WHEELS, "10.0", "13.2", True, False),
-        (build(source="image"), "10.0", "13.2", False, False),
-        (build(source="installed"), "12.0", "13.0", False, False),
-        (build(version="0.1.0"), "12.0", "13.0", False, False),
+        (WHEELS, "12.0", "13.0", True),
+        (WHEELS, "12.0", "13.2", False),
+        (WHEELS, "12.0", "", True),
+        (WHEELS, "9.0", "13.0", False),
+        (WHEELS, "10.0", "13.2", True),
+        (build(source="image"), "10.0", "13.2", False),
+        (build(source="installed"), "12.0", "13.0", False),
+        (build(version="0.1.0"), "12.0", "13.0", False),
     ],
 )
-def test_only_a_known_build_is_expected_to_lack_kernels(used, capability, cuda, lacks_backend, lacks_kernels):
+def test_only_a_known_build_is_expected_to_lack_its_backend(used, capability, cuda, lacks_backend):
     assert lacks_default_backend(used, capability, cuda) == lacks_backend
-    assert lacks_quantized_kernels(used, FACTS, capability, cuda) == lacks_kernels
-    assert not lacks_quantized_kernels(used, replace(FACTS, quantization="fp8"), capability, cuda)
 
 
 def test_the_portable_backend_is_only_for_vllm_on_cuda_and_suits_the_model():
