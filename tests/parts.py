@@ -35,6 +35,7 @@ PARTS = {
         "ui/test_playground.py",
         "ui/test_web_apps.py",
     ),
+    "starts": ("null_gpu/",),
     "containers": ("containers/",),
     "reboots": ("whole_host/",),
     "mutants": ("mutants/",),

@@ -20,6 +20,7 @@ from gpulayer.model.reasons import catalog
 from gpulayer.model.reasons.kind import ReasonKind
 from gpulayer.wire.api.fields import Json
 from tests.house import blocking_client, python_reference, request_history, typed_lists
+from tests.null_gpu import manual_page
 
 DOCS = Path(__file__).parents[2] / "docs/reference"
 COMMAND = "python -m tests.house.regenerate"
@@ -217,12 +218,17 @@ def reasons_page() -> str:
     return _page(*blocks)
 
 
+def simulated_gpu_page() -> str:
+    return _page("# Engines on a simulated GPU", _GENERATED, *manual_page.blocks())
+
+
 PAGES = {
     DOCS.parent / "release-notes.md": release_notes,
     DOCS / "cli-reference.md": cli_reference,
     DOCS / "http-reference.md": http_reference,
     DOCS / "python-reference.md": python_page,
     DOCS / "reasons.md": reasons_page,
+    DOCS / "simulated-gpu.md": simulated_gpu_page,
     request_history.PATH: request_history.source,
     blocking_client.PATH: blocking_client.source,
     **typed_lists.SOURCES,

@@ -193,7 +193,7 @@ def test_every_document_that_is_named_is_there() -> None:
     for path in texts():
         text = path.read_text()
         # The generators write links that are relative to their pages.
-        is_generator = path.name in ("references.py", "python_reference.py")
+        is_generator = path.name in ("references.py", "python_reference.py", "manual_page.py")
         folder = references.DOCS if is_generator else path.parent if path.suffix == ".md" else ROOT / "docs"
         for name, section in re.findall(r"(?<![\w*./-])([\w./-]+\.md)\b( §)?", text):
             is_there = (ROOT / name).is_file() or (folder / name).is_file() or name.endswith("SKILL.md")
