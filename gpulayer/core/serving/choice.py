@@ -28,6 +28,8 @@ from gpulayer.core.serving.spanning import forced_sizes, sizes_on_one_node, size
 from gpulayer.core.serving.too_large import too_large
 from gpulayer.model.errors import Refused
 from gpulayer.model.nodes.node import Node
+from gpulayer.model.nodes.software import HEADERS_BY_DOWNLOAD, PYTHON_HEADERS, Software
+from gpulayer.model.trees.weights import key_of
 from gpulayer.model.units import MILLI
 
 # A larger model is too slow on a CPU to put it there unasked while the cluster has GPUs.
@@ -70,6 +72,8 @@ def choose(asked: Asked, nodes: Sequence[Node]) -> Chosen:
     on_gpus = [each for each in offers if each.hardware.kind != "cpu"]
     on_cpus = [each for each in offers if each.hardware.kind == "cpu"]
     may_use_cpu = bool(_usable(on_cpus)) and asked.facts.weight_bytes <= CPU_FALLBACK_BYTES_MAX
+    if may_use_cpu:
+        on_gpus = [_without_python_download(each, nodes) for each in on_gpus]
     if _usable(on_gpus):
         return _with_last_resort(asked, on_gpus, on_cpus) if may_use_cpu else _best_of(asked, on_gpus)
     if not on_gpus and _usable(on_cpus):
@@ -83,6 +87,16 @@ def choose(asked: Asked, nodes: Sequence[Node]) -> Chosen:
         raise Refused(blocked.message, hint=f"{blocked.hint}; or run it slowly with --gpus 0", code=blocked.code)
     blocked = _no_build(asked, on_gpus, has_one_step=True)
     return _best_of(asked, on_cpus)._replace(unused_gpus=_advice(blocked.message, blocked.hint))
+
+
+def _without_python_download(offer: EngineOffer, nodes: Sequence[Node]) -> EngineOffer:
+    """A firewall may block that download, and a model that can run on a CPU would then not run at all."""
+    has = next(each.capabilities for each in nodes if each.name == offer.node)
+    headers = Software(PYTHON_HEADERS)
+    must_download = dict(has.software or ()).get(PYTHON_HEADERS) == HEADERS_BY_DOWNLOAD
+    if not must_download or headers not in offer.needs.software or key_of(offer.build.environment) in has.weights:
+        return offer
+    return offer._replace(obstacles=[*offer.obstacles, Obstacle(f"needs {headers}", headers.remedy)])
 
 
 def _advice(problem: str, step: str) -> str:

@@ -16,6 +16,7 @@ from gpulayer.model.nodes.software import (
     ARM64,
     COMPILER,
     GLIBC,
+    HEADERS_BY_DOWNLOAD,
     IN_CONTAINER,
     IN_WSL,
     OPENMP,
@@ -62,7 +63,7 @@ def detect_software(env: Mapping[str, str]) -> dict[str, str]:
     elif python.has_headers:
         found[PYTHON_HEADERS] = python.version
     elif can_download_python(env):
-        found[PYTHON_HEADERS] = VERSIONS[0]
+        found[PYTHON_HEADERS] = HEADERS_BY_DOWNLOAD
     if ARCHITECTURE:
         found[ARCHITECTURE] = ""
     return found | dict.fromkeys(_libraries(env), "") | dict(_engine_versions(path))

@@ -13,9 +13,11 @@ from gpulayer.core.placement.fit import Choice, fit, left_of, without_weights
 from gpulayer.core.placement.refusal_text import explain
 from gpulayer.core.serving.builds import parse_engine
 from gpulayer.core.serving.engines import Engine
+from gpulayer.core.serving.environments import VLLM
 from gpulayer.core.serving.host_findings import check_engines
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.nodes.node import Accelerator
+from gpulayer.model.trees.weights import key_of
 from gpulayer.wire.api.job_spec import spec_from_json
 from tests.core.serving.hosts import CARDS, CUDA, Host, plan
 
@@ -236,3 +238,13 @@ def test_a_requirement_that_no_node_meets_is_named():
 def test_a_declared_engine_has_only_versions_as_its_needs(cuda):
     with pytest.raises(msgspec.ValidationError):
         msgspec.convert({"name": "e", "command": "x", "cuda": cuda}, Engine)
+
+
+def test_a_small_model_does_not_leave_the_cpu_for_a_python_that_must_be_downloaded():
+    """The download may be blocked, and only conda-forge's builds have a fallback to the CPU."""
+    node = Host().node(**{"python-headers": ""})
+    small = plan([node], gib=1)
+    assert (small.engine, "apt install python3-dev" in small.notes[0]) == ("transformers", True)
+    has_it = replace(node, capabilities=replace(node.capabilities, weights=(key_of(f"env://{VLLM}"),)))
+    others = [plan([node]), plan([node], gib=1, gpus=1), plan([has_it], gib=1)]
+    assert {each.engine for each in others} == {"vllm"}
