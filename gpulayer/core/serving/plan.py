@@ -273,8 +273,8 @@ def _has_worked_with(order: ModelOrder, choice: Chosen) -> bool:
     builds = None if earlier is None else builds_in(earlier)
     if earlier is None or builds is None or not order.has_earlier_worked:
         return False
-    # Every plan for such a card and driver has the portable backend.
-    is_for_blackwell = has_portable_backend(earlier, builds)
+    # Every plan for such a card and driver has the portable backend, unless the user has chosen a backend.
+    is_for_blackwell = has_portable_backend(earlier, builds) or not builds.backend
     has_same_weights = order.model.reference in earlier.requirements.weights
     return is_for_blackwell and has_same_weights and builds.title == title_of(choice.engine, choice.build)
 

@@ -73,7 +73,8 @@ def test_an_update_keeps_a_build_that_has_served_the_same_weights_on_such_a_card
     here = submitted(plan([Host(580, "5090").node()], engine="vllm==0.36.0", described=MXFP4))
     elsewhere = submitted(plan([Host(580, "4090").node()], described=MXFP4))
     of_other_weights = replace(here, requirements=replace(here.requirements, weights=()))
-    assert [after(each) for each in (here, elsewhere, of_other_weights)] == [NEW, OLD, OLD]
+    own_backend = plan([Host(580, "5090").node()], "--attention-backend=X", engine="vllm==0.36.0", described=MXFP4)
+    assert [after(each) for each in (here, submitted(own_backend), elsewhere, of_other_weights)] == [NEW, NEW, OLD, OLD]
 
 
 @pytest.mark.parametrize(
