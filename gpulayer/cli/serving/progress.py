@@ -58,8 +58,10 @@ def transfers_of(client: Client, references: Collection[str]) -> list[WeightsJso
     return [each for each in client.weights() if each["reference"] in references and each["transfers"]]
 
 
-def step_of(client: Client, job: Job, references: Collection[str], status: JobStatusJson) -> Step | None:
-    """Never raises: without the details, the status still names the step."""
+def step_of(
+    client: Client, job: Job, references: Collection[str], status: JobStatusJson, *, knows_stages: bool = True
+) -> Step | None:
+    """Never raises: without the details, the status still names the step. A declared engine's stages are unknown."""
     if (pending := pending_instance(status)) is None:
         return None
     index, instance = pending
@@ -72,7 +74,8 @@ def step_of(client: Client, job: Job, references: Collection[str], status: JobSt
     if node and reason_code(reason) == SETTING_UP.code:
         return Step(f"running the setup on {node}", _latest_line(_lines_of_run(job, index)))
     if node and instance["state"] in ("assigned", "starting"):
-        return Step(f"loading the model on {node}", _stage_or_stall(_lines_of_run(job, index)))
+        lines = _lines_of_run(job, index)
+        return Step(f"loading the model on {node}", _stage_or_stall(lines) if knows_stages else _latest_line(lines))
     with suppress(GpulayerError):
         if not node and (step := _transfer_step(transfers_of(client, references))):
             return step
@@ -125,7 +128,9 @@ def _stage_or_stall(lines: Sequence[LogLine]) -> str:
     if not lines:
         return ""
     beginning = next((line for line in lines if _stage_of(line)), lines[-1])
-    has_stalled = time.time() - beginning.at_utc >= _STALL_SECONDS
+    # An engine that keeps repeating an error pushes the beginning of its stage out of sight.
+    has_lost_stage = len(lines) >= _TAIL_LINES and not _stage_of(beginning)
+    has_stalled = has_lost_stage or time.time() - beginning.at_utc >= _STALL_SECONDS
     return _latest_line(lines) if has_stalled else _stage_of(beginning)
 
 

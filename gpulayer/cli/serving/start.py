@@ -24,6 +24,7 @@ from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES, ended, is_all_ready, waiting_for
 from gpulayer.core.replica.start_errors import build_fault, start_error
+from gpulayer.core.serving.engines import BUILT_IN
 from gpulayer.core.serving.llama_conda import conda_build_in
 from gpulayer.model.errors import GpulayerError, JobEnded, WaitTimeout
 from gpulayer.model.reasons.batches import RETRYING
@@ -39,6 +40,7 @@ from gpulayer.model.reasons.queue import NEVER_FITS, NO_CAPACITY
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.starts import PORT_TAKEN
 from gpulayer.model.serving.fallback import BuildFault, fallback_for, install_fault
+from gpulayer.model.serving.plan_record import record_in
 from gpulayer.model.units import format_duration
 from gpulayer.wire.api.job_spec import spec_from_json
 
@@ -95,7 +97,10 @@ class ModelStart:
         # The update may be that of an earlier command, which has not waited for it.
         if not revision and before and before["rollout"] and before["rollout"]["back_to"] is not None:
             self._revision = before["revision"]
-        self._references = job.spec().get("weights") or []
+        spec = job.spec()
+        self._references = spec.get("weights") or []
+        record = record_in(spec.get("env") or {})
+        self._knows_stages = record is not None and record.engine in BUILT_IN
         self._earlier_exits = {_exit_of(each) for each in before["replicas"]} if before else set()
         self._status: JobStatusJson | None = None
         self._is_first_start = before is None
@@ -126,7 +131,9 @@ class ModelStart:
 
     def _step(self) -> Step | None:
         status = self._status
-        return None if status is None else step_of(self._client, self._job, self._references, status)
+        if status is None:
+            return None
+        return step_of(self._client, self._job, self._references, status, knows_stages=self._knows_stages)
 
     def _advice(self, status: JobStatusJson) -> list[str]:
         """Return the lines for each obstacle that is new."""

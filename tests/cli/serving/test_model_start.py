@@ -210,6 +210,13 @@ def test_a_healthy_start_shows_its_stage_and_no_other_line(shown, line, stage):
     assert step.detail == stage
 
 
+@pytest.mark.parametrize(("count", "knows_stages"), [(100, True), (1, False)], ids=["repeated", "declared engine"])
+def test_without_a_known_stage_the_latest_line_is_shown(shown, count, knows_stages):
+    job = shown.handle(logs=[log_line("pulling: 45%")] * count)
+    step = step_of(shown.handle(), job, REFERENCES, service(replica("starting", LOADING)), knows_stages=knows_stages)
+    assert step.detail == "pulling: 45%"
+
+
 def test_a_brief_step_leaves_no_line_and_a_long_one_is_repeated(shown):
     def follow(steps, seconds, error=None):
         current = Steps(InTurn(*steps)).__enter__()
