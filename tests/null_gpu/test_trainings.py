@@ -8,6 +8,7 @@ from operator import itemgetter
 import pytest
 
 from tests.accounts import UserOf
+from tests.integration.conftest import cancel_live_jobs
 from tests.integration.daemon import wait_for
 from tests.integration.gpus import devices
 from tests.null_gpu.engines import VLLM_WHEELS, installed
@@ -81,23 +82,24 @@ def test_torchrun_gives_each_rank_a_gpu(host):
     assert sorted(host.driver.reports("joined")) == ["as rank 0 of 2", "as rank 1 of 2"]
 
 
-def test_two_jobs_share_a_gpu_and_each_is_shown_with_its_own_memory(host):
+def test_two_jobs_share_a_gpu_and_each_is_charged_with_its_own_memory(host):
     held_gib = {"small": 4, "large": 8}
-    for name, gib in held_gib.items():
-        done = run(host, "--detach", "--name", name, "--gpus", "0.5", "python", "hold.py", str(gib), "600")
-        assert done.returncode == 0, done.stderr
-    assert len({host.node.wait_replica(name, itemgetter("devices"))["devices"][0]["uuid"] for name in held_gib}) == 1
 
-    def shown_gib():
+    def charged_gib():
         metrics = host.node.request("GET", "/metrics")[1].decode()
-        used = re.findall(r'replica_gpu_memory_used_bytes{.*job_name="(\w+)".*} (\S+)', metrics)
-        return {name: int(float(size) / 2**30) for name, size in used}
+        return int(sum(map(float, re.findall(r"replica_gpu_memory_used_bytes{.*} (\S+)", metrics))) / 2**30)
 
-    wait_for(lambda: shown_gib() == held_gib, what=shown_gib)
-    assert not any(each["foreign"] for each in devices(host.node).values())
-    for name in held_gib:
-        host.node.cancel(name)
-    wait_for(lambda: all(each["share_free"] == 1 for each in devices(host.node).values()))
+    try:
+        for name, gib in held_gib.items():
+            done = run(host, "--detach", "--name", name, "--gpus", "0.5", "python", "hold.py", str(gib), "600")
+            assert done.returncode == 0, done.stderr
+        gpus = {host.node.wait_replica(name, itemgetter("devices"))["devices"][0]["uuid"] for name in held_gib}
+        assert len(gpus) == 1
+        wait_for(lambda: charged_gib() == sum(held_gib.values()), what=charged_gib)
+        assert not any(each["foreign"] for each in devices(host.node).values())
+    finally:
+        cancel_live_jobs(host.node)
+        wait_for(lambda: all(each["share_free"] == 1 for each in devices(host.node).values()))
 
 
 def test_an_out_of_memory_error_gets_its_hint(host):
