@@ -16,14 +16,18 @@ from gpulayer.model.trees.weights import key_of
 from gpulayer.runtime import timing
 from tests.gateway.harness import request
 from tests.integration.daemon import refuses, wait_for
+from tests.integration.gpus import devices
 from tests.integration.traffic import gateway_port
 from tests.null_gpu.host import START_SECONDS_MAX, simulated_host
 from tests.null_gpu.models import Model
 from tests.null_gpu.starts import headers_for
 
 JOB = "model"
+# A node tells the leader at most this often that a foreign process has come or gone.
+RECORD_SECONDS = 10
 # The engine's line at the end of each stage.
 STAGES = {
+    "until the command is executed": "started (",
     "until the server's first line": "Frontend selection",
     "until the engine's process has started": "Initializing a V1 LLM engine",
     "until the weights are loaded": "Model loading took",
@@ -45,18 +49,26 @@ def stages_of(began, lines, ended):
     return {name: times[at + 1] - times[at] for at, name in enumerate(names)} | {"in all": ended - began}
 
 
-def through_gpulayer(host, name, key):
+def wait_until_free(host):
+    """The engine that was started by hand is a foreign process, until the daemon has seen it end."""
     wait_for(lambda: host.node.job(JOB)["state"] == "idle" and not host.node.job(JOB)["replicas"])
+    wait_for(lambda: not any(each["foreign"] for each in devices(host.node).values()))
+
+
+def through_gpulayer(host, name, key):
+    wait_until_free(host)
+    time.sleep(RECORD_SECONDS)
     port, began = gateway_port(host.node), time.time()
     first_token(port, name, key)
     ended = time.time()
-    lines = [(line["at_utc"], line["text"]) for line in host.node.log_lines(JOB) if line["kind"] == "output"]
+    lines = [(line["at_utc"], line["text"]) for line in host.node.log_lines(JOB)]
     return stages_of(began, [(at, text) for at, text in lines if at > began], ended)
 
 
 def by_hand(host, name, spec, weights):
-    wait_for(lambda: host.node.job(JOB)["state"] == "idle" and not host.node.job(JOB)["replicas"])
-    log, lines, began = host.home / "by-hand.log", [], time.time()
+    wait_until_free(host)
+    log, began = host.home / "by-hand.log", time.time()
+    lines = [(began, "run 1 started (by hand)")]
     with host.engine_by_hand(spec, weights, log, PYTHONUNBUFFERED="1") as (engine, port), open(log) as output:
         while not any("startup complete" in text for _, text in lines[-3:]):
             assert engine.poll() is None, log.read_text()
@@ -82,11 +94,13 @@ def main():
         assert served.returncode == 0, served.stderr
         key, spec = json.loads(served.stdout)["key"], host.node.call("GET", f"/v1/jobs/{JOB}/spec")
         weights = host.node.data_dir / "weights/sets" / key_of(spec["weights"][0])
-        # The first round fills the caches of both.
+        # By hand, vLLM's second start compiles Triton's kernels once more, into another directory.
+        for _ in range(2):
+            by_hand(host, model.name, spec, weights)
         rounds = [
             (through_gpulayer(host, model.name, key), by_hand(host, model.name, spec, weights))
-            for _ in range(options.rounds + 1)
-        ][1:]
+            for _ in range(options.rounds)
+        ]
     print(f"{'medians, in seconds':40} gpulayer  by hand")
     for stage in rounds[0][0]:
         ours, theirs = (statistics.median(each[stage] for each in column) for column in zip(*rounds, strict=True))
