@@ -12,6 +12,7 @@ import os
 import statistics
 import time
 
+from gpulayer.core.leader.nodes.node_changes import OBSERVED_SECONDS
 from gpulayer.model.trees.weights import key_of
 from gpulayer.runtime import timing
 from tests.gateway.harness import request
@@ -23,8 +24,6 @@ from tests.null_gpu.models import Model
 from tests.null_gpu.starts import headers_for
 
 JOB = "model"
-# A node tells the leader at most this often that a foreign process has come or gone.
-RECORD_SECONDS = 10
 # The engine's line at the end of each stage.
 STAGES = {
     "until the command is executed": "started (",
@@ -57,7 +56,7 @@ def wait_until_free(host):
 
 def through_gpulayer(host, name, key):
     wait_until_free(host)
-    time.sleep(RECORD_SECONDS)
+    time.sleep(OBSERVED_SECONDS)  # the leader records at most this often that a foreign process has gone
     port, began = gateway_port(host.node), time.time()
     first_token(port, name, key)
     ended = time.time()

@@ -157,12 +157,13 @@ def test_a_chosen_build_that_fails_its_probe_ends_the_job_before_the_download(ho
 
 
 def test_wheels_whose_triton_finds_no_compiler_end_the_job_before_the_download(host):
-    host.publish("0.99.0", triton="raise RuntimeError('Failed to find C compiler.')")
-    node = host.start()
-    served = node.cli("serve", "org/m", "--engine", "vllm==0.99.0")
+    """The installed engine fails first. The wheels of another release would need the same compiler."""
+    host.publish("0.36.0", triton="raise RuntimeError('Failed to find C compiler.')")
+    node = host.start(on_import=NO_LIBRARY)
+    served = node.cli("serve", "org/m")
     assert served.returncode == 1
     assert "apt install gcc" in served.stderr
-    assert [each["reference"] for each in node.client().weights()] == ["env://vllm[audio]==0.99.0"]
+    assert [each["reference"] for each in node.client().weights()] == ["env://vllm[audio]==0.36.0"]
 
 
 def test_a_kernel_that_does_not_load_selects_another_backend_which_an_update_keeps(host):

@@ -177,7 +177,7 @@ CAUSES = (
         "compiler_missing",
         r"Failed to find C compiler|Python\.h|CalledProcessError.*cuda_utils",
         "install a compiler and Python's headers on the node: apt install gcc libc6-dev python3-dev",
-        fault=BuildFault("it cannot compile on that host"),
+        fault=BuildFault("it cannot compile on that host", is_of_compiler=True),
     ),
     Cause(
         "cuda_toolkit_missing",

@@ -31,6 +31,8 @@ class BuildFault(NamedTuple):
     """It quotes no output, so every user may read it."""
     is_of_kernel: bool = False
     """Another backend of the same build may do without that kernel."""
+    is_of_compiler: bool = False
+    """The host's C compiler is at fault, which all wheels need."""
     is_of_conda_forge: bool = False
     """The channel's older builds would fail too, and only a build for a CPU is left."""
     step: str = ""
@@ -75,6 +77,8 @@ def fallback_for(spec: JobSpec, fault: BuildFault) -> Fallback | None:
         argv = (*spec.argv[:_FIRST_ARGUMENT], *builds.backend, *spec.argv[_FIRST_ARGUMENT:])
         return Fallback(_recorded(replace(spec, argv=argv), builds), " ".join(builds.backend[:2]))
     left = tuple(each for each in builds.others if each.without_gpus is not None or not fault.is_of_conda_forge)
+    if fault.is_of_compiler and builds.environment:
+        left = tuple(each for each in left if not each.environment)
     if not left:
         return None
     other = left[0]

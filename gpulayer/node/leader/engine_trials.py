@@ -235,7 +235,7 @@ class EngineTrials:
         if cause is None or cause.fault is None:
             return
         # The probe uses no backend, so another one would not help.
-        has_fallen_back = await self._fall_back(trial, probe.node.name, BuildFault(cause.fault.text))
+        has_fallen_back = await self._fall_back(trial, probe.node.name, cause.fault._replace(is_of_kernel=False))
         if not has_fallen_back and probe.covers_all_nodes:
             reason = BUILD_FAILED.reason(
                 f"{trial.builds.title} failed on {probe.node.name}: {cause.fault.text}",

@@ -55,6 +55,15 @@ def test_each_alternative_is_tried_once_and_keeps_the_users_arguments():
     assert fallback_for(spec, BuildFault("no driver")) is None
 
 
+def test_wheels_that_cannot_compile_are_not_replaced_by_other_wheels():
+    fault = BuildFault("no compiler", is_of_compiler=True)
+    spec, title, _ = fallback_for(planned(), fault)
+    assert (title, fallback_for(spec, fault)) == ("installed", None)
+    # An installed engine may lack headers that the wheels' Python has.
+    installed = fallback_for(planned(), BuildFault("no driver")).spec
+    assert fallback_for(installed, fault).title == "old"
+
+
 def test_a_backend_that_the_user_chose_is_not_replaced():
     assert fallback_for(planned(backend=()), KERNEL).title == "installed"
 
