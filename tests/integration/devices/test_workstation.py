@@ -107,6 +107,7 @@ def test_a_job_starts_beside_a_remote_desktop_that_the_driver_lists_only_as_comp
         daemon = make_daemon(env=nvml.env()).start()
         assert wait_for(lambda: devices(daemon))[nvml.uuids[0]]["foreign"] is None
         assert held(daemon, ready(daemon, gpus=1)) == nvml.uuids[0]
+        nvml.processes(0, {})  # or else the driver would list a process that has ended
 
 
 def test_the_status_of_a_job_names_a_foreign_process_on_its_gpu(make_daemon, tmp_path, other_pid):
