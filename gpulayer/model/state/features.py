@@ -41,6 +41,8 @@ LEVEL_OF_0_8 = 7
 
 All nodes must compute the same state from the log, so a changed rule also waits for the level.
 """
+LEVEL_OF_0_9 = 8
+"""The same for release 0.9.0."""
 
 _ROWS: tuple[Feature, ...] = (
     # Not gated: these are written only when every member has pinned the level (core/cluster/nodes/feature_levels.py).
@@ -536,6 +538,8 @@ _ROWS: tuple[Feature, ...] = (
         name="the warning about a driver that is too old",
         formats=("WarnJob.code=driver_too_old", "JobWarning.code=driver_too_old"),
     ),
+    # These add no format, and change what `apply` computes (LEVEL_OF_0_9).
+    Feature(level=8, name="losses that use no retry, and an audience that waits for its update", formats=()),
     # Add new features above this line.
 )
 
