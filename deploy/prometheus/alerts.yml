@@ -65,6 +65,16 @@ groups:
           summary: The leader cannot reach the daemon on {{ $labels.member }}.
           action: Run `gpulayer node list`. Cordon a node before planned work to avoid this alert.
 
+      - alert: GpulayerNodeFlapping
+        expr: |
+          max by (cluster, member) (max_over_time(gpulayer_member_flapping[1m])) == 1
+            unless on (cluster, member) max_over_time(gpulayer_member_cordoned[1m]) == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.member }} was lost at least 5 times in 15 minutes."
+          action: Run `gpulayer node drain {{ $labels.member }}`, and check that host's network.
+
       - alert: GpulayerScrapeFailing
         expr: |
           max by (cluster, node) (up{job="gpulayer"}) == 0
@@ -119,6 +129,14 @@ groups:
         annotations:
           summary: "{{ $labels.job_name }} has no ready replica."
           action: Run `gpulayer job status {{ $labels.job_name }}`.
+
+      - alert: GpulayerServiceLost
+        expr: max by (cluster, job_name) (max_over_time(gpulayer_service_lost[1m])) == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job_name }} has ended, because it has lost its node too often."
+          action: Run `gpulayer status`, which prints the command that starts it again.
 
       - alert: GpulayerServiceDegraded
         expr: |

@@ -79,6 +79,14 @@ CASES = {
         [member("1x50 0x9")],
         [member("1x20 0x3 1x35"), member("0x60", cordoned="1x60")],
     ),
+    "NodeFlapping": (
+        {"cluster": "c", "member": "n2"},
+        [member("1x60") | {on("n1", "member_flapping", member="n2"): "0x58 1x1"}],
+        [
+            member("1x60") | {on("n1", "member_flapping", member="n2"): "0x60"},
+            member("1x60", cordoned="1x60") | {on("n1", "member_flapping", member="n2"): "1x60"},
+        ],
+    ),
     "ScrapeFailing": (
         N2,
         [member("1x60") | {on("n2", "up"): "0x60"}],
@@ -97,6 +105,7 @@ CASES = {
         [service("0x60", "2x60"), service("2x47 0x6 stale", "2x54 stale") | service("_x56 0x4", "_x56 2x4", "n2")],
         [service("0x60", "0x60"), service("0x8 1x51", "1x60"), service("1x60", "2x60")],
     ),
+    "ServiceLost": (LLM, [{on("n1", "service_lost", job_name="llm"): "_x59 1x1"}], [service("0x60", "0x60")]),
     "ServiceDegraded": (
         LLM,
         [service("1x60", "2x60")],

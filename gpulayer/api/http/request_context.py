@@ -36,7 +36,14 @@ from gpulayer.core.placement.refusal_text import KEEPS_ROOM
 from gpulayer.core.placement.what_if import WhatIf
 from gpulayer.core.views.job_status import job_view, with_hints_for_user
 from gpulayer.core.views.outlook import as_never_starting
-from gpulayer.core.views.problems import job_problems, node_problems, outage_problems, port_problems
+from gpulayer.core.views.problems import (
+    flapping_problems,
+    job_problems,
+    lost_service_problems,
+    node_problems,
+    outage_problems,
+    port_problems,
+)
 from gpulayer.core.views.restore_problems import restore_problems
 from gpulayer.core.views.status_types import JobView
 from gpulayer.model.ids import AttemptId, JobId, NodeId
@@ -114,7 +121,9 @@ class ClusterView:
         """The current problems, errors first. Only the leader knows those of jobs."""
         found = outage_problems(self.node.node_name, self.node.lifecycle.outages) + node_problems(self.table)
         if self.node.cluster.leads:
-            found += job_problems(self.state, self.table, self.statuses, self.view)
+            found += flapping_problems(self.state, self.now_utc)
+            found += job_problems(self.state, self.table, self.statuses, self.view, self.now_utc)
+            found += lost_service_problems(self.state, self.now_utc)
             found += restore_problems(self.state)
             found += port_problems(self.state, self.table)
         return sorted(found, key=lambda problem: problem.severity != "error")

@@ -10,6 +10,7 @@ from gpulayer.api.metrics.exposition import Exposition, Labels
 from gpulayer.api.metrics.job_census import JobCensus
 from gpulayer.core.metrics.leader_counts import COMMIT_BOUNDS_SECONDS, QUEUE_BOUNDS_SECONDS
 from gpulayer.core.metrics.service_counts import OTHER
+from gpulayer.core.views.problems import lost_service_problems
 from gpulayer.model.scheduling.pool import expected_wait_seconds
 
 SERVICES_MAX = 1000
@@ -24,6 +25,8 @@ def write_leader(out: Exposition, current: ClusterView, census: JobCensus) -> No
         _write_members(out, current)
         _write_queue(out, current.node)
         _write_services(out, census, current.now_utc)
+        lost = {(each.job.name,): 1 for each in lost_service_problems(current.state, current.now_utc) if each.job}
+        out.gauges("service_lost", "1 if the service has recently ended by losses of nodes.", ("job_name",), lost)
 
 
 def _write_counts(out: Exposition, node: NodeFacade) -> None:
@@ -58,6 +61,8 @@ def _write_members(out: Exposition, current: ClusterView) -> None:
     out.gauges("member_up", "1 if the node's daemon is reachable.", ("member",), up)
     cordoned = {(each.node.name,): not {"cordoned", "draining"}.isdisjoint(each.node.marks) for each in members}
     out.gauges("member_cordoned", "1 if the node is cordoned or drained.", ("member",), cordoned)
+    flapping = {(each.node.name,): state.nodes[each.node.id].is_flapping(current.now_utc) for each in members}
+    out.gauges("member_flapping", "1 if the node is lost again and again.", ("member",), flapping)
 
 
 def _write_queue(out: Exposition, node: NodeFacade) -> None:

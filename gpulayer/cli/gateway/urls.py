@@ -51,6 +51,8 @@ def _lines_after_update(job: Job, changed: Collection[str]) -> list[str]:
     has_new_address = not {"expose", "model", "expose_port"}.isdisjoint(changed)
     if not has_new_address:
         return open_port_lines(status)
+    if status.get("gateway") and status.get("rollout"):
+        return [f"note: a new URL or port opens when the update has succeeded; see gpulayer job url {status['name']}"]
     if status.get("gateway"):
         return url_lines(job, wait=True)
     closed = (each["endpoint"] for each in job.endpoint_documents() if each.get("closed"))

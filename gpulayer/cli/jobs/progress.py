@@ -32,7 +32,7 @@ from gpulayer.model.reasons.containers import PULLING
 from gpulayer.model.reasons.exits import INTERRUPTED
 from gpulayer.model.reasons.files import FETCHING
 from gpulayer.model.reasons.gpus import GPU_NOT_HELD, GPU_SHARED, NO_GPU_INDEX
-from gpulayer.model.reasons.health import NEVER_READY, NOT_LISTENING
+from gpulayer.model.reasons.health import NEVER_READY, NOT_LISTENING, hold_instead_of_update
 from gpulayer.model.reasons.kind import codes_of
 from gpulayer.model.reasons.queue import DEFERRED, NEVER_FITS, QUEUED
 from gpulayer.model.reasons.service_files import FILES_KEPT, NEW_DIRECTORY
@@ -382,7 +382,9 @@ class ServiceProgress(_Progress):
             return ""
         if all((replica["successor"] or replica)["state"] != "starting" for replica in pending):
             return "Ctrl-C only stops waiting"
-        return f"follow its output with: gpulayer job logs {self._job.name} -f; Ctrl-C only stops waiting"
+        hint = f"follow its output with: gpulayer job logs {self._job.name} -f; Ctrl-C only stops waiting"
+        is_silent = any(reason_code((each["successor"] or each)["reason"]) == NOT_LISTENING.code for each in pending)
+        return f"{hint}; {hold_instead_of_update(self._job.name)}" if self._revision and is_silent else hint
 
 
 class BatchProgress(_Progress):

@@ -19,6 +19,7 @@ from hashlib import blake2b
 
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.services.rollbacks import with_access_in_force
 from gpulayer.core.cluster.serving.model_access import calling_owners, may_be_admin
 from gpulayer.core.gateway.gpu_holders import describe_holders
 from gpulayer.core.gateway.tunnels import with_way
@@ -80,7 +81,8 @@ def sign_in_url_of(state: ClusterState) -> str:
 
 
 def services_of(state: ClusterState) -> tuple[ExposedService, ...]:
-    jobs = [job for job in state.job_table.active.values() if job.spec.is_exposed and job.stopping is None]
+    in_force = (with_access_in_force(state, job) for job in state.job_table.active.values())
+    jobs = [job for job in in_force if job.spec.is_exposed and job.stopping is None]
     shared = {job for job, (_, until) in state.token_ledger.users.items() if until * HOUR_SECONDS > state.time_utc}
     return tuple(_exposed(state, job, job.id in shared) for job in sorted(jobs, key=lambda job: job.name))
 

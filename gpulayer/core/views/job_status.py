@@ -53,6 +53,7 @@ from gpulayer.model.nodes.node_view import NodeView
 from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.reasons.engines import BUILD_REPLACED
 from gpulayer.model.reasons.files import SYNCING
+from gpulayer.model.reasons.health import NOT_LISTENING, hold_instead_of_update
 from gpulayer.model.reasons.nodes import NODE_AWAY_REASONS
 from gpulayer.model.reasons.queue import NEVER_FITS, NO_CAPACITY, QUOTA
 from gpulayer.model.reasons.reason import Reason
@@ -325,6 +326,9 @@ def _what_delays_update(instance: Successor | ReplicaView, reason: Reason) -> st
 def _hint_of_update(job: Job, replicas: tuple[ReplicaView, ...], delay: Reason) -> str:
     if delay.code == NEVER_FITS.code:
         return f"{delay.hint}; `gpulayer job rollback JOB` rolls back"
+    has_new_command = job.rollout and job.rollout.back_to and job.spec_of(job.rollout.back_to).argv != job.spec.argv
+    if NOT_LISTENING.matches(delay) and has_new_command and not job.spec.has_groups:
+        return f"{UPDATING.hint}; {hold_instead_of_update(job.name)}"
     missing = sum(view.state == "waiting" for view in replicas)
     has_old_ones = any(view.state != "waiting" and view.revision != job.revision for view in replicas)
     if delay.code == NO_CAPACITY.code and missing and has_old_ones:

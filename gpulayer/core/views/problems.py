@@ -1,12 +1,13 @@
 """List the cluster's current problems, for `status`, `doctor`, the web page and notifications. Pure.
 
 A problem is derived from the present state, so it goes when its cause does. It always has a next step.
-A queue, a model at zero, a normal start, a drain and an ended job are not problems.
+A queue, a model at zero, a normal start and a drain are not problems, and an ended job only if it is a lost service.
 
 A node is *away* if it is unsupervised (only its daemon is down), silent (its host does not respond) or lost. A *fault*
 is a cause for which the job's program is not to blame. A job is listed for a fault, or else for a crash loop. For
 example, a service loses one of its two replicas with gpu2, and no other node has a free GPU. The service is then
-"degraded". If it has no ready replica at all, the problem has the severity `error`.
+"degraded". If it has no ready replica at all, the problem has the severity `error`. A stateful service has
+no substitute, so it is also listed when it is down for any other cause.
 """
 
 from __future__ import annotations
@@ -20,21 +21,41 @@ from gpulayer.core.views.open_replicas import open_port
 from gpulayer.core.views.status_types import JobView, ReplicaView
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.replica import CRASH_LOOP_RUNS, ReplicaStatus
+from gpulayer.model.nodes.node import FLAPPING_LOSSES, FLAPPING_SECONDS
 from gpulayer.model.nodes.node_view import NodeView, Table
 from gpulayer.model.reasons.checkpoints import CHECKPOINT_UNAVAILABLE
-from gpulayer.model.reasons.files import BUNDLE_UNAVAILABLE
+from gpulayer.model.reasons.containers import PULLING
+from gpulayer.model.reasons.files import BUNDLE_UNAVAILABLE, FETCHING
+from gpulayer.model.reasons.health import CHECK_PENDING, LISTENS_ELSEWHERE, NOT_LISTENING
 from gpulayer.model.reasons.kind import codes_of
-from gpulayer.model.reasons.nodes import ADDRESS_LOST, NODE_SHUT_DOWN, NODE_UNREACHABLE
-from gpulayer.model.reasons.queue import BLOCKED, NEVER_FITS, NO_CAPACITY
+from gpulayer.model.reasons.nodes import (
+    ADDRESS_LOST,
+    NO_CURRENT_ORDERS,
+    NODE_DRAINED,
+    NODE_LOST,
+    NODE_SHUT_DOWN,
+    NODE_UNREACHABLE,
+)
+from gpulayer.model.reasons.queue import BLOCKED, NEVER_FITS, NO_CAPACITY, PREEMPTING, QUEUED, QUOTA
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.service_files import AWAITS_HOST, FILES_UNAVAILABLE
-from gpulayer.model.reasons.starts import HOST_FAULT_REASONS
+from gpulayer.model.reasons.starts import HOST_FAULT_REASONS, SETTING_UP, STARTING
+from gpulayer.model.serving.notebooks import is_notebook
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.problem import Problem
 from gpulayer.model.state.replicas import Replica
+from gpulayer.model.units import format_duration
 
 # For nodes and for jobs each, so that neither hides the other.
 PROBLEMS_MAX = 50
+# A service that was lost on a Friday is still listed on Monday.
+LOST_SERVICE_SECONDS = 3 * 86400.0
+# For this long, a stateful replica may go through the steps of a start without being listed.
+RESTART_SECONDS = 60.0
+_STEPS_OF_A_START = (
+    *codes_of(NO_CURRENT_ORDERS, STARTING, FETCHING, PULLING, SETTING_UP),
+    *codes_of(NOT_LISTENING, LISTENS_ELSEWHERE, CHECK_PENDING),
+)
 _AWAY = ("unsupervised", "silent", "lost")
 _NO_ROOM = codes_of(NO_CAPACITY, NEVER_FITS, BLOCKED)
 # The reasons of a replica for which its program is not to blame.
@@ -112,13 +133,48 @@ def _faults_of_node(node: NodeView) -> Iterator[Problem]:
         yield problem("gateway", text)
 
 
+def flapping_problems(state: ClusterState, now_utc: float) -> list[Problem]:
+    """List the hosts that are lost again and again, until they are drained."""
+    how_often = f"{FLAPPING_LOSSES} times or more in the last {format_duration(FLAPPING_SECONDS)}"
+    found = [
+        Problem(
+            code="flapping",
+            text=f"{node.name} is flapping: it was lost {how_often}",
+            hint=f"move its work away with `gpulayer node drain {node.name}`, and check its network",
+            node=node.name,
+        )
+        for node in state.nodes.values()
+        if node.is_flapping(now_utc) and "draining" not in node.marks
+    ]
+    return sorted(found, key=lambda problem: problem.node)[:PROBLEMS_MAX]
+
+
+def lost_service_problems(state: ClusterState, now_utc: float) -> list[Problem]:
+    """List the services that have recently ended for lack of retries, and that nobody has submitted again."""
+    services = [job for job in state.jobs.values() if job.spec.kind == "service" and job.stands_in_for is None]
+    services.sort(key=lambda job: job.submitted_at_index)
+    latest = {(job.owner, job.name): job for job in services}
+    found = []
+    for job in latest.values():
+        is_recent = job.ended_at_utc is not None and now_utc - job.ended_at_utc < LOST_SERVICE_SECONDS
+        if is_recent and job.outcome is not None and job.outcome.result == "lost":
+            text = f"{job.name} has ended as lost: {job.outcome.reason.text}"
+            hint = f"`gpulayer job rerun {job.id}{' --resume' if job.spec.stateful else ''}` starts it again"
+            found.append(Problem(code=NODE_LOST.code, text=text, hint=hint, job=job))
+    return found[:PROBLEMS_MAX]
+
+
 def job_problems(
-    state: ClusterState, table: Table, statuses: Mapping[AttemptId, ReplicaStatus], view_of: Callable[[Job], JobView]
+    state: ClusterState,
+    table: Table,
+    statuses: Mapping[AttemptId, ReplicaStatus],
+    view_of: Callable[[Job], JobView],
+    now_utc: float,
 ) -> list[Problem]:
     """List at most one problem for each job. A view is costly, so only the jobs with a sign of trouble get one."""
     away = {node.id: node for node in table.nodes.values() if node.state in _AWAY}
     faulted = []
-    crashed = []
+    troubled = []
     for job in state.jobs.values():
         if not job.is_live or job.stopping is not None:
             continue
@@ -127,9 +183,9 @@ def job_problems(
             continue
         if any(_may_have_fault(state, job, replica, statuses, away) for replica in placed_before):
             faulted.append(job)
-        elif any(_may_crash_loop(job, replica, statuses) for replica in placed_before):
-            crashed.append(job)
-    found = (_problem_of_job(state, job, view_of(job), away) for job in (*faulted, *crashed))
+        elif any(_may_crash_loop(job, each, statuses) or _may_be_down(job, each, statuses) for each in placed_before):
+            troubled.append(job)
+    found = (_problem_of_job(state, job, view_of(job), away, now_utc) for job in (*faulted, *troubled))
     return list(islice(filter(None, found), PROBLEMS_MAX))
 
 
@@ -167,6 +223,11 @@ def _may_crash_loop(job: Job, replica: Replica, statuses: Mapping[AttemptId, Rep
     return status is not None and status.streaks.short_runs > 0
 
 
+def _may_be_down(job: Job, replica: Replica, statuses: Mapping[AttemptId, ReplicaStatus]) -> bool:
+    status = statuses.get(replica.assignment.id) if replica.assignment is not None else None
+    return job.spec.stateful and (status is None or status.state != "ready")
+
+
 def _is_fault(reason: Reason | None) -> bool:
     return reason is not None and reason.code in _FAULTS
 
@@ -176,12 +237,15 @@ def _has_lost_its_node(state: ClusterState, replica: Replica) -> bool:
     return replica.losses > 0 and replica.last_node not in state.nodes
 
 
-def _problem_of_job(state: ClusterState, job: Job, view: JobView, away: Mapping[NodeId, NodeView]) -> Problem | None:
+def _problem_of_job(
+    state: ClusterState, job: Job, view: JobView, away: Mapping[NodeId, NodeView], now_utc: float
+) -> Problem | None:
     replicas = [replica for replica in view.replicas if replica.state not in ("ended", "stopping")]
     faults = {replica.index: fault for replica in replicas if (fault := _fault_of(state, job, replica, away))}
     if not faults:
         if (loop := view.crash_loop) is None:
-            return None
+            down = (_problem_of_stateful(job, replica, now_utc) for replica in replicas if job.spec.stateful)
+            return next(filter(None, down), None)
         return Problem(code=loop.code, text=loop.text, hint=loop.hint or f"see `gpulayer job logs {job.name}`", job=job)
 
     fault = faults[min(faults)]
@@ -192,6 +256,33 @@ def _problem_of_job(state: ClusterState, job: Job, view: JobView, away: Mapping[
         return Problem(code=fault.code, text=f"{job.name} is degraded: {fault.text}", hint=hint, job=job)
     text = f"{job.name} has no ready replica: {fault.text}"
     return Problem(code=fault.code, text=text, hint=hint, severity="error", job=job)
+
+
+def _problem_of_stateful(job: Job, view: ReplicaView, now_utc: float) -> Problem | None:
+    """Return the reason of a stateful replica that is down, unless somebody wants that or it will soon pass."""
+    replica = job.replica(view.index)
+    reason = view.reason
+    # Repeated backoffs become a crash loop.
+    if reason is None or view.state in ("ready", "backing_off") or replica.is_held or not replica.attempts:
+        return None
+    # A notebook that is resumed waits for its turn like a new one.
+    if QUEUED.matches(reason) or (is_notebook(job) and reason.code in codes_of(NO_CAPACITY, QUOTA, PREEMPTING)):
+        return None
+    if replica.assignment is not None and reason.code in _STEPS_OF_A_START:
+        is_first_start = replica.attempts == 1 and view.state != "unready" and not view.restarts
+        since_utc = max(replica.assignment.placed_at_utc, view.started_at_utc or 0.0)
+        if is_first_start or now_utc - since_utc < RESTART_SECONDS:
+            return None
+
+    name = job.name if job.size == 1 else f"{job.name}.{view.index}"
+    is_stopped_by_cluster = view.state in ("waiting", "assigned") and not NODE_DRAINED.matches(reason)
+    return Problem(
+        code=reason.code,
+        text=f"{name} is down: {reason.text}",
+        hint=reason.hint or f"see `gpulayer job status {job.name}`",
+        severity="error" if is_stopped_by_cluster else "warning",
+        job=job,
+    )
 
 
 def _fault_of(state: ClusterState, job: Job, replica: ReplicaView, away: Mapping[NodeId, NodeView]) -> Reason | None:

@@ -18,6 +18,7 @@ from typing import TypeAlias
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.nodes.shutdowns import wait_seconds
+from gpulayer.core.cluster.services.directory_trials import has_only_failed, may_change_directory
 from gpulayer.core.views import stateful
 from gpulayer.core.views.batches import (
     checkpoint_view,
@@ -224,8 +225,7 @@ def _with_run_warnings(
         text = "its last start failed on a GPU that then failed its self-test" if unhealthy is None else unhealthy.text
         hint = "that GPU takes no work until it passes the test, so the model waits for a GPU that works"
         view = replace(view, warning=GPU_BROKEN.reason(text, hint=hint))
-    was_moved = assignment.carried_restarts > 0
-    view = _with_crash_loop(view, _crash_loop(job, was_moved, status, now_utc))
+    view = _with_crash_loop(view, _crash_loop(job, assignment, status, now_utc))
     if node is not None and view.warning is None and (shared := _shared_device(view, node)) is not None:
         return replace(view, warning=shared)
     return view
@@ -273,14 +273,21 @@ def _draining(
     )
 
 
-def _crash_loop(job: Job, was_moved: bool, status: ReplicaStatus, now_utc: float) -> Reason | None:
+def _crash_loop(job: Job, assignment: Assignment, status: ReplicaStatus, now_utc: float) -> Reason | None:
     """A replica that was moved for failing is still crash-looping if its first run on the new node ends early."""
+    was_moved = assignment.carried_restarts > 0
     runs = status.streaks.short_runs
     is_steady = status.ready_since_utc is not None and now_utc - status.ready_since_utc >= STEADY_SECONDS
     if runs < (1 if was_moved else CRASH_LOOP_RUNS) or is_steady:
         return None
     name = f"{job.name}.{status.attempt.replica.index}"
-    return with_hint(crash_looping(name, short_runs=runs, last=why_restarted(status)), job.name)
+    loop = with_hint(crash_looping(name, short_runs=runs, last=why_restarted(status)), job.name)
+    hint = loop.hint
+    if job.spec.kind == "service" and not job.spec.has_groups:
+        hint += f"; `gpulayer job hold {name}` pauses it for debugging"
+    if assignment.inherits is not None and has_only_failed(job.spec, status) and may_change_directory(job, assignment):
+        hint += f"; if its directory is the cause, `gpulayer job stop {name}` tries a new one, without those files"
+    return replace(loop, hint=hint)
 
 
 def _crash_loop_of_group(job: Job, head: Replica, view: ReplicaView, now_utc: float) -> Reason | None:

@@ -21,6 +21,9 @@ BLOCK_SECONDS = 24 * 3600.0
 BLOCK_SECONDS_MAX = 30 * 86400.0
 # Block reasons are gossiped to every node in the leader's record.
 BLOCK_REASON_CHARS_MAX = 200
+# A node *flaps* if it was lost this often within this time. A few reboots or a cable change stay below that.
+FLAPPING_LOSSES = 5
+FLAPPING_SECONDS = 15 * 60.0
 VENDOR_OF_KIND = {"cuda": "nvidia", "rocm": "amd", "mps": "apple", "cpu": "cpu"}
 # The key of a vendor's driver in `Capabilities.drivers`. Other vendors use their own name.
 DRIVER_OF_VENDOR = {"nvidia": "nvidia", "amd": "amdgpu"}
@@ -259,6 +262,11 @@ class Node(Struct, frozen=True, kw_only=True):
     """Set until its daemon is back."""
     downtime: Downtime | None = None
     """The latest one for which GPU time has been refunded."""
+    losses_at_utc: tuple[float, ...] = ()
+    """When it was last declared lost, oldest first, and at most FLAPPING_LOSSES times."""
+
+    def is_flapping(self, now_utc: float) -> bool:
+        return sum(now_utc - at_utc < FLAPPING_SECONDS for at_utc in self.losses_at_utc) >= FLAPPING_LOSSES
 
     @property
     def is_ephemeral(self) -> bool:

@@ -18,6 +18,12 @@ NOT_LISTENING = ReasonKind(
     hint="wait if it is starting; the server must listen on $HOST:$PORT",
 )
 
+
+def hold_instead_of_update(job: str) -> str:
+    """Advise the author of an update to a command such as `sleep infinity`, which never gets ready."""
+    return f"if the new command is only for debugging, use `gpulayer job rollback {job}` and `gpulayer job hold {job}`"
+
+
 LISTENS_ELSEWHERE = ReasonKind(
     code="listens_elsewhere",
     headline="Listening on the wrong port or address",

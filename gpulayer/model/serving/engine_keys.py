@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from itertools import takewhile
 
@@ -10,6 +11,13 @@ from gpulayer.model.jobs.secret import name_of, variable_of
 
 KEY_OPTIONS = ("--api-key", "--api-key-file")
 _KEY_VARIABLES = frozenset(("VLLM_API_KEY", "LLAMA_API_KEY"))
+_ENGINE = re.compile(r"vllm|sglang|llama[-_.](server|cpp)")
+
+
+def may_run_engine(spec: JobSpec) -> bool:
+    """Any other program's `--api-key` may well be a key that it sends, and not one that it asks for."""
+    names_engine = any(_ENGINE.search(word) for word in (*spec.argv, spec.image or ""))
+    return bool(spec.models or key_variables(spec)) or names_engine
 
 
 def admits_more_keys(spec: JobSpec, other: JobSpec) -> bool:

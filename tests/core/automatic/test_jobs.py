@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.commands import MoveReplica, StopReplica, TryOtherDirectory
+from gpulayer.core.cluster.commands import FilesFound, MoveReplica, StopReplica, TryOtherDirectory
 from gpulayer.core.leader.services.failing_replicas import FailingReplicas
 from gpulayer.core.replica.messages import ShimDied
 from gpulayer.model.jobs.replica import ReplicaStatus, Streaks
@@ -50,6 +50,10 @@ def test_a_service_moves_only_after_three_failed_starts(spec, case, moves):
     assert moves_for_failing(spec, **case) == moves
 
 
+def with_setup(**options):
+    return service(setup="true", **options)
+
+
 def tries_new_directory(spec, *, is_inherited=True, level=7, has_room=False, failed_starts=3, **reported):
     cluster = running(spec, level=level)
     if is_inherited:
@@ -67,18 +71,17 @@ def tries_new_directory(spec, *, is_inherited=True, level=7, has_room=False, fai
 @pytest.mark.parametrize(
     ("spec", "case", "tries"),
     [
-        (service(), {}, True),
-        (service(port=False), {"start_failed": ""}, True),
-        (service(port=False, setup="true"), {"start_failed": "", "run": 4}, True),
-        (service(port=False), {"start_failed": "", "run": 4}, False),
-        (service(), {"start_failed": ""}, False),
-        (service(), {"failed_starts": 2}, False),
-        (service(), {"state": "starting"}, False),
-        (service(), {"is_inherited": False}, False),
-        (service(), {"has_room": True}, False),
-        (service(), {"level": 6}, False),
-        (service(stateful=True), {}, False),
-        (service(workdir="/srv/app"), {}, True),
+        (service(), {}, False),
+        (with_setup(port=False), {"start_failed": "", "run": 4}, True),
+        (with_setup(port=False), {"start_failed": "", "run": 5}, False),
+        (with_setup(), {"start_failed": ""}, False),
+        (with_setup(), {"failed_starts": 2}, False),
+        (with_setup(), {"state": "starting"}, False),
+        (with_setup(), {"is_inherited": False}, False),
+        (with_setup(), {"has_room": True}, False),
+        (with_setup(), {"level": 6}, False),
+        (with_setup(stateful=True), {}, False),
+        (service(workdir="/srv/app"), {}, False),
         (service(setup="cp seed.db app.db"), {}, True),
         (service(setup="cp seed.db app.db", workdir="/srv/app"), {}, False),
     ],
@@ -268,3 +271,18 @@ def leftovers_until(seconds, is_busy, *, has_gpu_open=False, has_daemon=True, wa
 )
 def test_leftovers_of_run_stop_only_if_they_mostly_sleep(seconds, is_busy, conditions, outcome):
     assert leftovers_until(seconds, is_busy, **conditions) == outcome
+
+
+@pytest.mark.parametrize(("files", "leaves"), [("none", True), ("from_start", False), ("from_use", False)])
+def test_a_service_does_not_leave_its_own_files_by_itself(files, leaves):
+    cluster = running(with_setup(), level=8)
+    cluster.do(StopReplica(job=JOB, replica=0))
+    cluster.do(ended(failed(), job=JOB, replica=0, attempt=1))
+    cluster.plan()
+    id = cluster.job(JOB).replica(0).assignment.id
+    cluster.do(TryOtherDirectory(attempt=id))
+    assert cluster.job(JOB).replica(0).assignment.own_files == "asked"
+    cluster.do(FilesFound(job=JOB, replica=0, attempt=id.attempt, files=files))
+    cluster.do(TryOtherDirectory(attempt=id))
+    instance = cluster.job(JOB).replica(0).instance(id.attempt)
+    assert (instance.withdrawn is not None, instance.own_files) == (leaves, "")

@@ -4,18 +4,28 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.cli.doctor.cluster import check_cluster
-from gpulayer.core.cluster.commands import MarkLost, SetDestination
+from gpulayer.core.cluster.commands import HoldReplica, MarkLost, SetDestination
 from gpulayer.core.diagnosis.backups import needs_backup
 from gpulayer.core.leader.monitoring.standstills import Standstills, may_announce
 from gpulayer.core.placement.explainer import waiting_reasons
 from gpulayer.core.views.job_status import job_view
-from gpulayer.core.views.problems import PROBLEMS_MAX, job_problems, node_problems
+from gpulayer.core.views.problems import (
+    LOST_SERVICE_SECONDS,
+    PROBLEMS_MAX,
+    flapping_problems,
+    job_problems,
+    lost_service_problems,
+    node_problems,
+)
 from gpulayer.model.jobs.replica import ReplicaStatus, Saved, Streaks
+from gpulayer.model.nodes.node import FLAPPING_SECONDS
 from gpulayer.model.nodes.node_view import NodeView, Table
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from gpulayer.model.state.notification import Destination
+from gpulayer.model.state.stored_job import Rollout
 from gpulayer.wire.api.current_problems import problem_to_json, problems_for_user
+from tests.core import sketch
 from tests.core.cluster.states import Cluster, admit, batch, gpu, service, submit
 
 OFF = {"state": "silent", "reason": "shut down at 18:02", "conditions": ("shut_down",)}
@@ -54,8 +64,8 @@ class Lab(Cluster):
         nodes = {"node_names": {"n-n1": "n1"}, "nodes": self.state.nodes, "seen": self.table.nodes}
         return job_view(job, self.statuses, waiting_reasons(self.state, {}), now_utc=0, **nodes)
 
-    def problems(self):
-        return job_problems(self.state, self.table, self.statuses, self.view)
+    def problems(self, seconds_later=0):
+        return job_problems(self.state, self.table, self.statuses, self.view, self.state.time_utc + seconds_later)
 
 
 @pytest.mark.parametrize(
@@ -99,7 +109,7 @@ def test_a_requeued_batch_is_a_problem_only_if_its_checkpoint_is_away():
 def test_a_healthy_job_and_a_queue_cost_no_view():
     lab = Lab(SERVICE)
     lab.do(submit(service("second", gpus=1), "j-second"))
-    assert job_problems(lab.state, lab.table, lab.statuses, view_of=None) == []
+    assert job_problems(lab.state, lab.table, lab.statuses, view_of=None, now_utc=0) == []
 
 
 def test_hosts_that_are_off_are_listed_within_a_bound():
@@ -143,3 +153,65 @@ def test_only_a_settled_lone_host_is_asked_for_a_backup(nodes, spec, hours, warn
     report = {"node": "n0", "leader": "n0", "outages": [], "peers": []}
     report["lacks_backup"] = needs_backup(state, state.time_utc + hours * 3600)
     assert any(finding.check == "backup" for finding in check_cluster(report, {"nodes": []})) == warns
+
+
+@pytest.mark.parametrize(
+    ("losses", "seconds_ago", "marks", "is_listed"),
+    [(5, 1, (), True), (4, 1, (), False), (5, FLAPPING_SECONDS, (), False), (5, 1, ("draining",), False)],
+)
+def test_a_host_that_keeps_flapping_is_a_problem_until_it_is_drained(losses, seconds_ago, marks, is_listed):
+    host = sketch.node("a", losses_at_utc=(sketch.NOW - seconds_ago,) * losses, marks=marks)
+    hints = [each.hint for each in flapping_problems(sketch.state(host), sketch.NOW)]
+    assert ["`gpulayer node drain a`" in hint for hint in hints] == [True] * is_listed
+
+
+def test_a_service_that_has_ended_by_losses_is_a_problem_until_it_runs_again():
+    lab = Lab(service("web", gpus=1, retry_max_attempts=0))
+    lab.lose()
+    (problem,) = lost_service_problems(lab.state, lab.state.time_utc)
+    assert (problem.code, "`gpulayer job rerun j-web`" in problem.hint) == ("node_lost", True)
+    assert lost_service_problems(lab.state, lab.state.time_utc + LOST_SERVICE_SECONDS) == []
+    lab.do(submit(SERVICE, "j-again"))
+    assert lost_service_problems(lab.state, lab.state.time_utc) == []
+
+
+@pytest.mark.parametrize(
+    ("status", "restarts", "seconds_later", "expected"),
+    [
+        (("ready",), 1, 600, []),
+        (("starting", "setting_up"), 0, 600, []),
+        (("starting", "not_listening"), 1, 10, []),
+        (("starting", "not_listening"), 1, 600, ["warning"]),
+        (("stopping", "restart_requested"), 0, 600, []),
+        (("backing_off", "exit_nonzero", 1), 0, 600, []),
+        (("unready", "check_failed"), 0, 600, ["warning"]),
+        (("starting", "awaits_restore"), 0, 0, ["warning"]),
+        (("waiting", "device_unavailable"), 0, 0, ["error"]),
+    ],
+)
+@pytest.mark.parametrize("stateful", [True, False])
+def test_a_stateful_service_that_is_down_is_a_problem(stateful, status, restarts, seconds_later, expected):
+    lab = Lab(service("web", gpus=1, stateful=stateful))
+    lab.says(*status)
+    lab.statuses[lab.id] = replace(lab.statuses[lab.id], restarts=restarts)
+    found = lab.problems(seconds_later)
+    assert [each.severity for each in found] == (expected if stateful else [])
+    assert all(each.code == status[1] and each.hint for each in found)
+    lab.do(HoldReplica(job="j-web", replica=0, held=True))
+    assert lab.problems(seconds_later) == []
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_listed"),
+    [({}, True), ({"rollout": Rollout(since_utc=0, back_to=1)}, True), ({"is_parked": True}, False)],
+)
+def test_a_stateful_service_without_a_place_shows_why_also_in_an_update(fields, is_listed):
+    replica = {"attempts": 1, "retired": "is_parked" in fields}
+    state = sketch.state(sketch.node("a"), sketch.job(service(stateful=True), replica=replica, **fields))
+    why = Reason(code="no_capacity", text="a is low on disk", hint="free some space")
+
+    def view(job):
+        return job_view(job, {}, lambda *_: why, node_names={}, nodes=state.nodes, seen={}, now_utc=0)
+
+    found = job_problems(state, sketch.table(sketch.seen("a")), {}, view, sketch.NOW)
+    assert [why.text in each.text and why.hint in each.hint for each in found] == [True] * is_listed

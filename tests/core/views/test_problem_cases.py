@@ -55,7 +55,7 @@ def shown(state="waiting", reason=None, index=0, **fields):
 def problems_of(subject, *replicas, crash_loop=None, statuses=()):
     view = SimpleNamespace(replicas=replicas, crash_loop=crash_loop)
     nodes = table(seen("a"), seen("b", "silent"))
-    return job_problems(state(node("a"), node("b"), subject), nodes, dict(statuses), lambda _: view)
+    return job_problems(state(node("a"), node("b"), subject), nodes, dict(statuses), lambda _: view, 0)
 
 
 @pytest.mark.parametrize(

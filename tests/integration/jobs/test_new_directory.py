@@ -27,24 +27,36 @@ def wait_for_attempt(node, name, attempt, state="ready"):
 
 def test_a_service_serves_again_after_a_reboot_has_removed_what_its_setup_had_staged(daemon, tmp_path):
     staged = tmp_path / "model"
-    submit(daemon, "web", f"cat {staged} && {SERVE}", "--setup", f"echo weights > {staged}")
+    setup = ("--setup", f"echo weights > {staged}")
+    ok(daemon, "submit", "--service", "--name", "web", *setup, "--", "sh", "-c", f"cat {staged} && {SERVE}")
+    submit(daemon, "wiki", f"cat {staged} && {SERVE}", "--setup", "true")
     ok(daemon, "node", "drain", "n1", "--deadline", "0s", "--wait")
     staged.unlink()
     ok(daemon, "node", "uncordon", "n1")
 
     warning = wait_for_attempt(daemon, "web", 3)["warning"]
-    assert (warning["code"], "gpulayer job files web.0 --restore 1" in warning["hint"]) == ("new_directory", True)
-    assert ok(daemon, "job", "cp", "--attempt", "1", "web:notes", "-") == "mine\n"
+    assert warning["code"] == "new_directory"
     assert "No such file" in ok(daemon, *shlex.split(warning["hint"].split("`")[1])[1:])
+    wait_for_attempt(daemon, "wiki", 2)  # it has files of its own
+    assert ok(daemon, "job", "exec", "wiki", "--", "cat", "notes") == "mine\n"
+
+
+def leave_directory_as_advised(node, name):
+    replica = node.wait_replica(name, lambda each: each["attempt"] == 2 and each["crash_looping"])
+    commands = replica["warning"]["hint"].split("`")[1::2]
+    assert f"gpulayer job hold {name}.0" in commands
+    ok(node, *shlex.split(commands[-1])[1:], "--detach")
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("options", [(), ("--no-port",), ("--no-port", "--setup", "true"), ("--max-restarts", "3")])
+@pytest.mark.parametrize("options", [(), ("--no-port",), ("--no-port", "--setup", "true"), ("--max-restarts", "9")])
 def test_a_stale_lock_does_not_outlast_job_stop(daemon, options):
     name = f"locked-{len(options)}"
     submit(daemon, name, f"mkdir lock && {'exec sleep 600' if '--no-port' in options else SERVE}", *options)
-    ok(daemon, "job", "stop", f"{name}.0")
+    ok(daemon, "job", "stop", f"{name}.0", "--detach")
+    leave_directory_as_advised(daemon, name)
     assert wait_for_attempt(daemon, name, 3)["warning"]["code"] == "new_directory"
+    assert ok(daemon, "job", "cp", "--attempt", "1", f"{name}:notes", "-") == "mine\n"
 
 
 @pytest.mark.full
@@ -53,6 +65,7 @@ def test_a_service_that_fails_in_a_new_directory_too_goes_back(daemon, tmp_path)
     submit(daemon, "app", f"test ! -e {broken} && {SERVE}")
     broken.touch()
     ok(daemon, "job", "stop", "app.0", "--detach")
+    leave_directory_as_advised(daemon, "app")
     replica = daemon.wait_replica("app", lambda each: each["attempt"] == 4 and each["restarts"] >= 3)
     assert "is back in that of attempt 1" in replica["warning"]["text"]
     assert [each["attempt"] for each in daemon.client().job("app").directories() if each["state"] == "current"] == [1]

@@ -16,7 +16,7 @@ from gpulayer.model.reasons.batches import RETRYING
 from gpulayer.model.reasons.nodes import NODE_LOST
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
-from gpulayer.model.state.features import LEVEL_OF_0_8
+from gpulayer.model.state.features import LEVEL_OF_0_8, LEVEL_OF_0_9
 from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import format_duration
 
@@ -63,9 +63,11 @@ def refunded(state: ClusterState, job: Job, replica: Replica, returned: Assignme
     # Losses use --retry-max-attempts first. After one loss has used a retry, every later loss therefore does.
     has_used_a_retry = NODE_LOST.matches(replica.last_failure)
     was_replaced = returned.attempt != replica.attempts
-    if was_replaced or not has_used_a_retry:
+    if was_replaced:
         return replica
-    return replace(replica, retries=replica.retries - 1, retry_at_utc=0.0, last_failure=None)
+    if has_used_a_retry:
+        return replace(replica, retries=replica.retries - 1, retry_at_utc=0.0, last_failure=None)
+    return replace(replica, losses=max(0, replica.losses - 1)) if state.feature_level >= LEVEL_OF_0_9 else replica
 
 
 def end_backoff(state: ClusterState, command: EndBackoff) -> Applied:

@@ -11,8 +11,9 @@ For example, gpu1 is cut off while it runs attempt 1 of web.0:
 3. KeepInstance keeps one instance, and stops the other. By default, the one whose files have the work stays. For a
    movable, autoscaled, preemptible or model service, the first ready one stays.
 
-A replica whose losses have reached --retry-max-attempts ends instead, or waits for its node (outages.py). A node's
-*generation* counts its losses, so that a delayed command about an earlier loss is rejected.
+A replica whose losses have reached --retry-max-attempts ends instead, or waits for its node (outages.py). The return in
+step 2 takes the loss back. A node's *generation* counts its losses, so that a delayed command about an earlier
+loss is rejected.
 
 The example shows a service. By default, a batch job keeps its assignment for the first 5 minutes of an outage, so
 MarkLost lists its attempt only later. If that attempt returns, its replacement is *recalled*: the replacement's node
@@ -45,12 +46,13 @@ from gpulayer.core.cluster.nodes.eviction import is_leaving
 from gpulayer.core.cluster.services import directories, returned_copies
 from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.jobs.replica import Assignment, Outcome
-from gpulayer.model.nodes.node import Node
+from gpulayer.model.nodes.node import FLAPPING_LOSSES, Node
 from gpulayer.model.reasons.batches import REPLICA_ENDED
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.services import MOVED, REPLACED
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
+from gpulayer.model.state.features import LEVEL_OF_0_9
 from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import counted
 
@@ -79,6 +81,8 @@ def mark_lost(state: ClusterState, command: MarkLost) -> Applied:
     events: tuple[Event, ...] = ()
     if is_first:
         gone = replace(node, generation=command.generation, lost_at_utc=state.time_utc)
+        if state.feature_level >= LEVEL_OF_0_9:
+            gone = replace(gone, losses_at_utc=(*node.losses_at_utc, state.time_utc)[-FLAPPING_LOSSES:])
         state = replace(state, nodes={**state.nodes, node.id: gone})
         text = f"node {node.name} declared lost: {command.reason.text}"
         events = (event_of(state, "node.lost", text, node=node.name, data=(("id", node.id),)),)
@@ -264,6 +268,9 @@ def _with_returned(state: ClusterState, job: Job, replica: Replica, instance: As
     if replica.outcome is not None or job.stopping is not None:
         why = job.stopping.reason if job.stopping is not None else REPLICA_ENDED.reason("the replica has ended")
         return _with_stopped(replica, instance, why)
+    if job.spec.kind == "service" and state.feature_level >= LEVEL_OF_0_9:
+        # The limit is for a program that takes down one host after another, and this one has outlived the outage.
+        replica = replace(replica, losses=0, lost_at_utc=0.0)
     if job.spec.stateful:
         return returned_copies.with_stateful_original(job, replica, instance)
     if job.spec.kind == "service" and job.spec.is_at_most_once and (replica.instances or instance.leaving):

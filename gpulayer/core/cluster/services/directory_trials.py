@@ -6,6 +6,9 @@ setup is skipped, and every start fails. Its next instance gets a new directory,
     inherited ── its starts fail ──► new ── its starts fail too ──► returned
                                                                     (the directory was not the cause)
 
+It leaves by itself only if it has a setup, and if its node finds no files of its own in the directory (FilesFound).
+Otherwise it stays, because it may only be waiting for its database, and `job stop` takes the step.
+
 The directory that it leaves is kept like any other (left_files.py). A trial describes one attempt, so the instance
 after the next drain or `job stop` may try again. A stateful replica never does, and neither does one whose owner has
 just chosen its directory.
@@ -16,8 +19,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
-from gpulayer.core.cluster.commands import TryOtherDirectory
-from gpulayer.core.cluster.instances import running, stopped_there, with_replica
+from gpulayer.core.cluster.commands import FilesFound, TryOtherDirectory
+from gpulayer.core.cluster.instances import running, stopped_there, with_instance, with_replica
 from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.core.cluster.scheduling.claims import inheriting
 from gpulayer.model.jobs.directories import DirectoryTrial
@@ -26,7 +29,7 @@ from gpulayer.model.jobs.replica import Assignment, ReplicaStatus
 from gpulayer.model.reasons.services import MOVED
 from gpulayer.model.reasons.starts import START_FAILURES
 from gpulayer.model.state.cluster import ClusterState, Job
-from gpulayer.model.state.features import level_of
+from gpulayer.model.state.features import LEVEL_OF_0_9, level_of
 from gpulayer.model.state.replicas import Replica
 
 LEVEL = level_of("TryOtherDirectory")
@@ -46,7 +49,7 @@ def has_only_failed(spec: JobSpec, status: ReplicaStatus) -> bool:
 def next_trial(state: ClusterState, job: Job, instance: Assignment, *, is_requested: bool) -> DirectoryTrial | None:
     """Return what a failing instance is to try next, or None. `is_requested` is for `job stop`."""
     replica = job.replica(instance.replica.index)
-    if state.feature_level < LEVEL or not _may_change_directory(job.spec) or not _is_settled(job, replica, instance):
+    if state.feature_level < LEVEL or not may_change_directory(job, instance):
         return None
 
     trial = replica.directory_trial
@@ -65,8 +68,9 @@ def next_trial(state: ClusterState, job: Job, instance: Assignment, *, is_reques
     return DirectoryTrial(stage="new", attempt=attempt, earlier=instance.inherits)
 
 
-def _may_change_directory(spec: JobSpec) -> bool:
-    if spec.stateful or not spec.may_own_files:
+def may_change_directory(job: Job, instance: Assignment) -> bool:
+    spec = job.spec
+    if spec.stateful or not spec.may_own_files or not _is_settled(job, job.replica(instance.replica.index), instance):
         return False
     # A --workdir stays the same directory. The setup could overwrite the service's work there, with no way back.
     return spec.workdir is None or spec.setup is None
@@ -86,7 +90,32 @@ def try_other_directory(state: ClusterState, command: TryOtherDirectory) -> Appl
         message = f"instance {command.attempt} has just ended or changed"
         return rejected(state, "refused", message, "repeat the command")
     job, replica, instance = found
+    if trial.stage == "new" and not command.is_requested and state.feature_level >= LEVEL_OF_0_9:
+        # It stays, as if its owner had chosen the directory, unless its node reports that nothing would be lost.
+        replica = with_instance(replica, replace(instance, own_files="asked"))
+        replica = replace(replica, directory_trial=replace(trial, stage="chosen", attempt=instance.attempt))
+        return finish(state, with_replica(job, replica), ())
+    return _begin(state, job, replica, instance, trial, is_requested=command.is_requested)
 
+
+def files_found(state: ClusterState, job: Job, instance: Assignment, command: FilesFound) -> Applied | None:
+    """Continue `try_other_directory` with the node's answer. Return None if that has not asked for it."""
+    replica = job.replica(instance.replica.index)
+    stay = replica.directory_trial
+    has_asked = stay is not None and (stay.stage, stay.attempt) == ("chosen", instance.attempt)
+    if state.feature_level < LEVEL_OF_0_9 or not has_asked or not _is_settled(job, replica, instance):
+        return None
+    trial = next_trial(state, job, instance, is_requested=True)
+    instance = replace(instance, own_files="")
+    replica = with_instance(replica, instance)
+    if trial is None or command.files != "none":
+        return finish(state, with_replica(job, replica), ())
+    return _begin(state, job, replica, instance, trial, is_requested=False)
+
+
+def _begin(
+    state: ClusterState, job: Job, replica: Replica, instance: Assignment, trial: DirectoryTrial, *, is_requested: bool
+) -> Applied:
     name = f"{job.name}.{replica.index}"
     if trial.stage == "new":
         text = f"{name} cannot start in the directory of attempt {trial.earlier.attempt}, and tries a new one"
@@ -97,7 +126,7 @@ def try_other_directory(state: ClusterState, command: TryOtherDirectory) -> Appl
     replica = stopped_there(replica, instance, MOVED.reason(text))
     replica = replace(replica, directory=directory, directory_trial=trial)
 
-    kind = "replica.stop_requested" if command.is_requested else "replica.relocated"
+    kind = "replica.stop_requested" if is_requested else "replica.relocated"
     data = (("attempt", str(instance.attempt)), ("reason", START_FAILURES.code))
     event = event_of(state, kind, text, job=job.id, replica=replica.index, data=data)
     finished = finish(state, inheriting(state, with_replica(job, replica)), (event,))

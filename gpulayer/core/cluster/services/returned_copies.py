@@ -28,6 +28,7 @@ from gpulayer.core.cluster.instances import (
 )
 from gpulayer.core.cluster.jobs import rival_attempts
 from gpulayer.core.cluster.jobs.termination import finish
+from gpulayer.core.cluster.services import directory_trials
 from gpulayer.core.cluster.services.directories import directory_of
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.jobs.replica import Assignment
@@ -87,6 +88,8 @@ def files_found(state: ClusterState, command: FilesFound) -> Applied:
     if found is None or not found[2].own_files:
         return rejected(state, "refused", f"{command.job}.{command.replica} has only one instance left")
     job, replica, instance = found
+    if (for_trial := directory_trials.files_found(state, job, instance, command)) is not None:
+        return for_trial
     return finish(state, with_replica(job, with_instance(replica, replace(instance, own_files=command.files))), ())
 
 

@@ -2,6 +2,9 @@
 
 A rollback never lets in a caller whom the current revision shuts out. For example, revision 1 is `--public`, and
 revision 2 is `--private`. The rollback runs the command of revision 1, and the service stays private.
+
+An update lets in no further caller until it has succeeded, because the earlier revision still answers. If revision 2
+adds `--public`, the gateways go on asking for a key during its rollout. That is the *access in force*.
 """
 
 from __future__ import annotations
@@ -11,13 +14,15 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.gateway.exposure import exposure_conflict
 from gpulayer.model.access.closed_services import is_closed
 from gpulayer.model.jobs.access_options import ACCESS_OPTIONS
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.options import Setting
-from gpulayer.model.serving.engine_keys import admits_more_keys, has_engine_key
+from gpulayer.model.serving.engine_keys import admits_more_keys, has_engine_key, may_run_engine
 from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.features import LEVEL_OF_0_9
 from gpulayer.model.state.stored_job import PastRevision
 
 SCALING_OPTIONS = tuple(name for name, each in OPTIONS.items() if each.group == "autoscaling")
@@ -56,11 +61,42 @@ def with_access_and_scaling(current: JobSpec, earlier: JobSpec) -> JobSpec:
     return _with_access(earlier, kept)
 
 
+def with_access_in_force(state: ClusterState, job: Job) -> Job:
+    """Return the job as the gateways must offer it now."""
+    if job.rollout is None:
+        return job
+    running = [each for replica in job.replicas for each in replica.instances if each.withdrawn is None]
+    current = [each for each in running if each.revision == job.revision]
+    restarts_nothing = bool(running) and current == running and all(each.was_adopted for each in current)
+    # Its update has rested while it was at zero, and the request that has woken it may be from the new audience.
+    may_be_waking = job.spec.min_replicas == 0 and current == running
+    return job if restarts_nothing or may_be_waking else replace(job, spec=before_success(state, job, job.spec))
+
+
+def before_success(state: ClusterState, job: Job, spec: JobSpec) -> JobSpec:
+    """Return `spec` without the access that the job's unfinished update adds."""
+    if job.rollout is None or job.rollout.back_to is None or state.feature_level < LEVEL_OF_0_9 or not spec.is_exposed:
+        return spec
+    proven = job.spec_of(job.rollout.back_to)
+    access = _common_access(spec, proven)
+    if _has_url(spec) and _has_url(proven):
+        access |= _values(spec, ("expose", "models"))  # other names for the same audience
+    has_other_port = access["expose_port"] not in (None, proven.expose_port)
+    # A service at zero does not keep its earlier port from others.
+    if has_other_port and exposure_conflict(state, job.id, proven) is None:
+        access["expose_port"] = proven.expose_port
+    narrowed = _with_access(spec, access)
+    # If one way in replaces another that needed no key, nobody new is let in.
+    needed_no_key = proven.public or proven.expose_port is not None
+    return spec if needed_no_key and not narrowed.is_exposed else narrowed
+
+
 def without_wider_access(state: ClusterState, job: Job, earlier: JobSpec) -> JobSpec:
-    """Return `earlier`, with the job's current access wherever that is narrower."""
+    """Return `earlier`, with the job's access wherever that is narrower. What an unfinished update adds is ignored."""
     if not earlier.port:
         return earlier
-    current = job.spec
+    current = before_success(state, job, job.spec)
+    job = replace(job, spec=current)
     access = _common_access(current, earlier)
     restored = _with_access(earlier, access)
     # For example, only a model's own port is filtered, so without `--model` anyone could connect to the replicas.
@@ -68,7 +104,8 @@ def without_wider_access(state: ClusterState, job: Job, earlier: JobSpec) -> Job
     has_nothing_in_common = earlier.is_exposed and not restored.is_exposed
     if opens_port or has_nothing_in_common:
         access = _values(current, ACCESS_OPTIONS)
-    if admits_more_keys(earlier, current):
+    has_engine = state.feature_level < LEVEL_OF_0_9 or may_run_engine(current) or may_run_engine(earlier)
+    if has_engine and admits_more_keys(earlier, current):
         # The engine would ask for no key, or accept a key that has been replaced, so the gateway must ask.
         access |= {"public": False, "expose_port": None}
     return _with_access(earlier, access)

@@ -115,6 +115,8 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
     if command.is_patch:
         revised = replace(revised, declared_access=job.declared_access)
     remark = f" (rollback to revision {command.back_to})" if command.back_to else ""
+    if rollbacks.kept_options(rollbacks.with_access_in_force(state, revised).spec, spec):
+        remark += "; its new access applies when the update has succeeded"
     return finish(state, revised, (*events, _updated_event(state, job, remark)))
 
 
@@ -290,7 +292,8 @@ def postpone_rollout(state: ClusterState, command: PostponeRollout) -> Applied:
         return rejected(state, "refused", f"revision {command.revision} of {job.name} is not waiting for room")
     rollout = replace(job.rollout, back_to=None, postponed=job.revision, moving=(), failed_pulls=())
     why = f"it runs as revision {job.rollout.back_to} did, until revision {job.revision} has room"
-    return _switch_revision(state, job, interim_spec(job), rollout, why)
+    spec = rollbacks.before_success(state, job, interim_spec(job))
+    return _switch_revision(state, job, spec, rollout, why)
 
 
 def interim_spec(job: Job) -> JobSpec:

@@ -89,7 +89,8 @@ class FailingReplicas:
                     return MoveReplica(attempt=instance.id, reason=why, restarts=restarts, keeps_files=True)
             # This comes second, because a move also brings a new directory, and helps if the node is at fault.
             may_be_its_directory = _cannot_start(status) and has_only_failed(job.spec, status)
-            if may_be_its_directory and next_trial(state, job, instance, is_requested=False) is not None:
+            trial = next_trial(state, job, instance, is_requested=False) if may_be_its_directory else None
+            if trial is not None and (trial.stage == "returned" or job.spec.setup is not None):
                 return TryOtherDirectory(attempt=instance.id)
             if status.is_restart_due and instance.restart_permit != status.run:
                 return PermitRestart(attempt=instance.id, run=status.run)

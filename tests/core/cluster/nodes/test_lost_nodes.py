@@ -8,6 +8,7 @@ from gpulayer.core.cluster.apply import Accepted, Rejected
 from gpulayer.core.cluster.commands import (
     KeepInstance,
     MarkLost,
+    RaiseFeatureLevel,
     Reconcile,
     RemoveNode,
     ReplicaAccepted,
@@ -16,7 +17,9 @@ from gpulayer.core.cluster.commands import (
 )
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.nodes.node import FLAPPING_LOSSES
 from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.state.features import LEVEL_OF_0_9
 from gpulayer.model.state.replicas import LOSSES_COUNT_SECONDS, Replica
 from tests.core.cluster.states import CANCELLED, Cluster, admit, batch, ended, gpu, refused, service, submit, succeeded
 from tests.core.orders.reference import orders_of
@@ -276,3 +279,41 @@ def test_only_the_newest_word_of_a_node_counts() -> None:
     back(cluster)
     lose(cluster)
     assert isinstance(cluster.do(late).result, Rejected)
+
+
+# --- flapping ---------------------------------------------------------------------------------------------------------
+
+
+def placed_at_level(spec: JobSpec, level: int) -> Cluster:
+    cluster = Cluster(admit("n1", gpu("g1")), admit("n2"), RaiseFeatureLevel(level=level, nodes=frozenset({N1, N2})))
+    cluster.do(submit(spec))
+    cluster.plan()
+    return cluster
+
+
+@pytest.mark.parametrize("level", [LEVEL_OF_0_9 - 1, LEVEL_OF_0_9])
+@pytest.mark.parametrize(
+    "spec",
+    [
+        service(gpus=1),
+        service(gpus=1, stateful=True, lost_after_seconds=5.0),
+        batch("web", gpus=1, retry_max_attempts=2),
+    ],
+)
+def test_a_loss_whose_replica_comes_back_uses_no_retry(spec: JobSpec, level: int) -> None:
+    cluster = placed_at_level(spec, level)
+    for _ in range(100):
+        lose(cluster, N1, attempt())
+        back(cluster, attempt())
+    is_new = level == LEVEL_OF_0_9
+    assert (only(cluster).losses == 0 and cluster.job().is_live) == is_new
+    assert len(cluster.state.nodes[N1].losses_at_utc) == (FLAPPING_LOSSES if is_new else 0)
+
+
+def test_a_host_that_returns_without_the_replica_has_used_a_retry() -> None:
+    cluster = placed_at_level(service(gpus=1, retry_max_attempts=2), LEVEL_OF_0_9)
+    for _ in range(3):
+        lose(cluster)
+        back(cluster)
+        cluster.plan()
+    assert not cluster.job().is_live

@@ -10,12 +10,13 @@ from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted
 from gpulayer.core.cluster.services import rollbacks
 from gpulayer.core.cluster.services.updates import REVISIONS_KEPT
+from gpulayer.core.gateway.catalog import services_of
 from gpulayer.core.weights.wants import live_specs
 from gpulayer.model.access.closed_services import is_closed
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.access_options import ACCESS_OPTIONS
 from gpulayer.model.jobs.declarations import OPTIONS
-from gpulayer.model.state.features import LEVEL_OF_0_8
+from gpulayer.model.state.features import LEVEL_OF_0_8, LEVEL_OF_0_9
 from tests.core.cluster.exposed_services import WEB, update
 from tests.core.cluster.states import CANCELLED, Cluster, admit, service, submit
 
@@ -134,3 +135,79 @@ def test_the_earlier_weights_outlast_options_engines_and_a_failed_update(level):
     if is_retained:
         assert rollbacks.with_other_weights(job, job.revision).number == 1
         assert len(job.past) == REVISIONS_KEPT + 1
+
+
+def offered(cluster):
+    return [
+        (each.is_public, each.is_for_all_users, each.is_private, each.tcp_port) for each in services_of(cluster.state)
+    ]
+
+
+def serving(level=LEVEL_OF_0_9, **options):
+    cluster = started(level, **options)
+    cluster.plan()
+    return cluster
+
+
+@pytest.mark.parametrize("ending", ["success", "failure", "no restart"])
+@pytest.mark.parametrize(
+    ("before", "change"),
+    [
+        ({"expose": True}, {"public": True}),
+        ({"models": ("m",)}, {"shared": True}),
+        ({"expose": True, "private": True}, {"private": False}),
+        ({}, {"expose": True}),
+        ({}, {"expose_port": 9000}),
+        ({"expose": True}, {"expose_port": 9000}),
+        ({"expose_port": 9000}, {"expose_port": 9001}),
+    ],
+)
+def test_new_access_waits_for_the_success_of_its_update(before, change, ending):
+    cluster = serving(**before)
+    old, new = offered(cluster), offered(serving(**before | change))
+    if ending != "no restart":
+        cluster.do(update(cluster, argv=("v2",), **change))
+        assert offered(cluster) == old
+        cluster.do(cmd.EndRollout(job=WEB, revision=2, failed=CANCELLED if ending == "failure" else None))
+    else:
+        cluster.do(update(cluster, **change))
+    assert offered(cluster) == (old if ending == "failure" else new)
+
+
+def test_during_an_update_only_those_can_call_whom_one_of_the_revisions_lets_in():
+    cluster = serving()
+    cluster.do(update(cluster, argv=("v2",)))
+    state = replace(cluster.state, policy=replace(cluster.state.policy, is_gateway_only=True))
+    for current, earlier in product(every_access(), repeat=2):
+        job = replace(cluster.job(), spec=current, past=(replace(cluster.job().past[0], spec=earlier),))
+        in_force = rollbacks.with_access_in_force(state, job).spec
+        restored = rollbacks.without_wider_access(state, job, earlier)
+        assert in_force.public <= current.public
+        if not earlier.public and earlier.expose_port is None:
+            for spec in (in_force, restored):
+                callers = {way[0] for way in ways_in(state, job, spec) if isinstance(way, tuple)}
+                assert callers <= {way[0] for way in ways_in(state, job, earlier) if isinstance(way, tuple)}
+                assert spec.expose_port is None
+
+
+@pytest.mark.parametrize("change", [{"public": False, "private": True}, {"expose_port": None}])
+def test_narrower_access_applies_at_once_and_outlasts_a_failure(change):
+    before = {"expose": True, "public": "public" in change, "expose_port": None if "public" in change else 9000}
+    cluster = serving(**before)
+    cluster.do(update(cluster, argv=("v2",), **change))
+    during = offered(cluster)
+    cluster.do(cmd.EndRollout(job=WEB, revision=2, failed=CANCELLED))
+    assert during == offered(cluster) == offered(serving(**before | change))
+
+
+@pytest.mark.parametrize(
+    ("level", "program", "port"),
+    [(LEVEL_OF_0_9, "app", 9000), (LEVEL_OF_0_9, "llama-server", None), (LEVEL_OF_0_8, "app", None)],
+)
+def test_only_the_replaced_key_of_an_engine_closes_the_port(level, program, port):
+    cluster = serving(level, expose_port=9000)
+    cluster.do(update(cluster, argv=(program, "--api-key", "old")), cmd.EndRollout(job=WEB, revision=2))
+    cluster.do(
+        update(cluster, argv=(program, "--api-key", "new")), cmd.EndRollout(job=WEB, revision=3, failed=CANCELLED)
+    )
+    assert cluster.job().spec.expose_port == port

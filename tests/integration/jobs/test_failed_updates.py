@@ -1,0 +1,63 @@
+"""An update whose command never gets ready costs the working revision neither its privacy nor its port."""
+
+import re
+import shlex
+import socket
+import sys
+from urllib.error import HTTPError
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+
+from tests.integration.daemon import wait_for
+from tests.own_ports import free_port
+
+pytestmark = pytest.mark.shared_daemon
+
+SERVE = f"exec {shlex.quote(sys.executable)} -m http.server --bind $HOST $PORT"
+
+
+def ok(node, *arguments):
+    done = node.cli(*arguments)
+    assert done.returncode == 0, done.stderr
+
+
+def status_of(url):
+    try:
+        with build_opener(ProxyHandler({})).open(url, timeout=30) as response:
+            return response.status
+    except HTTPError as error:
+        return error.code
+
+
+def is_open(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def test_the_working_revision_keeps_its_access_and_the_wait_names_job_hold(daemon):
+    old, new = free_port(), free_port()
+    ok(daemon, "submit", "--service", "--name", "app", "--expose", "--expose-port", str(old), "--", "sh", "-c", SERVE)
+    job = daemon.client().job("app")
+    url = job.url_document()["url"]
+    ok(daemon, "job", "update", "app", "--public", "--expose-port", str(new), "--detach", "--", "sleep", "infinity")
+    waiting = daemon.wait_job("app", lambda each: each["reason"] and "job hold" in each["reason"]["hint"])
+    assert (status_of(url), is_open(old), is_open(new)) == (401, True, False)
+
+    rollback, hold = re.findall("`gpulayer (.*?)`", waiting["reason"]["hint"])[-2:]
+    ok(daemon, *shlex.split(rollback))
+    ok(daemon, *shlex.split(hold))
+    assert (job.spec()["expose_port"], job.spec()["public"]) == (old, False)
+
+    ok(daemon, "job", "release", "app")
+    ok(daemon, "job", "update", "app", "--public", "--env", "A=1", "--min-healthy", "0s")
+    wait_for(lambda: status_of(url) == 200, what="the service is public")
+
+
+def test_a_job_file_is_told_the_key_for_retries_that_a_service_takes(daemon, tmp_path):
+    file = tmp_path / "web.toml"
+    text = 'service = true\ncommand = ["true"]\n{} = 3\n'
+    file.write_text(text.format("retry.max_attempts"))
+    key = re.search(r"did you mean (\S+)\?", daemon.cli("submit", "--file", str(file)).stderr)[1]
+    file.write_text(text.format(key))
+    ok(daemon, "submit", "--file", str(file), "--dry-run")
