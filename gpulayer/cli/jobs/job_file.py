@@ -94,7 +94,9 @@ def job_keys(table: Mapping[str, Any], path: str) -> dict[str, Any]:
             raise InvalidRequest(f"{path}: {written} is not allowed in a job file", hint=hint, field=written)
         if key not in TYPES:
             shown = [known.replace("_", "-") if "-" in written else known for known in TYPES]
-            hint = nearest(_meant_key(written, value), shown)
+            # TOML reads `retry.max_attempts = 3` as a table `retry`, whose name alone is nearest to another key.
+            dotted = [f"{key}_{inner.replace('-', '_')}" for inner in value] if isinstance(value, dict) else []
+            hint = nearest(next((each for each in dotted if each in TYPES), written), shown)
             raise InvalidRequest(f"{path}: unknown key {written!r}", hint=hint, field=written)
         if key in keys:
             raise InvalidRequest(
@@ -110,14 +112,6 @@ def job_keys(table: Mapping[str, Any], path: str) -> dict[str, Any]:
             )
         keys[key] = value
     return _as_options(keys, path)
-
-
-def _meant_key(written: str, value: object) -> str:
-    """TOML reads `retry.max_attempts = 3` as a table `retry`, whose name alone is nearest to another key."""
-    if isinstance(value, dict) and value:
-        joined = f"{written}_{next(iter(value))}"
-        return joined if joined.replace("-", "_") in TYPES else written
-    return written
 
 
 def _as_options(keys: dict[str, Any], path: str) -> dict[str, Any]:

@@ -61,3 +61,17 @@ def test_a_job_file_is_told_the_key_for_retries_that_a_service_takes(daemon, tmp
     key = re.search(r"did you mean (\S+)\?", daemon.cli("submit", "--file", str(file)).stderr)[1]
     file.write_text(text.format(key))
     ok(daemon, "submit", "--file", str(file), "--dry-run")
+
+
+def test_a_stateful_service_that_is_down_in_an_update_is_a_problem_whose_hint_works(daemon):
+    ok(daemon, "submit", "--service", "--stateful", "--name", "db", "--", "sh", "-c", SERVE)
+    ok(daemon, "node", "drain", "n1", "--deadline", "0s", "--wait")
+    ok(daemon, "job", "update", "db", "--env", "A=1", "--detach")
+
+    def problems():
+        return [each for each in daemon.client().status()["problems"] if each["job"] == "db"]
+
+    (problem,) = wait_for(problems)
+    ok(daemon, *shlex.split(problem["hint"].split("`")[1])[1:])
+    daemon.wait_job("db", lambda each: each["state"] == "running")
+    assert problems() == []
