@@ -754,3 +754,57 @@ def test_stored_weights_without_their_code_cannot_be_trusted_to_run_it(node, tmp
     run(node, *shlex.split(hinted.replace("PATH", str(directory))))
     run(node, "serve", "--update", "tuned", "--", "--max-model-len", "1024")
     assert {"--trust-remote-code", "1024"} <= set(node.client().job("tuned").spec()["command"])
+
+
+def test_a_rollback_of_weights_keeps_the_names_and_says_how_to_queue_the_dropped_release(node, tmp_path):
+    trained(node, tmp_path / "1", chat_model())
+    serve(node, "train:out")
+    tuned = node.client().job("tuned")
+    good = tuned.spec()["weights"]
+    trained(node, tmp_path / "2", OTHER)
+    serve(node, "train:out", "--env", "B=1", "--model", "tuned", "--model", "alias")
+    end = training(node, tmp_path / "3", chat_model() | {"merges.txt": b"m"})
+    serve(node, "--detach", "--update", "train:out", "--priority", "7", "--env", "C=1", "--", "--seed", "3")
+
+    printed = run(node, "job", "rollback", "tuned", "--weights", *FAST).stderr
+    assert (tuned.spec()["model"], tuned.spec()["weights"]) == (["tuned", "alias"], good)
+    assert "alias" in start_of(node, "tuned")["arguments"]
+    assert "go back too: env.B: removed" in printed
+    assert "is dropped (it also set env.C," in printed
+    follow_hint(node, printed, "to queue it again")
+    end()
+    wait_for(lambda: "merges.txt" in start_of(node, "tuned")["files"])
+    spec = tuned.spec()
+    assert (spec["model"], spec["priority"], spec["command"][-2:]) == (["tuned", "alias"], 7, ["--seed", "3"])
+
+
+def test_one_adapter_is_replaced_from_a_job_and_another_is_kept_by_its_name(node, tmp_path):
+    pruned = trained(node, tmp_path / "1", adapter({}))
+    serve(node, "org/other", "--lora", "acme=train:out", "--lora", "globex=train:out")
+    tuned = node.client().job("tuned")
+    base, old, _ = tuned.spec()["weights"][:3]
+    run(node, "job", "prune", pruned)
+    end = training(node, tmp_path / "2", adapter({}, r=16))
+    update = ("serve", "--update", "tuned", "--lora", "acme=train:out")
+    assert "tuned loses globex" in run(node, *update, "--dry-run").stderr
+    assert "loses" not in run(node, *update, "--lora", "globex", "--detach").stderr
+    run(node, "serve", "--update", "tuned", "--lora", "globex", "--lora", "acme", "--detach")
+    end()
+    wait_serving(node, 2)
+    spec = tuned.spec()
+    assert (spec["model"], spec["weights"][:2]) == (["org/other", "globex", "acme"], [base, old])
+    assert spec["weights"][2] != old
+    assert "tuned loses acme" in run(node, "serve", "--update", "tuned", "--lora", "globex", "--dry-run").stderr
+
+
+@pytest.mark.parametrize(("stops", "has_note"), [(1, True), ([1, 2], False)])
+def test_a_note_names_end_tokens_that_differ(node, tmp_path, stops, has_note):
+    tokens = [{"id": 1, "content": "<|endoftext|>"}, {"id": 2, "content": "<|im_end|>"}]
+    documents = {
+        "tokenizer_config.json": {"eos_token": "<|im_end|>", "chat_template": "{{ messages }}<|im_end|>"},
+        "tokenizer.json": {"added_tokens": tokens},
+        "generation_config.json": {"eos_token_id": stops},
+    }
+    written(tmp_path, chat_model() | {name: json.dumps(each).encode() for name, each in documents.items()})
+    note = "with '<|im_end|>', but generation_config.json has '<|endoftext|>'"
+    assert (note in serve(node, str(tmp_path), "--dry-run")) == has_note

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import shlex
+
+from msgspec.structs import replace
+
 from gpulayer.core.cluster.services.rollbacks import (
     SCALING_OPTIONS,
     differing,
@@ -14,8 +18,12 @@ from gpulayer.core.cluster.services.rollbacks import (
 from gpulayer.model.jobs.access_options import ACCESS_OPTIONS
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.serving.plan_record import waiting_request
 from gpulayer.model.state.cluster import Job
+from gpulayer.model.trees.job_paths import is_job_path, parse_job_path
+from gpulayer.wire.api.dropped_settings import named_in, restoring_arguments
 from gpulayer.wire.api.jobs import source_to_json
+from gpulayer.wire.api.model_updates import changes_between
 from gpulayer.wire.api.responses.job_actions import RollbackReportJson
 
 
@@ -30,8 +38,13 @@ def rollback_report(job: Job, revision: int, wanted: JobSpec, restored: JobSpec)
                 f"these weights are newer than those that they replace; to go further back, "
                 f"see gpulayer job history {job.name}, and add --to N"
             )
+        changes, _ = changes_between(job.spec, replace(restored, replicas=job.spec.replicas), ships_bundle=False)
+        if others := [line for line in changes if not line.startswith("weights:")]:
+            notes.append(f"these options go back too: {'; '.join(others)}")
     elif weights_of(restored):
         notes.append(f"the weights of {job.name} stay as they are{_way_to_earlier_weights(job, restored)}")
+    if job.pending is not None:
+        notes.append(_note_on_dropped_update(job, job.pending.spec))
     if access := note_on_access(restored, wanted):
         notes.append(access)
     return {
@@ -41,6 +54,35 @@ def rollback_report(job: Job, revision: int, wanted: JobSpec, restored: JobSpec)
         "weight_sources": [source_to_json(source) for source in job.revisions.sources_of(revision)],
         "notes": notes,
     }
+
+
+def _note_on_dropped_update(job: Job, pending: JobSpec) -> str:
+    """Name the update that waited for another job's weights, with the command that queues it again."""
+    if (request := waiting_request(pending)) is not None:
+        command = ["serve", _as_typed(request["model"]), "--update", "--name", job.name, "--detach"]
+        for adapter in request["lora"]:
+            name = f"{adapter['name']}=" if adapter["name"] else ""
+            command += ["--lora", name + _as_typed(adapter["model"])]
+        settings = list(named_in(request))
+        command += restoring_arguments(settings)
+        unprinted = [each.name for each in settings if not each.words]
+    else:
+        command = ["job", "update", job.name, "--detach"]
+        for reference in pending.requirements.weights:
+            command += ["--weights", reference]
+        unprinted = differing(job.spec, pending, [name for name in OPTIONS if hasattr(pending, name)])
+    awaited = " and ".join(map(_as_typed, filter(is_job_path, pending.requirements.weights)))
+    also = f" (it also set {', '.join(unprinted)}, which you must add)" if unprinted else ""
+    return (
+        f"the update that waited for {awaited} is dropped{also}; to queue it again, run gpulayer {shlex.join(command)}"
+    )
+
+
+def _as_typed(source: str) -> str:
+    """A job is named by its id, because a later training may take its name."""
+    if not is_job_path(source) or (path := parse_job_path(source)).patterns:
+        return source
+    return path.shown(path.job)
 
 
 def _first_revision_with(job: Job, spec: JobSpec) -> int:

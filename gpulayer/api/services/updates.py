@@ -25,6 +25,7 @@ from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.jobs.submission import GIT_HEADERS, warning_of, with_git
 from gpulayer.api.scheduling.explain import require_pinned_node
 from gpulayer.api.services.rollback_reports import rollback_report
+from gpulayer.api.serving.kept_names import with_current_names
 from gpulayer.api.transfers.bundle_copies import require_stored
 from gpulayer.api.weights.missing_updates import refuse_if_failed
 from gpulayer.api.weights.weight_sets import with_pinned_weights
@@ -118,7 +119,9 @@ async def rollback(request: Request, body: RollbackBody) -> UpdatedJson:
             f"revision {earlier.number} of {job.name} belonged to {former_owner or 'nobody'}",
             hint="an admin changes the owner with gpulayer job give; --to N restores only a revision's options",
         )
-    wanted = with_access_and_scaling(job.spec, earlier.spec) if body.weights else earlier.spec
+    wanted = earlier.spec
+    if body.weights:
+        wanted = with_access_and_scaling(job.spec, await with_current_names(node_of(request), job, wanted))
     restored = without_wider_access(node_of(request).cluster.state, job, wanted)
     updated = await _commit_update(request, job, restored, body, back_to=earlier.number)
     updated["rollback"] = rollback_report(job, earlier.number, wanted, restored)

@@ -17,6 +17,7 @@ import msgspec
 from gpulayer.api.access.user_jobs import for_user
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import Caller
+from gpulayer.api.serving.kept_adapters import kept_weights, with_sources
 from gpulayer.api.serving.kept_plans import has_never_worked, plan_of_job
 from gpulayer.api.serving.model_merges import (
     completed_source,
@@ -78,7 +79,7 @@ async def merged_plan(
     node: NodeFacade, caller: Caller, job: Job, body: ModelPlanRequestBody, *, keeps_upload: bool = False
 ) -> ModelPlanJson:
     """Plan an update that changes only what the request names. With `keeps_upload`, the model is the job's upload."""
-    merge = _merge_of(job, body, keeps_upload=keeps_upload)
+    merge = _merge_of(job, await with_sources(node, job.spec, body), keeps_upload=keeps_upload)
     # Such a job is planned again, because the user may have repaired a node or installed an engine since.
     is_unproven = has_never_worked(job) or awaits_release(node, job.spec)
     keeps_plan = _has_same_files(merge) and _has_same_processes(merge) and not is_unproven
@@ -89,6 +90,9 @@ async def merged_plan(
         whole = await _request_for_new_plan(node, caller, merge)
         plan = await _plan_again(node, caller, job, whole)
         plan["spec"] = _with_stored_files(plan["spec"], merge, whole)
+    for position, adapter in enumerate(body.lora, start=1):  # the model has position 0
+        if weights := kept_weights(job.spec, adapter):
+            plan["spec"]["weights"][position] = weights
     if "bundle" in whole.options:
         plan["spec"]["bundle"] = whole.options["bundle"]
 

@@ -30,6 +30,7 @@ from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.scheduling.explain import require_pinned_node
+from gpulayer.api.serving.kept_adapters import kept_weights, notes_on_lost_adapters
 from gpulayer.api.serving.kept_plans import plan_to_keep
 from gpulayer.api.serving.merged_plans import merged_plan
 from gpulayer.api.serving.model_merges import (
@@ -125,6 +126,8 @@ async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJ
             plan["spec"]["bundle"] = earlier.spec.bundle  # unless the client ships another
     elif body.merge and (service := plan["service"]):
         _check_no_other_update_waits(node.cluster.state.jobs.get(JobId(service["id"])), body)
+    if body.lora and plan["service"] and (job := node.cluster.state.jobs.get(JobId(plan["service"]["id"]))):
+        plan["notes"] += notes_on_lost_adapters(job.spec, plan["spec"])
     return plan
 
 
@@ -185,16 +188,29 @@ async def _plan_for_job_paths(node: NodeFacade, caller: Caller, body: ModelPlanR
     if is_job_path(body.model) and body.name is None:
         name = body.options.get("name") or default_name(state, body.model)
         body = replace(body, name=next((job.spec.models[0] for job in own if body.merge and job.name == name), name))
+    called = None
+    job = job_called(own, body.options.get("name") or str(body.name)) if body.merge else None
+    if body.merge and not is_job_path(body.model):
+        called = _job_in_place_of_model(own, body)
+        job = called or job_to_merge(own, body, body.options.get("name"), _usual_name(body))
+        if job is not None:
+            body = replace(body, model=job.name if called else body.model, options=body.options | {"name": job.name})
     request = msgspec.to_builtins(body)
     is_served = any(
         plan_to_keep(job, body, request_digest(request)) and not awaits_release(node, job.spec) for job in own
     )
     if is_served and not body.merge and not body.local_references():
         return await plan_request(node, caller, body)
-    model, *adapters = [
-        str(source.name) if is_job_path(source.model) else (await part_of(node, caller, source)).part.name
-        for source in (body, *body.lora)
-    ]
+
+    async def name_of(source: ModelSource) -> str:
+        if is_job_path(source.model):
+            return str(source.name)
+        if job is not None and kept_weights(job.spec, source):
+            return source.model
+        return (await part_of(node, caller, source)).part.name
+
+    model = called.spec.models[0] if called else await name_of(body)
+    adapters = [await name_of(each) for each in body.lora]
     renamed = names_and_rest(body.arguments, is_public=given.public)[0] if body.declaration is None else []
     names = [*given.models, *renamed] or [model]
     weights = [*awaited, *body.local_references()]
@@ -206,7 +222,7 @@ async def plan_request(
 ) -> ModelPlanJson:
     """Plan a new job, or the update of the caller's. With `must_exist`, only the latter."""
     own = own_models(node.cluster.state, caller) if body.update else []
-    if body.merge and (update := await _merged_with_own(node, caller, own, body)):
+    if body.merge and (update := await merged_with_own(node, caller, own, body)):
         return update
 
     given = given_in(body, caller)
@@ -236,13 +252,11 @@ async def plan_request(
     return plan
 
 
-async def _merged_with_own(
+async def merged_with_own(
     node: NodeFacade, caller: Caller, own: Sequence[Job], body: ModelPlanRequestBody
 ) -> ModelPlanJson | None:
     """Merge the request into the job that it means. Return None if only a plan can tell which job that is."""
-    # `serve llm --update` has the name of a job where a model is expected.
-    may_name_job = not body.is_local and body.options.get("name") in (None, body.model)
-    if may_name_job and (job := job_called(own, body.model)):
+    if job := _job_in_place_of_model(own, body):
         stored = parse_reference(job.spec.requirements.weights[0])
         if stored.scheme == "hf":
             return await merged_plan(node, caller, job, replace(body, model=stored.name))
@@ -252,6 +266,12 @@ async def _merged_with_own(
     if job := job_to_merge(own, body, body.options.get("name"), _usual_name(body)):
         return await merged_plan(node, caller, job, body)
     return None
+
+
+def _job_in_place_of_model(own: Sequence[Job], body: ModelPlanRequestBody) -> Job | None:
+    """`serve llm --update` has the name of a job where a model is expected."""
+    may_name_job = not body.is_local and body.options.get("name") in (None, body.model)
+    return job_called(own, body.model) if may_name_job else None
 
 
 def _kept_among(node: NodeFacade, own: Sequence[Job], body: ModelPlanRequestBody, digest: str) -> ModelPlanJson | None:

@@ -59,7 +59,11 @@ def combined_request(job: Job, request: Json) -> Json:
     of_serving = [item for item in request["unset"] if serving is not None and _has_setting(serving, item)]
     of_waiting = [item for item in request["unset"] if item not in of_serving or _has_setting(waiting, item)]
 
-    combined = merge_settings(waiting, request | {"unset": of_waiting})
+    # `--lora NAME` keeps the version that waits.
+    awaited = {each["name"]: each for each in waiting["lora"]}
+    adapters = [each if each["name"] else awaited.get(each["model"], each) for each in request["lora"]]
+
+    combined = merge_settings(waiting, request | {"unset": of_waiting, "lora": adapters})
     combined["options"] = combined["options"] | {"name": job.name}
     combined["update"] = True  # the waiting request may have created the job
     combined["unset"] = list(dict.fromkeys((*waiting["unset"], *of_serving)))

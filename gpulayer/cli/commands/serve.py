@@ -111,7 +111,8 @@ def serve(
     families
         A .toml file that describes further families of models, such as their tool parsers.
     lora
-        A LoRA adapter to serve under its own name, or as NAME=ADAPTER. Repeatable.
+        A LoRA adapter to serve under its own name, or as NAME=ADAPTER. Repeatable. With --update, it replaces the
+        whole list, and NAME alone keeps an adapter that the model has.
     update
         Keep the options and the engine's arguments that this command does not name.
     unset

@@ -191,6 +191,12 @@ def notes_on(asked: Asked, chosen: Chosen, arguments: Sequence[str], nodes: Sequ
         notes += ["a node installs llama.cpp from conda-forge at its first use: about 700 MiB, and 1.6 GiB of disk"]
     if asked.facts.has_code and TRUST_OPTION not in arguments:
         notes += [f"the model's own code is not run; if the engine needs it, and you trust it, add -- {TRUST_OPTION}"]
+    if asked.facts.end_tokens:
+        own, other = asked.facts.end_tokens
+        notes += [
+            f"the tokenizer and the chat template end an answer with {own}, but generation_config.json has {other}, so "
+            f"answers may run to their limit; add the id of {own} to its eos_token_id"
+        ]
     notes += notes_on_limit(asked.facts, chosen.engine, arguments)
     if asked.facts.task == "chat" and is_built_in(chosen.engine):
         notes += notes_on_features(chosen.engine.name, [chosen.build.environment])

@@ -39,6 +39,8 @@ _MISTRAL_TOKENIZER = re.compile(r"tekken\.json|tokenizer\.model\.v\w+")
 _OLLAMA_BLOB = re.compile(r"(^|/)sha256-[0-9a-f]{64}$")
 _LFS_POINTER = b"version https://git-lfs"
 _LFS_POINTER_BYTES_MAX = 1024
+_ADDED_TOKEN = re.compile(r'"id":\s*(\d+),\s*"content":\s*"([^"]*)"')
+_ADDED_TOKENS_BYTES_MAX = 2**18
 
 
 def describe(sizes: Mapping[str, int], read: Read, quantization: str = "", *, is_filtered: bool = False) -> ModelFacts:
@@ -208,7 +210,29 @@ class _Files:
             has_code=any(model_traits.own_classes(documents)),
             code_repositories=repositories,
             declared_tokens=self._declared_tokens(tokenizer) if task == "embedding" else UNSET,
+            end_tokens=self._differing_end_tokens(tokenizer, documents.template) if task == "chat" else UNSET,
         )
+
+    def _differing_end_tokens(self, tokenizer: Mapping[str, Any], template: str) -> tuple[str, str] | UnsetType:
+        """A fine-tune may end its turns with a new token, and still have its base model's generation_config.json."""
+        with suppress(InvalidRequest, LookupError, TypeError, AttributeError):  # they are only for a note
+            own = tokenizer["eos_token"]
+            own = own if isinstance(own, str) else own["content"]
+            ids = self._document("generation_config.json")["eos_token_id"]
+            ids = [ids] if isinstance(ids, int) else ids
+            texts = self._added_tokens(tokenizer)
+            stops = [texts.get(str(id), f"id {id}") for id in ids]
+            ends_turns = own in template or "eos_token" in template
+            if ends_turns and own in texts.values() and not any(each == own or each in template for each in stops):
+                return ascii(own)[:100], ascii(stops[0])[:100]
+        return UNSET
+
+    def _added_tokens(self, tokenizer: Mapping[str, Any]) -> dict[str, str]:
+        """Return the special tokens by id. transformers 5 lists them only at the start of the large tokenizer.json."""
+        if listed := tokenizer.get("added_tokens_decoder"):
+            return {id: token["content"] for id, token in listed.items()}
+        start = self._read("tokenizer.json", 0, min(self._sizes["tokenizer.json"], _ADDED_TOKENS_BYTES_MAX))
+        return dict(_ADDED_TOKEN.findall(start.decode(errors="replace")))
 
     def _declared_tokens(self, tokenizer: Mapping[str, Any]) -> int | UnsetType:
         """Without a limit of its own, sentence-transformers takes the tokenizer's."""

@@ -39,6 +39,7 @@ AdapterTrait: TypeAlias = Literal[
 
 TEMPLATE_CHARS_MAX = 2**16
 CODE_REPOSITORIES_MAX = 4
+_ONLY_FOR_NOTES = ("declared_tokens", "end_tokens")
 
 _Count: TypeAlias = Annotated[int, Meta(ge=0, le=2**31)]
 _Bytes: TypeAlias = Annotated[int, Meta(ge=0, le=2**50)]
@@ -81,8 +82,10 @@ class ModelFacts(Struct, frozen=True, kw_only=True):
     """For an adapter, the file that has its chat template."""
     declared_tokens: _Count | UnsetType = UNSET
     """For an embedding model, the length at which sentence-transformers cuts an input."""
+    end_tokens: tuple[_Text, _Text] | UnsetType = UNSET
+    """The end token of the tokenizer and that of generation_config.json, if the latter lacks the former."""
 
 
 def deciding_facts(facts: Mapping[str, Any] | None) -> dict[str, Any] | None:
     """Return a local model's facts without those that only lead to a note. A new plan might choose another engine."""
-    return None if facts is None else {key: value for key, value in facts.items() if key != "declared_tokens"}
+    return None if facts is None else {key: value for key, value in facts.items() if key not in _ONLY_FOR_NOTES}

@@ -41,9 +41,26 @@ def dropped_by(request: Mapping[str, Any], settings: Json, before: JobSpec, afte
     planned = options_in(after.argv[4:])
     for option in options_in(settings["arguments"]):
         if name_of(option[0]) not in kept and option not in planned:
-            is_secret = any(_SECRET.search(word) for word in option)
-            dropped.append(Dropped(f"engine.{spelling_of(option[0])}", () if is_secret else option))
+            dropped.append(_of_engine(option))
     return dropped
+
+
+def named_in(request: Mapping[str, Any]) -> Iterator[Dropped]:
+    """Yield the settings of a request that was never carried out, apart from its model and its adapters."""
+    yield from _dropped_inputs(dict.fromkeys(request), {**request, "lora": ()})
+    for option in OPTIONS.values():
+        value = request["options"].get(option.json)
+        if isinstance(value, dict):
+            yield from (Dropped(f"{option.cli}.{name}") for name in value)
+        elif value is not None and option.json != "name":
+            yield Dropped(option.cli, _words(option, value))
+    yield from (Dropped("unset", ["--unset", item]) for item in request["unset"])
+    yield from map(_of_engine, options_in(request["arguments"]))
+
+
+def _of_engine(option: Sequence[str]) -> Dropped:
+    is_secret = any(_SECRET.search(word) for word in option)
+    return Dropped(f"engine.{spelling_of(option[0])}", () if is_secret else option)
 
 
 def restoring_arguments(dropped: Sequence[Dropped]) -> list[str]:
