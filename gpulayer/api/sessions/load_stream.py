@@ -6,6 +6,7 @@ The client's frames are the archive as DATA, and then EOF.
 from __future__ import annotations
 
 import errno
+import os
 import secrets
 from collections.abc import Iterator
 from contextlib import suppress
@@ -24,6 +25,8 @@ from gpulayer.runtime.storage.arrivals import load_key
 from gpulayer.runtime.storage.room import space_of
 from gpulayer.wire.api.fields import Json
 
+_START_BYTES = 2**20
+
 
 async def receive(node: NodeFacade, replica: ReplicaId, stream: CopyStream) -> Json:
     """Stage an archive, and return the `load` by which a restart of the replica names it."""
@@ -33,7 +36,7 @@ async def receive(node: NodeFacade, replica: ReplicaId, stream: CopyStream) -> J
     def has_room(size: int) -> bool:
         # Asking the budget surveys the disk, so small files do that only when little is free.
         is_plainly_free = size <= BUDGETED_BYTES_MIN and space_of(arrival.path).free_bytes > size
-        return is_plainly_free or node.restorer.store.has_room_for_attempt(size)
+        return is_plainly_free or node.restorer.store.has_room_to_restore(size)
 
     def unpack() -> Json:
         pieces = _data_of(stream)
@@ -42,6 +45,9 @@ async def receive(node: NodeFacade, replica: ReplicaId, stream: CopyStream) -> J
             staged = stage(ArchiveReader(pieces), arrival.path, has_room)
             for _ in pieces:  # tar pads an archive, and a client that fails meanwhile has not confirmed it
                 pass
+            # A node whose disk is low starts no replica, so the service would stop and stay down.
+            if not node.restorer.store.has_room_to_restore(_START_BYTES):
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         except BaseException:
             with suppress(OSError):
                 arrival.remove()
@@ -60,7 +66,8 @@ async def receive(node: NodeFacade, replica: ReplicaId, stream: CopyStream) -> J
             return await in_thread(unpack, abandon_on_cancel=False)
         except OSError as error:
             is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-            message = f"cannot store the files on {node.node_name}: {error.strerror}"
+            why = "they would leave too little disk space to start the service" if is_full else error.strerror
+            message = f"cannot store the files on {node.node_name}: {why}"
             hint = "free up disk space there; nothing was changed" if is_full else "nothing was changed"
             raise StorageFailed(message, hint=hint, code="disk_full" if is_full else None) from error
 

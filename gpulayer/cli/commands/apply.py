@@ -114,7 +114,7 @@ def apply(
     if not json:
         print_summary(found, files, dry_run=False, prune=prune)
     if wait is not None:
-        waiter.until_in_effect(found)
+        waiter.until_in_effect(found, files)
     return 0
 
 

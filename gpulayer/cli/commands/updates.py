@@ -27,6 +27,7 @@ from gpulayer.cli.jobs.job_options import (
     python_arguments,
     request_from_keys,
 )
+from gpulayer.cli.jobs.kept_files import note_kept_files
 from gpulayer.cli.jobs.left_files import WrittenFiles
 from gpulayer.cli.jobs.preflight import STATEFUL_CONTAINER, comma_notes, secret_notes
 from gpulayer.cli.options import Detach, JobName, Json, Wait, whole_job
@@ -150,6 +151,9 @@ def job_update(
         _note_removed(spec, handle.spec())
         written.note_left_by_update()
         _follow_update(handle, before, response, wait_seconds, detach=detach, json=json)
+        shipped = changes.get("bundle") if replacement is None else replacement.bundle and replacement.bundle.directory
+        if shipped and spec.get("stateful") and not detach:
+            note_kept_files(handle.status(), str(shipped))
 
 
 def _fitted_to(spec: "Specification", given: dict[str, Any], dropped_secrets: list[str]) -> dict[str, Any]:
@@ -351,7 +355,8 @@ def job_rollback(
         The revision, from gpulayer job history. Default: the one before the current update, or else the last complete
         one.
     weights
-        Restore the last revision that had other weights, or the one in --to, but keep the current access and scaling.
+        Restore the last revision that had other weights, or the one in --to, but keep the current names, access and
+        scaling.
     """
     whole_job(job, "rollback")
     wait_seconds = wait_limit(wait, detach)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, TypeVar
@@ -10,6 +11,7 @@ from gpulayer.cli.description.files import Files
 from gpulayer.cli.description.report import listed
 from gpulayer.cli.description.sender import Sender
 from gpulayer.cli.errors import Interrupted
+from gpulayer.cli.jobs.kept_files import note_kept_files
 from gpulayer.cli.render import note, reason_sentence
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES, ended, is_all_ready, waiting_for
@@ -71,17 +73,19 @@ class Waiter:
         except KeyboardInterrupt:
             raise Interrupted("the handover is not complete", hint=hint) from None
 
-    def until_in_effect(self, found: AppliedJson) -> None:
+    def until_in_effect(self, found: AppliedJson, files: Files) -> None:
         """Raises JobEnded if a service fails or is rolled back."""
         removed = {each["job_id"] for each in found["changes"] if each["action"] == "remove"}
         left = {each["job_id"]: each["revision"] for each in found["awaited"]}
         stopped = [path for each in found["handovers"] if each["stops_first"] for path in each["old"]]
         way_back = f"{', '.join(stopped)} was stopped first, and returns with its table; " if stopped else ""
+        latest: dict[str, JobStatusJson] = {}
         try:
             while left:
                 began = time.monotonic()
                 try:
-                    pending = [each for each in map(self._status, left) if not _is_done(each, left, removed)]
+                    latest |= {id: self._status(id) for id in left}
+                    pending = [latest[id] for id in left if not _is_done(latest[id], left, removed)]
                 except Unreachable as error:
                     self._pause(began, [error.message])
                     continue
@@ -89,7 +93,8 @@ class Waiter:
                 if pending:
                     self._check_not_only_crashing(pending)
                     self._pause(began, list(map(_progress_of, pending)))
-            note("every change has taken effect")
+            kept = [note_kept_files(each, _bundle_of(files, each["name"])) for each in latest.values()]
+            note(f"every {'other ' if any(kept) else ''}change has taken effect")
         except JobEnded as error:
             error.hint = f"{way_back}{error.hint}"
             raise
@@ -135,6 +140,13 @@ class Waiter:
             for line in shown:
                 note(line)
         time.sleep(min(max(_PAUSE_SECONDS_MIN, (now - began) / _BUSY_SHARE_MAX), self._ends_at - now))
+
+
+def _bundle_of(files: Files, service: str) -> str | None:
+    entry = files.entries.get(f"services.{service}")
+    if entry is None or not isinstance(bundle := entry.value.get("bundle"), str):
+        return None
+    return os.path.join(os.path.dirname(entry.file), os.path.expanduser(bundle))
 
 
 def _is_any_due(handovers: Iterable[HandoverJson]) -> bool:

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from gpulayer.files.snapshots.manifest import MANIFEST_PATH
-from gpulayer.files.transfers.environments import is_environment
+from gpulayer.files.transfers.environments import is_environment, is_made_by_tool
 from gpulayer.files.transfers.held_files import STAGING_PREFIX, label_of
 from gpulayer.files.transfers.tree_reader import TreeEntry, TreeReader
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused, StorageFailed
@@ -188,7 +188,8 @@ class _DirectorySender(NamedTuple):
                 continue
             try:
                 found = self.reader.entry(path)
-                if path and found.kind != "file" and is_environment(whole_path):
+                leads_to_environment = path and found.kind == "link" and is_environment(whole_path)
+                if leads_to_environment or is_made_by_tool(self.reader.whole_path(""), path):
                     yield _skipped(sent_as)
                 elif found.kind == "directory":
                     # The last name is pushed first, so that the names are sent in their order.
@@ -222,7 +223,7 @@ class _DirectorySender(NamedTuple):
             directory = pending.pop()
             whole_path = self.reader.whole_path(directory)
             is_temporary = self.alias is not None and whole_path == self.alias.temporary
-            if directory and (is_temporary or is_environment(whole_path)):
+            if directory and (is_temporary or is_made_by_tool(self.reader.whole_path(""), directory)):
                 continue
             with suppress(OSError):  # the copy itself reports what it cannot read
                 for name, found in self.reader.statuses_in(directory):

@@ -14,8 +14,9 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
-from gpulayer.files.transfers.environments import is_environment
+from gpulayer.files.transfers.environments import is_made_by_tool
 from gpulayer.files.transfers.held_files import STAGING_PREFIX
+from gpulayer.files.transfers.inner_links import relative_if_inside
 from gpulayer.files.transfers.tree_reader import TreeReader
 from gpulayer.model.errors import Refused
 from gpulayer.runtime.archives import tar_format
@@ -116,7 +117,7 @@ class Capture:
             self.left_out.append((path, "its path is too long"))
         elif kind == "directory" and os.path.basename(path).startswith(STAGING_PREFIX):
             self.left_out.append((path, "an unfinished upload"))
-        elif kind == "directory" and is_environment(reader.whole_path(path)):
+        elif is_made_by_tool(self._work, path):
             self.left_out.append((path, "an environment"))
             self._environments.append(os.fsencode(path))
         else:
@@ -124,6 +125,8 @@ class Capture:
                 names = reader.names_in(path)
             elif kind == "file":
                 os.close(reader.open_file(path, is_at_rest=True))  # the manifest must not count an unreadable file
+            elif kind == "link":
+                target = relative_if_inside(self._work, path, target)
             size = status.st_size if kind == "file" else 0
             self.members.append(Member(path, kind, stat.S_IMODE(status.st_mode), status.st_mtime_ns, size, target))
         return names
@@ -163,7 +166,7 @@ def estimated_bytes(work: Path, check: Callable[[], None]) -> int:
         while pending and count <= ENTRIES_MAX:
             check()
             directory = pending.pop()
-            if directory and is_environment(reader.whole_path(directory)):
+            if is_made_by_tool(reader.whole_path(""), directory):
                 continue
             with suppress(OSError):
                 for name, status in reader.statuses_in(directory):

@@ -23,8 +23,9 @@ from msgspec.structs import replace
 
 from gpulayer.core.replica.checkpoint_files import DEPTH_MAX, DIRECTORY_ENTRIES_MAX, ENTRIES_MAX, CheckpointEntry
 from gpulayer.core.replica.save_pointers import Pointer, candidates
-from gpulayer.files.transfers.environments import is_environment
+from gpulayer.files.transfers.environments import is_made_by_tool
 from gpulayer.files.transfers.held_files import STAGING_PREFIX
+from gpulayer.files.transfers.inner_links import relative_if_inside
 from gpulayer.files.transfers.large_files import Appender
 from gpulayer.files.transfers.tree_reader import DIRECTORY_FLAGS, TreeReader
 from gpulayer.files.transfers.tree_writer import TreeWriter
@@ -99,7 +100,7 @@ class Tree:
                 raise OSError(errno.EFBIG, f"it has more than {self._entries_max} entries or {DEPTH_MAX} levels")
             path = f"{directory}/{name}" if directory else name
             stored_path = os.fsencode(path)
-            if self._is_directory and not _is_readable(status):
+            if self._is_directory and (not _is_readable(status) or is_made_by_tool(reader.whole_path(""), path)):
                 self.skipped.append(stored_path)
                 continue
             if stat.S_ISREG(status.st_mode):
@@ -109,9 +110,9 @@ class Tree:
             mode = status.st_mode & 0o777
             if kind == "file":
                 raise FileNotFoundError(path)  # it has just been replaced
-            if kind == "directory" and self._is_directory and is_environment(reader.whole_path(path)):
-                self.skipped.append(stored_path)
-            elif kind == "directory":
+            if kind == "link" and self._is_directory:
+                written_target = relative_if_inside(reader.whole_path(""), path, written_target)
+            if kind == "directory":
                 self.entries.append(CheckpointEntry(stored_path, "directory", 0, status.st_mtime_ns, mode))
                 self._list(reader, path, depth + 1)
             elif kind == "link" and (target := self._target(stored_path, os.fsencode(written_target))):

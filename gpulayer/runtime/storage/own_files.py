@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 
-from gpulayer.files.transfers.environments import is_environment
+from gpulayer.files.transfers.environments import is_environment, is_made_by_tool
 from gpulayer.files.transfers.tree_reader import TreeReader
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.replica import OwnFiles
@@ -99,6 +99,8 @@ def _changes(directory: str, *, with_logs: bool = False) -> Iterator[int]:
             path = pending.popleft()
             with suppress(FileNotFoundError):  # the service is running
                 kind, status, _ = reader.entry(path)
+                if is_made_by_tool(directory, path):
+                    continue
                 if kind == "file" and (with_logs or not _is_log(path)):
                     yield status.st_ctime_ns
                 if kind == "directory" and not _is_derived(reader.whole_path(path)):
@@ -113,4 +115,4 @@ def _is_log(path: str) -> bool:
 def _is_derived(directory: str) -> bool:
     if _CACHE_DIRECTORY.fullmatch(os.path.basename(directory)) or directory.endswith(_OF_TOOLS):
         return True
-    return is_environment(directory) or os.path.lexists(f"{directory}/CACHEDIR.TAG")
+    return os.path.lexists(f"{directory}/CACHEDIR.TAG") and not is_environment(directory)  # uv tags those too

@@ -1,5 +1,7 @@
 """Real daemons save a service's directory while it writes, and load it again."""
 
+import re
+import shlex
 import sqlite3
 import subprocess
 import sys
@@ -238,3 +240,59 @@ def test_health_checks_do_not_count_during_a_pause(daemon):
     skip_without_freezer(daemon.cli("job", "files", "db", "--save", "db.tar"))
     assert (daemon.replica("db")["state"], daemon.replica("db")["pid"]) == ("ready", pid)
     assert "unready" not in ok(daemon, "job", "events", "db", "--json").stdout
+
+
+def test_a_load_has_the_files_beside_an_environment_and_links_into_the_new_directory(daemon):
+    submit(daemon, IDLE, "--setup", "mkdir -p thesis/bin; touch thesis/pyvenv.cfg; echo built > thesis/bin/python")
+    run(daemon, "mkdir -p releases/1; ln -s $PWD/releases/1 current; ln -s $PWD releases/top")
+    run(daemon, "echo mine > thesis/train.py; echo changed > thesis/bin/python")
+    ok(daemon, "job", "files", "db", "--save", "db.tar", "--stop")
+    assert [each.name for each in (unpacked(daemon, "db.tar") / "thesis").iterdir()] == ["train.py"]
+    ok(daemon, "job", "files", "db", "--load", "db.tar")
+    run(daemon, "echo a > current/a; echo b > releases/top/b")
+    assert run(daemon, "cat thesis/train.py thesis/bin/python releases/1/a b").split() == ["mine", "built", "a", "b"]
+
+
+@pytest.mark.parametrize("way", ["apply", pytest.param("update", marks=pytest.mark.full)])
+def test_the_printed_command_takes_the_bundles_code_and_leaves_the_database(daemon, way):
+    code = daemon.home / "my code"
+    code.mkdir()
+    description = daemon.home / "db.toml"
+    command = 'command = ["sh", "-c", "cp app running; exec sleep 300"]'
+    description.write_text(f'[services.db]\n{command}\nstateful = true\nport = false\nbundle = "my code"\n')
+    for name in ("app", "rows"):
+        (code / name).write_text("1")
+    ok(daemon, "apply", str(description), "--wait", "60s")
+    run(daemon, "printf restored > rows")
+    ok(daemon, "job", "files", "db", "--save", "db.tar", "--stop")
+    subprocess.run(["tar", "-cf", daemon.home / "mended.tar", "-C", unpacked(daemon, "db.tar"), "."], check=True)
+    ok(daemon, "job", "files", "db", "--load", "mended.tar")
+
+    (code / "app").write_text("2")
+    if way == "apply":
+        printed = ok(daemon, "apply", str(description), "--wait", "60s").stderr
+        assert "every other change" in printed
+    else:
+        printed = ok(daemon, "job", "update", "db", "--bundle", str(code), "--min-healthy", "0s").stderr
+    for each in re.search("run (gpulayer job cp .*db.0:app .*)", printed)[1].split(" && "):
+        ok(daemon, *shlex.split(each)[1:])
+    wait_for(lambda: daemon.cli("job", "exec", "db", "--", "cat", "running", "rows").stdout == "2restored")
+
+
+@pytest.mark.full
+@pytest.mark.root
+def test_a_load_that_fits_but_would_leave_the_disk_low_is_refused_before_the_stop(make_daemon):
+    require_root()
+    node = make_daemon(config='[storage]\nfree_min = "32MiB"\n')
+    node.data_dir.mkdir(mode=0o700)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=100m,mode=700", "tmpfs", node.data_dir], check=True)
+    try:
+        submit(node.start(), IDLE)
+        run(node, "head -c 36000000 /dev/urandom > large")
+        ok(node, "job", "files", "db", "--save", "db.tar", "--stop")
+        pid = node.wait_replica("db", lambda each: each["state"] == "ready")["pid"]
+        assert "too little disk space" in node.cli("job", "files", "db", "--load", "db.tar").stderr
+        assert node.replica("db")["pid"] == pid
+    finally:
+        node.end()
+        subprocess.run(["umount", "--lazy", node.data_dir], check=True)

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from gpulayer.model.errors import StorageFailed
+from gpulayer.runtime.checkpoints.tree import Tree
 from gpulayer.runtime.storage import installed_packages, local_run_dirs
 from gpulayer.runtime.storage.local_results import LocalResults
 from gpulayer.runtime.storage.tree_clone import clone_tree
@@ -103,3 +104,17 @@ def test_a_local_run_that_cannot_open_its_directory_leaves_none(tmp_path, monkey
         hint,
     )
     assert (os.listdir(parent), parent.stat().st_mode & 0o777) == ([], 0o700)
+
+
+def test_a_move_takes_the_files_beside_an_environment_and_links_under_any_path_of_the_directory(tmp_path):
+    work = tmp_path / "1/work"
+    create(work, *environment(".venv"), *environment("thesis"), "thesis/train.py", "lib/own.py")
+    create(work, *environment(".notebook-env"), ".notebook-env/server/token")
+    (tmp_path / "2").mkdir()
+    (tmp_path / "2/work").symlink_to(work)
+    (work / "lib/top").symlink_to(tmp_path / "2/work")
+    (work / "other").symlink_to(tmp_path / "3/work/a")
+    tree = Tree(work, is_directory=True)
+    tree.close()
+    assert [each.path for each in tree.entries if each.kind == "file"] == [b"lib/own.py", b"thesis/train.py"]
+    assert [each.target for each in tree.entries if each.kind == "link"] == [b"..", bytes(tmp_path / "3/work/a")]
