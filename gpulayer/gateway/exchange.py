@@ -27,12 +27,13 @@ from __future__ import annotations
 
 import math
 import time
+from collections import deque
 from contextlib import suppress
 from functools import partial
 
 from gpulayer.core.gateway.engine_paths import why_engines_misread
 from gpulayer.core.gateway.provider_errors import FLAGGED, with_cause
-from gpulayer.core.gateway.recent_requests import forwarded_address, outcome_of, recordable_model
+from gpulayer.core.gateway.recent_requests import finish_reason_in, forwarded_address, outcome_of, recordable_model
 from gpulayer.core.gateway.request_body import SMALL_BODY_BYTES
 from gpulayer.core.gateway.tally import COUNT_MARK, ERROR_MARK, Tally
 from gpulayer.core.gateway.traffic import Failure, TrafficMeter
@@ -70,7 +71,15 @@ FORWARDED_BYTES_MAX = 64
 class Exchange(Intake):
     __slots__ = (
         *("_failure", "_filter", "_first_byte_at", "_held", "_interim_heads", "_is_between_events", "_is_rechunked"),
-        *("_is_responding", "_is_reused", "_plain_events", "_response", "_response_chunks", "_response_left"),
+        *(
+            "_is_responding",
+            "_is_reused",
+            "_last_reads",
+            "_plain_events",
+            "_response",
+            "_response_chunks",
+            "_response_left",
+        ),
         *("_status", "_stripped_prefix", "_tally", "_was_sent"),
         *("_began_at", "_error", "_held_seconds", "_id", "_id_header", "_is_recorded", "_moves", "_reason"),
     )
@@ -94,6 +103,8 @@ class Exchange(Intake):
         self._filter: BodyFilter | None = None
         self._is_between_events = False
         self._plain_events = 0
+        # The event with the finish reason may be followed by the usage, by [DONE] and by the last chunk.
+        self._last_reads: deque[bytes] = deque(maxlen=4)
         self._interim_heads = 0
         # For the traffic meter.
         self._status = 0
@@ -309,6 +320,7 @@ class Exchange(Intake):
         ):
             client.write(data)
             self._plain_events += 1
+            self._last_reads.append(data)
             return self._relayed(upstream)
         self._is_between_events = False
 
@@ -346,6 +358,7 @@ class Exchange(Intake):
         # 2. Count the tokens, and filter the content.
         tally = self._tally
         if tally is not None:
+            self._last_reads.append(data)
             data = tally.feed(data)
             if is_complete:
                 data += tally.rest()
@@ -736,6 +749,7 @@ class Exchange(Intake):
             self._client.address.decode(),
             forwarded_address(forwarded_for[-FORWARDED_BYTES_MAX:]) if forwarded_for else "",
             self._grant.unknown_digest if self._reason == "invalid_api_key" else "",
+            finish_reason_in(self._last_reads) if tokens and tokens[2] else "",
         )
         self._client.clients.recent.add(record)
 

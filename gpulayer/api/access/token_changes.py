@@ -105,4 +105,5 @@ async def revoke_token(request: Request) -> Response:
     if token_id not in node.cluster.state.tokens and token_id not in node.cluster.state.join_tokens:
         raise NotFound(f"there is no token {shown(token_id)}", hint="gpulayer token list shows the ids")
     await node.cluster.propose(RevokeToken(token=token_id))
+    await wait_for_gateways(request)
     return Response(status_code=204)

@@ -114,5 +114,6 @@ def _document(record: RequestRecord, node: str) -> RecentRequest:
         "output_tokens": output,
         "is_estimate": is_estimate,
         "reason": record.reason or None,
+        "finish_reason": record.finish_reason or None,
         "moves": [{"target": target, "reason": reason} for target, reason in record.moves],
     }

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.responses.inference import RecentRequest, RecentRequestsJson
 
 _HEADERS = ("ID", "ENDED", "OWNER", "KEY", "FROM", "MODEL", "TARGET", "HELD", "FIRST TOKEN", "TOKENS", "STATUS")
+_CUT_OFF = ("length", "max_tokens", "max_output_tokens", "content_filter")
 
 
 def print_requests(report: RecentRequestsJson, *, json: bool) -> None:
@@ -52,4 +53,6 @@ def _row(request: RecentRequest) -> Row:
     notes = [f"left {move['target']}: {move['reason']}" for move in request["moves"]]
     if request["reason"]:
         notes.append(request["reason"])
+    if (finish := request.get("finish_reason")) in _CUT_OFF:
+        notes.append(f"the answer was cut off (finish reason: {finish})")
     return Row(cells, notes)

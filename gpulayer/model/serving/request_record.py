@@ -43,3 +43,5 @@ class RequestRecord(Struct, frozen=True, array_like=True, gc=False):
     """The last address in X-Forwarded-For, which any client can set."""
     unknown_digest: str = ""
     """Of a refused key. The daemon looks up its owner, and does not keep the digest."""
+    finish_reason: str = ""
+    """Why the model has stopped, in the engine's word."""

@@ -80,3 +80,17 @@ def test_the_oldest_removed_key_is_forgotten():
     keys = RemovedKeys(tuple(GatewayKey(digest=digest) for digest in digests))
     keys.update(())
     assert [key.digest for key in keys] == digests[1:]
+
+
+@pytest.mark.parametrize(
+    ("reads", "expected"),
+    [
+        ([b'{"stop_reason":"secret","finish_', b'reason": "stop"}'], "stop"),
+        ([b'{"delta":{"stop_reason":"max_tokens"}}'], "max_tokens"),
+        ([b'{"done_reason":"length"}'], "length"),
+        ([b'{"incomplete_details":{"reason":"max_output_tokens"}}'], "max_output_tokens"),
+        ([rb'{"content":"\"finish_reason\":\"length\"","finish_reason":null}'], ""),
+    ],
+)
+def test_the_finish_reason_is_the_engines_and_never_the_models_text(reads, expected):
+    assert recent_requests.finish_reason_in(reads) == expected

@@ -58,6 +58,7 @@ class RecentRequest(TypedDict):
     output_tokens: Count | None
     is_estimate: bool
     reason: Annotated[str | None, doc("Why it has failed or was refused.")]
+    finish_reason: NotRequired[Annotated[str | None, doc("Why the model has stopped, such as stop or length.")]]
     moves: Annotated[list[RequestMove], doc("The targets that it has left, in order.")]
 
 
