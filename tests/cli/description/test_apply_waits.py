@@ -50,18 +50,20 @@ def test_the_wait_ends_when_every_change_is_in_effect_or_cannot_be(shown, monkey
     }
     for title, statuses in stories.items():
         with shown.case(title):
-            waiter(shown, monkeypatch, statuses).until_in_effect(applied(awaited=AWAITED, handovers=[handover()]))
+            waiter(shown, monkeypatch, statuses).until_in_effect(
+                applied(awaited=AWAITED, handovers=[handover()]), FILES
+            )
     with shown.case("a removal"):
         found = applied(awaited=AWAITED, changes=[change("remove", "services.web", job_id="j-web")])
-        waiter(shown, monkeypatch, [service(), service(state="cancelled")]).until_in_effect(found)
+        waiter(shown, monkeypatch, [service(), service(state="cancelled")]).until_in_effect(found, FILES)
     for title in ("failed", "a lasting outage"):
         with shown.case(f"{title}, after the old service was stopped"):
             found = applied(awaited=AWAITED, handovers=[handover(stops_first=True)])
-            waiter(shown, monkeypatch, stories[title], seconds=1).until_in_effect(found)
+            waiter(shown, monkeypatch, stories[title], seconds=1).until_in_effect(found, FILES)
     with shown.case("four services"):
         statuses = [STARTING | {"id": name, "name": name} for name in "abcd"]
         found = applied(awaited=[{"job_id": name, "revision": 1} for name in "abcd"])
-        waiter(shown, monkeypatch, statuses, seconds=0).until_in_effect(found)
+        waiter(shown, monkeypatch, statuses, seconds=0).until_in_effect(found, FILES)
     assert shown.text == shown.snapshot
 
 

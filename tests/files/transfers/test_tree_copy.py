@@ -192,9 +192,9 @@ def download(source, destination, name, **options):
 
 
 def test_excluded_names_and_virtual_environments_are_skipped_and_listed(source, into):
-    (source / "venv").mkdir()
+    (source / "venv/bin").mkdir(parents=True)
     (source / "venv" / "pyvenv.cfg").touch()
-    (source / "venv" / "python").symlink_to("/usr/bin/python3")
+    (source / "venv/bin/python").symlink_to("/usr/bin/python3")
     (source / "sub" / "data").symlink_to("/mnt/data")
     received = download(source, into, ".", exclude=["sub/data", "run*"])
     assert sorted(listing(into)) == ["link", "sub", "sub/big"]

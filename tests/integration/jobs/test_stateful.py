@@ -8,7 +8,7 @@ import pytest
 from tests.integration.daemon import end_process, wait_for
 
 # The setup fails if it runs twice in one directory, unless the directory has come without its environment.
-SETUP = "mkdir env && touch env/pyvenv.cfg && echo $PWD > env/path"
+SETUP = "mkdir -p env/bin && touch env/pyvenv.cfg && echo $PWD > env/bin/path"
 SERVICE = ["sh", "-c", "echo started >> starts; exec sleep 300"]
 
 
@@ -45,7 +45,11 @@ def test_a_plain_service_has_its_files_after_the_maintenance_of_its_only_host(da
     ok(daemon, "node", "drain", "n1", "--deadline", "0s", "--wait")
     ok(daemon, "node", "uncordon", "n1")
     ready_in(daemon, 2)
-    assert run(daemon, "cat notebook app; ls $(cat env/path)/env/path | wc -l").split() == ["mine", "edited", "1"]
+    assert run(daemon, "cat notebook app; ls $(cat env/bin/path)/env/bin/path | wc -l").split() == [
+        "mine",
+        "edited",
+        "1",
+    ]
     ok(daemon, "job", "cp", "nb:notebook", "copy")
     assert (daemon.home / "copy").read_text() == "mine\n"
 
@@ -199,7 +203,7 @@ def test_a_move_has_the_last_save_of_a_child_process_and_an_environment_for_its_
     ok(n1, "submit", *options, "--", "sh", "-c", "python3 db; true")
     wait_for(lambda: "up" in run(n1, "ls"))
     ok(n1, "job", "move", "nb", "n1" if n1.replica("nb")["node"] == "n2" else "n2")
-    assert run(n1, 'ls saved; test "$(cat env/path)" = "$PWD" && echo same').split() == ["saved", "same"]
+    assert run(n1, 'ls saved; test "$(cat env/bin/path)" = "$PWD" && echo same').split() == ["saved", "same"]
 
 
 @pytest.mark.full
