@@ -160,7 +160,9 @@ def wrapped(text: str, width: int) -> list[str]:
         return [text]
     import textwrap
 
-    return textwrap.wrap(text, width, break_on_hyphens=False) or [""]
+    # A command in backticks is there to be copied, so it stays on one line if it fits.
+    joined = re.sub(r"`[^`]*`", lambda each: each[0].replace(" ", "\0" if len(each[0]) < width else " "), text)
+    return [line.replace("\0", " ") for line in textwrap.wrap(joined, width, break_on_hyphens=False)] or [""]
 
 
 def screen_width() -> int:

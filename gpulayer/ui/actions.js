@@ -47,6 +47,19 @@ export function stopNotebook(job) {
   };
 }
 
+export const startEmpty = (job) => ({
+  label: "Start empty",
+  role: "submit",
+  job,
+  title: "Start your notebook without its files?",
+  text: "It gets an empty directory. If you wait instead, it starts with your files as soon as they are back.",
+  isDestructive: () => true,
+  command: () => ["job", "move", job.name, "--empty"],
+  path: jobPath(job.id, "/move"),
+  body: () => ({ empty: true }),
+  result: () => "Starting your notebook in an empty directory",
+});
+
 export const startModel = (job) => ({ ...scale(job, job.autoscaling?.min_replicas), label: "Start" });
 
 export const restart = (job, index) => {
@@ -162,7 +175,9 @@ export const resume = (job) => ({
   role: "submit",
   job,
   title: `Resume ${job.name}`,
-  text: "This submits a new job with the same specification, which continues from this job's checkpoint.",
+  text:
+    "This submits a new job with the same specification, which " +
+    (job.stateful ? "starts with a copy of this job's files." : "continues from this job's checkpoint."),
   command: () => ["job", "rerun", job.id, "--resume"],
   path: jobPath(job.id, "/rerun"),
   body: () => ({ resume: true }),

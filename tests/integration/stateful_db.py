@@ -1,5 +1,8 @@
 """Drive a stateful service named `db` through the command line."""
 
+import re
+import shlex
+
 IDLE = ["sh", "-c", "echo started >> starts; exec sleep 300"]
 
 
@@ -15,3 +18,9 @@ def submit(node, command, *options):
 
 def run(node, line):
     return ok(node, "job", "exec", "db", "--", "sh", "-c", line).stdout
+
+
+def advice(text, words="", **placeholders):
+    """Return the arguments of the first command in `text` that has these words."""
+    command = next(each for each in re.findall(r"gpulayer ([^;`\n]+)", text) if words in each)
+    return [str(placeholders.get(word, word)) for word in shlex.split(command)]

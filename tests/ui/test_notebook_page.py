@@ -1,6 +1,7 @@
 """A student opens, stops and resumes her notebook in plain words. JupyterLab is a stand-in here."""
 
 import re
+import shutil
 
 from playwright.sync_api import expect
 
@@ -60,3 +61,21 @@ def test_a_student_waits_for_her_notebook_stops_it_and_resumes_it_with_one_click
         region(page, "Your notebook").get_by_role("button").click()
         page.wait_for_url(ENTRY_PAGE)
     assert len(node.replica(NAME)["devices"]) == 2
+
+
+def test_a_notebook_whose_files_are_gone_starts_empty_only_by_its_button(browser, make_daemon, tmp_path):
+    node = make_daemon(config=TWO_GPUS, env=stand_in_index(tmp_path)).start()
+    with browser.new_context(viewport=DESKTOP) as context:
+        page = context.new_page()
+        sign_in(page, node, "submit", "/notebook", user="ann")
+        page.get_by_role("button", name="Open notebook").click()
+        page.wait_for_url(ENTRY_PAGE)
+        page.goto(f"{address_of(node)}/notebook")
+        assert_plain(page, "Running on n1")
+        expect(page.get_by_role("button", name="Start empty")).to_have_count(0)
+
+        shutil.rmtree(next(node.data_dir.glob("sandboxes/j-*/work")))
+        node.cli("job", "restart", NAME)
+        expect(region(page, "Status")).to_contain_text("Its files are missing")
+        act(page, "Start empty", f"gpulayer job move {NAME} --empty", within=page.locator("main form"))
+        assert_plain(page, "Running on n1")

@@ -6,7 +6,7 @@ from tests.virtual import chores
 from tests.virtual.faults import FAULTS
 from tests.virtual.outages import Outage
 from tests.virtual.restores import Restore
-from tests.virtual.saves import Cancel, SaveAndLoad
+from tests.virtual.saves import Cancel, LostDirectory, Resume, SaveAndLoad
 
 CHORES = {
     "drain": chores.Drain,
@@ -20,6 +20,8 @@ CHORES = {
     "save-and-load": SaveAndLoad,
     "cancel": Cancel,
     "restore": Restore,
+    "resume": Resume,
+    "lost-directory": LostDirectory,
 }
 ROLES = ["notebook", "notebook", "notebook", "stateful", "stateful", "leader", "follower"]
 

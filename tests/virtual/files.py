@@ -17,6 +17,7 @@ from tests.virtual.program import is_whole
 
 COPY_COMMAND = re.compile(r"gpulayer (job cp [^`;\n]+)")
 RESTORE_COMMAND = re.compile(r"gpulayer (job files \S+ --restore \d+)")
+ANY_COMMAND = re.compile(r"gpulayer (job [^`;\n]+)")
 LOAD_COMMAND = re.compile(r"gpulayer (job files \S+ --load j-\w+)")
 
 
@@ -39,6 +40,10 @@ async def restore_commands(host, job):
 
 def load_commands(text):
     return [shlex.split(each) for each in LOAD_COMMAND.findall(text)]
+
+
+def commands_in(text):
+    return [shlex.split(each) for each in ANY_COMMAND.findall(text)]
 
 
 async def out_of_reach(host, job, names, *, mib=1):

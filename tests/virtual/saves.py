@@ -1,11 +1,11 @@
-"""The stateful notebook is saved, cancelled and loaded, as docs/reference/service-files.md describes (P17)."""
+"""The stateful notebook is saved, cancelled and loaded, as docs/reference/service-files.md describes (P17, P18)."""
 
 import trio
 
 from tests.virtual.chores import Chore
 from tests.virtual.faults import power_cut
 from tests.virtual.files import gpulayer as command
-from tests.virtual.files import load_commands, restore_commands
+from tests.virtual.files import commands_in, load_commands, restore_commands
 from tests.virtual.hosts import eventually
 from tests.virtual.jobs import PROGRAM
 
@@ -79,3 +79,52 @@ class Cancel(Load):
         assert await eventually(lambda: lab.endpoint("stateful")), "the new notebook does not start"
         await self.load(printed[0], notes)
         await (await lab.client.job(cancelled)).keep(False)
+
+
+class Resume(Load):
+    """The notebook is cancelled by mistake, and the user runs the first command that the cancel prints."""
+
+    async def happen(self):
+        lab = self.lab
+        if not lab.stateful:
+            return
+        notes = await lab.ask(lab.stateful)
+        cancelled = (await lab.status("stateful"))["id"]
+        first, *_ = commands_in(await command(lab.desk, "job", "cancel", "stateful"))
+        assert await self.has_ended(cancelled), "the cancelled notebook does not end"
+        await self.load(first, notes)
+        await (await lab.client.job(cancelled)).keep(False)
+
+
+class LostDirectory(Load):
+    """The notebook's host boots without its directory. That returns later, or else the user loads a save."""
+
+    async def happen(self):
+        lab = self.lab
+        if not lab.stateful:
+            return
+        notes = await lab.ask(lab.stateful)
+        host = await lab.host_of("stateful")
+        archive = lab.root / lab.new_name("save")
+        await command(lab.desk, "job", "files", "stateful", "--save", str(archive), "--stop")
+        assert await self.has_notes(notes), "the stateful notebook does not start after its save"
+
+        sandboxes = host.data_dir / "sandboxes"
+        id = (await lab.status("stateful"))["id"]
+        away = lab.root / lab.new_name("away")
+        away.mkdir()
+        async with power_cut(host):
+            for sandbox in list(sandboxes.glob(f"{id}.*")):
+                sandbox.rename(away / sandbox.name)
+        await trio.sleep(600)
+        self.expect(not await lab.endpoint("stateful"), "P18: the stateful notebook has started without its directory")
+        loads = [each for each in commands_in(await command(lab.desk, "status")) if "--load" in each]
+        assert loads, f"P16: status does not name the missing directory: {await lab.client.status()}"
+
+        if self.plan.victim == "notebook":
+            for sandbox in away.iterdir():
+                sandbox.rename(sandboxes / sandbox.name)
+            self.expect(await self.has_notes(notes), "P18: it does not start when its directory is back")
+        else:
+            await self.load([str(archive) if each == "FILE" else each for each in loads[0]], notes)
+        archive.unlink()

@@ -1,4 +1,4 @@
-"""P13 to P17 on whole daemons. A failure prints the arguments of `python -m tests.virtual` that repeat its event."""
+"""P13 to P18 on whole daemons. A failure prints the arguments of `python -m tests.virtual` that repeat its event."""
 
 import json
 import os
@@ -48,6 +48,16 @@ def test_the_chores_of_a_lab_cost_no_file(tmp_path):
 
 def test_a_cancelled_notebook_keeps_its_files_on_a_full_disk(tmp_path):
     run(tmp_path, "--hosts=1", '--plan={"fault": "cancel"}')
+
+
+def test_a_stateful_notebook_never_starts_empty(tmp_path):
+    run(tmp_path, "--hosts=1", '--plan={"fault": "resume"}', '--plan={"fault": "lost-directory"}')
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("fault", ["resume", "lost-directory"])
+def test_a_power_cut_does_not_let_a_resumed_or_loaded_notebook_start_empty(tmp_path, fault):
+    run(tmp_path, "--hosts=2", f"--plan={json.dumps({'fault': fault, 'victim': 'stateful'})}")
 
 
 def test_a_few_random_events(tmp_path):

@@ -43,7 +43,7 @@ from gpulayer.model.jobs.declarations import RERUN_OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.limits import COMMAND_BYTES_MAX, PATH_BYTES_MAX
 from gpulayer.model.state.cluster import ClusterState, Job
-from gpulayer.model.state.features import level_of
+from gpulayer.model.state.features import LEVEL_OF_0_9, level_of, release_of
 from gpulayer.model.trees.bundle import Digest
 from gpulayer.wire.api.fields import Fields, merged
 from gpulayer.wire.api.job_spec import spec_from_json, spec_to_json
@@ -60,7 +60,7 @@ _RESOURCE_KEYS = tuple(each.json for each in RERUN_OPTIONS)
 class RerunBody(Struct, frozen=True):
     failed: Annotated[bool, doc("For an array: run only the tasks that did not succeed.")] = False
     bundle: Annotated[Digest | None, doc("The digest of an uploaded bundle that replaces the job's.")] = None
-    resume: Annotated[bool, doc("Start with the ended job's checkpoints. Implies `failed`.")] = False
+    resume: Annotated[bool, doc("Start with its checkpoints, or a stateful service's files. Implies `failed`.")] = False
     resources: Annotated[dict[str, Any] | None, doc(f"New values for any of {', '.join(_RESOURCE_KEYS)}.")] = None
     origin: Annotated[OriginBody | None, doc("Required for a job from `gpulayer run`: see POST /v1/origins.")] = None
     command: Annotated[
@@ -99,7 +99,7 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
     job = resolve_job(state, request.path_params["job"])
     job = state.jobs[run_with_task(state, job, body.task)]
     # A job from `run` finds its saves in its own directory.
-    copies_checkpoint = body.resume and job.spec.origin is None
+    copies_checkpoint = body.resume and job.spec.origin is None and not job.spec.stateful
     _check_rerun(job, body, copies_checkpoint=copies_checkpoint)
     indices = _unfinished_tasks(job) if body.is_only_for_failed else ()
 
@@ -115,6 +115,8 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
         agent=caller.agent,
     )
     command = _linked_to(state, job, command, is_variant=body.is_variant)
+    if body.resume and job.spec.stateful:
+        command = _resuming_service(state, job, command)
     document = await (_commit_resumption(node, job, command) if copies_checkpoint else commit_job(node, command))
     if body.is_variant:
         document["notes"] += shared_directory_notes(job, spec)
@@ -191,6 +193,15 @@ def _linked_to(state: ClusterState, job: Job, command: SubmitJob, *, is_variant:
     if not is_variant and state.feature_level >= level_of("SubmitJob.rerun_of"):
         return replace(command, rerun_of=job.id)
     return command
+
+
+def _resuming_service(state: ClusterState, job: Job, command: SubmitJob) -> SubmitJob:
+    """Refuse here, because a node of an earlier release would apply the command by the rules for a checkpoint."""
+    if state.feature_level < LEVEL_OF_0_9:
+        message = f"job {job.name} cannot be resumed: that needs gpulayer {release_of(LEVEL_OF_0_9)} on every node"
+        hint = f"submit it again with --begin +5m, and in that time run gpulayer job files {job.name} --load {job.id}"
+        raise Refused(message, hint=hint)
+    return replace(command, resumes=job.id)
 
 
 async def _commit_resumption(node: NodeFacade, job: Job, command: SubmitJob) -> SubmittedJson:

@@ -177,7 +177,7 @@ async def remove_node(request: Request, body: RemovalBody) -> RemovedJson:
     name = node.cluster.state.nodes[named].name
     seen = _require_down(node, named, name)
     if not body.abandon_files:
-        require_no_stateful_files(node.cluster.state, named, f"node remove {name}")
+        require_no_stateful_files(node.cluster.state, named, f"node remove {name}", is_down=True)
     what = _may_run_on(node.cluster.state, node.peers.table(), seen) if seen is not None else ""
     if what and not is_abandoned and await node.peers.host_answers(named):
         raise Refused(

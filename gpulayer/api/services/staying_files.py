@@ -27,19 +27,21 @@ SANDBOXES_NAMED_MAX = 5
 SURVEY_SECONDS_MAX = 10.0
 
 
-def require_no_stateful_files(state: ClusterState, node: NodeId, command: str) -> None:
+def require_no_stateful_files(state: ClusterState, node: NodeId, command: str, *, is_down: bool = False) -> None:
     """Refuse to take a node out of the cluster while a stateful replica depends on it. `command` is what was asked."""
     names = [f"{job.name}.{replica.index}" for job, replica in stateful_replicas_on(state, node)]
     if not names:
         return
     listed = ", ".join(names[:REPLICAS_NAMED_MAX]) + (" and more" if names[REPLICAS_NAMED_MAX:] else "")
-    if len(state.nodes) > 1:
+    if is_down:
+        rescue = f"bring it back, or first start each from a save with gpulayer job files {names[0]} --load FILE"
+    elif len(state.nodes) > 1:
         rescue = f"while the node is up, move them with gpulayer job move {names[0]} NODE"
     else:
         rescue = f"copy them with gpulayer job cp {names[0]}:. DIR"
     raise Refused(
         f"{state.nodes[node].name} has the only copy of the files of the stateful {listed}",
-        hint=f"{rescue}; to give them up, run gpulayer {command} --abandon-files",
+        hint=f"{rescue}; to give them up and start empty, run gpulayer {command} --abandon-files",
     )
 
 

@@ -81,7 +81,8 @@ def job_rerun(
     failed
         Run only the tasks of an array that did not succeed. They keep their indices.
     resume
-        Continue from the checkpoint of a job that timed out, failed or was cancelled. Implies --failed.
+        Continue from the checkpoint of a job that timed out, failed or was cancelled, or start a stateful service
+        with its files. Implies --failed.
     bundle
         Run the code in this local directory instead of the job's bundle.
     recorded_variables

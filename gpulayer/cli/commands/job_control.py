@@ -331,6 +331,7 @@ def _note_states(jobs: Sequence[CancelledJson | JobStatusJson], owner: str | Non
 def _note_kept_files(jobs: Sequence[CancelledJson]) -> None:
     stateful = [job for job in jobs if "files_kept_days" in job]
     for job in stateful[:_JOBS_NAMED_MAX]:
+        note(f"to start {job['name']} again with its files: gpulayer job rerun {job['name']} --resume")
         note(
             f"the files of {job['name']} are kept for {job['files_kept_days']} days, if they fit into its owner's "
             f"--max-kept; to delete them: gpulayer job prune --free {job['id']}"

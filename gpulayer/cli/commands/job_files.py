@@ -9,6 +9,7 @@ from gpulayer.cli.commands.job_control import follow_change, wait_limit
 from gpulayer.cli.commands.job_copy import CopyBar
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
+from gpulayer.cli.jobs.kept_files import has_lost_files
 from gpulayer.cli.jobs.left_files import command_lines
 from gpulayer.cli.options import Detach, JobOrReplica, Json, Wait, job_and_replica
 from gpulayer.cli.parameter import Parameter
@@ -142,7 +143,8 @@ def _load(
             loaded = job.load_directory(from_job=name, from_replica=of_source, replica=index, on_transfer=bar.show)
     replica = f"{job.name}.{loaded['replica']}"
     _note_left_out(loaded["left_out"])
-    _note_previous(replica, loaded["previous_attempt"])
+    if not has_lost_files(before, loaded["replica"]):
+        _note_previous(replica, loaded["previous_attempt"])
     size = f"{counted(loaded['files'], 'file')} ({format_bytes(loaded['bytes'])})"
     summary = f"{replica} starts on {loaded['node']} with the {size} of {source}"
     # A parked or deferred service is not going to be ready soon.

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from gpulayer.cli.commands.job_control import follow_change, wait_limit
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
+from gpulayer.cli.jobs.kept_files import has_lost_files
 from gpulayer.cli.options import Detach, JobOrReplica, Json, Wait, job_and_replica
 from gpulayer.cli.render import note, note_hint, print_json, reason_sentence
 from gpulayer.client.sync import Job
@@ -63,7 +64,8 @@ def job_move(
 
     if empty:
         summary = f"starting {replica} in an empty directory"
-        _note_files_left(moved, replica)
+        if not has_lost_files(before, moved["replica"]):
+            _note_files_left(moved, replica)
     elif moved["node"] == moved["previous_node"]:
         summary = f"{replica} stays on {moved['node']}"
     else:

@@ -1,20 +1,21 @@
-"""Print the commands that replace the files which a stateful service has kept in an update."""
+"""Tell what has become of a stateful service's files: which it has kept in an update, and whether it has lost all."""
 
 from __future__ import annotations
 
-import ast
 import os
-import re
 import shlex
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import note
+from gpulayer.model.reasons.service_files import FILES_LOST
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson
 
-# A status has the names only in its warning (model/jobs/directories.py).
-_KEPT = re.compile(r"its bundle has not replaced (.*), which the service had changed")
+
+def has_lost_files(status: JobStatusJson, index: int) -> bool:
+    reasons = (each["reason"] for each in status["replicas"] if each["index"] == index)
+    return any(reason is not None and reason["code"] == FILES_LOST.code for reason in reasons)
 
 
 def note_kept_files(status: JobStatusJson, bundle: str | None) -> bool:
@@ -24,11 +25,9 @@ def note_kept_files(status: JobStatusJson, bundle: str | None) -> bool:
     """
     has_kept_files = False
     for replica in status["replicas"]:
-        if not replica["warning"] or not (found := _KEPT.match(replica["warning"]["text"])):
-            continue
-        has_kept_files = True
         name = f"{status['name']}.{replica['index']}"
-        for path in ast.literal_eval(f"[{found[1]}]"):
+        for path in replica.get("kept_files", ()):  # absent before 0.9.0
+            has_kept_files = True
             note(f"note: {name} keeps its own {path!r}, and not the bundle's")
             if bundle is not None and os.path.isfile(source := os.path.abspath(os.path.join(bundle, path))):
                 copy = shlex.join([source, f"{name}:{path}"])

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from gpulayer.model.access.principal import Principal
-from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.hosts import works_elsewhere
 
 
 def earlier_services(state: ClusterState, name: str, principal: Principal) -> list[Job]:
     """Return the principal's ended stateful services of this name that have had a directory, the latest first."""
     named = (job for job in state.jobs.values() if job.name == name and not job.is_live)
     own = (job for job in named if principal.is_same(job.principal) and principal.may_change(job.principal))
-    found = [job for job in own if job.spec.stateful and job.attempts and not _works_elsewhere(job.spec)]
+    found = [job for job in own if job.spec.stateful and job.attempts and not works_elsewhere(job.spec)]
     return sorted(found, key=lambda job: job.submitted_at_index, reverse=True)
 
 
@@ -30,7 +30,7 @@ def offered_files(state: ClusterState, name: str, principal: Principal, successo
 
 
 def notes_on_earlier_files(state: ClusterState, job: Job) -> Iterator[str]:
-    if job.spec.kind != "service" or _works_elsewhere(job.spec):
+    if job.spec.kind != "service" or works_elsewhere(job.spec) or job.has_loaded_files:
         return
     earlier = earlier_services(state, job.name, job.principal)
     if not earlier:
@@ -50,11 +50,6 @@ def notes_on_earlier_files(state: ClusterState, job: Job) -> Iterator[str]:
 
 def notes_on_removal(job: Job) -> Iterator[str]:
     """A service that is renamed in its file is removed, and the new one starts empty."""
-    if job.spec.stateful and job.attempts and not _works_elsewhere(job.spec):
+    if job.spec.stateful and job.attempts and not works_elsewhere(job.spec):
         command = f"gpulayer job files NAME --load {job.id}"
         yield f"no other service gets the files of {job.name}; if you have renamed it, load them with: {command}"
-
-
-def _works_elsewhere(spec: JobSpec) -> bool:
-    """The files in a --workdir stay where they are, and a load does not replace them."""
-    return spec.workdir is not None and spec.image is None

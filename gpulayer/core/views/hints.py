@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.services.resumed_services import has_files_to_resume
 from gpulayer.model.jobs.code import Snapshot
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.reasons.catalog import kind_of
@@ -59,6 +60,8 @@ def _clauses_of_hint(reason: Reason, job: Job) -> Iterator[str]:
     can_resume = has_ended and job.spec.can_resume and reason.code in _RESUMABLE
     if reason.code == CANCELLED.code and job.stopping is not None and not has_ended:
         yield "wait for it to exit, or kill it now with `gpulayer job cancel --force JOB`"
+    elif reason.code == CANCELLED.code and has_ended and has_files_to_resume(job):
+        yield "`gpulayer job rerun JOB --resume` starts it again with its files"
     elif not (reason.code == CANCELLED.code and can_resume):  # its usual hint would start it from the beginning
         yield hint_of(reason)
     if reason.code in (NOT_LISTENING.code, LISTENS_ELSEWHERE.code) and _may_have_no_port(job.spec):

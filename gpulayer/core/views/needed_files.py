@@ -7,7 +7,8 @@ its files stay.
     cause        the files are
     kept         the results of a job that its owner keeps
     protected    those of a stateful service that has ended within 30 days
-    input        named by a live job, with --after JOB:PATH or as a path in its command, variables or --workdir
+    input        named by a live job, with --after JOB:PATH or as a path in its command, variables or --workdir;
+                 or yet to be copied by a stateful service that resumes them
     weights      yet to be stored as the weights of a model
     resume       the checkpoint of an ended job, from which a live job resumes
     checkpoint   the latest checkpoint of a live job
@@ -33,6 +34,7 @@ from gpulayer.core.cluster.services.left_files import held_directories, lost_dir
 from gpulayer.core.disk.needs import Need, Place
 from gpulayer.core.results import plan_of
 from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.jobs.directories import resumed_sandbox
 from gpulayer.model.jobs.replica import Saved
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.replicas import Replica
@@ -126,6 +128,9 @@ def _sources_of(state: ClusterState, job: Job) -> Iterator[tuple[JobId, str]]:
         yield id, "weights"
     for each in job.spec.inputs:
         yield JobId(each.job), "input"
+    for replica in job.replicas if job.has_loaded_files else ():
+        if replica.next_start is not None and (sandbox := resumed_sandbox(replica.next_start.load)):
+            yield sandbox.replica.job, "input"
     for id in map(JobId, SANDBOX_PATH.findall(paths_of(job))):
         # A job of the role user cannot read another owner's sandbox, and must not keep it on the disk by naming it.
         is_own = id in state.jobs and state.jobs[id].owner == job.owner

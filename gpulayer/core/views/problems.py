@@ -38,7 +38,7 @@ from gpulayer.model.reasons.nodes import (
 )
 from gpulayer.model.reasons.queue import BLOCKED, NEVER_FITS, NO_CAPACITY, PREEMPTING, QUEUED, QUOTA
 from gpulayer.model.reasons.reason import Reason
-from gpulayer.model.reasons.service_files import AWAITS_HOST, FILES_UNAVAILABLE
+from gpulayer.model.reasons.service_files import AWAITS_HOST, FILES_LOST, FILES_UNAVAILABLE
 from gpulayer.model.reasons.starts import HOST_FAULT_REASONS, SETTING_UP, STARTING
 from gpulayer.model.serving.notebooks import is_notebook
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -65,6 +65,7 @@ _FAULTS = (
     AWAITS_HOST.code,
     BUNDLE_UNAVAILABLE.code,
     CHECKPOINT_UNAVAILABLE.code,
+    FILES_LOST.code,
     FILES_UNAVAILABLE.code,
     NODE_SHUT_DOWN.code,
     NODE_UNREACHABLE.code,

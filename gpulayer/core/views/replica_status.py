@@ -232,6 +232,8 @@ def _with_run_warnings(
 
 
 def _with_directory_warning(view: ReplicaView, job: Job, replica: Replica, assignment: Assignment) -> ReplicaView:
+    if assignment.kept_files:
+        view = replace(view, kept_files=assignment.kept_files)
     of_trial = stateful.warning_of_trial(job, replica, assignment, is_ready=view.state == "ready")
     if view.warning is None:
         return replace(view, warning=replica.failed_move or of_trial or stateful.warning_of_kept_files(job, assignment))

@@ -88,9 +88,8 @@ def warning_of_kept_files(job: Job, instance: Assignment) -> Reason | None:
     name = f"{job.name}.{instance.replica.index}"
     hint = f"a load cannot bring them back; a move leaves them in the directory that `gpulayer job files {name}` lists"
     if instance.kept_files:
-        hint = (
-            f"to use the bundle's version, run `gpulayer job cp FILE {name}:FILE`; this warning stays until an update"
-        )
+        commands = f"`gpulayer job cp FILE {name}:FILE` and `gpulayer job restart {job.name}`"
+        hint = f"to use the bundle's version, run {commands}; this warning stays until an update"
     return FILES_KEPT.reason("; ".join(texts), hint=hint)
 
 

@@ -123,6 +123,8 @@ class ReplicaView(Struct, frozen=True, kw_only=True):
     checkpoint: CheckpointView | None = None
     rank: int | None = None
     """Its place in its gang or group."""
+    kept_files: tuple[str, ...] = ()
+    """The files that its bundle has not replaced."""
 
 
 class RolledBack(Struct, frozen=True, kw_only=True):

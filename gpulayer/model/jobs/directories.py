@@ -7,7 +7,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from gpulayer.model.ids import NodeId
+from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 
 # How many of the files that an update has not replaced, or a move has left out, are named to the user.
 KEPT_FILES_MAX = 10
@@ -33,16 +33,26 @@ class NextStart(Struct, frozen=True, kw_only=True):
     source: Directory | None = None
     """None for an empty directory, and for a load."""
     load: str | None = None
-    """Names the files of an archive that are staged on `node` (runtime/archives/staged.py)."""
+    """Names the files of an archive that are staged on `node` (runtime/archives/staged.py), or else the sandbox on
+    `node` of the ended service that is resumed."""
 
 
 class DirectoryTrial(Struct, frozen=True, kw_only=True):
     """Why one attempt starts in the directory that it does (core/cluster/services/directory_trials.py)."""
 
     stage: Literal["new", "returned", "chosen"]
-    """It tries a new directory instead of `earlier`, has gone back to `earlier`, or its owner has named `earlier`."""
+    """It tries a new directory instead of `earlier`, has gone back to `earlier`, or stays in `earlier`. It stays if
+    its owner has named that directory, and while and after its node is asked for its own files."""
     attempt: int
     earlier: Directory
+
+
+def resumed_sandbox(load: str | None) -> AttemptId | None:
+    """Return the sandbox that a load names, such as `j-abc.0.1`. The name of an archive has no dot."""
+    if load is None or "." not in load:
+        return None
+    job, index, attempt = load.split(".")
+    return AttemptId(ReplicaId(JobId(job), int(index)), int(attempt))
 
 
 def missing_files_texts(kept: Sequence[str], uncopied: Sequence[str]) -> list[str]:

@@ -61,6 +61,27 @@ FILES_UNAVAILABLE = ReasonKind(
     next_steps={"starting": "starts when its files can be fetched"},
 )
 
+FILES_LOST = ReasonKind(
+    code="files_lost",
+    headline="Its files are missing",
+    meaning=(
+        "The directory of the stateful replica is no longer on its node, so the replica [waits for it, for a save, or "
+        "for your consent to start empty](reference/service-files.md#when-its-directory-is-missing)."
+    ),
+    states=("waiting", "assigned", "starting"),
+    hint="put the directory back; `gpulayer job files JOB --load FILE` starts it from a save",
+    next_steps={"starting": "starts when its directory is back, or when its owner has chosen other files"},
+)
+
+
+def files_lost(replica: str, *, host: str, path: str) -> Reason:
+    hint = (
+        f"put that directory back; to start from a save, run `gpulayer job files {replica} --load FILE`, "
+        f"or without the files, `gpulayer job move {replica} --empty`"
+    )
+    return FILES_LOST.reason(f"its files are missing on {host}: there is no {path}", hint=hint)
+
+
 FILES_KEPT = ReasonKind(
     code="files_kept",
     headline="Some files were not replaced or moved",

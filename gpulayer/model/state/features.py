@@ -538,7 +538,9 @@ _ROWS: tuple[Feature, ...] = (
         name="the warning about a driver that is too old",
         formats=("WarnJob.code=driver_too_old", "JobWarning.code=driver_too_old"),
     ),
+    Feature(level=8, name="naming a flapping host", formats=("Node.losses_at_utc",)),
     # These add no format, and change what `apply` computes (LEVEL_OF_0_9).
+    Feature(level=8, name="resuming a stateful service", formats=()),
     Feature(level=8, name="losses that use no retry, and an audience that waits for its update", formats=()),
     # Add new features above this line.
 )

@@ -9,8 +9,14 @@ from __future__ import annotations
 
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.directories import Directory
+from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.replicas import Replica
+
+
+def works_elsewhere(spec: JobSpec) -> bool:
+    """The files in a --workdir of the host stay where they are. They are neither copied nor replaced."""
+    return spec.workdir is not None and spec.image is None
 
 
 def required_directory(job: Job, replica: Replica) -> Directory | None:
@@ -46,5 +52,13 @@ def stateful_replicas_on(state: ClusterState, node: NodeId) -> list[tuple[Job, R
         for job in jobs
         if job.stopping is None
         for replica in job.replicas
-        if replica.directory is not None and replica.directory.node == node
+        if _node_with_files(replica) == node
     ]
+
+
+def _node_with_files(replica: Replica) -> NodeId | None:
+    """A replica that is resumed or loaded before its first start has no directory yet."""
+    if replica.directory is not None:
+        return replica.directory.node
+    start = replica.next_start
+    return start.node if start is not None and start.load is not None else None

@@ -1,4 +1,4 @@
-"""Copy a service's whole working directory from another node, over the link that carries checkpoints."""
+"""Copy a service's whole working directory from this node or another, in the way that a checkpoint is copied."""
 
 from __future__ import annotations
 

@@ -115,8 +115,8 @@ function actionsOf(job) {
   if (job.ended_at_utc !== null) {
     if (job.origin) return []; // a rerun takes the variables of its caller's shell
     if (job.state === "succeeded") return [rerun(job)];
-    const hasCheckpoint = job.replicas.some((replica) => replica.checkpoint);
-    return [hasCheckpoint && resume(job), rerun(job), job.tasks && rerun(job, true)].filter(Boolean);
+    const canResume = job.stateful || job.replicas.some((replica) => replica.checkpoint);
+    return [canResume && resume(job), rerun(job), job.tasks && rerun(job, true)].filter(Boolean);
   }
   if (job.state === "stopping") return [kill(job)];
   if (job.kind === "batch") return [cancel(job)];

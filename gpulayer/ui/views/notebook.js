@@ -1,6 +1,6 @@
 // The page of one's own JupyterLab: its state, its GPUs, and the buttons that open and stop it.
 
-import { stopNotebook } from "../actions.js";
+import { startEmpty, stopNotebook } from "../actions.js";
 import { poll } from "../api.js";
 import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
@@ -15,6 +15,7 @@ import { NotebookOpener, POLL_SECONDS, notebookError } from "./notebook_opener.j
 import { gpusText, isStopped, notebookState, plainState } from "./notebook_state.js";
 
 const FULL_CLUSTER = "Not enough GPUs are free, so your notebook may wait in the queue. To start now, choose No GPU.";
+const WAITS_FOR_FILES = ["files_lost", "files_unavailable", "awaits_host"];
 
 /** The server's notes are written for the command line. Only the fact before a colon or a semicolon is for everybody. */
 function noteBox(note, name) {
@@ -73,7 +74,9 @@ export function notebookView(signal) {
     const isRunning = job?.ready > 0;
     const lacksBudget = !isRunning && (cannotResume || opener.lacksBudget(job));
     const isStillRunning = isRunning && (job.state === "updating" || opener.lacksBudget(job));
+    const waitsForFiles = job?.replicas?.some?.((replica) => WAITS_FOR_FILES.includes(replica.reason?.code));
     return [
+      waitsForFiles && actionButton(startEmpty(job)),
       lacksBudget && h("button", { type: "button", onclick: openWithoutGpus }, "Open without GPUs"),
       isStillRunning && h("button", { type: "button", onclick: () => opener.enter() }, "Open with the present GPUs"),
       job && !isStopped(job) && actionButton(stopNotebook(job)),

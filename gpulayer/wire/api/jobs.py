@@ -158,6 +158,9 @@ class ReplicaJson(TypedDict):
     surplus: Annotated[bool, doc("Removed by scaling and still stopping. It does not count towards the job.")]
     sandbox: Annotated[str | None, doc("A directory on its node.")]
     sandbox_state: Annotated[SandboxState | None, doc("Null without `reuse`, or if its node is unreachable.")]
+    kept_files: Annotated[
+        list[str], doc("Up to 10 files that it had changed, so that its bundle has not replaced them.")
+    ]
     last_lines: list[str]
     failure: Failure
     result: ReportedValues
@@ -439,6 +442,7 @@ class JobStatusJson(JobFields):
     image: Annotated[JobImage | None, doc("null for a job that runs without a container.")]
     git: Annotated[JobGit | None, doc("null unless the bundle came from a Git tree.")]
     origin: Annotated[JobOrigin | None, doc("null unless the job is from `gpulayer run`, and the caller may enter it.")]
+    stateful: bool
     on_replica_end: Literal["stop", "keep"]
     rollout: Annotated[RolloutSettings | None, doc("Set while an update is in progress.")]
     rolled_back: Annotated[RolledBack | None, doc("The failed revision, after an automatic rollback.")]
@@ -695,6 +699,7 @@ def full_status(
         "image": None if spec.image is None else {"reference": spec.image, "digest": image_digest(spec)},
         "git": _git_to_json(spec),
         "origin": _origin_to_json(spec),
+        "stateful": spec.stateful,
         "on_replica_end": spec.on_replica_end,
         "rollout": None
         if rollout is None
@@ -790,7 +795,7 @@ def _without_output(replica: ReplicaJson) -> ReplicaJson:
     check = replica["check"]
     if check is not None and check["last"] is not None:
         check = {**check, "last": {**check["last"], "output": ""}}
-    return {**replica, "check": check, "sandbox": None, "last_lines": []}
+    return {**replica, "check": check, "sandbox": None, "kept_files": [], "last_lines": []}
 
 
 def _origin_to_json(spec: JobSpec) -> JobOrigin | None:
@@ -884,6 +889,7 @@ def replica_status(
         "surplus": view.is_surplus,
         "sandbox": sandbox,
         "sandbox_state": sandbox_state,
+        "kept_files": list(view.kept_files),
         "last_lines": list(last_lines),
         "failure": None,
         "result": None,

@@ -146,6 +146,7 @@ EXAMPLES = [
     # The files of a service
     web(service_files.awaits_host("web.0", "gpu1", how="does not respond")),
     web(service_files.AWAITS_RESTORE.reason("waits for gpu2, which may have newer files than the restored backup")),
+    web(service_files.files_lost("web.0", host="gpu1", path="/var/lib/gpulayer/sandboxes/j-abc.0.1/work")),
     web(service_files.FILES_UNAVAILABLE.reason("the files that were loaded for it are not on gpu1")),
     web(service_files.FILES_KEPT.reason("the update has kept its changed config.json")),
     web(service_files.move_failed("web.0", source="gpu1", target="gpu2", cause=files.DISK_FULL.reason("no space"))),

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Rejected
 from gpulayer.core.cluster.commands import SubmitJob
+from gpulayer.core.cluster.services.resumed_services import with_earlier_files
 from gpulayer.model import ranges
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.replica import Saved
@@ -45,12 +46,14 @@ def places_of(earlier: Job) -> dict[int, tuple[Saved, ...]]:
 
 
 def resumed(state: ClusterState, command: SubmitJob, job: Job) -> Job | Rejected:
-    """Return the new job with the checkpoints of the job that it resumes."""
+    """Return the new job with the checkpoints of the job that it resumes, or with a stateful service's files."""
     earlier = None if command.resumes is None else state.jobs.get(command.resumes)
     if earlier is None:
         return Rejected(code="not_found", message=f"job {command.resumes} has been removed", hint=_START_OVER)
     if (earlier.owner, earlier.spec.requirements.user) != (job.owner, job.spec.requirements.user):
-        return Rejected(code="refused", message=f"the checkpoint of {earlier.name} belongs to another owner")
+        return Rejected(code="refused", message=f"the files of {earlier.name} belong to another owner")
+    if earlier.spec.stateful:
+        return with_earlier_files(state, earlier, job)
     if (rejection := obstacle(earlier)) is not None:
         return rejection
     places = {

@@ -58,7 +58,7 @@ def wait_seconds(node: Node, spec: JobSpec, instance: Assignment, *, may_be_unre
 
 def stateful_wait_seconds(spec: JobSpec, instance: Assignment) -> float:
     """A stateful replica waits through any kind of outage, and without a limit unless its owner has set one."""
-    has_files = instance.gate == "open" or instance.inherits is not None
+    has_files = instance.gate == "open" or instance.has_earlier_files
     if not has_files or instance.withdrawn is not None:
         return 0.0
     if spec.lost_after_silent_seconds is not None:

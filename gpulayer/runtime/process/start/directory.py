@@ -1,6 +1,7 @@
 """Give a service's instance the directory that its assignment names (core/cluster/services/directories.py).
 
 One on this node is taken over as it is (inherited_directories.py). One on another node is copied, and stays there too.
+So is that of an ended service that is resumed.
 The copy follows the setup, which thus runs in a new directory as usual. Only its environments are kept.
 An instance that depends on those files never starts without them: it waits for their node, or fails.
 """
@@ -14,19 +15,27 @@ from functools import partial
 import trio
 
 from gpulayer.core.replica.messages import Order, StartDelayed, StartRefused
-from gpulayer.model.ids import AttemptId
-from gpulayer.model.jobs.directories import Directory
+from gpulayer.model.ids import AttemptId, ReplicaId
+from gpulayer.model.jobs.directories import Directory, resumed_sandbox
 from gpulayer.model.jobs.setup_cache import is_cached
 from gpulayer.model.reasons.files import FETCHING
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.service_files import FILES_UNAVAILABLE
 from gpulayer.model.reasons.starts import STARTING
+from gpulayer.model.state.hosts import works_elsewhere
 from gpulayer.runtime.checkpoints.directories import copy_directory
 from gpulayer.runtime.checkpoints.restore import Restorer
 from gpulayer.runtime.checkpoints.sources import Unusable
 from gpulayer.runtime.checkpoints.transfer import BUSY
 from gpulayer.runtime.process.attempt_context import AttemptContext
-from gpulayer.runtime.process.sandbox.placed_files import UNCOPIED, has_been_used, is_placed, mark_placed, save_names
+from gpulayer.runtime.process.sandbox.placed_files import (
+    UNCOPIED,
+    has_been_used,
+    is_placed,
+    mark_placed,
+    placed_bundle,
+    save_names,
+)
 from gpulayer.runtime.process.sandbox.removed_packages import require_setup
 from gpulayer.runtime.process.start.bundle import RETRY_SECONDS
 from gpulayer.runtime.storage.own_files import note_first_ready
@@ -48,7 +57,7 @@ async def await_directory(context: AttemptContext, order: Order, run: int) -> Re
         return None
     is_required = order.spec.stateful or order.assignment.gate != "open"
     if not await trio.to_thread.run_sync(os.path.isdir, context.host.sandboxes.work(holder)):
-        if is_required:
+        if is_required and not works_elsewhere(order.spec):
             return _unavailable(order, f"the directory of attempt {holder.attempt} is no longer on its node")
         # It is created again. If its sandbox still has the logs, they suggest that the setup has run there.
         with suppress(OSError):
@@ -96,17 +105,18 @@ async def place_copied_directory(
     context: AttemptContext, order: Order, run: int, notes: list[str]
 ) -> Reason | StartRefused | None:
     """Return why the run cannot start, or None. Adds lines for the replica's log to `notes`. Raises OSError."""
-    source = order.assignment.inherits
     restorer = context.sources.checkpoints
-    if source is None or source.node == order.assignment.node or restorer is None:
+    if restorer is None or order.assignment.gate == "open":
         return None
-    if order.assignment.gate == "open" or await trio.to_thread.run_sync(is_placed, context, _COPIED):
+    origin = await trio.to_thread.run_sync(_to_copy, context, order)
+    if origin is None or await trio.to_thread.run_sync(is_placed, context, _COPIED):
         return None
+    replica, source = origin
     if await trio.to_thread.run_sync(has_been_used, context.directory):
         return _unavailable(order, "the copy would replace a directory that is already in use")
     # The files that arrive after this count as the service's work (runtime/storage/own_files.py).
     await trio.to_thread.run_sync(note_first_ready, context.directory)
-    copy = partial(_copy, context, order, restorer, source, run, notes)
+    copy = partial(_copy, context, order, restorer, replica, source, run, notes)
     if failure := await context.until_stopped(run, copy, "its files were being copied"):
         goes_back = order.assignment.may_return and failure.code == FILES_UNAVAILABLE.code
         return StartRefused(run=run, reason=failure) if goes_back else failure
@@ -114,13 +124,30 @@ async def place_copied_directory(
     return None
 
 
+def _to_copy(context: AttemptContext, order: Order) -> tuple[ReplicaId, Directory] | None:
+    """Return the directory that the instance starts with a copy of, and whose it is. Blocks."""
+    own = order.assignment
+    if (resumed := resumed_sandbox(own.load)) is not None:
+        bundle = placed_bundle(context.host.sandboxes.path(resumed))
+        return resumed.replica, Directory(node=own.node, attempt=resumed.attempt, revision=own.revision, bundle=bundle)
+    if own.inherits is None or own.inherits.node == own.node:
+        return None
+    return own.replica, own.inherits
+
+
 async def _copy(
-    context: AttemptContext, order: Order, restorer: Restorer, source: Directory, run: int, notes: list[str]
+    context: AttemptContext,
+    order: Order,
+    restorer: Restorer,
+    replica: ReplicaId,
+    source: Directory,
+    run: int,
+    notes: list[str],
 ) -> Reason | None:
     node = restorer.name_of(source.node)
     account = context.runs_as.account
     owner = None if account is None else (account.uid, account.gid)
-    copy = partial(copy_directory, restorer.sources(), context.id.replica, source, context.directory / "work", owner)
+    copy = partial(copy_directory, restorer.sources(), replica, source, context.directory / "work", owner)
     copying = FETCHING.reason(f"copying its files from {node}")
     while True:
         try:
@@ -136,7 +163,8 @@ async def _copy(
                 why = FETCHING.reason(f"waiting until its earlier instance on {node} has stopped")
         context.emit(StartDelayed(run=run, reason=why))
         await trio.sleep(POLL_SECONDS if why.code == FETCHING.code else RETRY_SECONDS)
-    notes.append(f"starting with the files of attempt {source.attempt}, copied from {node}")
+    of_job = "" if replica == context.id.replica else f" of {replica.job}"
+    notes.append(f"starting with the files of attempt {source.attempt}{of_job}, copied from {node}")
     await trio.to_thread.run_sync(save_names, context.directory, UNCOPIED, list(map(os.fsdecode, skipped)))
     return None
 

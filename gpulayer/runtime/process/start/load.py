@@ -12,6 +12,7 @@ from pathlib import Path
 import trio
 
 from gpulayer.core.replica.messages import Order
+from gpulayer.model.jobs.directories import resumed_sandbox
 from gpulayer.model.meter import Meter
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.service_files import FILES_UNAVAILABLE
@@ -30,7 +31,9 @@ async def place_loaded_directory(context: AttemptContext, order: Order, notes: l
     """Return why the run cannot start, or None. Adds lines for the replica's log to `notes`. Raises OSError."""
     load = order.assignment.load
     restorer = context.sources.checkpoints
-    if load is None or restorer is None or await trio.to_thread.run_sync(is_placed, context, _LOADED):
+    if load is None or resumed_sandbox(load) is not None or restorer is None:
+        return None
+    if await trio.to_thread.run_sync(is_placed, context, _LOADED):
         return None
     async with restorer.store.arrivals.taken(load_key(context.id.replica, load), Meter()) as arrival:
         if not await trio.to_thread.run_sync(_install, context, arrival.path):

@@ -33,6 +33,7 @@ from gpulayer.runtime.process.start.files import RunFiles
 from gpulayer.runtime.process.start.image import RunImage
 from gpulayer.runtime.process.start.launch import Launcher
 from gpulayer.runtime.process.start.lease import RunLease
+from gpulayer.runtime.process.start.lost_directory import await_lost_directory, lost_directory
 from gpulayer.runtime.process.start.models import await_key
 from gpulayer.runtime.process.start.origin import RunOrigin
 from gpulayer.runtime.process.start.restore_wait import await_restore
@@ -84,6 +85,7 @@ class RunStarter:
         previous = self._tracker.run
         return (
             await await_restore(context, order, run)
+            or await await_lost_directory(context, order, run)
             or await self._account.require(run, order)
             or _as_refusal(run, context.host.limit_groups.obstacle(spec.requirements, context.node.name))
             or _as_refusal(run, await check_weights(context.sources.weights, context.node.name, order))
@@ -143,6 +145,8 @@ class RunStarter:
             return
         if await self._connection.living_link() is not None:
             return
+        if await lost_directory(context, order) is not None:
+            return  # the sandbox would put an empty directory in its place
         context.shares = order.assignment.devices
         if (refused := await context.host.devices.take(context.id, context.shares)) is not None:
             await self._notes.write(None, f"warning: the hold could not lock its GPUs: {refused.reason.text}")

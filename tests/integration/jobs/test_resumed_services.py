@@ -1,0 +1,103 @@
+"""`job rerun --resume` starts an ended stateful service with its files, and never without them (P18)."""
+
+import shutil
+
+import pytest
+
+from tests.integration.daemon import wait_for
+from tests.integration.power import cut_power
+from tests.integration.stateful_db import advice, ok, run, submit
+
+# Each start records the rows that it has found.
+DB = ["sh", "-c", 'echo "$(cat rows)" >> "$FOUND"; exec sleep 300']
+
+
+@pytest.fixture
+def found(tmp_path):
+    return tmp_path / "found"
+
+
+def cancelled_with_rows(node, found, *options):
+    submit(node, DB, "--env", f"FOUND={found}", *options)
+    run(node, "echo mine > rows")
+    return node.job("db")["id"], ok(node, "job", "cancel", "db", "--wait", "30s").stderr
+
+
+def test_the_first_advice_after_a_cancel_brings_the_files_back(daemon, found):
+    setup = "python3 -m venv --without-pip env; pwd > env/bin/built-in"
+    old, printed = cancelled_with_rows(daemon, found, "--setup", setup)
+    assert "job rerun db --resume" in ok(daemon, "job", "status", "db").stdout
+
+    resumed = ok(daemon, *advice(printed))
+    assert "without" not in resumed.stderr
+    wait_for(lambda: found.read_text() == "\nmine\n")
+    assert run(daemon, "cat env/bin/built-in") == run(daemon, "pwd")
+
+    run(daemon, "echo more >> rows")
+    assert next(daemon.data_dir.glob(f"sandboxes/{old}.*/work/rows")).read_text() == "mine\n"
+    ok(daemon, "job", "prune", "--free", old)
+    assert run(daemon, "cat rows") == "mine\nmore\n"
+
+
+@pytest.mark.full
+def test_a_resume_that_is_cancelled_in_its_setup_can_be_resumed(daemon, found, tmp_path):
+    gate = tmp_path / "closed"
+    old, printed = cancelled_with_rows(daemon, found, "--setup", f"while [ -e {gate} ]; do sleep 0.1; done")
+    gate.touch()
+    ok(daemon, *advice(printed), "--detach")
+    daemon.wait_replica("db", lambda each: each["pid"])
+    daemon.cli("job", "prune", "--free", old)  # the new job still needs its files
+
+    printed = ok(daemon, "job", "cancel", "db", "--wait", "30s").stderr
+    gate.unlink()
+    ok(daemon, *advice(printed))
+    wait_for(lambda: found.read_text() == "\nmine\n")
+
+
+@pytest.mark.full
+def test_each_replica_returns_to_its_host(cluster):
+    n1 = cluster(2)[1]
+    submit(n1, ["sleep", "300"], "--replicas", "2")
+    for index in "01":
+        ok(n1, "job", "exec", f"db.{index}", "--", "sh", "-c", f"echo {index} > rows")
+    hosts = [each["node"] for each in n1.job("db")["replicas"]]
+    ok(n1, *advice(ok(n1, "job", "cancel", "db", "--wait", "30s").stderr))
+    assert [each["node"] for each in n1.job("db")["replicas"]] == hosts
+    assert [ok(n1, "job", "exec", f"db.{index}", "--", "cat", "rows").stdout for index in "01"] == ["0\n", "1\n"]
+
+
+@pytest.mark.full
+def test_a_service_in_a_workdir_returns_to_the_host_that_has_it(cluster, found, tmp_path):
+    n1 = cluster(2)[1]
+    ok(n1, "node", "cordon", "n1")
+    _, printed = cancelled_with_rows(n1, found, "--workdir", str(tmp_path))
+    ok(n1, "node", "uncordon", "n1")
+    ok(n1, "submit", "--detach", "--node", "n2", "--", "sleep", "300")
+    ok(n1, *advice(printed))
+    assert n1.replica("db")["node"] == "n2"
+
+
+@pytest.mark.full
+def test_a_resume_survives_a_power_cut_in_the_middle_of_its_copy(daemon, found):
+    submit(daemon, DB, "--env", f"FOUND={found}")
+    checksum = "cat rows part-* | sha256sum"
+    before = run(daemon, f"echo mine > rows; head -c 20M /dev/urandom | split -b 4K -a 4 - part-; {checksum}")
+    ok(daemon, *advice(ok(daemon, "job", "cancel", "db", "--wait", "30s").stderr), "--detach")
+    wait_for(lambda: any(daemon.data_dir.glob("sandboxes/*/checkpoint.new/**/part-*")))
+    cut_power(daemon)
+    assert found.read_text() == "\n"
+
+    daemon.start()
+    wait_for(lambda: found.read_text() == "\nmine\n")
+    assert run(daemon, checksum) == before
+
+
+@pytest.mark.full
+def test_a_resume_waits_if_the_files_have_been_deleted(daemon, found):
+    old, printed = cancelled_with_rows(daemon, found)
+    shutil.rmtree(next(daemon.data_dir.glob(f"sandboxes/{old}.*/work")))
+    ok(daemon, *advice(printed), "--detach")
+    daemon.wait_replica("db", lambda each: (each["reason"] or {}).get("code") == "files_lost")
+    assert found.read_text() == "\n"
+    ok(daemon, *advice(daemon.cli("status").stdout, "--empty"))
+    wait_for(lambda: found.read_text() == "\n\n")
