@@ -4,8 +4,8 @@ import trio
 
 from tests.virtual.chores import Chore
 from tests.virtual.faults import power_cut
-from tests.virtual.files import gpulayer as command
 from tests.virtual.files import commands_in, load_commands, restore_commands
+from tests.virtual.files import gpulayer as command
 from tests.virtual.hosts import eventually
 from tests.virtual.jobs import PROGRAM
 
