@@ -279,7 +279,6 @@ def test_the_printed_command_takes_the_bundles_code_and_leaves_the_database(daem
     wait_for(lambda: daemon.cli("job", "exec", "db", "--", "cat", "running", "rows").stdout == "2restored")
 
 
-@pytest.mark.full
 @pytest.mark.root
 def test_a_load_that_fits_but_would_leave_the_disk_low_is_refused_before_the_stop(make_daemon):
     require_root()
