@@ -14,6 +14,7 @@ from random import Random
 
 from gpulayer.core.disk.budget import Shortage, choose
 from gpulayer.core.disk.items import Size
+from gpulayer.core.disk.ranks import FOR_A_JOB
 from gpulayer.core.disk.results import EndedSandbox, Standing, Standings, result_of
 from tests.integration.daemon import Daemon, wait_for
 from tests.root import IS_ROOT
@@ -40,7 +41,7 @@ def decision(count):
     samples = []
     for _ in range(5):
         began = time.process_time()
-        victims = choose([result_of(each, standings, 1e6) for each in sandboxes], [shortage]).victims
+        victims = choose([result_of(each, standings, 1e6) for each in sandboxes], [shortage], FOR_A_JOB).victims
         samples.append(time.process_time() - began)
     seconds = sorted(samples)[2]
     print(f"{count} sandboxes: {len(victims)} chosen in {seconds * 1000:.0f} ms, {seconds / count * 1e6:.1f} µs each")

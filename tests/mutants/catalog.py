@@ -840,6 +840,7 @@ SERVICES = (
 
 TRUST = "integration/checkpoints/test_checkpoint_trust.py::"
 DISK = "integration/node/test_disk_budget.py::"
+RANKS = "core/disk/test_guarantee.py::test_a_young_result_goes_only_for_a_job_and_after_everything_expendable"
 DATA = (
     Mutant(
         name="second-resume-loses-the-checkpoint",
@@ -912,6 +913,31 @@ DATA = (
         new="!= (earlier.owner, job.spec.requirements.user)",
         test="core/cluster/checkpoints/test_resumption.py::test_another_owner_or_account_cannot_take_a_checkpoint",
         fails_at='"another owner" in',
+    ),
+    # The next two restore the rules of release 0.8.0.
+    Mutant(
+        name="cancelled-service-keeps-its-packages",
+        file="core/views/standings.py",
+        old='any(each.cause != "protected" for each in of_results)',
+        new="bool(of_results)",
+        test=RANKS,
+        fails_at='"packages remain"',
+    ),
+    Mutant(
+        name="every-revision-protects-its-weights",
+        file="core/weights/protection.py",
+        old="[*may_serve, *earlier, *running]",
+        new="[job.revision, *(past.number for past in job.past)]",
+        test=RANKS,
+        fails_at='"older weights remain"',
+    ),
+    Mutant(
+        name="save-deletes-new-results",
+        file="api/sessions/saves.py",
+        old="size, FOR_A_TEMPORARY_COPY)",
+        new="size, FOR_A_TEMPORARY_COPY.RESULT)",
+        test="integration/node/test_full_disk_order.py::test_a_save_deletes_no_new_result_for_its_temporary_copy",
+        fails_at="has_files(node, model)",
     ),
     Mutant(
         name="results-go-before-caches",

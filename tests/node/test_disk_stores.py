@@ -5,7 +5,7 @@ import os
 import pytest
 
 from gpulayer.core.disk.budget import Victim
-from gpulayer.core.disk.items import Cost
+from gpulayer.core.disk.ranks import Cost
 from gpulayer.core.weights.eviction import Needed
 from gpulayer.node.disk.stores import Needs, Stores
 from gpulayer.runtime.checkpoints.store import CheckpointStore
@@ -44,7 +44,7 @@ def files(stores, tmp_path):
 
 def victims(stores, kind, weights):
     [disk] = stores.survey([], [], {}, Needs(None, weights, None), {}, 0.0).values()
-    return [Victim(item, "space") for item in disk.items if item.kind == kind and item.cost is not Cost.IN_USE]
+    return [Victim(item, "space") for item in disk.items if item.store == kind and item.cost is not Cost.IN_USE]
 
 
 @pytest.mark.parametrize("kind", KINDS)

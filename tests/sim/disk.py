@@ -10,8 +10,9 @@ from dataclasses import dataclass, field
 from random import Random
 
 from gpulayer.core.disk import budget
-from gpulayer.core.disk.items import Cost, Item, Size
+from gpulayer.core.disk.items import Item, Size
 from gpulayer.core.disk.levels import Space
+from gpulayer.core.disk.ranks import FOR_A_JOB
 from gpulayer.core.disk.report import report_of
 from gpulayer.core.disk.results import EndedSandbox, Growth, Standing, Standings, over_limit, result_of
 from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
@@ -126,15 +127,17 @@ class Disk:
             for name, each in of("model", "upload").items()
         ]
         required = frozenset(name for name, each in self.things.items() if each.is_required)
-        items += items_of(sets, Needed(required=required) if has_leader else None, (), self.now)
+        items += items_of(
+            sets, Needed(required=required, final=frozenset(of("upload"))) if has_leader else None, (), self.now
+        )
         for name, each in of("chunk").items():
-            cost = Cost.IN_USE if each.is_required or not has_leader else Cost.UNUSED
-            items.append(Item(kind="bundles", name=name, cost=cost, size=each.size, used_at_utc=each.at))
+            kind = "in_use" if each.is_required or not has_leader else "unused_bundle"
+            items.append(Item(store="bundles", name=name, kind=kind, size=each.size, used_at_utc=each.at))
         self.growing = self.growth.growing({name: each.size for name, each in of("running").items()}, self.now)
         for name, each in of("running").items():
             growing = each.size if name in self.growing else Size()
             items.append(
-                Item(kind="running", name=name, cost=Cost.IN_USE, size=each.size, owner=each.owner, growing=growing)
+                Item(store="running", name=name, kind="in_use", size=each.size, owner=each.owner, growing=growing)
             )
         return items, ended, Standings(jobs)
 
@@ -150,7 +153,7 @@ class Disk:
 
         items, ended, standings = self.survey(has_leader)
         before = self.space()
-        victims = budget.choose(items, before.shortages()).victims
+        victims = budget.choose(items, before.shortages(), FOR_A_JOB).victims
         assert has_leader or not victims, "something went without a leader"
         self.remove(victims, before)
         if has_leader:

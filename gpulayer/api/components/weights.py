@@ -10,6 +10,7 @@ import trio
 from gpulayer.core.placement.plan import Planner
 from gpulayer.core.weights.eviction import Needed
 from gpulayer.core.weights.last_copies import last_copies
+from gpulayer.core.weights.protection import final_weights, older_weights, protected_uploads, protected_weights
 from gpulayer.core.weights.transfers import Transfers
 from gpulayer.core.weights.wants import Want, Wants, live_specs
 from gpulayer.model.ids import JobId, NodeId
@@ -87,20 +88,25 @@ class WeightDirectory:
         return [*of_jobs, *(want for want in pulled if want[:2] not in known)]
 
     def users_of(self) -> dict[str, list[Job]]:
-        """Return the live jobs by the references in their revisions."""
+        """Return the live jobs by the references that they protect."""
         found: dict[str, list[Job]] = {}
         for job in self.jobs.values():
-            for reference in {each for spec in live_specs(job) for each in spec.requirements.weights}:
+            for reference in protected_weights(job):
                 if not is_job_path(reference):
                     found.setdefault(reference, []).append(job)
         return found
 
     def needed(self, wants: list[Want], node: NodeId) -> Needed:
-        required = frozenset(key_of(want.reference) for want in wants if want.node == node and want.is_required)
+        required = [want.reference for want in wants if want.node == node and want.is_required]
+        # A job has no wants during the probe of its engine.
+        probed = (job for job in self.jobs.values() if (job.id, job.revision) in self.probing)
+        required += [upload for job in probed for upload in protected_uploads(job)]
         return Needed(
-            required=required,
+            required=frozenset(map(key_of, required)),
             wanted=frozenset(map(key_of, (*self.users_of(), *self.pulls))),
             last_copies=last_copies(self._state, self.jobs.values(), wants, node),
+            older=frozenset(key_of(each) for job in self.jobs.values() for each in older_weights(job)),
+            final=frozenset(map(key_of, final_weights(self._state))),
         )
 
 

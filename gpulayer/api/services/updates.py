@@ -27,6 +27,7 @@ from gpulayer.api.scheduling.explain import require_pinned_node
 from gpulayer.api.services.rollback_reports import rollback_report
 from gpulayer.api.serving.kept_names import with_current_names
 from gpulayer.api.transfers.bundle_copies import require_stored
+from gpulayer.api.weights.gone_weights import gone_uploads, refuse_if_gone
 from gpulayer.api.weights.missing_updates import refuse_if_failed
 from gpulayer.api.weights.weight_sets import with_pinned_weights
 from gpulayer.core.cluster.access.agent_rights import within_bounds
@@ -119,6 +120,7 @@ async def rollback(request: Request, body: RollbackBody) -> UpdatedJson:
             f"revision {earlier.number} of {job.name} belonged to {former_owner or 'nobody'}",
             hint="an admin changes the owner with gpulayer job give; --to N restores only a revision's options",
         )
+    refuse_if_gone(node_of(request), job, earlier.number)
     wanted = earlier.spec
     if body.weights:
         wanted = with_access_and_scaling(job.spec, await with_current_names(node_of(request), job, wanted))
@@ -238,11 +240,12 @@ async def history(request: Request) -> _History:
     job = resolve_job(node_of(request).cluster.state, request.path_params["job"])
     since_utc = job.submitted_at_utc if job.revised_at_utc is None else job.revised_at_utc
     revisions = [*job.past, PastRevision(number=job.revision, spec=job.spec, since_utc=since_utc)]
-    listed = [_revision(job, each, revisions[place - 1] if place else None) for place, each in enumerate(revisions)]
+    pairs = zip(revisions, [None, *revisions], strict=False)
+    listed = [_revision(node_of(request), job, each, before) for each, before in pairs]
     return listed[::-1]
 
 
-def _revision(job: Job, each: PastRevision, before: PastRevision | None) -> ListedRevision:
+def _revision(node: NodeFacade, job: Job, each: PastRevision, before: PastRevision | None) -> ListedRevision:
     changed = []
     if before is not None:
         # Scaling creates no revision, so the replica count is not listed as a change.
@@ -259,6 +262,7 @@ def _revision(job: Job, each: PastRevision, before: PastRevision | None) -> List
         "image_digest": image_digest(each.spec),
         "weight_sources": [source_to_json(source) for source in job.revisions.sources_of(each.number)],
         "has_earlier_weights": earlier is not None and earlier.number == each.number,
+        "weights_are_gone": bool(gone_uploads(node, job, each.spec)),
         "specification": spec_to_json(each.spec) | {"revision": each.number},
     }
 

@@ -17,6 +17,7 @@ import trio
 from gpulayer.api.sessions.account_copy import CopyIo, CopyRequest, serve_copy
 from gpulayer.api.sessions.copy_stream import CopyStream, in_thread
 from gpulayer.api.transfers.result_streams import start_helper
+from gpulayer.core.disk.ranks import FOR_A_JOB
 from gpulayer.model.errors import BY_CODE, NotFound, Refused
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, FrameReader, Kind
 from gpulayer.runtime.checkpoints.store import CheckpointStore
@@ -39,7 +40,7 @@ async def copy(
 
     def has_room(size: int) -> bool:
         # An upload may use the disk's reserve, as the job's own files may.
-        if size < BUDGETED_BYTES_MIN or store.has_room_to_restore(size):
+        if size < BUDGETED_BYTES_MIN or store.has_room_to_restore(size, FOR_A_JOB):
             return True
         return space_of(Path(request.sandbox)).free_bytes > size
 

@@ -25,7 +25,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.transfers.result_gathering import PlanRequest, collect, find_plan
 from gpulayer.api.transfers.result_streams import Sink
 from gpulayer.core.cluster.jobs.job_warnings import TEXTS_PER_CODE_MAX
-from gpulayer.core.disk.items import Cost
+from gpulayer.core.disk.ranks import FOR_A_GUESS, FOR_A_TEMPORARY_COPY, Cost
 from gpulayer.core.results import CollectionPlan
 from gpulayer.files.transfers.tree_copy import explained, name_of
 from gpulayer.files.transfers.tree_receiver import SKIPPED_LISTED_MAX, TreeReceiver, held_in
@@ -67,8 +67,8 @@ async def provide_inputs(
     Raises GpulayerError, and Unreachable if another try may succeed.
     """
     store = node.restorer.store
-    has_room = partial(store.has_room_to_restore, up_to=Cost.UNUSED) if is_a_guess else store.has_room_for_attempt
-    has_room_for_both = partial(store.has_room_to_restore, up_to=Cost.OLD_RESULT)
+    has_room = partial(store.has_room_to_restore, up_to=FOR_A_GUESS) if is_a_guess else store.has_room_for_attempt
+    has_room_for_both = partial(store.has_room_to_restore, up_to=FOR_A_TEMPORARY_COPY)
     async with store.arrivals.taken(wanted.key, meter) as arrival:
         with explained("write", str(arrival.path)):
             summary = await trio.to_thread.run_sync(_summary_in, arrival)
@@ -130,11 +130,13 @@ async def _fetch(node: NodeFacade, wanted: WantedInputs, arrival: Arrival, has_r
 
 
 async def fetch_one_result(
-    node: NodeFacade, arrival: Arrival, wanted: Input, plan: CollectionPlan, exclude: tuple[str, ...]
+    node: NodeFacade, arrival: Arrival, wanted: Input, plan: CollectionPlan, exclude: tuple[str, ...], up_to: Cost
 ) -> tuple[Path, InputNotes]:
     """Copy a path of a plan's only task into an arrival. Return the copy, and what to say about it."""
     await trio.to_thread.run_sync(arrival.prepare)
-    receiver = _InputReceiver(arrival, 0, wanted, plan, False, node.restorer.store.has_room_for_attempt)
+    # The copy must leave the disk's reserve. On a low disk, the leader could not even record why its job waits.
+    has_room = partial(node.restorer.store.has_room_to_restore, up_to=up_to)
+    receiver = _InputReceiver(arrival, 0, wanted, plan, False, has_room)
     await _receive(node, receiver, exclude)
     skipped = [path for task in receiver.finished.values() for path in task.skipped]
     return arrival.path / "tree" / wanted.name / wanted.path, InputNotes(skipped, receiver.warnings())

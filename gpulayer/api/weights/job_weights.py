@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.transfers.inputs import fetch_one_result
 from gpulayer.api.transfers.result_gathering import PlanRequest, find_plan
+from gpulayer.core.disk.ranks import FOR_A_JOB, FOR_A_TEMPORARY_COPY, Cost
 from gpulayer.core.results import CollectionPlan
 from gpulayer.files.serving.model_traits import is_of_tokenizer
 from gpulayer.files.transfers.tree_copy import explained
@@ -26,6 +27,7 @@ from gpulayer.model.jobs.inputs import Input
 from gpulayer.model.meter import Meter
 from gpulayer.model.trees.job_paths import parse_job_path
 from gpulayer.model.trees.weights import key_of
+from gpulayer.runtime.storage.arrivals import Arrival
 from gpulayer.runtime.weights.imports import remove_stray_links
 from gpulayer.wire.peer.weights import ImportOrder, ImportReport
 
@@ -98,12 +100,22 @@ class _Importer:
         key = f"{self._order.waiting_job}.weights-{key_of(repr((self._order, path, exclude)))}"
         async with node.restorer.store.arrivals.taken(key, Meter()) as arrival:
             with explained("write", str(arrival.path)):
-                copy, notes = await fetch_one_result(node, arrival, wanted, self._plan, exclude)
+                up_to = await trio.to_thread.run_sync(_highest_rank_for_copy, node, arrival)
+                copy, notes = await fetch_one_result(node, arrival, wanted, self._plan, exclude, up_to)
                 try:
                     yield copy, tuple(notes.warnings)
                 finally:
                     with trio.CancelScope(shield=True):
                         await trio.to_thread.run_sync(arrival.remove)
+
+
+def _highest_rank_for_copy(node: NodeFacade, arrival: Arrival) -> Cost:
+    """The copy becomes the weights by hard links. If those are on a second disk, it is only temporary."""
+    weights = node.weights.store
+    weights.prepare()
+    arrival.prepare()
+    is_same_disk = os.stat(weights.root).st_dev == os.stat(arrival.path).st_dev
+    return FOR_A_JOB if is_same_disk else FOR_A_TEMPORARY_COPY
 
 
 def _add_tokenizer(output: Path, checkpoint: Path) -> None:

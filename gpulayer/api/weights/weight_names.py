@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gpulayer.core.views.resolve import job_of_model
+from gpulayer.core.weights.protection import older_weights
 from gpulayer.files.serving.gguf_choice import is_projector, quantization_of
 from gpulayer.model.access.principal import Principal
 from gpulayer.model.errors import InvalidRequest
@@ -39,12 +40,13 @@ def _is_quantization(reference: Reference, name: str) -> bool:
     return {quantization_of(path) for path in reference.patterns if not is_projector(path)} == {wanted.upper()}
 
 
-def _weights_of_model(state: ClusterState, name: str, owner: str) -> tuple[str, ...]:
+def _weights_of_model(state: ClusterState, name: str, owner: str) -> list[str]:
     """Only a model's job knows a name from --model. Its weights are the model, then the adapters, then the engine."""
     job = job_of_model(state, name, Principal(owner=owner))
     if job is None or job.owner != owner:
-        return ()
+        return []
+    older = sorted(each for each in older_weights(job) if job.is_live and not each.startswith("env://"))
     # A service with a GGUF adapter is named after the adapter, and that name must not delete the base model.
     if engine_of(job.spec) == "llama.cpp" and any(" --lora " in word for word in job.spec.argv):
-        return job.spec.requirements.weights[1:2]
-    return job.spec.requirements.weights[:1]
+        return [*job.spec.requirements.weights[1:2], *older]
+    return [*job.spec.requirements.weights[:1], *older]

@@ -215,7 +215,10 @@ async def pull_weights(request: Request, body: PullBody) -> PulledJson:
 
 @operation("POST", "/v1/weights/remove", role="submit", errors=(404, 409))
 async def remove_weights(request: Request, body: RemoveWeightsBody) -> RemovedWeightsJson:
-    """Delete weights that no live job uses from every reachable node, and end their pull."""
+    """Delete weights that no live job uses from every reachable node, and end their pull.
+
+    The name of a live model means its older versions. The request is refused if all that it names is in use.
+    """
     node = node_of(request)
     caller = caller_of_request(request)
     listed = {stored["reference"]: stored for stored in await _listed(node, caller)}
@@ -223,11 +226,13 @@ async def remove_weights(request: Request, body: RemoveWeightsBody) -> RemovedWe
     found = [listed[reference] for reference in references]
     if not found:
         raise NotFound(f"no node has weights named {body.name!r:.120}", hint="see gpulayer model list")
-    if jobs := sorted({job for each in found for job in each["jobs"]}):
-        hint = "cancel those jobs first; their earlier revisions count too"
+    jobs = sorted({job for each in found for job in each["jobs"]})
+    unused = [each for each in found if not each["jobs"]]
+    if not unused:
+        hint = "a live job keeps its current weights, and those that job rollback --weights would restore"
         raise Refused(f"{body.name} is in use by {', '.join(jobs[:5])}", hint=hint)
     unreachable: set[str] = set()
-    for each in found:
+    for each in unused:
         key = key_of(each["reference"])
         names = set(each["nodes"])
         node.weight_directory.pulls.pop(each["reference"], None)
@@ -240,7 +245,7 @@ async def remove_weights(request: Request, body: RemoveWeightsBody) -> RemovedWe
                 names.discard(node.peers.table().nodes[id].name)
         unreachable |= names
     node.changes.notify()
-    return {"removed": [each["reference"] for each in found], "unreachable": sorted(unreachable)}
+    return {"removed": [each["reference"] for each in unused], "unreachable": sorted(unreachable), "used_by": jobs}
 
 
 @operation(

@@ -179,6 +179,8 @@ def _progress(weights: WeightsJson) -> tuple[float, str]:
 def model_remove(name: str, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
     """Delete weights that no live job uses from every node.
 
+    The name of a live model means its older versions.
+
     Parameters
     ----------
     name
@@ -189,5 +191,7 @@ def model_remove(name: str, /, *, json: Json = False, connection: Connection = L
         print_json(found)
     for reference in () if json else found["removed"]:
         print_line(f"removed {reference}")
+    if jobs := found.get("used_by"):  # absent before 0.9.0
+        note(f"note: kept the versions that are in use by {', '.join(jobs)}, also for job rollback --weights")
     if found["unreachable"]:
         note(f"warning: {', '.join(found['unreachable'])} could not be reached; repeat this later")

@@ -468,7 +468,9 @@ def job_history(job: JobName, /, *, json: Json = False, connection: Connection =
 
 def _notes_of_revision(revision: "ListedRevision") -> tuple[str, ...]:
     notes = [f"weights from {each['text']}" for each in revision.get("weight_sources", ())]  # absent before 0.7.0
-    if revision.get("has_earlier_weights"):  # absent before 0.8.0
+    if revision.get("weights_are_gone"):  # absent before 0.9.0
+        notes.append("its weights are gone")
+    elif revision.get("has_earlier_weights"):  # absent before 0.8.0
         notes.append("job rollback --weights restores this revision")
     if revision["reason"]:
         notes.append(reason_sentence(revision["reason"]))

@@ -3,10 +3,10 @@
 There is one rule for sandboxes, weights, setups, caches and bundles:
 
 1. While there is room, only what has outlived its retention goes.
-2. When room is short, items go in the order of their `Cost`, and the least recently used first.
+2. When room is short, items go in the order of their rank (ranks.py), and the least recently used first.
 3. Results go last, each from the owner who holds most. A sandbox that is still growing counts towards its owner, so a
    job that writes without end takes nothing from those who hold less.
-4. No result goes unless that ends the shortage. One that is fresh goes only if the shortage is urgent.
+4. No result or upload goes unless that ends the shortage. A fresh result goes only if the shortage is urgent.
 5. A model's last copy goes after the old results and before the others, and also only if that ends the shortage.
 6. Needed files never go (core/views/needed_files.py).
 
@@ -22,7 +22,8 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from gpulayer.core.disk.items import Cost, Item, Kind, Unit
+from gpulayer.core.disk.items import Item, Store, Unit
+from gpulayer.core.disk.ranks import Cost
 from gpulayer.model.jobs.retention import RemovalCause
 from gpulayer.model.scheduling.fair_share import eviction_order
 
@@ -31,8 +32,8 @@ class Shortage(Struct, frozen=True, kw_only=True):
     cause: RemovalCause
     unit: Unit
     amount: int
-    among: tuple[Kind, ...] = ()
-    """If set, only these kinds count, as for storage.weights_max."""
+    among: tuple[Store, ...] = ()
+    """If set, only these stores count, as for storage.weights_max."""
     least: int | None = None
     """What the node needs in order to work at all. If `amount` is out of reach, results still go for this much."""
     deferred: int = 0
@@ -58,14 +59,14 @@ def expired(items: Iterable[Item], now_utc: float) -> list[Victim]:
     return [Victim(each, "expired") for each in removable if each.expires_at_utc and each.expires_at_utc <= now_utc]
 
 
-def choose(items: Sequence[Item], shortages: Iterable[Shortage], up_to: Cost = Cost.RESULT) -> Choice:
+def choose(items: Sequence[Item], shortages: Iterable[Shortage], up_to: Cost) -> Choice:
     """Return what to remove, of at most the cost `up_to`. What goes for one shortage counts towards the next."""
     victims = list[Victim]()
     is_enough = True
     for shortage in shortages:
-        gone = {(each.item.kind, each.item.name) for each in victims}
+        gone = {(each.item.store, each.item.name) for each in victims}
         freed = sum(_freed(each, shortage.unit) for each in victims if _counts(each.item, shortage))
-        left = [each for each in items if _counts(each, shortage) and (each.kind, each.name) not in gone]
+        left = [each for each in items if _counts(each, shortage) and (each.store, each.name) not in gone]
         choice = _for_shortage(left, shortage, freed, up_to)
         victims += choice.victims
         is_enough = is_enough and choice.is_enough
@@ -78,7 +79,7 @@ def removable(items: Sequence[Item], unit: Unit = "bytes") -> list[Item]:
 
 
 def _counts(item: Item, shortage: Shortage) -> bool:
-    return not shortage.among or item.kind in shortage.among
+    return not shortage.among or item.store in shortage.among
 
 
 def _freed(victim: Victim, unit: Unit) -> int:
@@ -116,7 +117,8 @@ def _caches(items: Iterable[Item], up_to: Cost) -> list[Item]:
 
 
 def _results(items: Sequence[Item], unit: Unit, *, is_urgent: bool) -> list[Item]:
-    """Return the results and the last copies that may go, in order."""
+    """Return the uploads, results and last copies that may go, in order."""
+    unprotected = sorted((each for each in items if each.cost is Cost.UNPROTECTED), key=age_of)
     last_copies = sorted((each for each in items if each.cost is Cost.LAST_COPY), key=age_of)
     forgotten = sorted((each for each in items if each.cost is Cost.FORGOTTEN), key=age_of)
     results = sorted((each for each in items if each.cost is Cost.RESULT), key=age_of)
@@ -139,7 +141,7 @@ def _results(items: Sequence[Item], unit: Unit, *, is_urgent: bool) -> list[Item
         (old if goes_early else newer).append(result)
     # Likewise, a result that may not go yet shields the newer results of owners who hold less.
     in_turn = takewhile(lambda each: is_urgent or not each.is_fresh, newer)
-    return [*forgotten, *old, *last_copies, *in_turn]
+    return [*unprotected, *forgotten, *old, *last_copies, *in_turn]
 
 
 def _sparing(chosen: list[Item], shortage: Shortage, needed: int) -> list[Victim]:
@@ -153,7 +155,7 @@ def _sparing(chosen: list[Item], shortage: Shortage, needed: int) -> list[Victim
     for item in reversed(chosen):
         # The other owners held more when their turn came, and forgotten results are cheaper.
         is_peer_of_last = item.owner == last.owner and item.cost == last.cost
-        # A last copy is never spared, because it may share its blobs with a later one.
+        # Weights are never spared, because they may share their blobs with later ones.
         may_stay = item.cost.is_result and (is_peer_of_last or item.is_old or last.cost is Cost.LAST_COPY)
         size = item.size.of(unit)
         logs = item.logs.of(unit)

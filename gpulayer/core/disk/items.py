@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from enum import IntEnum
 from typing import Literal, NamedTuple, TypeAlias
 
 from msgspec import Struct
 
-Kind: TypeAlias = Literal[
+from gpulayer.core.disk.ranks import Cost, Kind, rank_of
+
+Store: TypeAlias = Literal[
     "running",
     "results",
     "local_results",
@@ -21,37 +22,6 @@ Kind: TypeAlias = Literal[
     "bundles",
 ]
 Unit: TypeAlias = Literal["bytes", "inodes", "count"]
-
-
-class Cost(IntEnum):
-    """What the removal of an item costs. Cheaper items go first."""
-
-    LEFTOVER = 0
-    """What a failed setup or an interrupted transfer has left."""
-    UNUSED = 1
-    """No live job uses it, and it can be fetched or built again."""
-    ENVIRONMENT = 2
-    """The packages that an ended job has installed in its sandbox, or a service in a directory that it has left."""
-    SPARE = 3
-    """A live job may need it here later, and it can be fetched again."""
-    FORGOTTEN = 4
-    """A result that nobody can request, because the cluster no longer lists its job."""
-    OLD_RESULT = 5
-    """Only a bound on what a writer may displace. The items have the cost RESULT, and `is_old`."""
-    LAST_COPY = 6
-    """The last copy of a recently used model or its engine, or the input of an array that is running here."""
-    RESULT = 7
-    """A user made it, and it may be the only copy."""
-    KEPT = 8
-    """A result that its owner keeps. Never removed."""
-    NEEDED = 9
-    """Files that must stay for another reason (needs.py). Never removed."""
-    IN_USE = 10
-    """A replica needs it, or the node cannot find out whether one does. Never removed."""
-
-    @property
-    def is_result(self) -> bool:
-        return self in (Cost.FORGOTTEN, Cost.RESULT)
 
 
 class Size(NamedTuple):
@@ -68,10 +38,10 @@ class Size(NamedTuple):
 class Item(Struct, frozen=True, kw_only=True, gc=False):
     """Something that can only be removed as a whole."""
 
-    kind: Kind
+    store: Store
     name: str
-    """Identifies it within its kind."""
-    cost: Cost
+    """Identifies it within its store."""
+    kind: Kind
     size: Size
     used_at_utc: float = 0.0
     expires_at_utc: float | None = None
@@ -87,3 +57,7 @@ class Item(Struct, frozen=True, kw_only=True, gc=False):
     """For a sandbox: the part of `size` that stays if only the job's files go."""
     growing: Size = Size()
     """For a running sandbox that is still growing: the part of `size` beyond its reservation."""
+
+    @property
+    def cost(self) -> Cost:
+        return rank_of(self.kind)

@@ -8,8 +8,9 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from gpulayer.core.disk.budget import removable
-from gpulayer.core.disk.items import Cost, Item
+from gpulayer.core.disk.items import Item
 from gpulayer.core.disk.levels import Space
+from gpulayer.core.disk.ranks import Cost
 from gpulayer.model.nodes.disk import DiskPart, DiskUse
 from gpulayer.model.units import format_bytes
 
@@ -72,7 +73,7 @@ def _part_of(item: Item) -> str:
         return "kept"
     if item.cost is Cost.NEEDED:
         return "needed"
-    return "results" if item.kind in ("local_results", "environments") else item.kind
+    return "results" if item.store in ("local_results", "environments") else item.store
 
 
 def needed_in_the_way(items: Sequence[Item]) -> str:

@@ -9,9 +9,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.disk.budget import Shortage
-from gpulayer.core.disk.items import Cost, Item, Size
+from gpulayer.core.disk.items import Item, Size
 from gpulayer.core.disk.left_sandboxes import ServiceFiles
 from gpulayer.core.disk.needs import Need
+from gpulayer.core.disk.ranks import Kind
 from gpulayer.model.access.principal import Precedence, Principal
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.retention import KEPT_SHARE
@@ -145,12 +146,16 @@ def may_be_discarded(sandbox: EndedSandbox, standings: Standings) -> bool:
 
 def may_lose_packages(sandbox: EndedSandbox, standing: Standing) -> bool:
     """Return whether the packages that are installed in a sandbox may go before any result."""
+    if sandbox.is_being_read:
+        return False
+    needs = list(standing.needs_of(sandbox.replica, sandbox.attempt))
     if not standing.is_live_service:
-        return standing.may_lose_environment and need_of(sandbox, standing) is None
+        # An ended stateful service is protected for its own files. Its setup can build the packages again.
+        return standing.may_lose_environment and all(each.cause == "protected" for each in needs)
     # A directory that a service has left is needed for the service's own files. A restore runs the setup again.
     is_stateful = standing.service_files is not None and standing.service_files.is_stateful
-    is_needed_whole = any(not each.is_of_left_files for each in standing.needs_of(sandbox.replica, sandbox.attempt))
-    return not (is_stateful or is_needed_whole or sandbox.is_being_read)
+    is_needed_whole = any(not each.is_of_left_files for each in needs)
+    return not (is_stateful or is_needed_whole)
 
 
 def items_of_sandbox(sandbox: EndedSandbox, standings: Standings | None, now_utc: float) -> list[Item]:
@@ -162,7 +167,7 @@ def items_of_sandbox(sandbox: EndedSandbox, standings: Standings | None, now_utc
         return [result]
     rest = Size(sandbox.size.bytes - packages.bytes, sandbox.size.inodes - packages.inodes)
     environments = Item(
-        kind="environments", name=sandbox.name, cost=Cost.ENVIRONMENT, size=packages, used_at_utc=sandbox.ended_at_utc
+        store="environments", name=sandbox.name, kind="packages", size=packages, used_at_utc=sandbox.ended_at_utc
     )
     return [replace(result, size=rest), environments]
 
@@ -171,18 +176,19 @@ def result_of(sandbox: EndedSandbox, standings: Standings | None, now_utc: float
     """Without `standings`, the node has not reached a leader, and any job may be kept."""
     standing = None if standings is None else standings.jobs.get(sandbox.job)
     need = need_of(sandbox, standing)
+    kind: Kind
     if need is not None:
-        cost = Cost.KEPT if need.cause in ("kept", "protected") else Cost.NEEDED
+        kind = "kept_result" if need.cause in ("kept", "protected") else "needed_files"
     elif standings is None:
-        cost = Cost.IN_USE
+        kind = "in_use"
     else:
-        cost = Cost.FORGOTTEN if standing is None else Cost.RESULT
+        kind = "forgotten_result" if standing is None else "result"
     # What a live service has left behind is nothing that its owner waits for.
     is_expected = standing is not None and not standing.is_live_service
     return Item(
-        kind="results",
+        store="results",
         name=sandbox.name,
-        cost=cost,
+        kind=kind,
         size=sandbox.size,
         logs=sandbox.logs,
         used_at_utc=sandbox.ended_at_utc,
@@ -198,9 +204,9 @@ def local_result_of(name: str, size: Size, ended_at_utc: float, now_utc: float) 
     """No cluster lists a local run, but its owner has been told where the files are. So they never expire."""
     is_fresh = now_utc - ended_at_utc < FRESH_SECONDS
     return Item(
-        kind="local_results",
+        store="local_results",
         name=name,
-        cost=Cost.RESULT,
+        kind="result",
         size=size,
         used_at_utc=ended_at_utc,
         is_fresh=is_fresh,

@@ -17,6 +17,7 @@ def standing_of(state: ClusterState, job: Job, needs: Sequence[Need] = (), node:
     """`needs` is the job's entry in `needed_files`. `node` is None if a node of release 0.6.0 asks."""
     # A checkpoint has a record on its node, which protects exactly its sandbox.
     of_results = [each for each in needs if each.cause != "checkpoint"]
+    needs_packages = any(each.cause != "protected" for each in of_results)
     # The tasks of an array end long before the array does.
     has_ended = not job.is_live or job.tasks is not None
     service = _service_files(state, job, node)
@@ -28,7 +29,7 @@ def standing_of(state: ClusterState, job: Job, needs: Sequence[Need] = (), node:
         kept_by_agent=job.retention.kept_by_agent,
         kept_mib_max=state.policy.kept_mib(job.owner) if has_limit else None,
         is_awaited=any(each.cause != "kept" for each in of_results),
-        may_lose_environment=has_ended and job.spec.reuse is None and not of_results,
+        may_lose_environment=has_ended and job.spec.reuse is None and not needs_packages,
         needs=tuple(each.on_node(node) for each in needs),
         service_files=service,
         protected_until_utc=job.retention.protected_until_utc,

@@ -9,7 +9,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.disk.budget import age_of
-from gpulayer.core.disk.items import Cost, Item, Size
+from gpulayer.core.disk.items import Item, Size
+from gpulayer.core.disk.ranks import Kind
 
 # Protects an upload whose job has not been submitted yet.
 RECENT_SECONDS = 900.0
@@ -24,6 +25,10 @@ class Needed(Struct, frozen=True, kw_only=True):
     """Of a live job. It is not deleted for another spare copy."""
     last_copies: frozenset[str] = frozenset()
     """Of a recently used model, which relies on this node to keep it (last_copies.py)."""
+    older: frozenset[str] = frozenset()
+    """Only earlier revisions of a live job have it (protection.py)."""
+    final: frozenset[str] | None = None
+    """A service has ended with it. None from a leader before 0.9.0, for which every upload ranks as a result."""
 
 
 class StoredSet(NamedTuple):
@@ -53,21 +58,25 @@ def items_of(
 
 
 def _unsized(stored: StoredSet, needed: Needed | None, now_utc: float) -> Item:
-    is_upload = stored.uploader is not None
-    is_recent_upload = is_upload and now_utc - stored.used_at_utc < RECENT_SECONDS
-    if needed is None or stored.key in needed.required or is_recent_upload:
-        cost = Cost.IN_USE
-    elif is_upload:
-        cost = Cost.RESULT
-    elif stored.key in needed.last_copies:
-        cost = Cost.LAST_COPY
-    else:
-        cost = Cost.SPARE if stored.key in needed.wanted else Cost.UNUSED
     return Item(
-        kind="uploads" if is_upload else "weights",
+        store="weights" if stored.uploader is None else "uploads",
         name=stored.key,
-        cost=cost,
+        kind=_kind_of(stored, needed, now_utc),
         size=Size(),
         used_at_utc=stored.used_at_utc,
         owner=stored.uploader or "",
     )
+
+
+def _kind_of(stored: StoredSet, needed: Needed | None, now_utc: float) -> Kind:
+    if needed is None or stored.key in needed.required:
+        return "in_use"
+    if stored.uploader is None:
+        if stored.key in needed.last_copies:
+            return "last_copy"
+        return "spare_weights" if stored.key in needed.wanted else "unused_weights"
+    may_await_its_job = now_utc - stored.used_at_utc < RECENT_SECONDS and stored.key not in needed.older
+    if may_await_its_job:
+        return "in_use"
+    is_final = needed.final is None or stored.key in needed.final
+    return "final_upload" if is_final else "unprotected_upload"

@@ -7,7 +7,7 @@ weights to where a job will run (docs/reference/weights.md):
   would take if every node had them, on nodes where it could displace other work, and where other work ends by itself.
 - An update gets them on the nodes of its old replicas.
 - A service gets a second copy, and an autoscaled one further copies, where there is space.
-- An upload exists nowhere else, so it needs two copies.
+- An upload exists nowhere else, so it needs two copies while it is protected (protection.py).
 
 *Weights* are large read-only files, usually a model, that a *reference* such as `hf://…` or `upload://…` names. A
 *want* says that one node should have one reference. A *required* want may take the disk space of *spare* copies, which
@@ -29,6 +29,7 @@ from gpulayer.core.placement.fit import Choice, count_fitting, fit, left_of, wit
 from gpulayer.core.placement.plan import Planner
 from gpulayer.core.placement.refusal import MissingWeights, NotAllAtOnce, Refusal
 from gpulayer.core.placement.score import Score
+from gpulayer.core.weights.protection import protected_uploads
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -176,9 +177,8 @@ class Wants:
                 self._want(job, [instance.node], is_required=True)
 
     def _copies_of_uploads(self, job: Job) -> None:
-        """Require two copies of each upload. Until those exist, every node that has one keeps it."""
-        references = dict.fromkeys(each for spec in live_specs(job) for each in spec.requirements.weights)
-        for upload in (each for each in references if each.startswith("upload://")):
+        """Require two copies of each protected upload. Until those exist, every node that has one keeps it."""
+        for upload in protected_uploads(job):
             nodes = [node.id for node in self._open if not self._failed.get((upload, node.id))]
             # Closed nodes keep their copies, but do not count: they may be about to leave.
             holders = [id for id, node in self._state.nodes.items() if key_of(upload) in node.capabilities.weights]

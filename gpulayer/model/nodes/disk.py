@@ -7,7 +7,7 @@ from msgspec import Struct
 
 class DiskPart(Struct, frozen=True):
     name: str
-    """A value of `Kind` in core/disk/items.py, `kept` or `other`."""
+    """A value of `Store` in core/disk/items.py, `kept` or `other`."""
     used_mib: int
     freeable_mib: int
     """How much of it the node would remove if the disk ran short."""

@@ -22,12 +22,13 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.transfers.retention_requests import standings_of
 from gpulayer.core.cluster.commands import NoteDirectories, ReleaseLeftFiles
 from gpulayer.core.disk import budget
-from gpulayer.core.disk.arrivals import ArrivalCosts, Claim
+from gpulayer.core.disk.arrivals import ArrivalKinds, Claim
 from gpulayer.core.disk.budget import Shortage, Victim
-from gpulayer.core.disk.items import Cost, Item, Size
+from gpulayer.core.disk.items import Item, Size
 from gpulayer.core.disk.levels import Space
 from gpulayer.core.disk.needs import Need
 from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles
+from gpulayer.core.disk.ranks import FOR_A_JOB
 from gpulayer.core.disk.report import Report, needed_in_the_way, report_of
 from gpulayer.core.disk.results import (
     EndedSandbox,
@@ -94,7 +95,7 @@ class DiskKeeper:
         self._stores = stores
         self._empty_jobs = EmptyJobs(stores.sandboxes.root)
         self._left_files = LeftFilesWatch(stores.sandboxes, node, delete=self._discard, on_change=self.survey_soon)
-        self._arrival_costs = ArrivalCosts()
+        self._arrival_kinds = ArrivalKinds()
         self._node = node
         self._own_events = own_events
         self._free_min_bytes = free_min_bytes
@@ -277,7 +278,7 @@ class DiskKeeper:
         for each in survey.file_systems.values():
             with suppress(OSError):
                 shortages = space_of(each.path, self._free_min_bytes).shortages()
-                victims += budget.choose(each.items, [*shortages, *too_many(survey.ended)]).victims
+                victims += budget.choose(each.items, [*shortages, *too_many(survey.ended)], FOR_A_JOB).victims
         return victims
 
     # --- on request -------------------------------------------------------------------------------------------------
@@ -290,7 +291,7 @@ class DiskKeeper:
             for _ in range(CHOICES_MAX):
                 survey = await self._survey(also=demand.spare_of)
                 choice = await self._in_thread(_for_demand, survey, demand)
-                is_for_a_job = demand.up_to is Cost.RESULT and demand.spare_of is None and not demand.is_trial
+                is_for_a_job = demand.up_to is FOR_A_JOB and demand.spare_of is None and not demand.is_trial
                 if not choice.is_enough and is_for_a_job and not demand.limits:
                     items = await self._in_thread(_items_beside, survey, demand)
                     await self._note_shortage(f"needs disk space for {format_bytes(demand.size_bytes)}", items)
@@ -351,7 +352,9 @@ class DiskKeeper:
         reserve_bytes = self._free_min_bytes
         with suppress(OSError):
             path = root if await trio.Path(root).is_dir() else self._stores.data_dir
-            demand = Demand(path=path, size_bytes=size_bytes, reserve_bytes=reserve_bytes, is_trial=True)
+            demand = Demand(
+                path=path, size_bytes=size_bytes, reserve_bytes=reserve_bytes, up_to=FOR_A_JOB, is_trial=True
+            )
             if not await self.make_room(demand):
                 free = format_bytes(space_of(path).free_bytes)
                 return f"it has {free} free, must keep {format_bytes(reserve_bytes)} free, and cannot remove enough"
@@ -429,8 +432,8 @@ class DiskKeeper:
         self._lacks_answer = needs.standings is None or lacks_weights or lacks_bundles
         orders = node.replicas.orders()
         reserved_mib = {id: orders[id].assignment.disk_mib if id in orders else 0 for id in others if id in live}
-        costs = self._arrival_costs.of(_claims(node), now())
-        file_systems = await self._in_thread(self._stores.survey, ended, others, reserved_mib, needs, costs, now())
+        kinds = self._arrival_kinds.of(_claims(node), now())
+        file_systems = await self._in_thread(self._stores.survey, ended, others, reserved_mib, needs, kinds, now())
         self._paths = {each.name: each.path for each in file_systems.values()}
         return _Survey(ended, needs.standings, file_systems)
 
@@ -440,10 +443,10 @@ class DiskKeeper:
         live = node.replicas.supervisor.live
         if not await records.may_still_go(node, victims, survey.ended):
             return False
-        if caches := [each for each in victims if not each.item.cost.is_result]:
+        if caches := [each for each in victims if not each.item.cost.is_irreplaceable]:
             log.info("disk.freed", items=len(caches), bytes=sum(each.item.size.bytes for each in caches))
             await self._remove_in_thread(caches, live)
-        results = (each for each in victims if each.item.cost.is_result)
+        results = (each for each in victims if each.item.cost.is_irreplaceable)
         groups = await self._in_thread(records.grouped, results, survey.ended, self._stores.weights.sets)
         for start in range(0, len(groups), REMOVALS_MAX):
             batch = groups[start : start + REMOVALS_MAX]
@@ -500,6 +503,6 @@ def _for_demand(survey: _Survey, demand: Demand) -> budget.Choice:
         standing = survey.standings.jobs.get(demand.spare_of) if survey.standings is not None else None
         size = Size(demand.size_bytes)
         owner = "" if standing is None else standing.owner
-        items = [*items, Item(kind="running", name="arriving", cost=Cost.IN_USE, size=size, growing=size, owner=owner)]
+        items = [*items, Item(store="running", name="arriving", kind="in_use", size=size, growing=size, owner=owner)]
         shortage = replace(shortage, least=0)  # never urgent
     return budget.choose(items, [*demand.limits, shortage], demand.up_to)

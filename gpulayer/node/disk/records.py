@@ -72,8 +72,8 @@ async def _needed_bundles(node: NodeFacade) -> list[str]:
 
 async def may_still_go(node: NodeFacade, victims: Collection[Victim], sandboxes: Iterable[EndedSandbox]) -> bool:
     """Ask the leader again, because files may have become needed while their sandbox was being measured."""
-    results = {each.item.name for each in victims if each.item.kind == "results"}
-    environments = {each.item.name for each in victims if each.item.kind == "environments"}
+    results = {each.item.name for each in victims if each.item.store == "results"}
+    environments = {each.item.name for each in victims if each.item.store == "environments"}
     chosen = [each for each in sandboxes if each.name in results or each.name in environments]
     if not chosen:
         return True
@@ -107,7 +107,7 @@ def grouped(
     groups: dict[tuple[str, str], list[Victim]] = {}
     for victim in victims:
         item = victim.item
-        groups.setdefault((by_name[item.name].job if item.kind == "results" else item.name, victim.cause), []).append(
+        groups.setdefault((by_name[item.name].job if item.store == "results" else item.name, victim.cause), []).append(
             victim
         )
 
@@ -116,11 +116,11 @@ def grouped(
         first = group[0].item
         size = sum(each.item.size.bytes - (each.item.logs.bytes if each.keeps_logs else 0) for each in group)
         removal = Removal(cause=group[0].cause, size_bytes=size, owner=first.owner)
-        if first.kind == "results":
+        if first.store == "results":
             sandbox = by_name[first.name]
             with_files = sum(each.item.size != each.item.logs for each in group)
             found.append((replace(removal, job=sandbox.job, name=sandbox.job_name, sandboxes=with_files), group))
-        elif first.kind == "local_results":
+        elif first.store == "local_results":
             found.append((replace(removal, job=JobId(""), name=f"the local run {first.name}", sandboxes=1), group))
         elif first.name in sets:
             # The name of the directory is private to its owner.

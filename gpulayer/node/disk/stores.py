@@ -14,8 +14,9 @@ from typing import NamedTuple
 import structlog
 
 from gpulayer.core.disk.budget import Victim
-from gpulayer.core.disk.items import Cost, Item, Size
+from gpulayer.core.disk.items import Item, Size
 from gpulayer.core.disk.pruning import JobFiles
+from gpulayer.core.disk.ranks import Kind
 from gpulayer.core.disk.results import EndedSandbox, Growth, Standings, items_of_sandbox
 from gpulayer.core.weights.eviction import Needed
 from gpulayer.model.ids import AttemptId, JobId
@@ -93,7 +94,7 @@ class Stores:
         others: Iterable[AttemptId],
         reserved_mib: Mapping[AttemptId, int],
         needs: Needs,
-        arrival_costs: Mapping[str, Cost],
+        arrival_kinds: Mapping[str, Kind],
         now: Instant,
     ) -> dict[int, FileSystem]:
         """Return all items by the number of their device. `reserved_mib` has every live attempt."""
@@ -103,13 +104,13 @@ class Stores:
         in_sandboxes += self._in_use(others, reserved_mib, needs.standings, now)
         in_sandboxes += setups.items([self.sandboxes.path(each) for each in reserved_mib], now_utc)
         in_sandboxes += self.sandboxes.caches.items(partial(self.sandboxes.fate_of, reserved_mib.__contains__))
-        in_sandboxes += self._checkpoints.arrivals.items(arrival_costs, now_utc)
+        in_sandboxes += self._checkpoints.arrivals.items(arrival_kinds, now_utc)
         # The working directories below running/ count towards their sandboxes.
         copies = Size(*usage_below([self._checkpoints.root], without=("running",)))
         return self._grouped(
             {
                 "sandboxes": in_sandboxes,
-                "checkpoints": [Item(kind="checkpoints", name="copies", cost=Cost.IN_USE, size=copies)],
+                "checkpoints": [Item(store="checkpoints", name="copies", kind="in_use", size=copies)],
                 "weights": weight_usage.items(self.weights, needs.weights, now_utc),
                 "chunks": self.chunks.items(needs.bundles, now_utc),
                 LOCAL_RESULTS_NAME: self._local_results.items(now_utc),
@@ -130,9 +131,9 @@ class Stores:
             standing = None if standings is None else standings.jobs.get(attempt.replica.job)
             unreserved = Size(max(0, size.bytes - reserved_mib.get(attempt, 0) * 2**20), size.inodes)
             item = Item(
-                kind="running" if attempt in reserved_mib else "checkpoints",
+                store="running" if attempt in reserved_mib else "checkpoints",
                 name=str(attempt),
-                cost=Cost.IN_USE,
+                kind="in_use",
                 size=size,
                 owner=(standing and standing.owner)
                 or str((self.sandboxes.read_attempt(attempt) or {}).get("user", "")),
@@ -167,9 +168,9 @@ class Stores:
 
     def are_as_surveyed(self, victims: Sequence[Victim]) -> bool:
         """Measure the results among the victims again. They may have been changed by hand, or be being copied."""
-        names = {each.item.name for each in victims if each.item.kind in ("results", "environments")}
+        names = {each.item.name for each in victims if each.item.store in ("results", "environments")}
         changed = self.measure_again(names)
-        local = (victim.item for victim in victims if victim.item.kind == "local_results")
+        local = (victim.item for victim in victims if victim.item.store == "local_results")
         changed_local = [item for item in local if not self._local_results.is_as_surveyed(item)]
         return not changed and not changed_local
 
@@ -177,7 +178,7 @@ class Stores:
         """Remove the victims, except those that have come into use since the survey."""
         has_removed_sandbox = False
         for item, _, keeps_logs in victims:
-            match item.kind:
+            match item.store:
                 case "results":
                     attempt = attempt_id(item.name)
                     if attempt is not None and attempt not in live and attempt not in self._checkpoints:

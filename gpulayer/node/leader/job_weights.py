@@ -39,7 +39,7 @@ from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.weight_sources import WeightSource
 from gpulayer.model.reasons.batches import DEPENDENCY_FAILED
-from gpulayer.model.reasons.files import FETCHING, WEIGHTS_UNAVAILABLE
+from gpulayer.model.reasons.files import DISK_FULL, FETCHING, WEIGHTS_UNAVAILABLE
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.serving.plan_record import waiting_request
 from gpulayer.model.state.cluster import Job
@@ -231,6 +231,10 @@ class _Settlement:
                 report = await follow_import(node, order)
             else:
                 report = await ask(node, holder, "POST", IMPORT_PATH, ImportReport, order)
+            if report.failure is not None and DISK_FULL.matches(report.failure):
+                name = node.cluster.state.nodes[holder].name
+                text = f"{name} lacks the disk space to store {path.shown(source.name)} ({report.failure.text})"
+                raise Unreachable(text, hint=f"free some; gpulayer node status {name} shows what uses the disk")
             if report.failure is not None:
                 error = Unreachable if report.may_pass else Refused
                 raise error(

@@ -25,7 +25,7 @@ from pathlib import PurePosixPath
 
 import trio
 
-from gpulayer.core.disk.items import Cost
+from gpulayer.core.disk.ranks import FOR_A_GUESS, FOR_A_JOB
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry, for_rank
 from gpulayer.core.replica.messages import Order
 from gpulayer.core.replica.unfinished_saves import Settled
@@ -71,7 +71,7 @@ class Restorer:
     """False for a node whose host is known to be gone, which is not worth waiting for."""
 
     def sources(self) -> Sources:
-        return Sources(self.store, self.links, self.node, self.is_up)
+        return Sources(self.store, self.links, self.node, self.is_up, FOR_A_JOB)
 
     async def fetch(
         self,
@@ -85,7 +85,7 @@ class Restorer:
         """Bring here what a restore will most likely need, and return whether that has worked."""
         async with self.store.arrivals.taken(arrival_key(replica, places), meter) as arrival:
             sources = replace(
-                self.sources(), arrival=arrival, is_ahead=True, up_to=Cost.UNUSED if is_a_guess else Cost.RESULT
+                self.sources(), arrival=arrival, is_ahead=True, up_to=FOR_A_GUESS if is_a_guess else FOR_A_JOB
             )
 
             async def fill() -> None:

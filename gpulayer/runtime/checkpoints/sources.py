@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import trio
 
-from gpulayer.core.disk.items import Cost
+from gpulayer.core.disk.ranks import Cost
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId, ReplicaId
@@ -61,13 +61,13 @@ class Sources:
     links: BlobLinks
     node: NodeId
     is_up: Callable[[NodeId], bool]
+    up_to: Cost
+    """What may be removed for room."""
     arrival: Arrival | None = None
     """None for reading only the offers."""
     is_ahead: bool = False
-    up_to: Cost = Cost.RESULT
-    """What may be removed for room."""
     is_directory: bool = False
-    """The source is a service's whole working directory on another node."""
+    """The source is a service's whole working directory."""
 
     async def despite_interruptions(self, fill: Callable[[], Awaitable[T]]) -> T:
         """Try a source again, because the next one may be an older save."""
@@ -126,11 +126,12 @@ class Sources:
         if saved.node != self.node:
             return await self._remote(stack, name, saved.node)
         # The job may change its files in place, so it gets links only to those of a sandbox that it replaces.
-        return await self._local(stack, name, may_link=not saved.serial and saved.job is None)
+        is_replaced = not saved.serial and saved.job is None and not self.is_directory
+        return await self._local(stack, name, may_link=is_replaced)
 
     async def _local(self, stack: AsyncExitStack, name: Name, *, may_link: bool) -> Source:
         offer, source = await trio.to_thread.run_sync(
-            partial(transfer.offer_of, self.store, name, is_ahead=self.is_ahead)
+            partial(transfer.offer_of, self.store, name, is_ahead=self.is_ahead, is_directory=self.is_directory)
         )
         if source is not None:
             stack.callback(source.close)
@@ -154,7 +155,7 @@ class Sources:
             files = tree.begin(entries, source if may_link else None)
             size = sum(each.size for each in files)
             meter.total_bytes += size
-            transfer.require_room(self.store.has_room_to_restore, size)
+            transfer.require_room(partial(self.store.has_room_to_restore, up_to=self.up_to), size)
             for each in files:
                 tree.copy(each, source, on_bytes)
 

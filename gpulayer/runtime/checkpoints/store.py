@@ -27,7 +27,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.core.disk.items import Cost
+from gpulayer.core.disk.ranks import FOR_A_JOB, Cost
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry, written
 from gpulayer.core.replica.unfinished_saves import SETTLE_SECONDS, FileState, Settled, settle, was_killed
 from gpulayer.files.atomic import atomic_write
@@ -126,20 +126,22 @@ class CheckpointStore:
     def has_room_for_copy(self, name: Name, size_bytes: int) -> bool:
         job = name.attempt.replica.job
         return self._make_room(
-            Demand(path=self.root, size_bytes=size_bytes, reserve_bytes=self._reserve_bytes, spare_of=job)
+            Demand(
+                path=self.root, size_bytes=size_bytes, reserve_bytes=self._reserve_bytes, up_to=FOR_A_JOB, spare_of=job
+            )
         )
 
-    def has_room_to_restore(self, size_bytes: int, up_to: Cost = Cost.RESULT) -> bool:
+    def has_room_to_restore(self, size_bytes: int, up_to: Cost) -> bool:
         path = self._sandboxes.root
         reserve = self._reserve_bytes
-        if up_to < Cost.RESULT:
+        if up_to < FOR_A_JOB:
             # Otherwise these files would leave room short, and the node would then remove more than `up_to` for them.
             reserve = space_of(path, reserve).room_bytes
         return self._make_room(Demand(path=path, size_bytes=size_bytes, reserve_bytes=reserve, up_to=up_to))
 
     def has_room_for_attempt(self, size_bytes: int) -> bool:
         """The files of a job that has its place may use the disk's reserve, as those that it writes may."""
-        return self.has_room_to_restore(size_bytes) or space_of(self._sandboxes.root).free_bytes > size_bytes
+        return self.has_room_to_restore(size_bytes, FOR_A_JOB) or space_of(self._sandboxes.root).free_bytes > size_bytes
 
     def names(self) -> list[Name]:
         with suppress(FileNotFoundError):

@@ -20,7 +20,8 @@ from pathlib import Path
 
 import trio
 
-from gpulayer.core.disk.items import Cost, Item, Size
+from gpulayer.core.disk.items import Item, Size
+from gpulayer.core.disk.ranks import Kind
 from gpulayer.model.ids import JobId, ReplicaId
 from gpulayer.model.meter import Meter
 from gpulayer.runtime.storage.removal import freed_by_removing, remove_tree
@@ -112,24 +113,24 @@ class Arrivals:
                         found[each.name] = 0.0 if each.name in self._taken else time.time() - each.stat().st_mtime
         return found
 
-    def items(self, costs: Mapping[str, Cost], now_utc: float) -> list[Item]:
-        """List them for the disk budget. Those without a cost are spare copies. Blocks."""
+    def items(self, kinds: Mapping[str, Kind], now_utc: float) -> list[Item]:
+        """List them for the disk budget. Those without a kind are spare copies. Blocks."""
         return [
             Item(
-                kind="arriving",
+                store="arriving",
                 name=key,
                 size=Size(*freed_by_removing([self._path(key)])),
-                cost=self._cost_of(key, costs),
+                kind=self._kind_of(key, kinds),
                 used_at_utc=now_utc - seconds,
             )
             for key, seconds in self.ages().items()
         ]
 
-    def _cost_of(self, key: str, costs: Mapping[str, Cost]) -> Cost:
+    def _kind_of(self, key: str, kinds: Mapping[str, Kind]) -> Kind:
         if key in self._taken:
-            return Cost.IN_USE
+            return "in_use"
         # The node cannot fetch a load again, and its replica may already have been stopped for it.
-        return Cost.IN_USE if is_load(key) else costs.get(key, Cost.SPARE)
+        return "in_use" if is_load(key) else kinds.get(key, "spare_arrival")
 
     def _path(self, key: str) -> Path:
         return (self._loads if is_load(key) else self.root) / key

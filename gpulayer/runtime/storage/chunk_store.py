@@ -14,7 +14,8 @@ from pathlib import Path
 
 import structlog
 
-from gpulayer.core.disk.items import Cost, Item, Size
+from gpulayer.core.disk.items import Item, Size
+from gpulayer.core.disk.ranks import FOR_A_JOB
 from gpulayer.files.atomic import replacing, sync_directory
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.trees import bundle
@@ -52,7 +53,8 @@ class ChunkStore:
             file.write(content)
 
     def require_space(self, size: int) -> None:
-        if not self._make_room(Demand(path=self.root.parent, size_bytes=size, reserve_bytes=self._reserve_bytes)):
+        demand = Demand(path=self.root.parent, size_bytes=size, reserve_bytes=self._reserve_bytes, up_to=FOR_A_JOB)
+        if not self._make_room(demand):
             raise OSError(errno.ENOSPC, "the disk is full, or would have less than storage.free_min left")
 
     def read(self, digest: str) -> bytes:
@@ -144,9 +146,9 @@ class ChunkStore:
                 about = path.stat()
                 is_recent = abs(now_utc - about.st_mtime) <= RECENT_SECONDS
                 item = Item(
-                    kind="bundles",
+                    store="bundles",
                     name=path.name,
-                    cost=Cost.IN_USE if needed is None or path.name in in_use or is_recent else Cost.UNUSED,
+                    kind="in_use" if needed is None or path.name in in_use or is_recent else "unused_bundle",
                     size=Size(max(about.st_size, about.st_blocks * 512), 1),
                     used_at_utc=about.st_mtime,
                     expires_at_utc=about.st_mtime + KEPT_SECONDS,

@@ -25,7 +25,8 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
-from gpulayer.core.disk.items import Cost, Item
+from gpulayer.core.disk.items import Item
+from gpulayer.core.disk.ranks import Kind
 from gpulayer.runtime.storage.kept_directories import Assessment, KeptDirectories
 
 _DISCARDED = "discarded-"
@@ -56,7 +57,7 @@ class Claimed(NamedTuple):
 
 class JobCaches(KeptDirectories):
     def __init__(self, sandboxes: Path) -> None:
-        super().__init__(sandboxes, kind="caches", link_name="cache")
+        super().__init__(sandboxes, store="caches", link_name="cache")
 
     def claim(self, key: str, sandbox: Path, run: int, fate_of: FateOf, *, must_be_ready: bool) -> Claimed:
         """Give a run the key's first free cache, which has seen the most runs, or a new one. Raises OSError."""
@@ -128,13 +129,14 @@ class JobCaches(KeptDirectories):
 
 
 def _assess(cache: Path, used_at_utc: float) -> Assessment:
+    kind: Kind
     if cache.name.startswith(_DISCARDED):
-        cost = Cost.LEFTOVER
+        kind = "leftover"
     elif _user_of(cache) is None:
-        cost = Cost.UNUSED
+        kind = "unused_cache"
     else:
-        cost = Cost.IN_USE
-    return Assessment(cost, size_key=(cache.name, used_at_utc), is_size_final=cost is Cost.UNUSED)
+        kind = "in_use"
+    return Assessment(kind, size_key=(cache.name, used_at_utc), is_size_final=kind == "unused_cache")
 
 
 def _user_of(cache: Path) -> tuple[str, int] | None:

@@ -1,6 +1,6 @@
 """Link, list and remove the directories that outlive their sandboxes: cached setups and `--cache`. Blocks.
 
-    sandboxes/<kind>/<name>/      a kept directory
+    sandboxes/<store>/<name>/      a kept directory
     sandboxes/<attempt>/<link>    a symlink to the directory that the attempt uses
 
 A subclass decides which directory a run gets, and what losing one costs. The link only records that choice. With
@@ -18,14 +18,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from gpulayer.core.disk.items import Cost, Item, Kind, Size
+from gpulayer.core.disk.items import Item, Size, Store
+from gpulayer.core.disk.ranks import Kind
 from gpulayer.runtime.storage.removal import freed_by_removing, remove_tree
 
 KEPT_SECONDS = 7 * 86400.0
 
 
 class Assessment(NamedTuple):
-    cost: Cost
+    kind: Kind
     size_key: Hashable
     """Identifies the directory's contents from one listing to the next."""
     is_size_final: bool
@@ -33,9 +34,9 @@ class Assessment(NamedTuple):
 
 
 class KeptDirectories(ABC):
-    def __init__(self, sandboxes: Path, *, kind: Kind, link_name: str) -> None:
-        self._root = sandboxes / kind
-        self._kind = kind
+    def __init__(self, sandboxes: Path, *, store: Store, link_name: str) -> None:
+        self._root = sandboxes / store
+        self._store = store
         self._link_name = link_name
         self._lock = threading.Lock()
         self._sizes: dict[Hashable, Size] = {}
@@ -64,7 +65,7 @@ class KeptDirectories(ABC):
         """Keep further claims from a directory and return its path, or None if it has been claimed. Raises OSError."""
 
     def _assign(self, directory: Path, sandbox: Path) -> None:
-        replace_link(sandbox / self._link_name, f"../{self._kind}/{directory.name}")
+        replace_link(sandbox / self._link_name, f"../{self._store}/{directory.name}")
 
     def _items(self, directories: Iterable[Path], assess: Callable[[Path, float], Assessment]) -> list[Item]:
         """List directories for the disk budget. `assess` gets each one with the time of its last use."""
@@ -78,12 +79,12 @@ class KeptDirectories(ABC):
                 size = known.get(assessment.size_key) or Size(*freed_by_removing([directory]))
                 if assessment.is_size_final:
                     self._sizes[assessment.size_key] = size
-                kept_seconds = 0.0 if assessment.cost is Cost.LEFTOVER else KEPT_SECONDS
+                kept_seconds = 0.0 if assessment.kind == "leftover" else KEPT_SECONDS
                 found.append(
                     Item(
-                        kind=self._kind,
+                        store=self._store,
                         name=directory.name,
-                        cost=assessment.cost,
+                        kind=assessment.kind,
                         size=size,
                         used_at_utc=used_at_utc,
                         expires_at_utc=used_at_utc + kept_seconds,

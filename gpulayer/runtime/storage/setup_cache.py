@@ -16,7 +16,8 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from gpulayer.core.disk.items import Cost, Item
+from gpulayer.core.disk.items import Item
+from gpulayer.core.disk.ranks import Kind
 from gpulayer.model.jobs.setup_cache import LOCK_FILE
 from gpulayer.runtime.storage.kept_directories import Assessment, KeptDirectories, replace_link
 from gpulayer.runtime.storage.removal import remove_tree
@@ -28,7 +29,7 @@ LOCK_BYTES_MAX = 32 * 2**20
 
 class SetupCache(KeptDirectories):
     def __init__(self, sandboxes: Path) -> None:
-        super().__init__(sandboxes, kind="setups", link_name="setup")
+        super().__init__(sandboxes, store="setups", link_name="setup")
 
     def claim(self, key: str, sandbox: Path, run: int, is_building: Callable[[str, int], bool]) -> Path | None:
         """Give the sandbox the key's finished build, or a new one. Return None while another sandbox builds it."""
@@ -61,13 +62,14 @@ class SetupCache(KeptDirectories):
 
         def assess(build: Path, used_at_utc: float) -> Assessment:
             is_finished = is_done(build)
+            kind: Kind
             if build in in_use or now_utc - used_at_utc < RECENT_SECONDS:
-                cost = Cost.IN_USE
+                kind = "in_use"
             elif is_finished and self._is_latest(build):
-                cost = Cost.UNUSED
+                kind = "unused_setup"
             else:
-                cost = Cost.LEFTOVER
-            return Assessment(cost, size_key=build, is_size_final=is_finished)
+                kind = "leftover"
+            return Assessment(kind, size_key=build, is_size_final=is_finished)
 
         return self._items(builds, assess)
 

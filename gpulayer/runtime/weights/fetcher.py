@@ -25,7 +25,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from gpulayer.core.disk.items import Cost
+from gpulayer.core.disk.ranks import FOR_A_GUESS, FOR_A_JOB, Cost
 from gpulayer.core.serving import llama_conda
 from gpulayer.core.serving.environments import ENVIRONMENTS, Environment
 from gpulayer.core.serving.llama_releases import Release, release_in
@@ -167,15 +167,15 @@ class WeightFetcher:
             return await self._make_room(replace(demand, up_to=up_to, is_trial=yielding_bytes > 0)), why_not
 
         with _storage_errors():
-            fits, why_not = await has_room(Cost.SPARE if is_required else Cost.UNUSED)
+            fits, why_not = await has_room(Cost.SPARE if is_required else FOR_A_GUESS)
             if not fits and is_required:
                 # A spare transfer is cheaper than any result.
                 others = (each for each in self._running if each.manifest.key != manifest.key)
                 spares = [each for each in others if not each.order.is_required]
                 yielding_bytes = sum(size for each in spares for size in each.manifest.blobs.values())
-                if yielding_bytes and (await has_room(Cost.RESULT, yielding_bytes=yielding_bytes))[0]:
+                if yielding_bytes and (await has_room(FOR_A_JOB, yielding_bytes=yielding_bytes))[0]:
                     return spares[-1]
-                fits, why_not = await has_room(Cost.RESULT)
+                fits, why_not = await has_room(FOR_A_JOB)
             if not fits:
                 raise OSError(errno.ENOSPC, why_not)
         self.store.admit(manifest)

@@ -33,7 +33,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.disk.budget import Shortage
-from gpulayer.core.disk.items import Kind
+from gpulayer.core.disk.items import Store
+from gpulayer.core.disk.ranks import FOR_A_GUESS, FOR_A_JOB
 from gpulayer.files.atomic import atomic_write, sync_directory
 from gpulayer.model.trees.weights import SETS_PER_NODE_MAX, File, Manifest, Pack, parse_reference
 from gpulayer.model.units import format_bytes
@@ -51,7 +52,7 @@ SPARE_FREE_SHARE = 0.1
 # A check of a set's packed files holds this long for each of them, so that an array's tasks do not all repeat it.
 CHECKED_SECONDS_PER_FILE = 0.001
 _READ_BYTES = 2**20
-_KINDS: tuple[Kind, ...] = ("weights", "uploads")
+_STORES: tuple[Store, ...] = ("weights", "uploads")
 
 
 class Stored(Struct, frozen=True, kw_only=True):
@@ -417,11 +418,14 @@ class WeightStore:
             within_limit = self._bytes_max - self._used_bytes(arriving) - of_others
             room, where = min((room, where), (within_limit, "storage.weights_max"))
             if missing > within_limit:
-                limits.append(Shortage(cause="weights_max", unit="bytes", amount=missing - within_limit, among=_KINDS))
+                limits.append(Shortage(cause="weights_max", unit="bytes", amount=missing - within_limit, among=_STORES))
         if (surplus := len(self.sets) + len(arriving) - SETS_PER_NODE_MAX) > 0:
-            limits.append(Shortage(cause="count", unit="count", amount=surplus, among=_KINDS))
+            limits.append(Shortage(cause="count", unit="count", amount=surplus, among=_STORES))
 
-        demand = Demand(path=self.root, size_bytes=missing + of_others, reserve_bytes=reserve, limits=tuple(limits))
+        up_to = FOR_A_JOB if is_required else FOR_A_GUESS
+        demand = Demand(
+            path=self.root, size_bytes=missing + of_others, reserve_bytes=reserve, up_to=up_to, limits=tuple(limits)
+        )
         if missing <= room:
             return demand, f"jobs need all its {SETS_PER_NODE_MAX} sets"
         return demand, f"it needs {format_bytes(missing)}, and {where} leaves {format_bytes(max(0, room))}"

@@ -12,7 +12,7 @@ from urllib.parse import unquote
 
 import structlog
 
-from gpulayer.core.disk.items import Cost, Item, Size
+from gpulayer.core.disk.items import Item, Size
 from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
 from gpulayer.model.trees.weights import Pack, parse_reference
 from gpulayer.runtime.storage.removal import remove_tree, usage_below
@@ -68,9 +68,9 @@ def _leftovers(store: WeightStore, needed: Needed | None) -> Iterator[Item]:
                 found = path.lstat()
                 is_in_use = needed is None or key in needed.required or key in in_use
                 yield Item(
-                    kind="weights",
+                    store="weights",
                     name=f"{directory}/{path.name}",
-                    cost=Cost.IN_USE if is_in_use else Cost.LEFTOVER,
+                    kind="in_use" if is_in_use else "leftover",
                     size=_size_below(store, path) if stat.S_ISDIR(found.st_mode) else Size(found.st_size, 1),
                     used_at_utc=found.st_ctime,
                     expires_at_utc=found.st_ctime + LEFTOVER_SECONDS,
@@ -88,7 +88,7 @@ def _size_below(store: WeightStore, path: Path) -> Size:
 def remove(store: WeightStore, item: Item) -> None:
     """Remove an item, unless it has been used since it was listed."""
     with store.lock, suppress(OSError):
-        if item.cost is Cost.LEFTOVER:
+        if item.kind == "leftover":
             path = store.root / item.name
             if path.name.partition(".")[0] not in store.names_in_use():
                 remove_tree(path) if path.is_dir() else os.unlink(path)

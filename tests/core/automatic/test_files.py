@@ -10,10 +10,11 @@ from gpulayer.core.agent.sandbox_guard import SandboxGuard
 from gpulayer.core.cluster.commands import KeepResults
 from gpulayer.core.disk import results
 from gpulayer.core.disk.budget import choose, expired
-from gpulayer.core.disk.items import Cost, Size
+from gpulayer.core.disk.items import Size
 from gpulayer.core.disk.left_sandboxes import RevisionFiles, ServiceFiles
 from gpulayer.core.disk.levels import Space
 from gpulayer.core.disk.needs import Need, Place
+from gpulayer.core.disk.ranks import FOR_A_JOB, Cost
 from gpulayer.core.disk.results import Standing, Standings, local_result_of, over_limit, result_of, too_many
 from gpulayer.core.leader.jobs import forgetting
 from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
@@ -97,6 +98,7 @@ def local_result(*, days=2):
         (0.5, [upload(required=["mine"])], False),
         (2, [result(), item("cache", 2 * GIB, Cost.UNUSED)], False),
         (2, [result(), item("environment", 2 * GIB, Cost.ENVIRONMENT)], False),
+        (2, [result(), item("older version", 2 * GIB, Cost.UNPROTECTED)], False),
         (2, [result(), item("model", 2 * GIB, Cost.LAST_COPY)], False),
         (2, [result(), item("bob's", 6 * GIB)], False),
         (2, [result(), item("bob's", 6 * GIB, Cost.IN_USE, growing=Size(6 * GIB))], False),
@@ -104,7 +106,9 @@ def local_result(*, days=2):
 )
 def test_a_result_goes_only_if_room_is_short_and_nothing_else_helps(free_gib, items, is_removed):
     space = Space(total_bytes=100 * GIB, free_bytes=int(free_gib * GIB), free_min_bytes=0)
-    assert ("mine" in [victim.item.name for victim in choose(items, space.shortages()).victims]) == is_removed
+    assert (
+        "mine" in [victim.item.name for victim in choose(items, space.shortages(), FOR_A_JOB).victims]
+    ) == is_removed
 
 
 HERE, ELSEWHERE = (Place("n-a", 0, 0),), (Place("n-a", 0, 2),)
@@ -135,8 +139,8 @@ def test_only_a_directory_that_a_service_has_left_loses_its_packages(needs, chan
     left = replace(sandbox("web", 5 * GIB), packages=Size(4 * GIB, 1), is_being_read=is_being_read)
     items = results.items_of_sandbox(left, Standings({"web": replace(standing, **changes)}), 0)
     space = Space(total_bytes=100 * GIB, free_bytes=GIB // 2, free_min_bytes=0)
-    victims = choose([*items, result()], space.shortages()).victims
-    assert [each.item.kind for each in victims] == (["environments"] if is_removed else ["results"])
+    victims = choose([*items, result()], space.shortages(), FOR_A_JOB).victims
+    assert [each.item.store for each in victims] == (["environments"] if is_removed else ["results"])
 
 
 @pytest.mark.parametrize(
@@ -169,7 +173,7 @@ def test_only_the_files_of_an_unlisted_job_expire(stored, is_removed):
 def test_too_many_sandboxes_cost_only_the_owner_who_has_most(monkeypatch, oldest, others, is_removed):
     monkeypatch.setattr(results, "SANDBOXES_MAX", 2)
     items = [oldest, *(item(name, 1) for name in others)]
-    assert (oldest in [victim.item for victim in choose(items, too_many(items)).victims]) == is_removed
+    assert (oldest in [victim.item for victim in choose(items, too_many(items), FOR_A_JOB).victims]) == is_removed
 
 
 @pytest.mark.parametrize(

@@ -1,19 +1,23 @@
 """Items and sandboxes for the tests of the disk budget."""
 
+from typing import get_args
+
 from gpulayer.core.disk.budget import Shortage, choose
-from gpulayer.core.disk.items import Cost, Item, Size
+from gpulayer.core.disk.items import Item, Size
+from gpulayer.core.disk.ranks import FOR_A_JOB, Cost, Kind, rank_of
 from gpulayer.core.disk.results import EndedSandbox
 
 MIB = 2**20
 
 
 def item(name, size, cost=Cost.RESULT, at=0, **more):
-    kind = "results" if cost >= Cost.FORGOTTEN else "weights"
-    return Item(kind=kind, name=name, cost=cost, size=Size(size, 1), used_at_utc=at, owner=name[:3], **more)
+    store = "results" if cost >= Cost.FORGOTTEN else "weights"
+    kind = next(each for each in get_args(Kind) if rank_of(each) is cost)
+    return Item(store=store, name=name, kind=kind, size=Size(size, 1), used_at_utc=at, owner=name[:3], **more)
 
 
 def gone(items, amount, **more):
-    victims = choose(items, [Shortage(cause="space", unit="bytes", amount=amount, **more)]).victims
+    victims = choose(items, [Shortage(cause="space", unit="bytes", amount=amount, **more)], FOR_A_JOB).victims
     return [each.item.name + " but its logs" * each.keeps_logs for each in victims]
 
 

@@ -8,9 +8,10 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.commands import KeepResults, SetOwnerLimits, StopJob
 from gpulayer.core.disk import results
 from gpulayer.core.disk.budget import Shortage, choose, expired, removable
-from gpulayer.core.disk.items import Cost, Size
+from gpulayer.core.disk.items import Size
 from gpulayer.core.disk.levels import Space
 from gpulayer.core.disk.needs import Need
+from gpulayer.core.disk.ranks import FOR_A_JOB, Cost
 from gpulayer.core.disk.report import report_of
 from gpulayer.core.disk.results import (
     FORGOTTEN_SECONDS,
@@ -46,15 +47,15 @@ def test_no_result_goes_while_anything_cheaper_remains_also_in_a_flood():
 
 def test_a_large_result_stays_on_a_disk_with_room():
     space = Space(total_bytes=1000 * MIB, free_bytes=120 * MIB, free_min_bytes=64 * MIB)
-    assert choose([item("ann", 800 * MIB)], space.shortages()).victims == []
+    assert choose([item("ann", 800 * MIB)], space.shortages(), FOR_A_JOB).victims == []
 
 
 def test_items_go_in_the_order_of_their_cost():
-    items = [item(cost.name, 10, cost, at=-cost) for cost in Cost]
+    items = [item(cost.name, 10, cost, at=-cost) for cost in Cost if cost is not Cost.OLD_RESULT]
     caches = ["LEFTOVER", "UNUSED", "ENVIRONMENT", "SPARE"]
-    assert gone(items, 70) == [*caches, "FORGOTTEN", "LAST_COPY", "RESULT"]
-    assert gone(items, 71) == caches, "the results would not suffice"
-    assert gone(items, 71, least=45) == [*caches, "FORGOTTEN"]
+    assert gone(items, 80) == [*caches, "UNPROTECTED", "FORGOTTEN", "LAST_COPY", "RESULT"]
+    assert gone(items, 81) == caches, "the results would not suffice"
+    assert gone(items, 81, least=55) == [*caches, "UNPROTECTED", "FORGOTTEN"]
 
 
 def test_the_owner_who_holds_most_loses_the_oldest():
@@ -102,7 +103,9 @@ def test_a_shared_blob_counts_towards_the_set_that_goes_last():
     sets = [StoredSet("old", None, {**shared, "own": Size(1, 1)}, 1.0), StoredSet("new", None, shared, 2.0)]
     assert gone(items_of(sets, Needed(), (), 9.0), 50) == ["old", "new"]
     assert gone(items_of(sets, Needed(wanted=frozenset({"old"})), (), 9.0), 50) == ["new", "old"]
-    assert not choose(items_of(sets, Needed(), {"shared"}, 9.0), [Shortage(cause="space", unit="bytes", amount=2)])[1]
+    assert not choose(
+        items_of(sets, Needed(), {"shared"}, 9.0), [Shortage(cause="space", unit="bytes", amount=2)], FOR_A_JOB
+    )[1]
 
 
 def test_the_number_of_sandboxes_is_bounded_at_the_cost_of_the_owner_who_has_most(monkeypatch):
@@ -110,7 +113,7 @@ def test_the_number_of_sandboxes_is_bounded_at_the_cost_of_the_owner_who_has_mos
     items = [item("cache", 1, Cost.UNUSED), item("ann-1", 99), item("bob-2", 1, at=2), item("bob-3", 1, at=3)]
     items.append(item("ann-running", 9, Cost.IN_USE, growing=Size(9, 1)))
     assert results.too_many("ab") == []
-    assert [each.item.name for each in choose(items, results.too_many("abc")).victims] == ["bob-2"]
+    assert [each.item.name for each in choose(items, results.too_many("abc"), FOR_A_JOB).victims] == ["bob-2"]
 
 
 def test_only_the_sandboxes_of_a_forgotten_job_expire():
@@ -186,12 +189,16 @@ def test_the_standing_of_a_service_follows_its_release_and_its_end():
         (None, Needed(wanted=frozenset("a")), 0, Cost.SPARE),
         (None, Needed(), 0, Cost.UNUSED),
         ("ann", Needed(), 899, Cost.IN_USE),
-        ("ann", Needed(), 900, Cost.RESULT),
+        ("ann", Needed(), 900, Cost.RESULT),  # the leader runs release 0.8.0
+        ("ann", Needed(final=frozenset("a"), older=frozenset("a")), 900, Cost.RESULT),
+        ("ann", Needed(final=frozenset()), 900, Cost.UNPROTECTED),
+        ("ann", Needed(final=frozenset(), older=frozenset("a")), 0, Cost.UNPROTECTED),
+        ("ann", Needed(final=frozenset(), older=frozenset("a"), required=frozenset("a")), 900, Cost.IN_USE),
     ],
 )
-def test_an_upload_is_a_result_and_other_weights_are_a_cache(uploader, needed, age, cost):
+def test_the_rank_of_weights_depends_on_their_origin_and_on_the_jobs_that_have_them(uploader, needed, age, cost):
     (found,) = items_of([StoredSet("a", uploader, {}, 5000.0)], needed, (), 5000.0 + age)
-    assert (found.cost, found.kind, found.owner) == (cost, *(("uploads", "ann") if uploader else ("weights", "")))
+    assert (found.cost, found.store, found.owner) == (cost, *(("uploads", "ann") if uploader else ("weights", "")))
 
 
 def shortage(amount, **more):

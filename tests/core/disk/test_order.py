@@ -4,10 +4,11 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import KeepResults, StopJob
-from gpulayer.core.disk.arrivals import ArrivalCosts, Claim
+from gpulayer.core.disk.arrivals import ArrivalKinds, Claim
 from gpulayer.core.disk.budget import Shortage, choose
-from gpulayer.core.disk.items import Cost, Size
+from gpulayer.core.disk.items import Size
 from gpulayer.core.disk.needs import Need
+from gpulayer.core.disk.ranks import FOR_A_JOB, Cost
 from gpulayer.core.disk.results import OLD_SECONDS, Standing, Standings, items_of_sandbox
 from gpulayer.core.placement.plan import plan
 from gpulayer.core.views.needed_files import needed_files
@@ -35,7 +36,7 @@ def test_a_last_copy_goes_between_old_and_new_results_and_only_if_that_helps():
 
 
 def test_an_old_result_stays_if_it_is_an_input_or_need_not_go():
-    assert gone([replace(OLD, cost=Cost.NEEDED), LAST], 10) == ["llm"]
+    assert gone([replace(OLD, kind="needed_files"), LAST], 10) == ["llm"]
     assert gone([OLD, item("llm", 50, Cost.LAST_COPY)], 20) == ["llm"]
     assert gone([OLD, item("ann-new", 50)], 20) == ["ann-new"]
 
@@ -43,7 +44,7 @@ def test_an_old_result_stays_if_it_is_an_input_or_need_not_go():
 def test_a_flood_takes_no_old_result_of_a_smaller_owner():
     assert gone([OLD, item("eve-running", 50, Cost.IN_USE, growing=Size(50, 1))], 5) == []
     items = [OLD, item("eve-1", 1, at=1), item("eve-2", 1, at=2)]
-    (victim,) = choose(items, [Shortage(cause="count", unit="count", amount=1)]).victims
+    (victim,) = choose(items, [Shortage(cause="count", unit="count", amount=1)], FOR_A_JOB).victims
     assert victim.item.name == "eve-1"
 
 
@@ -131,8 +132,8 @@ def test_a_writer_may_be_limited_to_old_results(other):
 
 
 def test_an_arrival_is_in_use_until_the_start_and_an_arrays_input_outlasts_a_gap_between_tasks():
-    costs = ArrivalCosts()
+    kinds = ArrivalKinds()
     running = [Claim("single", has_started=True), Claim("array", has_started=True, is_for_later_tasks=True)]
-    assert costs.of([Claim("array", has_started=False), *running], 0) == {"array": Cost.IN_USE}
-    assert costs.of(running, 1) == costs.of([], 2) == {"array": Cost.LAST_COPY}
-    assert costs.of([], 100) == {}
+    assert kinds.of([Claim("array", has_started=False), *running], 0) == {"array": "in_use"}
+    assert kinds.of(running, 1) == kinds.of([], 2) == {"array": "array_input"}
+    assert kinds.of([], 100) == {}

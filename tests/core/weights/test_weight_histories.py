@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.disk.budget import Shortage, choose
-from gpulayer.core.disk.items import Cost, Size
+from gpulayer.core.disk.items import Size
+from gpulayer.core.disk.ranks import Cost
 from gpulayer.core.placement.plan import Planner
 from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
 from gpulayer.core.weights.transfers import PER_NODE_MAX, Transfers

@@ -8,6 +8,7 @@ import pytest
 
 from gpulayer.client.bundle_source import script_source
 from gpulayer.core.disk.budget import Shortage, choose
+from gpulayer.core.disk.ranks import FOR_A_JOB
 from gpulayer.files.transfers.bundle_scan import scan
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.trees.bundle import CHUNK_BYTES, BundleEntry, Group, digest_of, manifest_chunks
@@ -135,7 +136,7 @@ def test_eviction_spares_needed_and_recent_bundles_and_takes_the_oldest_first(tm
 
     def free(amount, needed):
         shortage = Shortage(cause="space", unit="bytes", amount=amount)
-        for victim in choose(store.items(needed, time.time()), [shortage]).victims:
+        for victim in choose(store.items(needed, time.time()), [shortage], FOR_A_JOB).victims:
             store.remove(victim.item)
 
     free(2**30, None)  # no leader has said what is needed

@@ -21,6 +21,12 @@ def sandbox_of(node, job):
     return node.data_dir / "sandboxes" / f"{job.id}.0.1"
 
 
+def database(node, *options):
+    done = node.cli("submit", "--service", "--stateful", "--no-port", "--name", "db", *options, "--", "sleep", "600")
+    assert done.returncode == 0, done.stderr
+    return node.client().job("db")
+
+
 def wait_for_room(node):
     wait_for(lambda: shutil.disk_usage(node.data_dir).free > 21 * MIB)
 
@@ -45,6 +51,40 @@ def test_an_environment_goes_before_any_result_unless_it_is_kept_or_needed(small
     assert [(sandbox_of(node, job) / "work" / PACKAGES).exists() for job in jobs] == [True, True, True, False]
     assert (sandbox_of(node, plain) / "work/score").exists()
     assert events(node, "results.removed") == []
+
+
+@pytest.mark.root
+def test_a_cancelled_stateful_service_loses_its_packages_before_a_result_and_keeps_its_own_files(small_disks):
+    node = small_disks()[1]
+    client = node.client()
+    db = database(node, "--setup", INSTALL)
+    assert node.cli("job", "exec", "db", "--", "sh", "-c", "echo mine > rows").returncode == 0
+    assert node.cli("job", "cancel", "db").returncode == 0
+    model = result(client, "model", 60)
+    node.wait_nothing_left()
+
+    leave_free(node, 14)
+    wait_for_room(node)
+    assert has_files(node, model)
+    assert not (sandbox_of(node, db) / "work" / PACKAGES).exists()
+    assert (sandbox_of(node, db) / "work/rows").read_text() == "mine\n"
+
+
+@pytest.mark.root
+def test_a_save_deletes_no_new_result_for_its_temporary_copy(small_disks, tmp_path):
+    node = small_disks()[1]
+    database(node)
+    assert node.cli("job", "exec", "db", "--", "sh", "-c", f"head -c {40 * MIB} /dev/urandom > rows").returncode == 0
+    model = result(node.client(), "model", 60)
+    leave_free(node, 45)
+
+    refused = node.cli("job", "files", "db", "--save", str(tmp_path / "db.tar"))
+    assert has_files(node, model)
+    advice = refused.stderr.partition("run gpulayer ")[2].split()
+    saved = node.cli(*(str(tmp_path / "db.tar") if word == "FILE" else word for word in advice))
+    assert saved.returncode == 0, saved.stderr
+    assert (tmp_path / "db.tar").stat().st_size > 40 * MIB
+    assert has_files(node, model)
 
 
 @pytest.mark.root

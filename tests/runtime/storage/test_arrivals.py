@@ -6,7 +6,7 @@ import os
 import pytest
 import trio
 
-from gpulayer.core.disk.items import Cost
+from gpulayer.core.disk.ranks import Cost
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry
 from gpulayer.model.ids import ReplicaId
 from gpulayer.model.meter import Meter
@@ -28,9 +28,9 @@ def test_a_load_or_a_transfer_in_progress_is_never_given_up_for_space(tmp_path):
     prepared(arrivals, "j.0.1", "j.0.2", "j.0.3", "j.0.load-a")
     with arrivals.if_free("j.0.1"):
         assert not arrivals.remove("j.0.1")
-        items = {each.name: each for each in arrivals.items({"j.0.2": Cost.RESULT}, 100.0)}
+        items = {each.name: each for each in arrivals.items({"j.0.2": "array_input"}, 100.0)}
     costs = {name: each.cost for name, each in items.items()}
-    assert costs == {"j.0.1": Cost.IN_USE, "j.0.2": Cost.RESULT, "j.0.3": Cost.SPARE, "j.0.load-a": Cost.IN_USE}
+    assert costs == {"j.0.1": Cost.IN_USE, "j.0.2": Cost.LAST_COPY, "j.0.3": Cost.SPARE, "j.0.load-a": Cost.IN_USE}
     assert (items["j.0.1"].used_at_utc, arrivals.remove("j.0.1"), "j.0.1" in arrivals.ages()) == (100, True, False)
 
 

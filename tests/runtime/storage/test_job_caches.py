@@ -7,7 +7,7 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gpulayer.core.disk.items import Cost
+from gpulayer.core.disk.ranks import Cost
 from gpulayer.runtime.storage.job_caches import Fate, JobCaches
 
 ENDS = {"stop": Fate.WENT_WELL, "displace": Fate.DISPLACED, "fail": Fate.FAILED}

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from gpulayer.core.disk.items import Cost
+from gpulayer.core.disk.ranks import Cost
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.trees.bundle import digest_of
 from gpulayer.runtime.storage.chunk_store import ChunksMissing, ChunkStore

@@ -6,7 +6,8 @@ from functools import partial
 import pytest
 import trio
 
-from gpulayer.core.disk.items import Cost, Size
+from gpulayer.core.disk.items import Size
+from gpulayer.core.disk.ranks import Cost
 from gpulayer.core.weights.eviction import Needed
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused
 from gpulayer.model.trees.weights import File

@@ -142,4 +142,5 @@ class ListedRevision(TypedDict):
     image_digest: Annotated[str | None, doc("What its image resolved to.")]
     weight_sources: Annotated[list[WeightSourceJson], doc("The jobs that have produced its weights.")]
     has_earlier_weights: Annotated[bool, doc("A rollback with `weights` restores this revision.")]
+    weights_are_gone: Annotated[bool, doc("No node has its uploaded weights any more, so a rollback to it is refused.")]
     specification: SpecificationInForce

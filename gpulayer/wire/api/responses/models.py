@@ -38,6 +38,7 @@ class PulledJson(TypedDict):
 class RemovedWeightsJson(TypedDict):
     removed: list[str]
     unreachable: list[str]
+    used_by: Annotated[list[str], doc("The live jobs for which other versions of these weights have stayed.")]
 
 
 class WeightUploadJson(TypedDict):

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Rejected
 from gpulayer.core.cluster.commands import NoteLeftFiles, ReleaseLeftFiles
 from gpulayer.core.cluster.services import left_files
-from gpulayer.core.disk.items import Cost
+from gpulayer.core.disk.ranks import Cost
 from gpulayer.core.disk.results import (
     Standing,
     Standings,
