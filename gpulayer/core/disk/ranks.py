@@ -11,9 +11,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 from functools import cache
-from typing import Literal, TypeAlias
-
-from typing_extensions import assert_never
+from typing import Literal, TypeAlias, assert_never
 
 Kind: TypeAlias = Literal[
     "leftover",

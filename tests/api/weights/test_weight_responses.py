@@ -2,6 +2,8 @@
 
 from gpulayer.core.cluster.commands import EndRollout, ReplaceReplicas
 from gpulayer.model.errors import Refused
+from gpulayer.model.reasons.files import FETCHING
+from gpulayer.model.trees.weights import key_of
 from tests.api.lab import Lab
 from tests.api.lab_weights import COMMIT, with_weights
 
@@ -139,3 +141,52 @@ def test_a_rollback_says_what_happens_to_the_weights(snapshot):
         roll_out()
     lab.alice.post("/v1/jobs/llm/accept-weights")
     assert lab.transcript == snapshot
+
+
+def released(lab, stores, count):
+    """Serve `count` versions of a model in turn, and return their references."""
+    versions = [f"upload://ada/tuned@{number:064x}" for number in range(count)]
+    for version in versions:
+        for store in stores.values():
+            store.add(version, is_private=True)
+    id = lab.serve(lab.ada, "tuned", weights=versions[:1], expose=True, model=["tuned"])
+    for revision, version in enumerate(versions[1:], start=2):
+        lab.ada.post("/v1/jobs/tuned/update", {"changes": {"weights": [version]}})
+        lab.do(ReplaceReplicas(job=id, revision=revision, replicas=(0,), stops_first=True))
+        lab.settle()
+        lab.do(EndRollout(job=id, revision=revision))
+    return versions
+
+
+def test_only_the_older_versions_of_a_live_model_are_removed():
+    lab, _, stores = new_lab(1)
+    versions = released(lab, stores, 4)
+    removed = lab.ada.post("/v1/weights/remove", {"name": "ada/tuned"})
+    assert removed == {"removed": versions[:2], "unreachable": [], "used_by": ["tuned"]}
+    assert lab.ada.post("/v1/weights/remove", {"name": versions[2]})["code"] == "refused"
+
+
+def test_an_older_version_stays_while_another_job_uses_it():
+    lab, _, stores = new_lab(1)
+    versions = released(lab, stores, 4)
+    lab.submit(lab.ada, "eval", weights=versions[:1])
+    removed = lab.ada.post("/v1/weights/remove", {"name": "ada/tuned"})
+    assert (removed["removed"], removed["used_by"]) == ([versions[1]], ["eval", "tuned"])
+
+
+def test_weights_are_not_gone_while_a_node_that_is_down_has_them():
+    lab, _, stores = new_lab(2)
+    released(lab, stores, 3)
+    lab.set_node("gpu2", "silent")
+    assert lab.ada.post("/v1/weights/remove", {"name": "ada/tuned"})["unreachable"] == ["gpu2"]
+    assert not any(each["weights_are_gone"] for each in lab.ada.get("/v1/jobs/tuned/history"))
+
+
+def test_a_model_keeps_its_protected_uploads_during_the_probe_of_its_engine():
+    lab, _, stores = new_lab(1)
+    versions = released(lab, stores, 3)
+    directory = lab.nodes["gpu1"].facade.weight_directory
+    directory.follow(lab.state)
+    (job,) = directory.jobs.values()
+    directory.probing[job.id, job.revision] = FETCHING.reason("probing")
+    assert directory.needed([], "n-gpu1").required == set(map(key_of, versions[1:]))
