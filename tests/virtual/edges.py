@@ -10,6 +10,7 @@ import threading
 import time
 from contextlib import suppress
 from types import SimpleNamespace
+from weakref import WeakKeyDictionary
 
 import trio
 import trio.testing
@@ -25,7 +26,7 @@ STEP_SECONDS = 0.25
 SETTLE_SECONDS = 0.03
 DISK_BYTES = 512 * 2**20
 
-_busy = SimpleNamespace(threads=0, conditions={}, processes_until=0.0)
+_busy = SimpleNamespace(threads=0, conditions=WeakKeyDictionary(), processes_until=0.0)
 _rewired = trio.lowlevel.ParkingLot()
 
 
@@ -199,11 +200,14 @@ def _install_service_manager():
     from gpulayer.node import host_shutdown, startup
     from gpulayer.node.gateway.manager import Gateway
     from gpulayer.runtime.accelerators.device_locks import Hold
+    from gpulayer.runtime.storage.order_store import OrderStore
 
-    @wrap(Hold, "__init__")
-    def _(initialize, self, *args, **named):
+    def close_at_exit(initialize, self, *args, **named):
         initialize(self, *args, **named)
         HOST.get().at_exit.callback(self.close)  # as the kernel does when a daemon's process ends
+
+    wrap(Hold, "__init__")(close_at_exit)
+    wrap(OrderStore, "__init__")(close_at_exit)
 
     async def stop_on_signal(_data_dir, facade):
         await HOST.get().sigterm.wait()
