@@ -29,15 +29,46 @@ BRIEF_SECONDS = 15
 
 @dataclass(frozen=True)
 class Change:
-    """An intended difference. It can never be a lost file."""
+    """An intended difference. It can never be a lost file, for which there is `Trade`."""
 
+    lost: str
+    """A pattern for the fact that a step may now lose."""
     error: str
-    """A pattern for the message with which a step may now fail."""
+    """A pattern for the message that the step must then print."""
     release_note: str
     """Words from the entry of CHANGELOG.md that announces it."""
 
 
-CHANGES: tuple[Change, ...] = ()
+@dataclass(frozen=True)
+class Trade:
+    """An intended difference in what a full disk deletes: a release has kept one file only by deleting another."""
+
+    until: str
+    """The last release that chose the other way."""
+    lost: str
+    """A pattern for the facts that may now be lost."""
+    gained: str
+    """A pattern for a fact that must hold instead, and does not hold in that release."""
+    release_note: str
+
+
+CHANGES = (
+    # A crash-looping replica no longer leaves its own files behind by itself. Seeds 38 and 204 find this.
+    Change(
+        lost=r"\d+: \w+ needs no help",
+        error=r"`gpulayer job stop \S+` tries a new one",
+        release_note="by itself only if it has a `--setup` and no files of its own",
+    ),
+)
+TRADES = (
+    # A live service's own files come before a batch result. Seed 117416 finds this.
+    Trade(
+        until="0.6.0",
+        lost=r"the file model-\d+ survives|\d+: \w+ can be fetched",
+        gained=r"the file note-\w+-\d+ survives",
+        release_note="A service's earlier directories stay while it is live",
+    ),
+)
 
 
 @dataclass(frozen=True)
@@ -83,7 +114,17 @@ def step_of(fact):
 
 def is_intended(fact, record):
     of_its_step = (line for number, line in _lines_by_step(record) if number == step_of(fact))
-    return any(re.search(change.error, line) for line in of_its_step for change in CHANGES)
+    changes = [change for change in CHANGES if re.fullmatch(change.lost, fact)]
+    return any(re.search(change.error, line) for line in of_its_step for change in changes)
+
+
+def without_trades(release, facts, later_facts):
+    """Return the facts of an earlier release that the later one must have too."""
+    for trade in TRADES:
+        has_gained = any(re.fullmatch(trade.gained, fact) for fact in later_facts - facts)
+        if has_gained and LEVELS[release] <= LEVELS[trade.until]:
+            facts = {fact for fact in facts if not re.fullmatch(trade.lost, fact)}
+    return facts
 
 
 def can_take(release, steps):
@@ -116,8 +157,9 @@ def comparison(earlier=EARLIER, later=None):
             brief = [BRIEF_SECONDS] * (len(steps) + 1)
             able = [release for release in earlier if can_take(release, steps)]
             records = dict(zip(able, threads.map(lambda release: users[release](steps, brief), able), strict=True))
-            expected = frozenset().union(*(record.facts for record in records.values()))
             records[later] = users[later](steps, patiences_after(records.values(), steps))
+            owed = [without_trades(release, records[release].facts, records[later].facts) for release in able]
+            expected = frozenset().union(*owed)
             lost = sorted(fact for fact in expected - records[later].facts if not is_intended(fact, records[later]))
             return lost, records
 

@@ -41,6 +41,14 @@ SUBJECTS = (
     ("train", "begin", "follow", "prune", "maintain"),
 )
 PREFERENCE = 6
+# Every third seed is about services that fail or end. The other seeds draw none of these actions, and so a seed that a
+# test has chosen keeps its steps.
+MISHAP_WEIGHTS = {"cancel": 1.5, "bring_back": 3, "fail_update": 2, "expose": 0.7}
+MISHAP_SUBJECTS = (
+    ("serve", "cancel", "bring_back", "train", "fill_disk"),
+    ("serve", "cancel", "bring_back", "fail_update", "prune"),
+    ("serve", "fail_update", "expose", "update", "roll_back"),
+)
 
 
 @dataclass
@@ -48,8 +56,12 @@ class Drawer:
     """Each method returns the arguments of its action, or None if a person would not do that now."""
 
     rng: random.Random
+    has_mishaps: bool
     services: dict = field(default_factory=dict)
     """By name, its setup."""
+    stateful: set = field(default_factory=set)
+    cancelled: dict = field(default_factory=dict)
+    """By name, the setup of each stateful service that has ended."""
     changed: set = field(default_factory=set)
     """The services that have a revision to roll back to."""
     spare_mib: int = 0
@@ -72,11 +84,13 @@ class Drawer:
         name = self.pick(*SERVICES)
         if name in self.services:
             return None
-        is_stateful = self.rng.random() < 0.2
+        is_stateful = self.rng.random() < (0.7 if self.has_mishaps else 0.2)
         # A stateful service has been written to start again in its own directory.
         setup = self.pick("", "venv", "venv", "venv", "download", *([] if is_stateful else ["shm", "tmp"]))
         self.services[name] = setup
         self.changed.discard(name)
+        self.cancelled.pop(name, None)
+        self.stateful = self.stateful | {name} if is_stateful else self.stateful - {name}
         has_lock = not is_stateful and self.rng.random() < 0.2
         writes = self.rng.random() < 0.9
         return {"name": name, "setup": setup, "writes": writes, "has_lock": has_lock, "is_stateful": is_stateful}
@@ -90,6 +104,17 @@ class Drawer:
         self.spare_mib += VENV_MIB if self.services[service["name"]] == "venv" else 0
         return service | {"what": what}
 
+    def fail_update(self):
+        if (service := self.service()) is None:
+            return None
+        self.changed.discard(service["name"])  # a plain rollback would now mean the broken revision
+        return service | {"what": self.pick("code", "variable", "setup", "port")}
+
+    def expose(self):
+        if service := self.service():
+            self.changed.discard(service["name"])  # a plain rollback would now only close the port
+        return service
+
     def roll_back(self):
         service = self.service()
         return service if service and service["name"] in self.changed else None
@@ -101,9 +126,21 @@ class Drawer:
         return service and service | {"has_crashed": self.rng.random() < 0.5}
 
     def cancel(self):
-        if service := self.service():
-            del self.services[service["name"]]
+        if (service := self.service()) is None:
+            return None
+        setup = self.services.pop(service["name"])
+        if service["name"] in self.stateful:
+            self.cancelled[service["name"]] = setup
+            self.spare_mib += VENV_MIB if setup == "venv" and self.has_mishaps else 0
         return service
+
+    def bring_back(self):
+        if not self.cancelled:
+            return None
+        name = self.pick(*self.cancelled)
+        self.services[name] = self.cancelled.pop(name)
+        self.changed.discard(name)
+        return {"name": name, "how": self.pick("empty", "load", "resume", "resume")}
 
     def train(self):
         name = self.pick(*TRAININGS[:2])
@@ -172,12 +209,14 @@ class Drawer:
 
 def draw(seed, length=STEPS):
     rng = random.Random(seed)
-    drawer = Drawer(rng)
-    subject = rng.choice(SUBJECTS)
-    weights = [weight * (PREFERENCE if action in subject else 1) for action, weight in WEIGHTS.items()]
+    has_mishaps = seed % 3 == 1
+    drawer = Drawer(rng, has_mishaps)
+    subject = rng.choice(MISHAP_SUBJECTS if has_mishaps else SUBJECTS)
+    actions = WEIGHTS | MISHAP_WEIGHTS if has_mishaps else WEIGHTS
+    weights = [weight * (PREFERENCE if action in subject else 1) for action, weight in actions.items()]
     steps = []
     while len(steps) < length:
-        (action,) = rng.choices(list(WEIGHTS), weights)
+        (action,) = rng.choices(list(actions), weights)
         if (arguments := getattr(drawer, action)()) is not None:
             steps.append([action, arguments])
     return [*steps, ["finish", {}]] if drawer.is_training else steps

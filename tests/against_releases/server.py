@@ -19,6 +19,8 @@ else:
     MODEL = "model"
 with open("version") as file:
     VERSION = file.read()
+if "broken" in (VERSION, os.environ["SETTING"]):
+    sys.exit("this revision is broken")
 
 listener = socket.create_server((os.environ["HOST"], int(os.environ["PORT"])))
 while True:

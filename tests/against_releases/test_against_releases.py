@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.against_releases.comparison import CHANGES, can_make_hosts, comparison, report
+from tests.against_releases.comparison import CHANGES, TRADES, can_make_hosts, comparison, report
 from tests.against_releases.sequences import draw
 from tests.compat.release import ROOT
 from tests.suite import SEED
@@ -41,9 +41,19 @@ def test_a_long_sequence_loses_nothing_of_any_earlier_release(compare, number):
     assert_nothing_is_lost(compare, draw((SEED - 1) * SEQUENCES_IN_FULL + number))
 
 
+@pytest.mark.full
+@pytest.mark.usefixtures("compare")
+def test_a_live_services_files_come_before_a_batch_result_unlike_in_0_6():
+    with comparison(["0.6.0"]) as compare:
+        lost, records = compare(draw(117416, 7))
+    assert not lost, report(lost, records)
+    assert "the file model-6 survives" in records["0.6.0"].facts - records[None].facts
+    assert "the file note-web-1 survives" in records[None].facts - records["0.6.0"].facts
+
+
 def test_each_intended_change_is_in_the_release_notes():
     notes = " ".join((ROOT / "CHANGELOG.md").read_text().split())
-    assert [change for change in CHANGES if change.release_note not in notes] == []
+    assert [change for change in (*CHANGES, *TRADES) if change.release_note not in notes] == []
 
 
 def test_the_seeds_of_the_gate_still_draw_what_they_were_chosen_for():

@@ -27,6 +27,9 @@ echo 'MODEL = "model"' > $packages/big_library.py && head -c {VENV_MIB * MIB} /d
 SETTLE_SECONDS = 2.5
 # A node may rightly find nothing to delete. Fewer deletions are no loss, so this wait is always short.
 ROOM_SECONDS_MAX = 15
+# Below the ports that replicas get. The host has a network of its own.
+FIRST_PORT = 9000
+NEW_DIRECTORY_ADVICE = re.compile(r"`gpulayer (job stop \S+)` tries a new one")
 
 
 def content(label, mib=0):
@@ -55,6 +58,10 @@ class User:
         self.trainings = {}
         self.services = {}
         """By name, the version of the code and the setting of each revision that has changed either."""
+        self.cancelled = {}
+        """By name, the job's id and its last entry in `services`."""
+        self.ports = {}
+        """By name, the `--expose-port` of a service."""
         self.queued = None
         self.number = 0
         self.patience = 0
@@ -133,6 +140,7 @@ class User:
         options += ["--gpus", "1" if name == "web" else "0", "--bundle", self.code("first")]
         python = ".venv/bin/python" if setup == "venv" else "python"
         self.services[name] = [["first", "first"]]
+        self.ports.pop(name, None)
         self.command("submit", "--service", "--detach", "--name", name, *options, "--", python, "server.py")
         self.visit(name)
 
@@ -148,6 +156,24 @@ class User:
         if what != "nothing":
             self.services[name].append([version, setting])
         self.replace(name, "job", "update", name, "--min-healthy", "0s", *options)
+
+    def fail_update(self, name, what):
+        options = ["--env", "SETTING=broken"]
+        if what == "code":
+            options = ["--bundle", self.code("broken")]
+        elif what == "setup":
+            options = ["--setup", "exit 1"]
+        elif what == "port":
+            options += ["--expose-port", FIRST_PORT + self.number]
+        has_succeeded = self.gpulayer("job", "update", name, "--min-healthy", "0s", *options)
+        self.note("`job update` reports the failure", not has_succeeded)
+        wait_until(lambda: self.status(name)["state"] == "running", self.patience)
+        self.visit(name)
+
+    def expose(self, name):
+        self.ports[name] = FIRST_PORT + self.number
+        self.command("job", "update", name, "--expose-port", self.ports[name])
+        self.visit(name)
 
     def roll_back(self, name):
         revisions = self.services[name]
@@ -169,19 +195,57 @@ class User:
         self.visit(name, old_pids)
 
     def cancel(self, name):
-        del self.services[name]
+        self.cancelled[name] = self.status(name).get("id", name), self.services.pop(name)[-1]
         self.command("job", "cancel", name, "--wait", f"{self.patience}s")
+
+    def bring_back(self, name, how):
+        """Run a cancelled stateful service again. In a release that cannot resume it, its user loads the files."""
+        job_id, revision = self.cancelled.pop(name)
+        self.services[name] = [revision]
+        if how == "resume" and self.gpulayer("job", "rerun", name, "--resume", "--detach"):
+            self.visit(name)
+            return
+        self.gpulayer("job", "rerun", name, "--detach")
+        if how != "empty":
+            wait_until(lambda: self.status(name).get("ready"), self.patience)
+            self.gpulayer("job", "files", name, "--load", job_id)
+        self.visit(name)
 
     def visit(self, name, old_pids=()):
         """Use the service, which leaves a note in its directory. A person renews one that does not answer."""
         answer = self.answer(name, old_pids)
+        advice = self.advice(name) if answer["loaded"] is None else None
+        if advice:
+            self.gpulayer("job", "status", name)
+            self.gpulayer(*advice.split(), "--detach")
+            wait_until(lambda: not self.advice(name), self.patience)
+            answer = self.answer(name, old_pids)
+        elif answer["loaded"]:
+            self.note(f"{name} needs no help", True)
         if self.note(f"{name} serves what was asked for", answer["loaded"] == ["model", *self.services[name][-1]]):
             for label in answer["notes"]:
                 self.note(f"{name} still has {label}", True)
+            if name in self.ports:
+                self.visit_port(name)
             return
         self.gpulayer("job", "status", name)
         self.gpulayer("job", "update", name, "--min-healthy", "0s", "--renew")
         self.answer(name, old_pids)
+
+    def advice(self, name):
+        """Return the command that the status recommends for a service that cannot start in its directory."""
+        found = NEW_DIRECTORY_ADVICE.search(json.dumps(self.status(name)))
+        return found and found[1]
+
+    def visit_port(self, name):
+        def answers():
+            with suppress(OSError), socket.create_connection(("127.0.0.1", self.ports[name]), 10) as link:
+                link.sendall(f"note-{name}-{self.number}".encode())
+                return link.recv(1)
+            return False
+
+        if not self.note(f"{name} answers at its port", wait_until(answers, self.patience)):
+            del self.ports[name]  # each later visit would wait in vain
 
     def answer(self, name, old_pids):
         answers = []
@@ -195,7 +259,8 @@ class User:
                         answers.append(json.load(link.makefile()))
             return answers
 
-        return answers[0] if wait_until(ask, self.patience) else {"loaded": None}
+        wait_until(lambda: ask() or self.advice(name), self.patience)
+        return answers[0] if answers else {"loaded": None}
 
     # Trainings
 
