@@ -103,7 +103,8 @@ def test_a_node_with_the_weights_is_preferred_and_others_copy_from_it(hosts, hub
     assert "in use by user" in hosts[1].cli("model", "remove", "org/placed").stderr
     hosts[1].cancel(job)
     hosts[1].wait_ended(job)
-    assert hosts[1].cli_json("model", "remove", "org/placed") == {"removed": [reference], "unreachable": []}
+    removed = hosts[1].cli_json("model", "remove", "org/placed")
+    assert removed == {"removed": [reference], "unreachable": [], "used_by": []}
     assert not any(len(files["model.safetensors"]) in blobs(each) for each in hosts.all)
 
 

@@ -220,6 +220,7 @@ def test_a_sole_voter_whose_disk_is_completely_full_frees_it(small_disks):
     job = result(node.client(), "model", 60)
     leave_free(node, 0)
     wait_for(lambda: not has_files(node, job))
+    wait_for(lambda: shutil.disk_usage(node.data_dir).free > 21 * MIB)  # the files are renamed before their deletion
     wait_for(lambda: not node.client().node("n1")["conditions"])
     assert result(node.client(), "next", 1).status()["state"] == "succeeded"
 

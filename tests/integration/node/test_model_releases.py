@@ -126,12 +126,12 @@ def test_fifty_releases_cost_no_result_and_stay_within_bounds(team):
         assert has_files(team.node, team.thesis), f"release {revision} has deleted the thesis"
         if revision in (15, 50):
             usage[revision] = team.usage()
-    print(usage)
     assert len(team.node.cli_json("job", "history", "tuned")) == REVISIONS_MAX
     assert {50, 49} <= set(team.revisions_with_weights())
     assert len(team.node.cli_json("job", "list", "--all")) == 2
     before, after = usage.values()
     assert after["sets"] <= 5
+    assert after["sandboxes"] <= 51, "only the thesis, and the logs of each revision, may stay"
     assert after["open files"] <= before["open files"] + 5
     assert after["memory MiB"] <= before["memory MiB"] + 20
     assert shutil.disk_usage(team.node.data_dir).free > 15 * MIB
