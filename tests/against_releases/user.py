@@ -259,7 +259,11 @@ class User:
                         answers.append(json.load(link.makefile()))
             return answers
 
-        wait_until(lambda: ask() or self.advice(name), self.patience)
+        def waits_for_help():
+            # The advice also shows for a moment before a replica changes its directory by itself.
+            return self.advice(name) and not wait_until(lambda: not self.advice(name), SETTLE_SECONDS)
+
+        wait_until(lambda: ask() or waits_for_help(), self.patience)
         return answers[0] if answers else {"loaded": None}
 
     # Trainings
