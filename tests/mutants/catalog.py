@@ -933,9 +933,9 @@ DATA = (
     ),
     Mutant(
         name="save-deletes-new-results",
-        file="api/sessions/saves.py",
-        old="size, FOR_A_TEMPORARY_COPY)",
-        new="size, FOR_A_TEMPORARY_COPY.RESULT)",
+        file="runtime/checkpoints/store.py",
+        old="up_to=FOR_A_TEMPORARY_COPY)",
+        new="up_to=FOR_A_JOB)",
         test="integration/node/test_full_disk_order.py::test_a_save_deletes_no_new_result_for_its_temporary_copy",
         fails_at="has_files(node, model)",
     ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import AbstractContextManager
 from typing import Protocol
 
 from gpulayer.core.cluster.commands import NoteDirectories
@@ -41,6 +42,10 @@ class Disk(Protocol):
 
     async def service_directories(self, jobs: Collection[JobId], used_since_utc: float | None) -> NoteDirectories:
         """Report the directories of these services here, and those that any other has used since that time."""
+        ...
+
+    def temporary_copy(self, size_bytes: int) -> AbstractContextManager[None]:
+        """Within the block, no result is deleted for this much space, because it will soon be free again."""
         ...
 
     async def bytes_to_copy(self, attempt: AttemptId) -> int:

@@ -28,7 +28,6 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.to_leader import ask_leader, own_post
 from gpulayer.api.sessions.copy_stream import CopyStream, in_thread
 from gpulayer.core.cluster.commands import HoldReplica
-from gpulayer.core.disk.ranks import FOR_A_TEMPORARY_COPY
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, Kind
@@ -163,6 +162,7 @@ async def _save_paused(source: Source, running: AttemptId, stream: CopyStream, s
     no_space = f"{source.node.node_name} lacks the disk space for a copy of {format_bytes(size)}"
     if not await in_thread(partial(_has_room, source.node, size)):
         raise _needs_stop(source, no_space)
+    stack.enter_context(source.node.disk.temporary_copy(size))
     bundle = await in_thread(partial(placed_bundle, source.sandbox))
 
     def copy(spool: int) -> Capture:
@@ -195,7 +195,7 @@ def _needs_stop(source: Source, why: str) -> Refused:
 
 def _has_room(node: NodeFacade, size: int) -> bool:
     """Unlike an upload, a spool must leave the disk's reserve to the service, which goes on writing."""
-    return size < BUDGETED_BYTES_MIN or node.restorer.store.has_room_to_restore(size, FOR_A_TEMPORARY_COPY)
+    return size < BUDGETED_BYTES_MIN or node.restorer.store.has_room_for_spool(size)
 
 
 def _send(capture: Capture, bundle: str | None, stream: CopyStream) -> None:

@@ -50,6 +50,10 @@ class Space(Struct, frozen=True, kw_only=True):
         return int(self.free_min_bytes * HYSTERESIS) + min(ROOM_BYTES_MAX, int(self.total_bytes * ROOM_SHARE))
 
     @property
+    def urgent_bytes(self) -> int:
+        return max(self.floor_bytes, int(self.free_min_bytes * HYSTERESIS))
+
+    @property
     def inodes_min(self) -> int:
         return min(INODES_MIN, int(self.total_inodes * FLOOR_SHARE))
 
@@ -71,13 +75,15 @@ class Space(Struct, frozen=True, kw_only=True):
         """Return whether room is short, or will be once `expected_bytes` have been written."""
         return self.free_bytes - expected_bytes < self.room_bytes or self.free_inodes < self.room_inodes
 
-    def shortages(self) -> list[Shortage]:
+    def shortages(self, temporary_bytes: int = 0) -> list[Shortage]:
+        """`temporary_bytes` will soon be free again, so results go for them only if the disk is below its floor."""
         found = []
         lacking_bytes = self.room_bytes - self.free_bytes
         lacking_inodes = self.room_inodes - self.free_inodes
         if lacking_bytes > 0:
-            least = max(self.floor_bytes, int(self.free_min_bytes * HYSTERESIS)) - self.free_bytes
-            found.append(Shortage(cause="space", unit="bytes", amount=lacking_bytes, least=least))
+            least = self.urgent_bytes - self.free_bytes
+            deferred = min(temporary_bytes, lacking_bytes - max(least, 0))
+            found.append(Shortage(cause="space", unit="bytes", amount=lacking_bytes, least=least, deferred=deferred))
         if lacking_inodes > 0:
             least = int(self.inodes_min * HYSTERESIS) + 1 - self.free_inodes
             found.append(Shortage(cause="inodes", unit="inodes", amount=lacking_inodes, least=least))

@@ -150,7 +150,6 @@ def may_lose_packages(sandbox: EndedSandbox, standing: Standing) -> bool:
         return False
     needs = list(standing.needs_of(sandbox.replica, sandbox.attempt))
     if not standing.is_live_service:
-        # An ended stateful service is protected for its own files. Its setup can build the packages again.
         return standing.may_lose_environment and all(each.cause == "protected" for each in needs)
     # A directory that a service has left is needed for the service's own files. A restore runs the setup again.
     is_stateful = standing.service_files is not None and standing.service_files.is_stateful

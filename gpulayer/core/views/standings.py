@@ -17,7 +17,8 @@ def standing_of(state: ClusterState, job: Job, needs: Sequence[Need] = (), node:
     """`needs` is the job's entry in `needed_files`. `node` is None if a node of release 0.6.0 asks."""
     # A checkpoint has a record on its node, which protects exactly its sandbox.
     of_results = [each for each in needs if each.cause != "checkpoint"]
-    needs_packages = any(each.cause != "protected" for each in of_results)
+    # An ended stateful service is protected for its own files, and for packages that no setup would install again.
+    needs_packages = any(each.cause != "protected" or job.spec.setup is None for each in of_results)
     # The tasks of an array end long before the array does.
     has_ended = not job.is_live or job.tasks is not None
     service = _service_files(state, job, node)

@@ -41,4 +41,4 @@ def final_weights(state: ClusterState) -> set[str]:
     """
     services = (job for job in state.jobs.values() if job.spec.kind == "service")
     latest = {(job.owner, job.name): job for job in sorted(services, key=lambda job: job.submitted_at_index)}
-    return {each for job in latest.values() if not job.is_live for each in job.spec.requirements.weights}
+    return {each for job in latest.values() if not job.is_live for each in protected_weights(job)}

@@ -8,6 +8,7 @@ _MARKERS = ("pyvenv.cfg", "conda-meta")
 _OF_THE_TOOL = re.compile(
     r"bin|lib|lib64|include|share|etc|man|pyvenv\.cfg|\.gitignore|\.lock|CACHEDIR\.TAG|Scripts|Lib|Include"
     r"|conda-meta|condabin|compiler_compat|libexec|sbin|ssl|nvvm|targets|\w+-conda\w*-linux-gnu"
+    r"|pip\.conf|pkgs|envs|shell|_conda|\.condarc|LICENSE\.txt|uninstall\.sh"
 )
 # gpulayer has made all of it, and the notebook's token is inside (runtime/weights/notebook_server.py).
 _OF_A_NOTEBOOK = ".notebook-env"

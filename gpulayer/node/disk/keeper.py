@@ -11,7 +11,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import NamedTuple, TypeVar
 
 import structlog
@@ -113,6 +113,7 @@ class DiskKeeper:
         self._shortage = ""
         """Says which needed files have held up other work, until the leader has that."""
         self._shortage_announced_at = -math.inf
+        self._temporary_bytes = 0
         self._token = trio.lowlevel.current_trio_token()
 
     @property
@@ -275,9 +276,10 @@ class DiskKeeper:
 
     def _for_shortages(self, survey: _Survey) -> list[Victim]:
         victims = []
+        temporary_bytes = self._temporary_bytes
         for each in survey.file_systems.values():
             with suppress(OSError):
-                shortages = space_of(each.path, self._free_min_bytes).shortages()
+                shortages = space_of(each.path, self._free_min_bytes).shortages(temporary_bytes)
                 victims += budget.choose(each.items, [*shortages, *too_many(survey.ended)], FOR_A_JOB).victims
         return victims
 
@@ -302,6 +304,14 @@ class DiskKeeper:
                     self.survey_soon()
                     return await self._remove(choice.victims, survey)
         return False
+
+    @contextmanager
+    def temporary_copy(self, size_bytes: int) -> Iterator[None]:
+        self._temporary_bytes += size_bytes
+        try:
+            yield
+        finally:
+            self._temporary_bytes -= size_bytes
 
     def make_room_in_thread(self, demand: Demand) -> bool:
         if fits(demand):

@@ -27,7 +27,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.core.disk.ranks import FOR_A_JOB, Cost
+from gpulayer.core.disk.ranks import FOR_A_JOB, FOR_A_TEMPORARY_COPY, Cost
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry, written
 from gpulayer.core.replica.unfinished_saves import SETTLE_SECONDS, FileState, Settled, settle, was_killed
 from gpulayer.files.atomic import atomic_write
@@ -138,6 +138,14 @@ class CheckpointStore:
             # Otherwise these files would leave room short, and the node would then remove more than `up_to` for them.
             reserve = space_of(path, reserve).room_bytes
         return self._make_room(Demand(path=path, size_bytes=size_bytes, reserve_bytes=reserve, up_to=up_to))
+
+    def has_room_for_spool(self, size_bytes: int) -> bool:
+        """A save's copy may leave room short while it lasts, but must not make that shortage urgent."""
+        path = self._sandboxes.root
+        reserve = space_of(path, self._reserve_bytes).urgent_bytes
+        return self._make_room(
+            Demand(path=path, size_bytes=size_bytes, reserve_bytes=reserve, up_to=FOR_A_TEMPORARY_COPY)
+        )
 
     def has_room_for_attempt(self, size_bytes: int) -> bool:
         """The files of a job that has its place may use the disk's reserve, as those that it writes may."""

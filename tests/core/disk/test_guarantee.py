@@ -131,9 +131,16 @@ def live_database(disk):
 
 
 def cancelled_database(disk):
-    disk.start(service, stateful=True)
+    disk.start(service, stateful=True, setup="pip install -r requirements.txt")
     disk.cancel()
     disk.leave_sandbox(files=PROTECTED, packages=EXPENDABLE)
+
+
+def cancelled_notebook(disk):
+    """No setup would install its packages again."""
+    disk.start(service, stateful=True)
+    disk.cancel()
+    disk.leave_sandbox(files=PROTECTED, packages=PROTECTED)
 
 
 def kept(story):
@@ -213,6 +220,7 @@ STORIES = {
     "local run": local_run,
     "live database": live_database,
     "cancelled database": cancelled_database,
+    "cancelled notebook": cancelled_notebook,
     "kept database": kept(cancelled_database),
     "database that is an input": named_by_a_live_job(cancelled_database),
     "released model": released_model,

@@ -3,6 +3,7 @@
 import os
 import shutil
 import time
+import time
 from contextlib import closing
 
 import pytest
@@ -84,6 +85,20 @@ def test_a_save_deletes_no_new_result_for_its_temporary_copy(small_disks, tmp_pa
     saved = node.cli(*(str(tmp_path / "db.tar") if word == "FILE" else word for word in advice))
     assert saved.returncode == 0, saved.stderr
     assert (tmp_path / "db.tar").stat().st_size > 40 * MIB
+    assert has_files(node, model)
+
+
+@pytest.mark.root
+@pytest.mark.full
+def test_a_save_may_leave_room_short_while_it_lasts_and_costs_no_result(small_disks, tmp_path):
+    node = small_disks(options="size=1g")[1]  # room is short below 46 MiB
+    database(node)
+    assert node.cli("job", "exec", "db", "--", "sh", "-c", f"head -c {40 * MIB} /dev/urandom > rows").returncode == 0
+    model = result(node.client(), "model", 60)
+    leave_free(node, 78)
+
+    saved = node.client().job("db").save_directory(tmp_path / "db.tar")
+    assert saved["bytes"] >= 40 * MIB
     assert has_files(node, model)
 
 

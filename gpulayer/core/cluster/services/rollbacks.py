@@ -86,9 +86,11 @@ def before_success(state: ClusterState, job: Job, spec: JobSpec) -> JobSpec:
     if has_other_port and exposure_conflict(state, job.id, proven) is None:
         access["expose_port"] = proven.expose_port
     narrowed = _with_access(spec, access)
-    # If one way in replaces another that needed no key, nobody new is let in.
+    if narrowed.is_exposed:
+        return narrowed
+    # One way in replaces another. If that needed no key, nobody new is let in. Otherwise it stays for now.
     needed_no_key = proven.public or proven.expose_port is not None
-    return spec if needed_no_key and not narrowed.is_exposed else narrowed
+    return spec if needed_no_key else _with_access(spec, _values(proven, ACCESS_OPTIONS))
 
 
 def without_wider_access(state: ClusterState, job: Job, earlier: JobSpec) -> JobSpec:

@@ -174,6 +174,15 @@ def test_new_access_waits_for_the_success_of_its_update(before, change, ending):
     assert offered(cluster) == (old if ending == "failure" else new)
 
 
+def test_a_url_stays_until_the_port_that_replaces_it_has_worked():
+    cluster = serving(expose=True)
+    old = offered(cluster)
+    cluster.do(update(cluster, argv=("v2",), expose=False, expose_port=9000))
+    assert offered(cluster) == old
+    cluster.do(cmd.EndRollout(job=WEB, revision=2, failed=CANCELLED))
+    assert offered(cluster) == old
+
+
 def test_during_an_update_only_those_can_call_whom_one_of_the_revisions_lets_in():
     cluster = serving()
     cluster.do(update(cluster, argv=("v2",)))
