@@ -497,6 +497,7 @@ class Job:
 
         With `failed`, an array runs only the tasks that did not succeed. `bundle` is a directory with new code.
         With `resume`, those tasks, or the job's replicas, start with their checkpoints. Raises Refused if one is gone.
+        A stateful service starts with its files.
         `resources` replace `gpus`, `gpu_model`, `gpu_memory`, `memory`, `memory_limit` or `timeout_seconds`.
 
         A job from `run` gets this process's variables, or with `recorded_variables` those of this job. A snapshot has

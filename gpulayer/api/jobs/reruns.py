@@ -30,6 +30,8 @@ from gpulayer.core.cluster.access.agent_rights import as_rerun_by
 from gpulayer.core.cluster.checkpoints import resumption
 from gpulayer.core.cluster.commands import SubmitJob
 from gpulayer.core.cluster.jobs.rerun_warnings import rerun_warnings
+from gpulayer.core.cluster.services.resumed_services import proven_revision
+from gpulayer.core.cluster.services.rollbacks import without_wider_access
 from gpulayer.core.cluster.weights.renewed_updates import left_behind, placeholders_to_submit, waiting_for
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.views.dependencies import run_with_task, spec_of_rerun
@@ -104,6 +106,15 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
     indices = _unfinished_tasks(job) if body.is_only_for_failed else ()
 
     owner = job.owner or caller.name
+    resumes_service = body.resume and job.spec.stateful
+    revision = proven_revision(job) if resumes_service else job.revision
+    if revision != job.revision:
+        job = replace(
+            job,
+            spec=replace(
+                without_wider_access(state, job, job.spec_of(revision)), replicas=job.spec.replicas, stateful=True
+            ),
+        )
     spec = await _new_spec(request, state, job, body, owner)
     command = SubmitJob(
         job=new_job_id(),
@@ -115,9 +126,11 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
         agent=caller.agent,
     )
     command = _linked_to(state, job, command, is_variant=body.is_variant)
-    if body.resume and job.spec.stateful:
+    if resumes_service:
         command = _resuming_service(state, job, command)
     document = await (_commit_resumption(node, job, command) if copies_checkpoint else commit_job(node, command))
+    if revision != job.revision:
+        document["notes"].append(f"it has the options of revision {revision}, because its update had not succeeded")
     if body.is_variant:
         document["notes"] += shared_directory_notes(job, spec)
     document["notes"] += [each.text for each in rerun_warnings(state, job, spec)]

@@ -35,7 +35,7 @@ def nodes_for_load(state: ClusterState, job: Job, replica: Replica, alive: Conta
         if refusal_by_options(state, job.spec, job.owner, node) is not None:
             continue
         found = fit(requirements, node, free[node.id])
-        fits_now = isinstance(found, Choice)
+        fits_now = isinstance(found, Choice) and not node.closed
         if isinstance(found, Choice) or node.id == own or not is_permanent(found):
             ranked.append((node.id != own, not fits_now, node.id != bound, node.name, node.id))
     return [node for *_, node in sorted(ranked)]

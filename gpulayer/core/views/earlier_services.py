@@ -13,7 +13,7 @@ def earlier_services(state: ClusterState, name: str, principal: Principal) -> li
     """Return the principal's ended stateful services of this name that have had a directory, the latest first."""
     named = (job for job in state.jobs.values() if job.name == name and not job.is_live)
     own = (job for job in named if principal.is_same(job.principal) and principal.may_change(job.principal))
-    found = [job for job in own if job.spec.stateful and job.attempts and not works_elsewhere(job.spec)]
+    found = [job for job in own if _has_had_directory(job)]
     return sorted(found, key=lambda job: job.submitted_at_index, reverse=True)
 
 
@@ -50,6 +50,12 @@ def notes_on_earlier_files(state: ClusterState, job: Job) -> Iterator[str]:
 
 def notes_on_removal(job: Job) -> Iterator[str]:
     """A service that is renamed in its file is removed, and the new one starts empty."""
-    if job.spec.stateful and job.attempts and not works_elsewhere(job.spec):
+    if _has_had_directory(job):
         command = f"gpulayer job files NAME --load {job.id}"
         yield f"no other service gets the files of {job.name}; if you have renamed it, load them with: {command}"
+
+
+def _has_had_directory(job: Job) -> bool:
+    """One that was cancelled while it was being resumed has only an empty sandbox."""
+    has_files = any(replica.directory is not None or replica.left for replica in job.replicas)
+    return job.spec.stateful and has_files and not works_elsewhere(job.spec)

@@ -17,6 +17,7 @@ from gpulayer.model.reasons.service_files import FILES_KEPT, awaits_host, back_i
 from gpulayer.model.reasons.services import IDLE_TIMEOUT, MOVED, PARKED
 from gpulayer.model.serving.notebooks import is_notebook
 from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.hosts import node_with_files
 from gpulayer.model.state.replicas import Replica
 
 
@@ -32,9 +33,9 @@ def reason_of_parked(job: Job) -> Reason:
 
 def reason_to_await_host(job: Job, replica: Replica, nodes: Mapping[NodeId, Node]) -> Reason | None:
     """Return why a stateful replica without an instance cannot start on its host, if the host itself is the cause."""
-    directory = replica.directory
-    host = None if directory is None else nodes.get(directory.node)
-    is_moving = replica.next_start is not None and replica.next_start.node is not None
+    home = node_with_files(replica)
+    host = None if home is None else nodes.get(home)
+    is_moving = replica.directory is not None and replica.next_start is not None and replica.next_start.node is not None
     if not job.spec.stateful or host is None or is_moving or not job.spec.may_run_on(host.name):
         return None
     name = f"{job.name}.{replica.index}"

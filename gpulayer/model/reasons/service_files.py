@@ -74,9 +74,12 @@ FILES_LOST = ReasonKind(
 )
 
 
-def files_lost(replica: str, *, host: str, path: str) -> Reason:
+def files_lost(replica: str, *, host: str, path: str, resumed: str | None = None) -> Reason:
+    first = "put that directory back"
+    if resumed is not None:
+        first = f"if another node has them, run `gpulayer job files {replica} --load {resumed}`"
     hint = (
-        f"put that directory back; to start from a save, run `gpulayer job files {replica} --load FILE`, "
+        f"{first}; to start from a save, run `gpulayer job files {replica} --load FILE`, "
         f"or without the files, `gpulayer job move {replica} --empty`"
     )
     return FILES_LOST.reason(f"its files are missing on {host}: there is no {path}", hint=hint)

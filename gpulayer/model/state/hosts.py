@@ -52,11 +52,11 @@ def stateful_replicas_on(state: ClusterState, node: NodeId) -> list[tuple[Job, R
         for job in jobs
         if job.stopping is None
         for replica in job.replicas
-        if _node_with_files(replica) == node
+        if node_with_files(replica) == node
     ]
 
 
-def _node_with_files(replica: Replica) -> NodeId | None:
+def node_with_files(replica: Replica) -> NodeId | None:
     """A replica that is resumed or loaded before its first start has no directory yet."""
     if replica.directory is not None:
         return replica.directory.node

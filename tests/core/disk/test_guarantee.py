@@ -15,6 +15,7 @@ from gpulayer.api.components.weights import WeightDirectory
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.disk.budget import Shortage, choose
 from gpulayer.core.disk.items import Item, Size
+from gpulayer.core.disk.levels import GIB, Space
 from gpulayer.core.disk.ranks import FOR_A_GUESS, FOR_A_JOB, FOR_A_TEMPORARY_COPY, Kind
 from gpulayer.core.disk.results import Standings, items_of_sandbox, local_result_of
 from gpulayer.core.placement.plan import Planner
@@ -276,3 +277,10 @@ def test_a_young_result_goes_only_for_a_job_and_after_everything_expendable(stor
                 assert not [name for store, name in remaining if store == "environments"], "packages remain"
                 assert not [name for store, name in remaining if store == "uploads"], "older weights remain"
                 assert not remaining
+
+
+@pytest.mark.parametrize(("free_gib", "temporary_gib", "is_deleted"), [(5, 0, True), (5, 4, False), (0.5, 9, True)])
+def test_the_space_of_a_running_save_counts_as_free_above_the_floor(free_gib, temporary_gib, is_deleted):
+    space = Space(total_bytes=500 * GIB, free_bytes=int(free_gib * GIB), free_min_bytes=2**26)
+    result = local_result_of("last-week", Size(20 * GIB), NOW - 7 * DAY, NOW)
+    assert bool(choose([result], space.shortages(temporary_gib * GIB), FOR_A_JOB).victims) == is_deleted

@@ -101,3 +101,51 @@ def test_a_resume_waits_if_the_files_have_been_deleted(daemon, found):
     assert found.read_text() == "\n"
     ok(daemon, *advice(daemon.cli("status").stdout, "--empty"))
     wait_for(lambda: found.read_text() == "\n\n")
+
+
+@pytest.mark.full
+def test_each_replica_keeps_its_index_and_one_that_was_scaled_away_its_files(cluster):
+    n1 = cluster(2)[1]
+    submit(n1, ["sleep", "300"], "--replicas", "2")
+    for index in "01":
+        ok(n1, "job", "exec", f"db.{index}", "--", "sh", "-c", f"echo {index} > rows")
+    ok(n1, "job", "stop", "db.0", "--shrink")
+    ok(n1, *advice(ok(n1, "job", "cancel", "db", "--wait", "30s").stderr))
+    assert run(n1, "cat rows") == "1\n"
+    ok(n1, "job", "scale", "db", "2")
+    assert ok(n1, "job", "exec", "db.0", "--", "cat", "rows").stdout == "0\n"
+
+
+def test_the_empty_directory_of_a_resume_is_neither_saved_nor_offered(daemon, found, tmp_path):
+    gate = tmp_path / "closed"
+    old, printed = cancelled_with_rows(daemon, found, "--setup", f"while [ -e {gate} ]; do sleep 0.1; done")
+    gate.touch()
+    ok(daemon, *advice(printed), "--detach")
+    daemon.wait_replica("db", lambda each: each["pid"])
+    assert "has not run" in daemon.cli("job", "files", "db", "--save", "db.tar", "--stop").stderr
+    assert not (daemon.home / "db.tar").exists()
+
+    ok(daemon, "job", "cancel", "db", "--wait", "30s")
+    assert advice(submit(daemon, ["sleep", "300"], "--detach").stderr, "--load")[-1] == old
+
+
+@pytest.mark.full
+def test_an_update_that_has_not_succeeded_is_not_resumed(daemon, found):
+    submit(daemon, DB, "--env", f"FOUND={found}", "--setup", 'test -z "$SLOW" || sleep 300')
+    run(daemon, "echo mine > rows")
+    ok(daemon, "job", "update", "db", "--env", "SLOW=1", "--detach")
+    resumed = ok(daemon, *advice(ok(daemon, "job", "cancel", "db", "--wait", "30s").stderr), "--wait", "20s")
+    assert "revision 1" in resumed.stderr
+    assert run(daemon, "cat rows") == "mine\n"
+
+
+@pytest.mark.full
+def test_a_resume_that_waits_for_its_host_names_the_load_that_moves_it(cluster, found):
+    n1 = cluster(2)[1]
+    ok(n1, "node", "cordon", "n1")
+    _, printed = cancelled_with_rows(n1, found)
+    ok(n1, "node", "uncordon", "n1")
+    ok(n1, "node", "cordon", "n2")
+    ok(n1, *advice(printed), "--detach")
+    ok(n1, *advice(n1.cli("job", "move", "db", "n1").stderr), "--wait", "30s")
+    assert (n1.replica("db")["node"], run(n1, "cat rows")) == ("n1", "mine\n")

@@ -295,3 +295,12 @@ def test_a_load_that_fits_but_would_leave_the_disk_low_is_refused_before_the_sto
     finally:
         node.end()
         subprocess.run(["umount", "--lazy", node.data_dir], check=True)
+
+
+@pytest.mark.full
+def test_an_archive_from_tar_gets_the_environment_that_the_setup_builds(daemon):
+    submit(daemon, IDLE, "--setup", "python3 -m venv --without-pip .venv")
+    (daemon.home / "rows").write_text("mine\n")
+    subprocess.run(["tar", "-cf", "db.tar", "rows"], cwd=daemon.home, check=True)
+    ok(daemon, "job", "files", "db", "--load", "db.tar")
+    assert run(daemon, ".venv/bin/python -c 'print(open(\"rows\").read())'") == "mine\n\n"

@@ -3,7 +3,6 @@
 import os
 import shutil
 import time
-import time
 from contextlib import closing
 
 import pytest

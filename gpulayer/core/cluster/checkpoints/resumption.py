@@ -27,7 +27,7 @@ def obstacle(earlier: Job) -> Rejected | None:
     if earlier.outcome is None or earlier.outcome.result == "succeeded":
         why = "it has not ended" if earlier.outcome is None else "it succeeded"
     elif earlier.spec.checkpoint is None:
-        why = "it was submitted without --checkpoint"
+        why = f"it was submitted without {'--stateful' if earlier.spec.kind == 'service' else '--checkpoint'}"
     elif earlier.tasks is not None and len(earlier.tasks.checkpoints) >= TASK_CHECKPOINTS_MAX:
         why = f"the cluster tracks the checkpoints of fewer than {TASK_CHECKPOINTS_MAX} unfinished tasks of an array"
     elif not places_of(earlier):

@@ -29,7 +29,7 @@ from gpulayer.core.cluster.scheduling.claims import inheriting, with_claims
 from gpulayer.core.cluster.services import restores
 from gpulayer.core.cluster.services.scaling import changeable
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.directories import Directory, DirectoryTrial, NextStart
+from gpulayer.model.jobs.directories import Directory, DirectoryTrial, NextStart, resumed_sandbox
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.reasons.files import FILLING_DISK, SANDBOX_FULL
 from gpulayer.model.reasons.services import MOVED
@@ -171,6 +171,8 @@ def _refuse_restart(state: ClusterState, job: Job, replica: Replica, command: Re
     if _awaits_load(replica) and command.node is not None and command.load is None:
         # The move would have no source, and would thus start in an empty directory.
         hint = "move it after that; if it waits for a full node, repeat the load while another node has room"
+        if replica.next_start is not None and (resumed := resumed_sandbox(replica.next_start.load)):
+            hint = f"to start it on a node that has room, run gpulayer job files {name} --load {resumed.replica.job}"
         return rejected(state, "refused", f"{name} has not started with its loaded files yet", hint)
     return None
 

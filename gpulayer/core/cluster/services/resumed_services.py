@@ -17,15 +17,22 @@ from gpulayer.model.state.hosts import works_elsewhere
 from gpulayer.model.state.replicas import Replica
 
 
+def proven_revision(job: Job) -> int:
+    """Return the revision to resume. An update that had not succeeded may not work, or may have opened the service."""
+    rollout = job.revisions.open_rollout
+    return job.revision if rollout is None or rollout.back_to is None else rollout.back_to
+
+
 def has_files_to_resume(job: Job) -> bool:
     return job.spec.stateful and any(_start_after(job, replica) for replica in job.replicas)
 
 
 def with_earlier_files(state: ClusterState, earlier: Job, job: Job) -> Job | Rejected:
     """Return the new job, each of whose replicas starts with the directory that it had in the ended one."""
-    starts = {replica.index: _start_after(earlier, replica) for replica in earlier.replicas}
-    replicas = tuple(replace(each, next_start=starts.get(each.index)) for each in job.replicas)
-    nodes = {each.next_start.node for each in replicas if each.next_start is not None}
+    # A parked service has no wanted replica, and gets its lowest indexes back, as by `job scale`.
+    wanted = {each.index for each in earlier.wanted or job.replicas}
+    replicas = tuple(_successor(earlier, each, is_wanted=each.index in wanted) for each in earlier.replicas)
+    nodes = {each.next_start.node for each in replicas if each.next_start is not None and not each.retired}
 
     hint = f"omit --resume to start it empty; gpulayer job files {job.name} --load FILE then starts it from a save"
     if not nodes:
@@ -35,6 +42,12 @@ def with_earlier_files(state: ClusterState, earlier: Job, job: Job) -> Job | Rej
     else:
         return replace(job, replicas=replicas, has_loaded_files=True)
     return Rejected(code="refused", message=f"job {earlier.name} cannot be resumed: {why}", hint=hint)
+
+
+def _successor(earlier: Job, replica: Replica, *, is_wanted: bool) -> Replica:
+    """One that was scaled away gets its files when the service is scaled up."""
+    new = Replica(index=replica.index, next_start=_start_after(earlier, replica))
+    return new if is_wanted else replace(new, retired=True, outcome=replica.outcome)
 
 
 def _start_after(earlier: Job, replica: Replica) -> NextStart | None:

@@ -12,6 +12,7 @@ from pathlib import Path
 import trio
 
 from gpulayer.core.replica.messages import Order
+from gpulayer.files.transfers.environments import is_environment
 from gpulayer.model.jobs.directories import resumed_sandbox
 from gpulayer.model.meter import Meter
 from gpulayer.model.reasons.reason import Reason
@@ -56,13 +57,21 @@ def _install(context: AttemptContext, place: Path) -> bool:
     def move_to(sandbox: int, name: str) -> None:
         os.rename(place / FILES, name, dst_dir_fd=sandbox)
 
-    lacking = replace_work(context.directory / "work", move_to, () if manifest is None else manifest.environments)
+    work = context.directory / "work"
+    environments = _lacking_environments(work, place / FILES) if manifest is None else manifest.environments
+    lacking = replace_work(work, move_to, environments)
     save_names(context.directory, UNCOPIED, list(map(os.fsdecode, lacking)))
     # The present bundle is then applied as in an update from the one that the save has had.
     mark_placed(context, "bundle.done", (manifest and manifest.bundle) or "")
     mark_placed(context, "inputs.done")
     mark_placed(context, _LOADED)
     return True
+
+
+def _lacking_environments(work: Path, loaded: Path) -> list[bytes]:
+    """An archive from tar does not say what it has left out, so it gets what the setup has built at the top."""
+    built = (each.name for each in work.iterdir() if is_environment(str(each)))
+    return [os.fsencode(name) for name in built if not os.path.lexists(loaded / name)]
 
 
 def _unavailable(context: AttemptContext, order: Order) -> Reason:

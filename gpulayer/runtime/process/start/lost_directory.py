@@ -37,7 +37,10 @@ async def await_lost_directory(context: AttemptContext, order: Order, run: int) 
     """Return why the run cannot start, or None."""
     if (path := await lost_directory(context, order)) is None:
         return None
-    why = files_lost(f"{order.job_name}.{order.assignment.replica.index}", host=context.node.name, path=str(path))
+    name = f"{order.job_name}.{order.assignment.replica.index}"
+    # An update may have sent a resumed replica to a node that has never had the files.
+    resumed = resumed_sandbox(order.assignment.load)
+    why = files_lost(name, host=context.node.name, path=str(path), resumed=resumed and resumed.replica.job)
     if order.assignment.gate != "closed":
         # The records of its runs may return with the directory, so it is a new attempt that waits.
         return StartRefused(run=run, reason=why)
