@@ -918,7 +918,7 @@ DATA = (
     Mutant(
         name="cancelled-service-keeps-its-packages",
         file="core/views/standings.py",
-        old='any(each.cause != "protected" for each in of_results)',
+        old='any(each.cause != "protected" or job.spec.setup is None for each in of_results)',
         new="bool(of_results)",
         test=RANKS,
         fails_at='"packages remain"',

@@ -43,7 +43,8 @@ def test_a_change_names_its_author_and_the_earlier_value(daemon):
     job.update(shared=True, env={"KEY": "hunter2"}, command=[*SLEEP, "hunter2"])
     assert "shared: no -> yes" in last_text(admin, "job.updated")
     assert "hunter2" not in str(list(admin.events()))
-    assert last_text(as_user(daemon, "cy"), "job.updated") == "updating llm to revision 2 (by eve)"
+    without_values = "updating llm to revision 2; its new access applies when the update has succeeded (by eve)"
+    assert last_text(as_user(daemon, "cy"), "job.updated") == without_values
 
     job.scale(0)
     job.cancel()

@@ -59,7 +59,7 @@ class Context:
 def order_of(*, kind="service", stateful=False, setup=None, workdir=None, reuse=None, **assigned):
     source = SimpleNamespace(node="n-1", attempt=1, bundle="abc", revision=1)
     own = {"replica": SECOND.replica, "attempt": 2, "directory_attempt": 1, "gate": "open", "node": "n-2"}
-    own |= {"inherits": source, "may_return": False, "requeued_from": (), "revision": 1} | assigned
+    own |= {"inherits": source, "may_return": False, "requeued_from": (), "revision": 1, "load": None} | assigned
     spec = SimpleNamespace(kind=kind, stateful=stateful, setup=setup, workdir=workdir, reuse=reuse)
     return SimpleNamespace(job_name="web", spec=spec, assignment=SimpleNamespace(**own))
 

@@ -39,8 +39,9 @@ async def await_lost_directory(context: AttemptContext, order: Order, run: int) 
         return None
     name = f"{order.job_name}.{order.assignment.replica.index}"
     # An update may have sent a resumed replica to a node that has never had the files.
-    resumed = resumed_sandbox(order.assignment.load)
-    why = files_lost(name, host=context.node.name, path=str(path), resumed=resumed and resumed.replica.job)
+    sandbox = resumed_sandbox(order.assignment.load)
+    resumed = None if sandbox is None else sandbox.replica.job
+    why = files_lost(name, host=context.node.name, path=str(path), resumed=resumed)
     if order.assignment.gate != "closed":
         # The records of its runs may return with the directory, so it is a new attempt that waits.
         return StartRefused(run=run, reason=why)
