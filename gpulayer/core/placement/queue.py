@@ -206,7 +206,8 @@ class Queue:
                 job.scaling.spare,
                 [(c.node, c.devices) for c in job.claims],
             )
-            homes = [(each.index, each.directory, each.next_start) for each in job.replicas if each.directory]
+            bound = (each for each in job.replicas if each.directory or each.next_start)
+            homes = [(each.index, each.directory, each.next_start) for each in bound]
             self._digests[id] = digest_of(id, job.revision, job.spec.priority, waiting, history, victims, homes)
             self._digest ^= self._digests[id]
         self._digested = {}

@@ -286,9 +286,9 @@ def test_a_stateful_replica_whose_directory_is_gone_does_not_start_empty_until_i
     ok(daemon, "node", "drain", "n1", "--wait")
     shutil.rmtree(daemon.data_dir / "sandboxes" / f"{daemon.job('nb')['id']}.0.1")
     ok(daemon, "node", "uncordon", "n1")
-    reason = daemon.wait_replica("nb", lambda each: (each["reason"] or {}).get("code") == "files_unavailable")["reason"]
+    reason = daemon.wait_replica("nb", lambda each: (each["reason"] or {}).get("code") == "files_lost")["reason"]
     assert "gpulayer job move nb.0 --empty" in reason["hint"]
-    wait_for(lambda: "files_unavailable" in str(daemon.cli_json("status")["problems"]))
+    wait_for(lambda: "files_lost" in str(daemon.cli_json("status")["problems"]))
     ok(daemon, "job", "move", "nb.0", "--empty")
     assert run(daemon, "cat starts") == "started\n"
 
