@@ -42,6 +42,7 @@ ACCOUNT_HELPERS = (
     "gpulayer.api.remote.result_reader",
     "gpulayer.api.sessions.account_copy",
     "gpulayer.runtime.process.account_child",
+    "gpulayer.runtime.process.child_server",
     "gpulayer.runtime.process.code_child",
 )
 ROOT_TEST_VARIABLE = "IN_ROOT_TEST"

@@ -1,6 +1,7 @@
 """The process in which job_account.py calls a function under a job's account.
 
-Standard input has the call, and standard output gets the result or an OSError's arguments, both as JSON.
+child_server.py calls `serve`. A daemon of 0.8.0 whose package has been upgraded still runs this module as a program,
+with the call on standard input, and the result or an OSError's arguments on standard output, both as JSON.
 """
 
 from __future__ import annotations

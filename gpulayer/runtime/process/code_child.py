@@ -1,7 +1,8 @@
 """Examine a job's code, or fill its snapshot, in a process of the job's account.
 
 Git runs the filters that a repository names, and a project's links lead anywhere, so a root daemon must do neither
-itself. Standard input has the request, and standard output gets the result, both as JSON.
+itself. child_server.py calls `serve`. An earlier daemon whose package has been upgraded still runs this module as a
+program, with the request on standard input, and the result on standard output, both as JSON.
 """
 
 from __future__ import annotations

@@ -6,24 +6,17 @@ in account_child.py. A job without one runs as the daemon, so a thread does the 
 
 from __future__ import annotations
 
-import json
-import os
-import subprocess
-import sys
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar, cast, get_type_hints
 
 import msgspec
 import trio
 
-from gpulayer.runtime.process.child_env import without_users_modules
+from gpulayer.runtime.process.children import ask_child
 
 _Request = TypeVar("_Request")
 _Result = TypeVar("_Result")
-_CHILD = "gpulayer.runtime.process.account_child"
-_INHERITED = ("PYTHONPATH", "PYTHONHOME", "LD_LIBRARY_PATH", "LANG", "LC_ALL", "LC_CTYPE")
 # The most threads that a dead file system may hold.
 _threads = trio.CapacityLimiter(16)
 
@@ -48,38 +41,10 @@ async def call_as_job(
         "sandbox": str(sandbox),
         "request": msgspec.to_builtins(request),
     }
-    output = await _ask_child(json.dumps(call).encode())  # unlike msgspec, json keeps names that are not UTF-8
     try:
-        response = json.loads(output)
+        response = await ask_child("function", call)
         if "error" in response:
             raise OSError(*response["error"])
         return cast(_Result, msgspec.convert(response["result"], get_type_hints(function)["return"]))
     except (ValueError, LookupError, TypeError):
         raise OSError(0, "a helper process has failed") from None
-
-
-async def _ask_child(call: bytes) -> bytes:
-    """Unlike trio.run_process, do not wait for a killed child: one that waits for a hanging FUSE mount cannot die."""
-    child = await trio.lowlevel.open_process(
-        [sys.executable, "-P", "-m", _CHILD],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,
-        cwd="/",
-        env=without_users_modules({name: os.environ[name] for name in _INHERITED if name in os.environ}),
-        start_new_session=True,
-    )
-    assert child.stdin is not None
-    assert child.stdout is not None
-    try:
-        async with child.stdout, child.stdin:
-            with suppress(trio.BrokenResourceError):  # it has failed at its start
-                await child.stdin.send_all(call)
-            await child.stdin.aclose()
-            output = b"".join([piece async for piece in child.stdout])
-        await child.wait()
-    except BaseException:
-        child.kill()
-        trio.lowlevel.spawn_system_task(child.wait)
-        raise
-    return output

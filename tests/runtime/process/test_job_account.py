@@ -1,28 +1,59 @@
-"""Calling a function on a user's files, under the account of the user's job."""
+"""Calling a function on a user's files, in a child that one server forks."""
 
 import os
+import signal
 
+import pytest
 import trio
-import trio.testing
 
-from gpulayer.runtime.process import job_account
+from gpulayer.files.snapshots.environments import redirected_environments
+from gpulayer.runtime.process import children, job_account
+from gpulayer.shim import tree
+
+pytestmark = pytest.mark.real_start
 
 
-def test_the_time_limit_holds_for_a_child_that_cannot_be_killed(tmp_path, monkeypatch):
-    """A process that waits for a hanging FUSE mount outlives SIGKILL. Its task's end must still be reported."""
-    open_process = trio.lowlevel.open_process
-    monkeypatch.setattr(trio.lowlevel, "open_process", lambda _, **options: open_process(["sleep", "10"], **options))
-    children = []
-    monkeypatch.setattr(trio.Process, "kill", lambda child: children.append(child))
+def processes():
+    return [each for each in tree.descendants(os.getpid()) if not each.is_zombie and "child_server" in command_of(each)]
 
-    async def call():
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(lambda: job_account.call_as_job(os.listdir, "/", tmp_path, has_account=True))
-            await trio.testing.wait_all_tasks_blocked(cushion=0.2)
-            nursery.cancel_scope.cancel()
-        [child] = children
-        assert child.poll() is None
-        child.terminate()
-        await child.wait()
 
-    trio.run(call)
+def command_of(process):
+    return tree.read(f"/proc/{process.pid}/cmdline").decode()
+
+
+async def until(count):
+    with trio.fail_after(30):
+        while len(processes()) != count:  # noqa: ASYNC110
+            await trio.sleep(0.02)
+
+
+async def call(sandbox):
+    await job_account.call_as_job(redirected_environments, "/", sandbox, has_account=True)
+
+
+async def test_a_cancelled_call_kills_its_child(tmp_path):
+    os.mkfifo(tmp_path / "attempt.json")  # the child hangs, as on a dead file system
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(call, tmp_path)
+        await until(2)
+        await trio.sleep(0.2)
+        nursery.cancel_scope.cancel()
+    await until(1)
+
+
+async def test_an_idle_server_ends(tmp_path, monkeypatch):
+    monkeypatch.setattr(children, "IDLE_SECONDS", 0.1)
+    with pytest.raises(OSError, match="a helper process has failed"):
+        await call(tmp_path)
+    await until(0)
+
+
+async def test_a_call_without_a_response_fails_and_a_dead_server_is_replaced(tmp_path):
+    (tmp_path / "attempt.json").write_text("{}")
+    for _ in range(2):
+        with pytest.raises(OSError, match="a helper process has failed"):
+            await call(tmp_path)
+        await until(1)
+        os.kill(processes()[0].pid, signal.SIGKILL)
+        await until(0)
+        await trio.sleep(0.1)

@@ -2,12 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import os
-import signal
-import subprocess
-import sys
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -25,15 +20,13 @@ from gpulayer.model.jobs.warnings import SEPARATE_TASKS, naming
 from gpulayer.model.reasons.files import FETCHING, INPUTS_UNAVAILABLE
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
-from gpulayer.runtime.process.child_env import without_users_modules
+from gpulayer.runtime.process.children import ask_child
 from gpulayer.runtime.process.start.job_warnings import record_warning
 from gpulayer.runtime.process.task_directory import fill_task_directory, in_task_directory
 from gpulayer.runtime.storage.origin_store import ShellState
 
 # The examination has a limit of its own. This one is for a file system that hangs.
 CHECK_SECONDS_MAX = code_record.SECONDS_MAX + 3.0
-_CHILD = "gpulayer.runtime.process.code_child"
-_INHERITED = ("PYTHONPATH", "PYTHONHOME", "LD_LIBRARY_PATH", "LANG", "LC_ALL", "LC_CTYPE")
 # The most threads that a dead file system may hold.
 _threads = trio.CapacityLimiter(16)
 
@@ -137,23 +130,7 @@ async def _ask_child(context: AttemptContext, code: Code, shell: ShellState, req
     sandbox = None if context.runs_as.account is None else str(context.directory)
     request = {**request, "code": msgspec.to_builtins(code), "sandbox": sandbox, "umask": shell.umask}
     try:
-        done = await trio.run_process(
-            [sys.executable, "-P", "-m", _CHILD],
-            stdin=json.dumps(request).encode(),
-            capture_stdout=True,
-            stderr=subprocess.DEVNULL,
-            cwd="/",
-            env=without_users_modules({name: os.environ[name] for name in _INHERITED if name in os.environ}),
-            start_new_session=True,
-            check=False,
-            deliver_cancel=_kill_group,
-        )
-        result: dict[str, Any] = json.loads(done.stdout)
+        result: dict[str, Any] = await ask_child("code", request)
     except (OSError, ValueError):
         return {"problem": "a helper process has failed"}
     return result
-
-
-async def _kill_group(process: trio.Process) -> None:
-    with suppress(ProcessLookupError):
-        os.killpg(process.pid, signal.SIGKILL)
