@@ -10,6 +10,7 @@ To each tool, a snapshot is a project that has moved.
     Hatch    install the snapshot into a configured `path`      HATCH_ENV_TYPE_VIRTUAL_PATH
 
 Hatch has no way to skip that install, so it gets an environment of its own, as it does without a configured path.
+environment_check.py refuses a command that needs an install.
 An explicit install can still change the environment. files/snapshots/environments.py notices that.
 """
 
@@ -109,20 +110,29 @@ def _shares_hatchs_environment(variables: Mapping[str, str], argv: Sequence[str]
 
 def _ask(command: Sequence[str], directory: str, variables: Mapping[str, str]) -> str | None:
     """Return the one existing environment that a tool prints. Without that answer, the tool does as it would."""
+    done = run_tool(command, directory, variables)
+    if done is None or done.returncode != 0:
+        return None
+    path = os.fsdecode(done.stdout).strip()
+    return path if os.path.isabs(path) and is_environment(path) else None
+
+
+def run_tool(
+    command: Sequence[str], directory: str, variables: Mapping[str, str]
+) -> subprocess.CompletedProcess[bytes] | None:
+    """Return None if the tool is missing, or does not respond in time."""
     program = which(command[0], variables.get("PATH", os.defpath), directory)
     if program is None:
         return None
     try:
-        done = subprocess.run(
+        return subprocess.run(
             [program, *command[1:]],
             cwd=directory,
             env=variables,
             stdin=subprocess.DEVNULL,
             capture_output=True,
             timeout=_ANSWER_SECONDS_MAX,
-            check=True,
+            check=False,
         )
     except (OSError, subprocess.SubprocessError):
         return None
-    path = os.fsdecode(done.stdout).strip()
-    return path if os.path.isabs(path) and is_environment(path) else None

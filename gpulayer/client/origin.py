@@ -301,6 +301,7 @@ def _prepared(
     transport: Transport, run: Run, nodes: Sequence[SurveyedNode], variables: dict[str, str], *, is_for_agent: bool
 ) -> Prepared:
     from gpulayer.client import run_code
+    from gpulayer.client.environment_check import require_environment
 
     spec = run.request.spec
     cause = run_code.wants_snapshot(transport, spec) if run.snapshot is None else None
@@ -309,18 +310,18 @@ def _prepared(
     if not records_code(nodes):
         message = "a snapshot needs release 0.7.0 on every node"
         raise Refused(message, hint="upgrade and restart the daemons, or add --no-snapshot", field="snapshot")
+    of_environment = require_environment(spec.argv, spec.workdir or "", variables | dict(spec.env))
     if run.same_code:
         from gpulayer.client.earlier_code import awaited_code
 
         name, code, earlier = awaited_code(transport, spec)
         prepared = run_code.in_earlier_code(spec, variables, code, earlier, gets_its_outputs=True)
-        return prepared._replace(notes=[f"it has the code of {name}", *prepared.notes])
+        return prepared._replace(notes=[f"it has the code of {name}", *prepared.notes, *of_environment])
     is_following = run.sharing == NO_OPTIONS and bool(spec.dependencies)
     options = run_code.awaited_options(transport, spec) if is_following else run.sharing
     prepared = run_code.in_snapshot(spec, variables, run.checkpoint, options, is_for_agent=is_for_agent)
-    if cause is not None and spec.dependencies:
-        return prepared._replace(notes=[f"the job gets a snapshot, because {cause}", *prepared.notes])
-    return prepared
+    why = [f"the job gets a snapshot, because {cause}"] if cause is not None and spec.dependencies else []
+    return prepared._replace(notes=[*why, *prepared.notes, *of_environment])
 
 
 def send_job(

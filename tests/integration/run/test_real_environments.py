@@ -47,13 +47,27 @@ INSTALL = {
     "pdm": "pdm install",
     "hatch": "hatch env create",
 }
+OPTIONAL = {
+    "uv": """
+[project.optional-dependencies]
+fast = ["six"]
+""",
+    "pixi": """
+[tool.pixi.feature.gpu]
+dependencies = { six = "*" }
+tasks = { train = "python -c 'import six'" }
+
+[tool.pixi.environments]
+gpu = ["gpu"]
+""",
+}
 SHOW = "import gpt, os, sys; print(gpt.NAME, os.path.realpath(sys.prefix))"
 
 
 class Installed:
     """A project with an editable install. `place` is its directory within the repository."""
 
-    def __init__(self, project, tool, place, cache):
+    def __init__(self, project, tool, place, cache, more=""):
         path = os.pathsep.join(filter(None, [os.environ.get("GPULAYER_TEST_PYTHON_TOOLS"), project.env["PATH"]]))
         if shutil.which(tool, path=path) is None:
             pytest.skip(f"needs {tool}")
@@ -68,7 +82,7 @@ class Installed:
         self.root = project.directory
         project.directory = self.root / place
         files = {
-            "pyproject.toml": PYPROJECT + {"pixi": PIXI, "hatch": HATCH}.get(tool, ""),
+            "pyproject.toml": PYPROJECT + {"pixi": PIXI, "hatch": HATCH}.get(tool, "") + more,
             "map.json": "{}",
             "show.py": SHOW,
         }
@@ -135,3 +149,29 @@ def test_after_an_explicit_install_the_printed_command_repairs_the_environment(p
     code, _, errors = project.cli("job", "prune", "--free", job)
     assert code == 0, errors
     assert installed.shell(python).split()[0] == "edited"
+
+
+@pytest.mark.parametrize(
+    ("tool", "command"),
+    [
+        ("uv", ["uv", "run", "--with", "idna", "--extra", "fast", "python", "-c", "import six"]),
+        ("uv", ["sh", "-c", "uv run --all-extras python -c 'import six' > log"]),
+        ("pixi", ["pixi", "run", "-e", "gpu", "python", "-c", "import six"]),
+        ("pixi", ["pixi", "run", "train"]),
+    ],
+)
+def test_an_environment_that_is_not_installed_is_refused_with_the_command_that_installs_it(
+    project, cache, tool, command
+):
+    installed = Installed(project, tool, "sub", cache, OPTIONAL[tool])
+    before = installed.files()
+    code, _, errors = project.run("--snapshot", *command)
+    advice = re.search("run `(.*)`", errors)
+    assert (code != 0, advice is not None) == (True, True), errors
+    assert installed.files() == before
+    # These options belong to the script.
+    assert project.run("--snapshot", tool, "run", "python", "show.py", "--extra", "fast", "-e", "gpu")[0] == 0
+
+    installed.shell(advice[1])
+    code, _, errors = project.run("--snapshot", *command)
+    assert (code, "warning" in errors) == (0, False), errors
