@@ -129,8 +129,16 @@ class Background:
             return f"have slept through most of {WINDOW_SECONDS:g} s"
         return None
 
+    def is_cut_off_by(self, stop_reason: str, now: float) -> bool:
+        """Return whether a stop cuts off work. If not, the command keeps its success.
+
+        Work that mostly sleeps may be an endless loop, which would make every timeout a failure. It may also be waiting
+        for an API, so a job that is preempted or drained runs again.
+        """
+        return self.is_working(now) if stop_reason == "timeout" else self.is_computing
+
     def is_working(self, now: float) -> bool:
-        """Return whether a timeout or another stop would now cut off work. If not, the command keeps its success."""
+        """Return whether they do more than wake up now and then."""
         if not self.is_computing:
             return False
         has_mostly_slept = self._sleep.asleep_seconds > min(now - self.began_at, WINDOW_SECONDS) / 2

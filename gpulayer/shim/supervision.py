@@ -375,7 +375,7 @@ class Supervision:
         the signal is sent, a second stop can shorten the grace period, but not extend it.
         """
         self.pause.end()  # a frozen process cannot handle a signal
-        self._notice_own_end()
+        self._notice_own_end(reason)
         run = self.run
         if run is not None and reason == "shutdown":
             run.record_before_shutdown()
@@ -393,11 +393,13 @@ class Supervision:
                 return  # the signal follows when that command has ended
         self._signal_stop(stop)
 
-    def _notice_own_end(self) -> None:
+    def _notice_own_end(self, stop_reason: str) -> None:
         """Record a run that has just ended by itself, so that it does not count as stopped."""
         self._reap()
-        if self.run is not None and self.background is not None and not self.background.is_working(time.monotonic()):
-            self._end_background(self.run)  # a leftover that only waits must not cost the command its success
+        background = self.background
+        only_waits = background is not None and not background.is_cut_off_by(stop_reason, time.monotonic())
+        if self.run is not None and only_waits:
+            self._end_background(self.run)  # the command keeps its success, and the job gets a warning
         self._finish_if_gone()
 
     def _limit_save(self, stop: Stop, reason: str) -> None:

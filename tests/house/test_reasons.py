@@ -1,11 +1,15 @@
 """Each reason is declared once, and the rest of the source names it by that declaration."""
 
 import ast
+import re
 from pathlib import Path
+from typing import get_args
 
 from gpulayer.core.views.hints import with_hint
+from gpulayer.model.jobs.warnings import WarningCode
 from gpulayer.model.reasons import catalog
 from gpulayer.model.reasons.catalog import KINDS
+from gpulayer.model.reasons.job_warnings import WARNING_KINDS
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.wire.api.jobs import reason_to_json
 
@@ -56,3 +60,26 @@ def test_the_code_of_a_newer_node_is_shown():
         "text": "GPU 0 is at 95 °C",
         "hint": "see `gpulayer job events web` and `gpulayer job logs web`",
     }
+
+
+def warning_codes_in(node):
+    """Return the codes that a call spells for a warning."""
+    name = getattr(getattr(node, "func", None), "id", "")
+    if name in ("JobWarning", "WarnJob"):
+        values = [each.value for each in node.keywords if each.arg == "code"]
+    elif name in ("Finding", "record_warning", "with_warning", "_with_warning"):
+        values = node.args[:2]
+    else:
+        values = []
+    return [each.value for each in values if isinstance(each, ast.Constant) and re.fullmatch(r"\w+_\w+", each.value)]
+
+
+def test_each_warning_of_a_job_is_declared_once():
+    declared = sorted(kind.code for kind in WARNING_KINDS)
+    assert declared == sorted(get_args(WarningCode)), "declare it in model/reasons/job_warnings.py"
+    # `doctor` has findings of its own.
+    sources = [
+        path for path in PACKAGE.rglob("*.py") if re.search("JobWarning|WarnJob|_warning|ended", path.read_text())
+    ]
+    spelled = {code for path in sources for node in nodes_of(path) for code in warning_codes_in(node)}
+    assert spelled - {"conda_build"} == set(declared)

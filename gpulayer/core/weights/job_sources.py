@@ -181,5 +181,5 @@ def _doubts(job: Job, path: JobPath, written_at_utc: float | None) -> Iterator[s
         yield f"{path.shown(job.name)} was written {age} before that job was submitted, so it may be an earlier job's"
     for warning in job.warnings:
         is_of_task = not warning.replicas or ranges.contains(warning.replicas, path.replica or 0)
-        if warning.code in ("code_changed", "code_unknown") and is_of_task:
+        if warning.code in ("code_changed", "code_unknown", "background_stopped") and is_of_task:
             yield f"in {job.name}, {warning.text}"

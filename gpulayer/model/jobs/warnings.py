@@ -21,7 +21,9 @@ WarningCode = Literal[
     "project_changed",
     "tasks_overwrite",
     "driver_too_old",
+    "background_stopped",
 ]
+"""Each is declared in model/reasons/job_warnings.py."""
 KeptCode = Literal[WarningCode, "conda_build"]
 """The build that a node has taken from conda-forge is kept like a warning, but a status shows it as a plain fact."""
 TEXT_LENGTH_MAX = 500

@@ -539,6 +539,11 @@ _ROWS: tuple[Feature, ...] = (
         formats=("WarnJob.code=driver_too_old", "JobWarning.code=driver_too_old"),
     ),
     Feature(level=8, name="naming a flapping host", formats=("Node.losses_at_utc",)),
+    Feature(
+        level=8,
+        name="the warning about stopped background processes",
+        formats=("WarnJob.code=background_stopped", "JobWarning.code=background_stopped"),
+    ),
     # These add no format, and change what `apply` computes (LEVEL_OF_0_9).
     Feature(level=8, name="resuming a stateful service", formats=()),
     Feature(level=8, name="losses that use no retry, and an audience that waits for its update", formats=()),

@@ -44,15 +44,33 @@ def time_out(project, job):
 def assert_succeeded_once_with_a_warning(project, job):
     assert project.daemon.job(job)["state"] == "succeeded"
     assert (project.directory / "trainings").read_text() == "trained\n"
-    assert "in the background" in project.daemon.cli("job", "status", job).stdout
+    assert project.daemon.job(job)["warning_codes"] == ["background_stopped"]
+    code, _, errors = project.cli("job", "wait", job)
+    assert (code, "may be incomplete" in errors) == (0, True)
 
 
 def test_an_upload_loop_does_not_turn_a_success_into_a_timeout(project):
     job = project.queue("--timeout", "1h", "--retries", "1", "sh", "-c", WITH_UPLOADS)
+    waiting = project.queue("--after", job, "true")
     wait_for_uploads(project, 2)
     time_out(project, job)
     project.daemon.wait_ended(job)
     assert_succeeded_once_with_a_warning(project, job)
+
+    later = project.queue("--after", waiting, "true")
+    unrelated = project.queue("sh", "-c", "sleep 0.2 &")
+    codes = [project.daemon.wait_ended(each)["warning_codes"] for each in (waiting, later, unrelated)]
+    assert codes == [["background_stopped"], ["background_stopped"], []]
+
+
+@pytest.mark.full
+def test_work_that_never_computes_is_stopped_with_a_warning_that_only_its_followers_inherit(project, daemon):
+    sweep = project.queue("--completions", "2", "sh", "-c", "if [ $GPULAYER_INDEX = 1 ]; then sleep 300 & fi")
+    name = daemon.job(sweep)["name"]
+    each = project.queue("--completions", "2", "--after-each", name, "true")
+    followers = [project.queue("--after", f"{name}.{task}", "true") for task in (0, 1)]
+    assert [daemon.wait_ended(job)["warning_codes"] for job in followers] == [[], ["background_stopped"]]
+    assert [warning["replicas"] for warning in daemon.wait_ended(each)["warnings"]] == ["1"]
 
 
 @pytest.mark.full
@@ -63,12 +81,15 @@ def test_an_upload_loop_keeps_the_gpu_for_only_five_minutes(project, daemon):
 
 
 @pytest.mark.full
-def test_a_preemption_does_not_repeat_a_job_that_has_only_an_upload_loop_left(project, daemon):
+def test_a_preemption_requeues_a_job_whose_background_work_mostly_sleeps(project, daemon):
     job = project.queue("--gpus", "2", "--preemptible", "sh", "-c", WITH_UPLOADS)
     wait_for_uploads(project, 2)
     assert project.run("--priority", "90", "true")[0] == 0
+    wait_for(lambda: project.wait_file("trainings") == "trained\n" * 2 or daemon.job(job)["state"] in ENDED)
+    status = daemon.job(job)
+    assert (status["state"] in ENDED, status["warning_codes"]) == (False, [])
+    daemon.cli("job", "cancel", job)
     daemon.wait_ended(job)
-    assert_succeeded_once_with_a_warning(project, job)
 
 
 @pytest.mark.full

@@ -6,12 +6,15 @@ than too few.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, rejected
 from gpulayer.core.cluster.commands import WarnJob
 from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.model import ranges
+from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.warnings import TEXT_LENGTH_MAX, JobWarning, KeptCode
 from gpulayer.model.state.cluster import ClusterState, Job
 
@@ -42,6 +45,20 @@ def with_warning(job: Job, code: KeptCode, text: str, replica: int) -> Job:
         replicas = _without_smallest_gap(replicas)
     warnings[code, text] = JobWarning(code=code, text=text, replicas=replicas)
     return replace(job, warnings=tuple(warnings.values()))
+
+
+def with_inherited_warnings(state: ClusterState, job: Job, placed: Iterable[int]) -> Job:
+    """Warn the replicas that are about to start if a result that they have waited for may be incomplete."""
+    listed = (state.jobs[JobId(id)] for id in job.spec.dependencies if id in state.jobs)
+    warned = [(earlier, each) for earlier in listed for each in earlier.warnings if each.code == "background_stopped"]
+    for index in placed if warned else ():
+        for earlier, warning in warned:
+            follows_one_task = earlier.id in job.spec.after_each and earlier.tasks is not None
+            tasks = [index] if follows_one_task else job.spec.awaited_tasks_of(earlier.id)
+            if not tasks or any(ranges.contains(warning.replicas, task) for task in tasks):
+                text = f"it runs after {earlier.name}, whose result may be incomplete: background work was stopped"
+                job = with_warning(job, warning.code, text, index)
+    return job
 
 
 def _without_smallest_gap(bounds: ranges.Ranges) -> ranges.Ranges:

@@ -26,6 +26,7 @@ from gpulayer.core.cluster.checkpoints import checkpoints
 from gpulayer.core.cluster.instances import with_job, with_primary, with_replica
 from gpulayer.core.cluster.jobs import gates
 from gpulayer.core.cluster.jobs.gangs import free_master_port, master_port_of, with_rendezvous
+from gpulayer.core.cluster.jobs.job_warnings import with_inherited_warnings
 from gpulayer.core.cluster.jobs.requeues import directories_for
 from gpulayer.core.cluster.scheduling import making_room
 from gpulayer.core.cluster.scheduling.claims import trimmed
@@ -103,7 +104,8 @@ def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
         return _commit_without(state, command, broken)
     for id, replicas in changed.items():
         nodes = (each.node for each in command.placements if each.job == id and each not in dropped)
-        state = with_job(state, _as_placed(state, state.jobs[id], replicas, nodes))
+        job = with_inherited_warnings(state, state.jobs[id], replicas)
+        state = with_job(state, _as_placed(state, job, replicas, nodes))
     for placement in (each for each in command.placements if each.displaces and each not in dropped):
         state, announced = making_room.displace(state, state.jobs[placement.job], placement.displaces)
         events += announced

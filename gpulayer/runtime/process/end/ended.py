@@ -18,6 +18,8 @@ class Ended(NamedTuple):
     started_at_utc: float
     ended_at_utc: float
     has_succeeded: bool
+    left_names: tuple[str, ...] = ()
+    """The names of the first processes that outlived its last run."""
 
 
 class Finding(NamedTuple):

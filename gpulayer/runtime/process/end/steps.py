@@ -15,6 +15,7 @@ import trio
 from gpulayer.core.replica.messages import Order
 from gpulayer.runtime.process import adoption
 from gpulayer.runtime.process.driver_watch import check_driver
+from gpulayer.runtime.process.end.background import check_background
 from gpulayer.runtime.process.end.ended import Ended, Finding
 from gpulayer.runtime.process.end.environments import check_environments
 from gpulayer.runtime.process.end.file_records import FileRecords
@@ -65,6 +66,8 @@ class EndSteps:
         if ended is None:
             return findings
         steps: list[_Step] = [check_driver] if _is_batch_with_gpus(order) else []
+        if order.spec.origin is not None and not order.spec.interactive:  # only these wait for background work
+            steps.append(check_background)
         if _works_among_users_files(order):
             steps += self._file_steps
         for step in steps:
@@ -94,4 +97,5 @@ class EndSteps:
             started_at_utc=adoption.number(runs[0].marker.get("started_at_utc"), now_utc),
             ended_at_utc=adoption.number((runs[-1].exit or {}).get("ended_at_utc"), now_utc),
             has_succeeded=has_exited_well(runs[-1]),
+            left_names=adoption.exit_of(len(runs), runs[-1].exit or {}).left_names,
         )
