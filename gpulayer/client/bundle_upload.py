@@ -21,6 +21,7 @@ from gpulayer.files.transfers.git_tree import git_state
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
 from gpulayer.model.jobs.git import GIT_HEADER
 from gpulayer.model.trees.bundle import UPLOAD_NODE_LOST
+from gpulayer.model.trees.ways import BUNDLE, left_out_text
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.responses.bundles import BundleJson
@@ -76,12 +77,14 @@ def upload(
 ) -> str:
     """Send the chunks that the node lacks, and return the bundle's digest."""
     ignored: list[str] = []
+    left_out: list[str] = []
     entries = scan(
         source.directory,
         source.script,
         uses_gitignore=source.uses_gitignore,
         without=source.without,
         on_ignored=ignored.append,
+        on_left_out=left_out.append,
     )
     warnings = () if source.script else tuple(warnings_of(source.directory, entries, spec or {}))
     size = sum(entry.size for entry in entries)
@@ -107,7 +110,8 @@ def upload(
     while time.monotonic() < deadline:
         missing, is_durable = node.ask(store, sends.clear)
         if is_durable:
-            advance(0, stage="done", ignored=ignored_note(ignored), warnings=warnings)
+            lacking = filter(None, (ignored_note(ignored), left_out_text(BUNDLE, left_out)))
+            advance(0, stage="done", ignored="; ".join(lacking), warnings=warnings)
             return packed.digest
         advance(
             0, stage="sending" if missing else "replicating", total_bytes=progress.total_bytes + sum(missing.values())

@@ -59,7 +59,7 @@ def require_snapshot_here(status: JobStatusJson) -> str:
     """Return a job's snapshot. Raises Refused."""
     if (snapshot := snapshot_in(status)) is None:
         message = f"job {status['name']} has no snapshot that you can see, so its code is not available"
-        raise Refused(message, hint="only gpulayer run --snapshot keeps a job's code")
+        raise Refused(message, hint="only a snapshot, as from gpulayer run --private-copy, keeps a job's code")
     if not os.path.isdir(snapshot):
         message = escaped(f"the snapshot of {status['name']} is gone, or on another machine: {snapshot}")
         raise Refused(message, hint="use a machine that sees the job's project")

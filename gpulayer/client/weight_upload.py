@@ -24,6 +24,7 @@ from gpulayer.files.weights.weight_scan import directory_of, hashed, opened, siz
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused, Unreachable
 from gpulayer.model.state.features import level_of
 from gpulayer.model.trees.packs import is_worth_packing, packed
+from gpulayer.model.trees.ways import WEIGHTS, left_out_text
 from gpulayer.model.trees.weights import (
     FILES_MAX,
     File,
@@ -84,7 +85,8 @@ class _Upload:
         self._node = UploadNode(transport)
         self._report = report
         self._check = check_cancelled
-        self._sizes = sizes_in(reference)
+        self._left_out: list[str] = []
+        self._sizes = sizes_in(reference, self._left_out.append)
         size = sum(self._sizes.values())
         self._progress = UploadProgress(
             stage="reading", files=len(self._sizes), size_bytes=size, done_bytes=0, total_bytes=size, what="weights"
@@ -113,7 +115,7 @@ class _Upload:
             self._in_parallel(
                 [partial(self._send, found["key"], by_digest[each], at) for each, at in found["offsets"].items()]
             )
-        self._show(stage="done")
+        self._show(stage="done", ignored=left_out_text(WEIGHTS, self._left_out))
         return found["reference"]
 
     def _hashed(self) -> Sequence[File]:

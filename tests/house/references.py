@@ -18,6 +18,7 @@ from gpulayer.cli.app import help_page
 from gpulayer.cli.command_tree import COMMANDS, GROUPS
 from gpulayer.model.reasons import catalog
 from gpulayer.model.reasons.kind import ReasonKind
+from gpulayer.model.trees import ways
 from gpulayer.wire.api.fields import Json
 from tests.house import blocking_client, python_reference, request_history, typed_lists
 from tests.null_gpu import manual_page
@@ -222,7 +223,40 @@ def simulated_gpu_page() -> str:
     return _page("# Engines on a simulated GPU", _GENERATED, *manual_page.blocks())
 
 
+def ways_page() -> str:
+    def row(title: str, cells: Iterator[str]) -> str:
+        return f"| {title} | {' | '.join(cells)} |"
+
+    traits = {"modes": "the modes of files", "times": "modification times", **ways.KINDS}
+    table = [
+        row("", (each.name for each in ways.WAYS)),
+        row("---", ("---" for _ in ways.WAYS)),
+        row("from", (f"`{each.option}`" for each in ways.WAYS)),
+        *(row(words, (getattr(each, trait) for each in ways.WAYS)) for trait, words in traits.items()),
+    ]
+    notes = (
+        "Each way names what it has left out, in a line such as this. A command prints the line, and for a checkpoint "
+        "or an input it is in the job's log.",
+        f"```text\n{ways.left_out_text(ways.COPY, ['out/.venv'])}\n```",
+        "A bundle does not name an environment that an ignore file lists. It refuses a relative link that leaves its "
+        "directory. Weights never have `.git` or `.cache`. Weights from `JOB:PATH` travel first as an input, and then "
+        "as weights. A copy to Windows has no links. A service's directory "
+        "[has rules of its own](service-files.md#save-a-directory).",
+    )
+    return _page(
+        "# What travels",
+        _GENERATED,
+        _wrapped(
+            "A directory can [reach a job, or come back from one](../concepts/files.md), in six ways. All of them keep "
+            "the names and contents of ordinary files. They differ in the rest:"
+        ),
+        "\n".join(table),
+        *(each if each.startswith("```") else _wrapped(each) for each in notes),
+    )
+
+
 PAGES = {
+    DOCS / "what-travels.md": ways_page,
     DOCS.parent / "release-notes.md": release_notes,
     DOCS / "cli-reference.md": cli_reference,
     DOCS / "http-reference.md": http_reference,

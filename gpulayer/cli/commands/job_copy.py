@@ -29,6 +29,7 @@ from gpulayer.files.transfers.tree_copy import is_excluded, name_of
 from gpulayer.files.transfers.tree_stream import is_standard_output
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.jobs.session import Copied, CopyProgress
+from gpulayer.model.trees.ways import COPY, left_out_text
 from gpulayer.model.units import counted
 from gpulayer.system.files import with_slashes
 from gpulayer.system.host import IS_WINDOWS
@@ -191,9 +192,7 @@ def _note_skipped(paths: list[str], exclude: tuple[str, ...], *, top_names: int)
     if excluded:
         note(f"excluded {_listed(excluded)}")
     if others := [path for path in paths if path not in excluded]:
-        links = "links" if IS_WINDOWS else "links that leave the copied directory"
-        kinds = f"{links}, virtual environments, devices, sockets, pipes and vanished files"
-        note(f"skipped {_listed(others)}: a copy leaves out {kinds}")
+        note(left_out_text(COPY._replace(inner_links="left out") if IS_WINDOWS else COPY, others))
 
 
 def _listed(paths: list[str]) -> str:

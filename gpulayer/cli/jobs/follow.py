@@ -202,7 +202,8 @@ _MISSING_FILES = (
     "checkpoint: left out",
     "checkpoint: warning",
     "checkpoint: the files that were not restored",
-    "warning: the inputs lack",
+    "warning: left out",
+    "warning: the inputs lack",  # from a node before 0.9.0
 )
 
 

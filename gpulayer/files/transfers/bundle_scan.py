@@ -40,16 +40,17 @@ def scan(
     uses_gitignore: bool = True,
     without: Container[str] = (),
     on_ignored: Callable[[str], None] = lambda _: None,
+    on_left_out: Callable[[str], None] = lambda _: None,
 ) -> list[BundleEntry]:
     """Return the entries, parents first. Raises InvalidRequest.
 
     `only` selects one file by its relative path, and `without` leaves some out. `on_ignored` gets each path that only
-    a .gitignore excludes.
+    a .gitignore excludes, and `on_left_out` each environment that no rule names.
     """
     root = os.path.realpath(directory)
     entries: list[BundleEntry] = []
     try:
-        found = _walk(root, inherited_rules(root), uses_gitignore, on_ignored) if only is None else _single(root, only)
+        found = _walk(root, uses_gitignore, on_ignored, on_left_out) if only is None else _single(root, only)
         for entry in found:
             if entry.path in without:
                 continue
@@ -127,10 +128,10 @@ def _checkout_of(root: str) -> WindowsCheckout | None:
 
 
 def _walk(
-    root: str, inherited: list[Rules], uses_gitignore: bool, on_ignored: Callable[[str], None]
+    root: str, uses_gitignore: bool, on_ignored: Callable[[str], None], on_left_out: Callable[[str], None]
 ) -> Iterator[BundleEntry]:
     """Yield all entries of a directory before those of its subdirectories. The order is part of a bundle's digest."""
-    unvisited = [("", inherited, False)]
+    unvisited = [("", inherited_rules(root), False)]
     tracked = tracked_paths(root)
     checkout = _checkout_of(root)
     with closing(TreeReader(root)) as reader:
@@ -150,7 +151,11 @@ def _walk(
                     continue  # an editor's temporary file, for example, has just been removed
                 marked = f"{whole_path}/" if found.kind == "directory" else whole_path
                 is_matched = is_below_ignored or is_ignored(marked, rules)
-                if name == ".git" or (found.kind in ("directory", "link") and is_environment(whole_path)):
+                if name == ".git":
+                    continue
+                if found.kind in ("directory", "link") and is_environment(whole_path):
+                    if not is_matched:
+                        on_left_out(path)
                     continue
                 # An ignored directory is still entered if something below it is spared, such as a tracked file.
                 if is_matched and not is_spared(marked, path in tracked, rules):

@@ -48,7 +48,7 @@ def directory_of(reference: Reference) -> str:
     return path[1:] if has_drive else path
 
 
-def sizes_in(reference: Reference) -> dict[str, int]:
+def sizes_in(reference: Reference, on_left_out: Callable[[str], None] = lambda _: None) -> dict[str, int]:
     """Return the size of each selected file. Links are followed, as a snapshot of a hub's cache has them."""
     root = directory_of(reference)
     sizes = dict[str, int]()
@@ -63,6 +63,8 @@ def sizes_in(reference: Reference) -> dict[str, int]:
     with readable():
         for parent, directories, names in os.walk(root, onerror=fail, followlinks=True):
             prefix = with_slashes(os.path.join(parent, "")[len(os.path.join(root, "")) :])
+            if prefix and not directories and not names and reference.selects(prefix):
+                on_left_out(prefix)
             # The directory of a single file may be a whole home directory.
             wanted = (name for name in directories if reference.may_select_below(prefix + name))
             directories[:] = sorted(
@@ -71,8 +73,12 @@ def sizes_in(reference: Reference) -> dict[str, int]:
                 if name not in _SKIPPED and not name.startswith(STAGING_PREFIX) and not _leads_back(root, parent, name)
             )
             for name in sorted(set(names) - set(LITTER)):
-                if reference.selects(prefix + name) and stat.S_ISREG((found := os.stat(f"{parent}/{name}")).st_mode):
+                if not reference.selects(prefix + name):
+                    continue
+                if stat.S_ISREG((found := os.stat(f"{parent}/{name}")).st_mode):
                     sizes[prefix + name] = found.st_size
+                else:
+                    on_left_out(prefix + name)
             if len(sizes) > PACKED_FILES_MAX:
                 break
     validate_files([File(path, 0, "0" * 64) for path in sizes], root)

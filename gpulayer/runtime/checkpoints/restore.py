@@ -35,6 +35,7 @@ from gpulayer.model.meter import Meter
 from gpulayer.model.reasons.checkpoints import CHECKPOINT_LOST, CHECKPOINT_UNAVAILABLE
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.starts import BAD_WORKDIR
+from gpulayer.model.trees.ways import CHECKPOINT, left_out_text
 from gpulayer.model.units import counted, format_bytes, format_duration
 from gpulayer.runtime.checkpoints import transfer
 from gpulayer.runtime.checkpoints.sources import Sources, Unusable
@@ -246,10 +247,11 @@ class _Choice:
             (sorted(without_first), "left out {}, which rank 0 does not have"),
             (settled.unreplaced, "warning: there is no earlier save of {}, and no copy"),
             (settled.doubtful, "warning: {} may be half-written, and there is no earlier save or copy"),
-            (source.offer.skipped, "left out {}: only files, directories and links within it are kept"),
         ):
             if names:
                 report.lines.append(f"checkpoint: {text.format(_listed(names))}")
+        if source.offer.skipped:
+            report.lines.append(f"checkpoint: {left_out_text(CHECKPOINT, map(os.fsdecode, source.offer.skipped))}")
         if settled.left_out or without_first:
             report.note_set_aside(replica, saved, (*settled.left_out, *sorted(without_first)))
         return entries

@@ -43,7 +43,7 @@ function diffCommand(pair, statuses) {
   if (lacking.length) {
     return hint(
       `\`gpulayer job diff\` cannot compare the code of these runs, because there is no snapshot of ${lacking.join(" or ")}. ` +
-        "To keep a run's code, start it with `gpulayer run --snapshot`.",
+        "To keep a run's code, start it with `gpulayer run --private-copy`.",
     );
   }
   const effect =

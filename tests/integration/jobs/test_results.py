@@ -102,7 +102,7 @@ def test_a_link_out_of_the_directory_is_skipped_and_a_bad_path_fails_only_its_ta
     assert (found["skipped"], os.listdir(tmp_path / "results/1/out")) == (["1/out/z"], ["n"])
     assert sorted(path.name for path in (tmp_path / "results").iterdir()) == [".gpulayer-collected", "1", "2"]
     said = hosts[2].cli("job", "cp", f"{job.id}.*:out", str(tmp_path / "again"), "--exclude", "n").stderr
-    assert "excluded 1/out/n, 2/out/n\nskipped 1/out/z: a copy leaves out links that leave" in said
+    assert "excluded 1/out/n, 2/out/n\nleft out 1/out/z: a copy leaves out links that leave" in said
     with pytest.raises(gl.InvalidRequest):
         job.collect("../logs", tmp_path / "results")
 
@@ -130,7 +130,7 @@ def test_an_input_that_cannot_be_copied_is_skipped_and_named(hosts):
     run(hosts[1], WRITE + "mkfifo out/pipe; ln -s /etc/passwd out/debug.log; exit 1", name="odd")
     later = run(hosts[1], "cd $GPULAYER_INPUTS/odd/out && test ! -e debug.log", after_any=["odd:out"])
     assert later["state"] == "succeeded"
-    assert any("'odd:out/debug.log', 'odd:out/pipe'" in line["text"] for line in hosts[1].log_lines(later["id"]))
+    assert any("left out odd:out/debug.log, odd:out/pipe" in line["text"] for line in hosts[1].log_lines(later["id"]))
 
 
 def test_a_cached_setup_runs_once_per_key_and_a_failed_one_is_not_reused(hosts, tmp_path):

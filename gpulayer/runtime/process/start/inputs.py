@@ -13,6 +13,7 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.meter import Meter
 from gpulayer.model.reasons.files import FETCHING, INPUTS_UNAVAILABLE
 from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.trees.ways import INPUT, left_out_text
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.sandbox.placed_files import is_placed, mark_placed
 from gpulayer.runtime.process.sandbox.sandbox_account import give_tree
@@ -21,7 +22,6 @@ from gpulayer.runtime.process.start.job_warnings import record_warning
 from gpulayer.runtime.storage.removal import remove_tree
 
 _MARKER = "inputs.done"
-_SKIPPED_NAMED_MAX = 5
 
 
 async def place_inputs(context: AttemptContext, spec: JobSpec, run: int, notes: list[str]) -> Reason | None:
@@ -62,9 +62,7 @@ async def _fetch(
                 return INPUTS_UNAVAILABLE.reason(error.message, hint=error.hint)
         else:
             if skipped:
-                names = ", ".join(map(repr, sorted(skipped)[:_SKIPPED_NAMED_MAX]))
-                kinds = "links that lead outside, virtual environments, sockets and pipes"
-                notes.append(f"warning: the inputs lack {names}; {kinds} are not copied")
+                notes.append(f"warning: {left_out_text(INPUT, skipped)}")
             for text in () if staged is None else warnings:
                 await record_warning(context, "input_changed", text, notes)
             return None
