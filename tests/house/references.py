@@ -17,6 +17,7 @@ from gpulayer.api.http.application import CLIENT_OPERATIONS, openapi_document
 from gpulayer.cli.app import help_page
 from gpulayer.cli.command_tree import COMMANDS, GROUPS
 from gpulayer.model.reasons import catalog
+from gpulayer.model.reasons.job_warnings import WARNING_KINDS
 from gpulayer.model.reasons.kind import ReasonKind
 from gpulayer.model.trees import ways
 from gpulayer.wire.api.fields import Json
@@ -216,7 +217,21 @@ def reasons_page() -> str:
             for kind in catalog.declared_in(subject)
         ]
         blocks += [f"## {subject.TITLE}", "\n".join(["| code | headline | meaning |", "| --- | --- | --- |", *rows])]
-    return _page(*blocks)
+    return _page(*blocks, *_warning_blocks())
+
+
+def _warning_blocks() -> list[str]:
+    introduction = _wrapped(
+        "A *warning* says that a job's result may not be what you meant, even if the job has succeeded. It stays with "
+        "the job. `gpulayer job status` and `gpulayer job wait` print its text, and a program finds the codes in "
+        "`warning_codes`."
+    )
+    rows = [
+        f"| `{kind.code}` | {_linked_from_reference(kind.meaning)} | {_linked_from_reference(kind.remedy)} |"
+        for kind in WARNING_KINDS
+    ]
+    table = "\n".join(["| code | meaning | what to do |", "| --- | --- | --- |", *rows])
+    return ["## Warnings that stay with a job", introduction, table]
 
 
 def simulated_gpu_page() -> str:
