@@ -262,6 +262,7 @@ class Client(ClientBase):
         links: str | Sequence[str] = (),
         outputs: str | Sequence[str] = (),
         same_code: bool = False,
+        copy_outputs: str | Sequence[str] = (),
     ) -> Job:
         """Queue a batch job with this process's directory, variables and account, as `gpulayer run --detach` does.
 
@@ -270,6 +271,7 @@ class Client(ClientBase):
 
         With `snapshot`, it runs in a copy of the project. By default, the project's pyproject.toml decides that.
         `private_copy`, `links` and `outputs` add to what that file declares, and each of them asks for a snapshot.
+        `copy_outputs` are outputs of the project, of which the job gets a copy, so that it can resume from them.
         With `same_code`, it has the frozen code of the job in its `after`. Otherwise, other code raises a UserWarning.
         """
         from gpulayer.client.origin import run_here
@@ -285,6 +287,7 @@ class Client(ClientBase):
             links,
             outputs,
             same_code,
+            copy_outputs,
         )
         calls.warn_if_blocked(response)
         return Job(self, response["id"], response["name"])

@@ -91,15 +91,23 @@ def with_project_defaults(request: JobRequest) -> JobRequest:
 
 
 def with_snapshot_options(
-    run: Run, snapshot: bool | None, private: bool, links: Sequence[str], outputs: Sequence[str], same_code: bool
+    run: Run,
+    snapshot: bool | None,
+    private: bool,
+    links: Sequence[str],
+    outputs: Sequence[str],
+    same_code: bool,
+    copy_outputs: Sequence[str] = (),
 ) -> Run:
-    """Each of the last four asks for a snapshot. Raises InvalidRequest."""
-    sharing = sharing_of(os.path.realpath(run.request.spec.workdir or ""), private, links, outputs)
+    """Each of the last five asks for a snapshot. Raises InvalidRequest."""
+    directory = os.path.realpath(run.request.spec.workdir or "")
+    copied = tuple(os.path.normpath(os.path.join(directory, path)) for path in copy_outputs)
+    sharing = sharing_of(directory, private, links, outputs)._replace(copied_outputs=copied)
     if same_code and not run.request.spec.dependencies:
         raise InvalidRequest("--same-code takes the code of an earlier job", hint="name that job with --after")
     if same_code and (snapshot is False or sharing != NO_OPTIONS):
         message = "--same-code repeats the earlier job's snapshot, with its links and outputs"
-        raise InvalidRequest(message, hint="remove --no-snapshot, --private-copy, --link and --outputs")
+        raise InvalidRequest(message, hint="remove --no-snapshot, --private-copy, --link, --outputs and --copy-output")
     if same_code:
         return run._replace(snapshot=True, same_code=True)
     if sharing == NO_OPTIONS:
@@ -317,8 +325,9 @@ def _prepared(
         name, code, earlier = awaited_code(transport, spec)
         prepared = run_code.in_earlier_code(spec, variables, code, earlier, gets_its_outputs=True)
         return prepared._replace(notes=[f"it has the code of {name}", *prepared.notes, *of_environment])
-    is_following = run.sharing == NO_OPTIONS and bool(spec.dependencies)
+    is_following = run.sharing._replace(copied_outputs=()) == NO_OPTIONS and bool(spec.dependencies)
     options = run_code.awaited_options(transport, spec) if is_following else run.sharing
+    options = options._replace(copied_outputs=run.sharing.copied_outputs)
     prepared = run_code.in_snapshot(spec, variables, run.checkpoint, options, is_for_agent=is_for_agent)
     why = [f"the job gets a snapshot, because {cause}"] if cause is not None and spec.dependencies else []
     return prepared._replace(notes=[*why, *prepared.notes, *of_environment])
@@ -412,13 +421,15 @@ def run_here(
     links: str | Sequence[str] = (),
     outputs: str | Sequence[str] = (),
     same_code: bool = False,
+    copy_outputs: str | Sequence[str] = (),
 ) -> SubmittedJson:
     """Take all steps."""
     from gpulayer.client.earlier_code import warn_of_other_code
 
     links = [links] if isinstance(links, str) else links
     outputs = [outputs] if isinstance(outputs, str) else outputs
-    run = with_snapshot_options(run_of(request), snapshot, private_copy, links, outputs, same_code)
+    copy_outputs = [copy_outputs] if isinstance(copy_outputs, str) else copy_outputs
+    run = with_snapshot_options(run_of(request), snapshot, private_copy, links, outputs, same_code, copy_outputs)
     notes: list[str] = []
     response = submit(transport, run, find_nodes(transport, run.request.spec), begin, on_upload, notes.append)
     warn_of_other_code(response["name"], notes)

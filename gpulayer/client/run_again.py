@@ -13,14 +13,14 @@ from msgspec.structs import replace
 
 from gpulayer.client import calls, origin, recorded_variables, run_code
 from gpulayer.client.calls import Call
-from gpulayer.client.earlier_code import code_in, status_of_run
+from gpulayer.client.earlier_code import code_in, snapshot_in, status_of_run
 from gpulayer.client.linked_record import with_linked_record
 from gpulayer.client.recorded_variables import Recorded
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.run_code import Prepared
 from gpulayer.client.run_sharing import options_of
 from gpulayer.client.transport import Transport
-from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused
+from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused, escaped
 from gpulayer.model.jobs.code import Code, changed_text
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.repeated_variables import differences, repeated
@@ -88,6 +88,8 @@ def rerun(
     variables = repeated(recorded.variables, callers) if takes_recorded and recorded else callers
 
     spec = _spec_to_run(earlier, choices)
+    if earlier.is_private and earlier.snapshot is not None and not _continues(body):
+        _require_givers(transport, earlier.spec, earlier.snapshot)
     if _is_variant(body):
         spec = replace(spec, name=variant_name(spec.name, body.get("task")), argv=tuple(body.get("command", spec.argv)))
     try:
@@ -133,6 +135,27 @@ def _is_variant(body: Mapping[str, Any]) -> bool:
     return "command" in body or "task" in body
 
 
+def _continues(body: Mapping[str, Any]) -> bool:
+    return bool(body["failed"] or body.get("resume")) and not _is_variant(body)
+
+
+def _require_givers(transport: Transport, spec: JobSpec, snapshot: str) -> None:
+    """Raise Refused if a job that has given files to this one has been pruned."""
+    from gpulayer.files.snapshots.received import PROJECT, givers_to
+
+    givers = givers_to(snapshot)
+    snapshots = {}
+    for id in spec.dependencies if givers else ():
+        with suppress(NotFound):
+            snapshots[id] = snapshot_in(transport.call(calls.find_job(id)))
+    from_project = None if None in snapshots.values() else givers.get(PROJECT)
+    for id in spec.dependencies:
+        if id not in snapshots and (path := givers.get(id, from_project)):
+            message = f"{spec.name} has received files such as {path} from {id}, which has been pruned"
+            hint = f"a rerun would lack them, so submit both jobs again; the received files are in {snapshot}"
+            raise Refused(escaped(message), hint=escaped(hint))
+
+
 def _prepared(
     earlier: Earlier,
     spec: JobSpec,
@@ -148,7 +171,7 @@ def _prepared(
         prepared = run_code.in_snapshot(spec, variables, earlier.checkpoint, is_for_agent=is_for_agent)
         cause = f"the job gets a snapshot, so that it does not overwrite the results of {earlier.spec.name}"
         return prepared._replace(notes=[cause, *prepared.notes])
-    continues = bool(body["failed"] or body.get("resume")) and not _is_variant(body)
+    continues = _continues(body)
     if choices.current_code:
         options = options_of(earlier.snapshot, is_private=earlier.is_private)
         continued = earlier.snapshot if continues else None

@@ -102,7 +102,7 @@ def in_snapshot(
 
     `continues` is the snapshot of the job that it resumes.
     """
-    from gpulayer.client.run_sharing import planned
+    from gpulayer.client.run_sharing import planned, resume_notes
     from gpulayer.client.snapshot_notes import plan_notes
     from gpulayer.files.snapshots.frozen_code import with_untracked_copies
     from gpulayer.files.snapshots.lineage import record_continuation
@@ -126,6 +126,8 @@ def in_snapshot(
         raise _failure(error) from None
     code = with_untracked_copies(code, original.record.fingerprints, snapshot, manifest)
     notes = [*original.notes, _place_note(snapshot, manifest), *plan_notes(plan)]
+    if continues is None and not options.copied_outputs:
+        notes += resume_notes(spec, project.root, plan)
     if cause is not None:
         notes.append(escaped(f"warning: {cause}, so later edits may reach the job; its status will then say so"))
     return _moved_into(snapshot, manifest, spec, variables, code, notes)

@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+import re
+import shlex
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from itertools import islice
 
 from gpulayer.files.jobs.code_record import named_files
-from gpulayer.files.jobs.project import Project, Sharing, project_of, settings_of
+from gpulayer.files.jobs.project import Project, Sharing, is_output, parents_of, project_of, settings_of
 from gpulayer.files.snapshots.declaration import declared_links, declared_outputs, named_paths
 from gpulayer.files.snapshots.manifest import read_manifest
-from gpulayer.files.snapshots.plan import Plan, plan_of
-from gpulayer.files.snapshots.private_plan import private_plan_of
+from gpulayer.files.snapshots.plan import ENTRIES_MAX, Plan, plan_of
+from gpulayer.files.snapshots.private_plan import private_plan_of, take_copied_outputs
 from gpulayer.files.snapshots.protection import copy_likely_outputs
 from gpulayer.files.transfers.git_tree import is_ignored_by_git
+from gpulayer.model.errors import escaped
+from gpulayer.model.jobs.code import changed_text
 from gpulayer.model.jobs.job import JobSpec
 
 # They say where the user is or has been, and not what the command reads.
 _PLACES = ("PWD", "OLDPWD")
+_RESUME = re.compile(r"(?<![a-z])(?<!no[-_])resume", re.IGNORECASE)
+_RESUMED_MAX = 4
 
 
 def planned(
@@ -35,9 +42,11 @@ def planned(
         if sharing.is_private:
             values = [value for name, value in (*variables.items(), *spec.env) if name not in _PLACES]
             words = [*spec.argv, *(value for value in values if value.startswith(f"{root}/"))]
-            return private_plan_of(root, outputs, named_paths(words, directory, root), saves, links)
-        plan = plan_of(root, outputs, named_files(spec.argv, directory, root), saves, links)
-        copy_likely_outputs(root, plan, is_for_agent=is_for_agent)
+            plan = private_plan_of(root, outputs, named_paths(words, directory, root), saves, links)
+        else:
+            plan = plan_of(root, outputs, named_files(spec.argv, directory, root), saves, links)
+            copy_likely_outputs(root, plan, is_for_agent=is_for_agent)
+        take_copied_outputs(root, plan, options.copied_outputs)
         return plan
 
     if not (sharing.is_private and directory != project.root and is_ignored_by_git(directory)):
@@ -47,6 +56,24 @@ def planned(
             return project, plan
     # The repository ignores this directory, as a home directory in Git ignores most. A link to it would freeze nothing.
     return Project(directory, is_git=False), plan_in(directory)
+
+
+def resume_notes(spec: JobSpec, root: str, plan: Plan) -> Iterator[str]:
+    """Warn if a job would silently train from scratch, because what it resumes from has been left out."""
+    if not any(map(_RESUME.search, spec.argv)):
+        return
+    lineages = ([*parents_of(path), path] for path in (each.removesuffix("/") for each in plan.left_out))
+    tops = {next((each for each in lineage if is_output(each, plan.outputs)), None) for lineage in lineages}
+    paths = sorted(f"{root}/{top}" for top in tops if top and _has_files(f"{root}/{top}"))
+    shown = [os.path.relpath(path, os.path.realpath(spec.workdir or "")) for path in paths]
+    if shown:
+        options = shlex.join(word for path in shown[:_RESUMED_MAX] for word in ("--copy-output", path))
+        yield f"warning: the command says resume, but the job lacks earlier outputs in {changed_text(shown)}"
+        yield escaped(f"  to start it with a copy of them, add: {options}")
+
+
+def _has_files(path: str) -> bool:
+    return os.path.isfile(path) or any(names for _, _, names in islice(os.walk(path), ENTRIES_MAX))
 
 
 def options_of(snapshot: str | None, *, is_private: bool) -> Sharing:

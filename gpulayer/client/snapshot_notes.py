@@ -21,7 +21,7 @@ def plan_notes(plan: Plan) -> Iterator[str]:
     if copied := _unexpected_copies(plan):
         yield f"  copied as they are now: {changed_text(copied)}"
     if plan.left_out:
-        yield f"  left out as earlier outputs: {changed_text(sorted(plan.left_out))}"
+        yield f"  left out as earlier outputs: {changed_text(sorted(plan.left_out))} (see --copy-output)"
     if named := _named_outputs(plan):
         yield f"warning: the command names {changed_text(named)}, so the job starts with its earlier files"
         yield "  a program may resume from them; to start from nothing, name a new directory"
@@ -38,7 +38,8 @@ def plan_notes(plan: Plan) -> Iterator[str]:
 
 def _named_outputs(plan: Plan) -> list[str]:
     """Return the whole directories of outputs that are copied. The command may mean only to write to them."""
-    directories = (path for path in plan.copied_whole if path.endswith("/")) if plan.is_private else ()
+    named = {f"{path}/" for path in plan.copied_for.values()}
+    directories = named.intersection(plan.copied_whole)
     return sorted(path for path in directories if is_output(path.removesuffix("/"), plan.outputs))
 
 

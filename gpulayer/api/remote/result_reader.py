@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from gpulayer.files.jobs.authors import with_authors
 from gpulayer.files.jobs.changed_results import checked
 from gpulayer.files.jobs.result_paths import find_result
 from gpulayer.files.snapshots.task_frames import whole_frames
@@ -93,6 +94,7 @@ def _send(
             pass_file=_pass_file if request["passes_files"] else None,
         )
         frames = checked(whole_frames(send, source.real_path, name_of(path), request["exclude"]), end, source)
+        frames = with_authors(frames, end, source)
         for frame in packed(frames) if held and not request["passes_files"] else frames:
             _write(frame)
     except NotFound:

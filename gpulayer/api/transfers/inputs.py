@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
@@ -33,9 +34,11 @@ from gpulayer.model import ranges
 from gpulayer.model.errors import GpulayerError, NotFound, Unreachable
 from gpulayer.model.jobs.inputs import Input, InputNotes, WantedInputs
 from gpulayer.model.jobs.session import Frame, Kind
+from gpulayer.model.jobs.weight_sources import Authors
 from gpulayer.model.meter import Meter
 from gpulayer.runtime.storage.arrivals import Arrival
 from gpulayer.runtime.storage.tree_clone import clone_tree
+from gpulayer.wire.api.fields import Json
 
 # Each copy takes a process on the nodes that it reads.
 _copies = trio.CapacityLimiter(16)
@@ -51,6 +54,7 @@ class _Finished(NamedTuple):
     size: int
     skipped: list[str]
     warning: str = ""
+    authors: Json | None = None
 
 
 class _Summary(NamedTuple):
@@ -131,15 +135,17 @@ async def _fetch(node: NodeFacade, wanted: WantedInputs, arrival: Arrival, has_r
 
 async def fetch_one_result(
     node: NodeFacade, arrival: Arrival, wanted: Input, plan: CollectionPlan, exclude: tuple[str, ...], up_to: Cost
-) -> tuple[Path, InputNotes]:
-    """Copy a path of a plan's only task into an arrival. Return the copy, and what to say about it."""
+) -> tuple[Path, InputNotes, Authors]:
+    """Copy a path of a plan's only task into an arrival. Return the copy, what to say about it, and who wrote it."""
     await trio.to_thread.run_sync(arrival.prepare)
     # The copy must leave the disk's reserve. On a low disk, the leader could not even record why its job waits.
     has_room = partial(node.restorer.store.has_room_to_restore, up_to=up_to)
     receiver = _InputReceiver(arrival, 0, wanted, plan, False, has_room)
     await _receive(node, receiver, exclude)
     skipped = [path for task in receiver.finished.values() for path in task.skipped]
-    return arrival.path / "tree" / wanted.name / wanted.path, InputNotes(skipped, receiver.warnings())
+    authors = next((task.authors for task in receiver.finished.values() if task.authors), {})
+    copy = arrival.path / "tree" / wanted.name / wanted.path
+    return copy, InputNotes(skipped, receiver.warnings()), msgspec.convert(authors, Authors)
 
 
 def _contains(outer: str, inner: str) -> bool:
@@ -220,7 +226,7 @@ class _InputReceiver:
             elif frame.kind == Kind.TASK:
                 self._begin(*frame.fields(tasks=str, job=str, problem=str, code=str))
             elif self._current is not None and self._current[2].take(frame):
-                self._finish(*self._current)
+                self._finish(*self._current, frame)
 
     def _begin(self, tasks: str, job: str, problem: str, code: str) -> None:
         self.close()
@@ -247,8 +253,9 @@ class _InputReceiver:
         later_tasks = max(0, self._tasks - len(self.finished) - 1)
         self._arrival.meter.expected_bytes = later_tasks * self._finished_bytes // max(1, len(self.finished))
 
-    def _finish(self, job: str, index: int, tree: TreeReceiver) -> None:
-        self.finished[index] = _Finished(job, index, tree.size, tree.skipped, tree.warning)
+    def _finish(self, job: str, index: int, tree: TreeReceiver, eof: Frame) -> None:
+        authors = json.loads(eof.payload).get("authors") if eof.payload else None
+        self.finished[index] = _Finished(job, index, tree.size, tree.skipped, tree.warning, authors)
         self._finished_bytes += tree.size
         with explained("write", str(self._parts)), open(self._parts / "finished", "a") as file:
             file.write(f"\n{json.dumps(self.finished[index])}")

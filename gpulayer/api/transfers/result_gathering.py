@@ -133,7 +133,9 @@ async def collect(
     by_node = defaultdict(list)
     for index in sorted(chosen.keys() - had):
         by_node[chosen[index].node].append(chosen[index])
-    ends: dict[str, JobEnd] = {run.job: run.end for run in plan.runs if run.end is not None}
+    ends: dict[str, JobEnd] = {
+        run.job: replace(run.end, is_read_for_all_tasks=not plan.is_single) for run in plan.runs if run.end is not None
+    }
     for holder, sources in by_node.items():
         for start in range(0, len(sources), TASKS_PER_STREAM_MAX):
             await _read(node, holder, sources[start : start + TASKS_PER_STREAM_MAX], path, exclude, ends, sink)

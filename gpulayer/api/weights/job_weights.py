@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import posixpath
+import re
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import trio
 from msgspec.structs import replace
@@ -22,8 +24,9 @@ from gpulayer.files.serving.model_traits import is_of_tokenizer
 from gpulayer.files.transfers.tree_copy import explained
 from gpulayer.files.weights.training_checkpoints import STATE_FILE, candidates_in, lacks_final_model, none_is_usable
 from gpulayer.model import ranges
-from gpulayer.model.errors import InvalidRequest, NotFound
+from gpulayer.model.errors import InvalidRequest, NotFound, escaped
 from gpulayer.model.jobs.inputs import Input
+from gpulayer.model.jobs.weight_sources import Authors
 from gpulayer.model.meter import Meter
 from gpulayer.model.trees.job_paths import parse_job_path
 from gpulayer.model.trees.weights import key_of
@@ -36,6 +39,13 @@ _OPTIMIZER_STATE = ("global_step*[0-9]", "optimizer*.pt", "optimizer*.bin", "opt
 _TRAINING_STATE = ("checkpoint-*[0-9]", *_OPTIMIZER_STATE)
 # A copy can only exclude. These match each name in a subdirectory that departs from the state file's at some letter.
 _BESIDE_STATE_FILES = tuple(f"*/{STATE_FILE[:at]}[!{letter}]*" for at, letter in enumerate(STATE_FILE))
+_PART_NUMBER = re.compile(r"-[0-9]+-of-")
+
+
+class _Copy(NamedTuple):
+    path: Path
+    warnings: tuple[str, ...]
+    authors: Authors
 
 
 async def follow_import(node: NodeFacade, order: ImportOrder) -> ImportReport:
@@ -49,17 +59,19 @@ async def _import(node: NodeFacade, order: ImportOrder) -> ImportReport:
     runs = [replace(run, succeeded=ranges.of([index])) for run in plan.runs if ranges.contains(run.succeeded, index)]
     if not runs:
         raise NotFound(f"task {index} has not succeeded", hint=f"see `gpulayer job status {source.job}`")
+    runs = [replace(run, end=run.end and replace(run.end, is_read_as_weights=True)) for run in runs]
     plan = replace(plan, is_single=True, runs=tuple(runs), unsuccessful=())
     importer = _Importer(node, order, plan)
-    async with importer.copy_of(source.path, _TRAINING_STATE if order.is_model else ()) as (copy, warnings):
+    async with importer.copy_of(source.path, _TRAINING_STATE if order.is_model else ()) as copy:
         try:
-            return replace(await node.weight_imports.store(order, copy), warnings=warnings)
+            return await importer.store(copy)
         except InvalidRequest:
-            if not order.is_model or not await trio.to_thread.run_sync(lacks_final_model, copy):
+            if not order.is_model or not await trio.to_thread.run_sync(lacks_final_model, copy.path):
                 raise
-            if (report := await importer.store_a_checkpoint()) is None:
-                raise
-            return report
+            if (report := await importer.store_a_checkpoint()) is not None:
+                return report
+            importer.require_no_model_elsewhere(copy.authors)
+            raise
 
 
 class _Importer:
@@ -69,16 +81,37 @@ class _Importer:
         self._plan = plan
         self._source = parse_job_path(order.reference)
 
+    async def store(self, copy: _Copy) -> ImportReport:
+        authors = copy.authors
+        has_own = bool(authors.own_models if self._order.is_model else authors.own)
+        report = await self._node.weight_imports.store(self._order, copy.path)
+        report = replace(report, warnings=copy.warnings, writer=None if has_own else authors.writer)
+        return replace(report, received_model=self._received_model(authors) if has_own else "")
+
+    def _received_model(self, authors: Authors) -> str:
+        writer = authors.writer
+        return self._source._replace(replica=writer.task).shown(writer.name) if writer and writer.job else ""
+
+    def require_no_model_elsewhere(self, authors: Authors) -> None:
+        """Raise InvalidRequest if the received model was left out for one in another directory."""
+        if not authors.own_models or not authors.received:
+            return
+        path = posixpath.normpath(posixpath.join(self._source.path, posixpath.dirname(authors.own_models[0])))
+        own = self._source._replace(path=path).shown(self._plan.name)
+        other = self._received_model(authors) or f"the file {authors.received[0]}"
+        message = f"the job has written {own}, and not {other}, which was there before it started"
+        raise InvalidRequest(escaped(message), hint=escaped(f"name the one that you mean, as in: gpulayer serve {own}"))
+
     async def _store(self, path: str, *, tokenizer_from: Path) -> ImportReport:
-        async with self.copy_of(path, _TRAINING_STATE) as (copy, warnings):
-            await trio.to_thread.run_sync(_add_tokenizer, tokenizer_from, copy)
-            return replace(await self._node.weight_imports.store(self._order, copy), warnings=warnings)
+        async with self.copy_of(path, _TRAINING_STATE) as copy:
+            await trio.to_thread.run_sync(_add_tokenizer, tokenizer_from, copy.path)
+            return await self.store(copy)
 
     async def store_a_checkpoint(self) -> ImportReport | None:
         """Return None if the path has no checkpoints. Raises InvalidRequest if none is usable."""
         source = self._source
         problems: list[str] = []
-        async with self.copy_of(source.path, (*_BESIDE_STATE_FILES, *_OPTIMIZER_STATE)) as (outline, _):
+        async with self.copy_of(source.path, (*_BESIDE_STATE_FILES, *_OPTIMIZER_STATE)) as (outline, _, _):
             await trio.to_thread.run_sync(remove_stray_links, outline)
             for candidate in await trio.to_thread.run_sync(candidates_in, outline):
                 path = posixpath.normpath(f"{source.path}/{candidate.name}")
@@ -93,17 +126,19 @@ class _Importer:
         return None
 
     @asynccontextmanager
-    async def copy_of(self, path: str, exclude: tuple[str, ...]) -> AsyncIterator[tuple[Path, tuple[str, ...]]]:
-        """Yield a private copy, with the warnings about it. One that is interrupted stays, so that it can resume."""
+    async def copy_of(self, path: str, exclude: tuple[str, ...]) -> AsyncIterator[_Copy]:
+        """Yield a private copy. One that is interrupted stays, so that it can resume."""
         node = self._node
         wanted = Input(name=self._plan.name, path=path, job=self._source.job)
         key = f"{self._order.waiting_job}.weights-{key_of(repr((self._order, path, exclude)))}"
         async with node.restorer.store.arrivals.taken(key, Meter()) as arrival:
             with explained("write", str(arrival.path)):
                 up_to = await trio.to_thread.run_sync(_highest_rank_for_copy, node, arrival)
-                copy, notes = await fetch_one_result(node, arrival, wanted, self._plan, exclude, up_to)
+                copy, notes, authors = await fetch_one_result(node, arrival, wanted, self._plan, exclude, up_to)
                 try:
-                    yield copy, tuple(notes.warnings)
+                    if self._order.is_model and authors.own_models:
+                        await trio.to_thread.run_sync(_remove_received_models, copy, authors)
+                    yield _Copy(copy, tuple(notes.warnings), authors)
                 finally:
                     with trio.CancelScope(shield=True):
                         await trio.to_thread.run_sync(arrival.remove)
@@ -116,6 +151,20 @@ def _highest_rank_for_copy(node: NodeFacade, arrival: Arrival) -> Cost:
     arrival.prepare()
     is_same_disk = os.stat(weights.root).st_dev == os.stat(arrival.path).st_dev
     return FOR_A_JOB if is_same_disk else FOR_A_TEMPORARY_COPY
+
+
+def _remove_received_models(copy: Path, authors: Authors) -> None:
+    """Leave only the job's own weights to choose from. The job decides these paths, so they only select entries."""
+    # A job may have rewritten only some parts of a model.
+    own_models = {_PART_NUMBER.sub("", path) for path in authors.own_models}
+    received = {path.partition("/")[0] for path in authors.received if _PART_NUMBER.sub("", path) not in own_models}
+    received -= {path.partition("/")[0] for path in authors.own_models}
+    entries = list(copy.iterdir()) if received else []
+    for entry in (each for each in entries if each.name in received):
+        if entry.is_symlink() or entry.is_file():
+            entry.unlink()
+        elif entry.name.startswith("checkpoint-"):
+            shutil.rmtree(entry)
 
 
 def _add_tokenizer(output: Path, checkpoint: Path) -> None:

@@ -21,7 +21,7 @@ from gpulayer.model.jobs.options import GROUP_TITLES
     sections={
         "Follow the job": "--detach --wait --dry-run --json",
         GROUP_TITLES["job"]: "--file",
-        "Freeze the code": "--snapshot --no-snapshot --private-copy --link --outputs --same-code",
+        "Freeze the code": "--snapshot --no-snapshot --private-copy --link --outputs --copy-output --same-code",
         GROUP_TITLES["queue"]: "--begin --timezone",
     },
 )

@@ -22,7 +22,7 @@ from gpulayer.wire.options.table import kind_of
 
 _NOT_OF_THE_JOB = (
     *("target", "wait", "detach", "dry_run", "json", "file", "url", "token", "data_dir"),
-    *("snapshot", "private_copy", "link", "outputs"),
+    *("snapshot", "private_copy", "link", "outputs", "copy_output"),
 )
 _TIMES = ("begin", "cron", "timezone")
 _TEXT = ((str,), "a string")

@@ -54,6 +54,7 @@ def run(
     private_copy: bool = False,
     link: tuple[str, ...] = (),
     outputs: tuple[str, ...] = (),
+    copy_output: tuple[str, ...] = (),
     same_code: bool = False,
     wait: str | None = None,
     detach: bool = False,
@@ -88,6 +89,8 @@ def run(
         Share this file or directory with the snapshot, for reading and writing, as in --link data. Repeatable.
     outputs
         Start with this directory empty in the snapshot, as in --outputs 'out*'. Repeatable.
+    copy_output
+        Start with a private copy of this output directory, in order to resume from it. Repeatable.
     same_code
         Run it in the frozen code of the job that --after names, so that an evaluation fits that job's weights.
     wait
@@ -123,6 +126,7 @@ def run(
         links=link,
         outputs=outputs,
         same_code=same_code,
+        copy_outputs=copy_output,
     )
     try:
         return _run(keys, connection, wait_seconds, with_snapshot, is_attached=is_attached, dry_run=dry_run, json=json)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from gpulayer.model.ids import JobId
@@ -21,7 +22,9 @@ def earlier_jobs(state: ClusterState, job: Job, task: int | None) -> list[Earlie
     with_weights = {source.job for source in sources}
     for id in map(JobId, job.spec.dependencies):
         if id not in with_weights:
-            found.append(EarlierJob(id, _name_of(state, job, id), task if id in job.spec.after_each else None))
+            own_task = task if id in job.spec.after_each else None
+            tasks: Sequence[int | None] = job.spec.awaited_tasks_of(id) or (own_task,)
+            found += (EarlierJob(id, _name_of(state, job, id), each) for each in tasks)
     return list(dict.fromkeys(found))
 
 

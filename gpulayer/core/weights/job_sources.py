@@ -16,8 +16,9 @@ from gpulayer.core.views.resolve import check_is_no_guess, newest_named, own_nam
 from gpulayer.model import ranges
 from gpulayer.model.access.principal import Principal, submitter_of
 from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused
+from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec, git_state_of
-from gpulayer.model.jobs.weight_sources import NOTE_LENGTH_MAX, NOTES_MAX, WeightSource
+from gpulayer.model.jobs.weight_sources import NOTE_LENGTH_MAX, NOTES_MAX, UNKNOWN_WRITER, WeightSource, Writer
 from gpulayer.model.reasons.batches import DEPENDENCY, DEPENDENCY_FAILED
 from gpulayer.model.reasons.queue import NEVER_FITS, QUOTA
 from gpulayer.model.reasons.reason import Reason
@@ -154,6 +155,23 @@ def _failure_of(source: Job, path: JobPath) -> Reason | None:
     how = "failed" if outcome.result == "failed" else f"was {outcome.result}"
     text = f"{source.name}{task} {how}: {describe_outcome(outcome):.300}"
     return DEPENDENCY_FAILED.reason(text, hint=f"see `gpulayer job logs {source.id}{task}`")
+
+
+def credited(state: ClusterState, job: Job, path: JobPath, source: WeightSource, writer: Writer | None) -> WeightSource:
+    """Return the `source` of an upload from `job`, in the name of the job that has written its weights."""
+    if writer is None:
+        return source
+    if writer == UNKNOWN_WRITER:
+        doubt = f"{source.shown} was there before that job started, so it may be an earlier job's"
+        return replace(source, doubts=source.doubts or (doubt[:NOTE_LENGTH_MAX],))
+    notes = (f"{source.shown} has only passed these weights on"[:NOTE_LENGTH_MAX], *source.notes)[:NOTES_MAX]
+    first = state.jobs.get(JobId(writer.job))
+    # A job can edit its record, and must not learn the commit of another account's job in that way.
+    if first is None or first.spec.requirements.user != job.spec.requirements.user:
+        named = WeightSource(weights=source.weights, job=JobId(writer.job), name=writer.name, task=writer.task)
+        return replace(named, path=source.path, notes=notes)
+    first = state.jobs[run_with_task(state, first, writer.task)] if first.tasks is not None else first
+    return source_of(first, path._replace(replica=writer.task), source.weights, notes)
 
 
 def source_of(

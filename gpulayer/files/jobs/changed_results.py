@@ -6,6 +6,7 @@ before 0.7.0 ignore. Times and records never show who has written a file, so a r
 | the file                                                                     | result  |
 | was replaced after the job's end, while an unrelated job ran there           | refused |
 | was written while this task ran alone, and replaced while another task ran   | refused |
+| is such a file of text, unless it is the very file that is asked of one task | warning |
 | was added or changed after the job's end in any other way                    | warning |
 | was written while another task ran, unless its path has that task's index    | warning |
 | is linked, and is older than the task or was written while another job ran   | warning |
@@ -32,6 +33,7 @@ from gpulayer.model.jobs.session import Frame, Kind
 from gpulayer.model.jobs.warnings import SEPARATE_TASKS
 
 _NAMES_SHOWN_MAX = 5
+_TEXT_SUFFIXES = (".json", ".jsonl", ".csv", ".tsv", ".txt", ".md", ".log", ".out")
 # The clocks of a file server and of two nodes may differ by this much, without a wrong refusal.
 _CLOCKS_APART_SECONDS = 2.0
 
@@ -161,7 +163,7 @@ class _Judge:
                 return None
             # A person may edit the code while a sweep runs.
             is_of_other_task = fate == "replaced" and writers - {task.task} and not is_source(file.name)
-            if is_of_other_task and not self._has_indexed_results:
+            if is_of_other_task and not self._has_indexed_results and not self._may_be_summary(file):
                 raise self._of_other_task(file, task)
         is_unchanged = left is None or left.stamp == (file.entry.size, file.entry.mtime_ns)
         if left is not None and is_unchanged:
@@ -172,6 +174,11 @@ class _Judge:
             return None
         is_only_own = is_unchanged and writers <= {task.task} and sweep.is_complete
         return None if is_only_own else "of_other_task"
+
+    def _may_be_summary(self, file: _File) -> bool:
+        """Each task may add its score to out/scores.json, by writing the whole file again."""
+        is_asked_of_one_task = file.real_path == self._source.real_path and not self._end.is_read_for_all_tasks
+        return file.name.endswith(_TEXT_SUFFIXES) and not is_asked_of_one_task
 
     def _has_run_alone(self, at_utc: float, sweep: Sweep, task: Span) -> bool:
         """Return whether no other task or job ran when a file was written during this task."""

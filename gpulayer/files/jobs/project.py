@@ -34,6 +34,8 @@ class Sharing(NamedTuple):
     """Absolute paths or patterns. One that ends with a slash is a directory, which may not exist yet."""
     outputs: tuple[str, ...] = ()
     """Patterns for names, or for absolute paths."""
+    copied_outputs: tuple[str, ...] = ()
+    """The absolute paths of --copy-output. They are for one job, and not for those that follow it."""
 
 
 NO_OPTIONS = Sharing()

@@ -45,6 +45,7 @@ def make_snapshot(
         is_private=plan.is_private,
         role="sweep" if is_divided else "job",
         options=options,
+        copied_for=plan.copied_for,
     )
     with _new_snapshot(root, name, manifest) as directory:
         for path in plan.copies:

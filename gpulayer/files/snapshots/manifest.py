@@ -43,6 +43,8 @@ class Manifest(NamedTuple):
     """In a task's directory: the stamp of each output that it has received from earlier jobs."""
     options: Sharing = NO_OPTIONS
     """What the options of `run` have declared. A job that repeats or follows this one gets them too."""
+    copied_for: Mapping[str, str] = MappingProxyType({})
+    """The untracked files and directories of outputs, each with the directory in the command that has brought it."""
 
 
 def stamp_of(found: os.stat_result) -> str:
@@ -66,7 +68,8 @@ def read_manifest(snapshot: str) -> Manifest:
             is_private=bool(content.get("is_private")),
             role=content.get("role", "job"),
             inherited=dict(content.get("inherited", {})),
-            options=convert(content.get("options", ()), Sharing),
+            options=convert([*content.get("options", NO_OPTIONS[:3]), content.get("copied_outputs", ())], Sharing),
+            copied_for=dict(content.get("copied_for", {})),
         )
     except (ValueError, LookupError, TypeError, ValidationError):
         raise OSError(0, "the file is damaged", path) from None
@@ -74,8 +77,10 @@ def read_manifest(snapshot: str) -> Manifest:
 
 def write_manifest(snapshot: str, manifest: Manifest) -> None:
     path = f"{snapshot}/{MANIFEST_PATH}"
+    # Release 0.8.0 refuses a fourth option.
+    options = {"options": manifest.options[:3], "copied_outputs": manifest.options.copied_outputs}
     with open(f"{path}.new", "w") as file:
-        file.write(json.dumps({**manifest._asdict(), "inherited": dict(manifest.inherited)}))
+        file.write(json.dumps(manifest._asdict() | options, default=dict))
     os.replace(f"{path}.new", path)
 
 

@@ -14,7 +14,7 @@ import filecmp
 import os
 import stat
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
@@ -31,6 +31,7 @@ from gpulayer.files.snapshots.manifest import (
     write_manifest,
 )
 from gpulayer.files.snapshots.plan import LARGE_BYTES, WEIGHTS_SUFFIXES
+from gpulayer.files.snapshots.received import is_continued_by, record_received
 from gpulayer.model.jobs.code import OWN_DIRECTORY, Snapshot, is_source
 from gpulayer.model.jobs.job_end import numbers_in
 from gpulayer.model.jobs.snapshot_paths import TASK_PREFIX, frozen_directory
@@ -54,6 +55,11 @@ class Output(NamedTuple):
     """Of the copy that the earlier job has overwritten, if there was one."""
     written_at_utc: float = 0.0
     """Only for a file of the project, where others write too."""
+
+    @property
+    def giver(self) -> str | None:
+        """The snapshot or the task's directory that has it. None for the project."""
+        return None if self.written_at_utc else self.source.removesuffix(f"/{self.path}")
 
 
 class Taken(NamedTuple):
@@ -95,7 +101,7 @@ def take_outputs(project: str, wanted: Snapshot, awaited_end_utc: float | None =
             latest = {path: output for path, output in (latest | outputs).items() if path not in ambiguous}
             collided |= ambiguous
             sweep = job_name_of(directory) if ambiguous else sweep
-        taken = _place_beside_own_code(snapshot, manifest, latest)
+        taken = _place_beside_own_code(snapshot, manifest, latest, collided)
         # The project's older weights must not pass for those of the sweep.
         for path in collided.intersection(manifest.data, manifest.files):
             del manifest.files[path]
@@ -143,11 +149,34 @@ def take_predecessors_outputs(directory: str, manifest: Manifest, sweeps: Sequen
     return _place_beside_own_code(directory, manifest, latest)
 
 
-def _place_beside_own_code(snapshot: str, manifest: Manifest, latest: dict[str, Output]) -> Taken:
+def _place_beside_own_code(
+    snapshot: str, manifest: Manifest, latest: dict[str, Output], collided: Collection[str] = ()
+) -> Taken:
+    # A rerun may still need the copies from which the job that it continues has resumed.
+    continued = {each for each in {one.giver for one in latest.values()} if each and is_continued_by(snapshot, each)}
+    written = [path for path, output in latest.items() if output.giver not in continued]
+    _remove_projects_outputs(snapshot, manifest, [*written, *collided])
     own_sources = filter(is_source, latest.keys() & manifest.files.keys())
     own_code = {path for path in own_sources if manifest.files[path] != latest[path].replaced_stamp}
-    linked = _place(snapshot, manifest, sorted(latest[path] for path in latest.keys() - own_code))
+    outputs = sorted(latest[path] for path in latest.keys() - own_code)
+    linked = _place(snapshot, manifest, outputs)
+    if outputs:
+        record_received(snapshot, {output.path: output.giver for output in outputs})
     return NOTHING_TAKEN._replace(linked=linked, skipped=sorted(own_code))
+
+
+def _remove_projects_outputs(snapshot: str, manifest: Manifest, written: Sequence[str]) -> None:
+    """If the command names a directory into which an earlier job has written, it means that job's files alone."""
+    directories = {parent for path in written for parent in parents_of(path)}
+    outdated = {path for path, named in manifest.copied_for.items() if named in directories}
+    for path in outdated.intersection(manifest.files):
+        del manifest.files[path]
+        with suppress(FileNotFoundError):
+            os.unlink(f"{snapshot}/{path}")
+    for path in sorted(outdated.intersection(manifest.directories), reverse=True):
+        with suppress(OSError):  # it has a tracked or a named file
+            os.rmdir(f"{snapshot}/{path}")
+            manifest.directories.remove(path)
 
 
 @contextmanager
@@ -236,6 +265,8 @@ def written_in(snapshot: str) -> Iterator[Output]:
 def _outputs_in_project(project: str, manifest: Manifest, since_utc: float) -> Iterator[Output]:
     """Yield newer weights, and the recent files in directories of outputs. Any other change may be the user's edit."""
     for path in outdated_data(manifest, project):
+        if path in manifest.copied_for and path not in manifest.files:
+            continue  # the job that this one repeats has dropped it
         with suppress(FileNotFoundError):  # the check of the code names a removed one
             found = os.lstat(f"{project}/{path}")
             yield Output(found.st_size, path, f"{project}/{path}", written_at_utc=found.st_mtime)

@@ -77,6 +77,8 @@ class Plan:
     """The outermost paths of the copies that a user may not expect, such as an ignored directory."""
     too_large: list[str] = field(default_factory=list)
     """The outputs that the command names, and that are left out nevertheless."""
+    copied_for: dict[str, str] = field(default_factory=dict)
+    """As in Manifest."""
     declared_links: list[str] = field(default_factory=list)
     guessed_links: list[str] = field(default_factory=list)
     """The part of `shared` that is neither declared nor an environment."""

@@ -53,8 +53,63 @@ def private_plan_of(
     planner = _Planner(root, outputs, checkpoint, links)
     planner.walk()
     planner.plan.add_declared(root, links)
-    planner.take_named(named)
+    take_outputs_named(root, planner.plan, named, checkpoint)
     return planner.plan
+
+
+def take_outputs_named(root: str, plan: Plan, named: Sequence[str], checkpoint: str | None) -> None:
+    """Copy what the command names of an output, outermost first. A part of it would be of no use to a resume."""
+    left_bytes = NAMED_BYTES_MAX
+    left_entries = ENTRIES_MAX
+    names = set(named)
+    for path in sorted(named, key=lambda path: path.count("/")):
+        # The job's own saves start from nothing, although the command has to name their directory.
+        if path == checkpoint or not _lacks_part_of(plan, path):
+            continue
+        skipped = {*plan.copies, *plan.links, *filter(None, [checkpoint])}
+        copy = whole_copy(root, path, left_bytes, left_entries, skipped)
+        if copy is None:
+            plan.too_large.append(marked(path, os.path.isdir(f"{root}/{path}")))
+            continue
+        left_bytes -= copy.size_bytes
+        left_entries -= copy.entry_count
+        copy.add_to(plan, root)
+        plan.left_out = [each for each in plan.left_out if not f"{each}/".startswith(f"{path}/")]
+        for each in (*copy.files, *copy.directories):
+            if each not in names:
+                plan.copied_for[each] = next(parent for parent in reversed(parents_of(each)) if parent in names)
+
+
+def take_copied_outputs(root: str, plan: Plan, paths: Sequence[str]) -> None:
+    """Copy the absolute paths of --copy-output, into a snapshot of either kind. Raises InvalidRequest."""
+    for path in paths:
+        inside = os.path.relpath(path, root)
+        if not path.startswith(f"{root}/") or not os.path.exists(path):
+            raise _not_copied(f"{inside} does not exist in {root}", "name a directory of the project's outputs")
+        if not plan.links.keys().isdisjoint((*parents_of(inside), inside)):
+            raise _not_copied(f"{inside} is shared with the project", "list it under `outputs` instead of `links`")
+        take_outputs_named(root, plan, [inside], checkpoint=None)
+        if marked(inside, os.path.isdir(path)) in plan.too_large:
+            message = f"{inside} has over {format_bytes(NAMED_BYTES_MAX)}, or a file that cannot be read"
+            raise _not_copied(message, "name only the part that you need")
+        # These stay, whatever an earlier job writes there.
+        plan.copied_for = {each: by for each, by in plan.copied_for.items() if inside not in parents_of(each)}
+
+
+def _not_copied(message: str, hint: str) -> InvalidRequest:
+    return InvalidRequest(escaped(f"--copy-output: {message}"), hint=hint)
+
+
+def _lacks_part_of(plan: Plan, path: str) -> bool:
+    lineage = [*parents_of(path), path]
+    if any(each in plan.links for each in lineage):
+        return False
+    if any(each.removesuffix("/") in lineage for each in plan.copied_whole):
+        return False
+    left_out = [each.removesuffix("/") for each in plan.left_out]
+    is_in_output = any(is_output(each, plan.outputs) for each in lineage)
+    has_left_out_part = is_in_output and any(each.startswith(f"{path}/") for each in left_out)
+    return has_left_out_part or any(each in lineage for each in left_out)
 
 
 class _Directory(NamedTuple):
@@ -98,37 +153,6 @@ class _Planner:
                 raise self._too_many()
         if self._sizes.total() > COPIED_BYTES_MAX:
             raise self._too_large()
-
-    def take_named(self, named: Sequence[str]) -> None:
-        """Copy what the command names of an output, outermost first. A part of it would be of no use to a resume."""
-        plan = self.plan
-        left_bytes = NAMED_BYTES_MAX
-        left_entries = ENTRIES_MAX
-        for path in sorted(named, key=lambda path: path.count("/")):
-            if not self._lacks_part_of(path):
-                continue
-            skipped = {*plan.copies, *plan.links, *filter(None, [self._checkpoint])}
-            copy = whole_copy(self._root, path, left_bytes, left_entries, skipped)
-            if copy is None:
-                plan.too_large.append(marked(path, os.path.isdir(f"{self._root}/{path}")))
-                continue
-            left_bytes -= copy.size_bytes
-            left_entries -= copy.entry_count
-            copy.add_to(plan, self._root)
-            plan.left_out = [each for each in plan.left_out if not f"{each}/".startswith(f"{path}/")]
-
-    def _lacks_part_of(self, path: str) -> bool:
-        plan = self.plan
-        lineage = [*parents_of(path), path]
-        # The job's own saves start from nothing, although the command has to name their directory.
-        if path == self._checkpoint or any(each in plan.links for each in lineage):
-            return False
-        if any(each.removesuffix("/") in lineage for each in plan.copied_whole):
-            return False
-        left_out = [each.removesuffix("/") for each in plan.left_out]
-        is_in_output = any(is_output(each, plan.outputs) for each in lineage)
-        has_left_out_part = is_in_output and any(each.startswith(f"{path}/") for each in left_out)
-        return has_left_out_part or any(each in lineage for each in left_out)
 
     def _take(self, directory: _Directory, entry: os.DirEntry[str]) -> _Directory | None:
         """Return the entry if it is a directory that has to be visited."""

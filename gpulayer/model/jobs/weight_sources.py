@@ -6,14 +6,52 @@ WeightSource ties the upload to the training, also after the training has been p
 
 from __future__ import annotations
 
+import posixpath
+import re
 from collections.abc import Iterable, Sequence
+from typing import Annotated
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from gpulayer.model.ids import JobId
 
 NOTES_MAX = 8
 NOTE_LENGTH_MAX = 500
+# A projector is only a part of a model.
+_MODEL_FILE = re.compile(r"((adapter_|pytorch_)?model|consolidated)([-.].*)?\.(safetensors|bin)|(?!.*mmproj).*\.gguf")
+# These come from a file that the job can edit.
+_Word = Annotated[str, Meta(pattern=r"^[A-Za-z0-9-]{0,100}$")]
+
+
+class Writer(Struct, frozen=True, array_like=True):
+    """The job that has written a file which another job has received."""
+
+    job: _Word
+    name: _Word
+    task: Annotated[int, Meta(ge=0, lt=2**31)] | None = None
+
+
+# The file was there before the job started, such as a copy from the project.
+UNKNOWN_WRITER = Writer("", "")
+
+
+class Authors(Struct, frozen=True):
+    """Who has written the weights in one path of a job. The paths count from there."""
+
+    own: tuple[str, ...] = ()
+    """The weights of any format that the job has written itself."""
+    received: tuple[str, ...] = ()
+    """The files of models that it has not written."""
+    writer: Writer | None = None
+    """Of the model at the top, or else of the largest file. None if that is the job itself."""
+
+    @property
+    def own_models(self) -> list[str]:
+        return list(filter(is_model_file, self.own))
+
+
+def is_model_file(path: str) -> bool:
+    return _MODEL_FILE.fullmatch(posixpath.basename(path)) is not None
 
 
 class WeightSource(Struct, frozen=True, kw_only=True):

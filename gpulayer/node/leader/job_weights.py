@@ -32,7 +32,7 @@ from gpulayer.api.weights.job_weights import follow_import
 from gpulayer.api.weights.weight_sets import ask, with_pinned_weights
 from gpulayer.core.cluster.commands import SettleWeights, WarnJob
 from gpulayer.core.results import plan_of
-from gpulayer.core.weights.job_sources import obstacle_to_weights, source_of
+from gpulayer.core.weights.job_sources import credited, obstacle_to_weights, source_of
 from gpulayer.model.errors import GpulayerError, Refused, Unreachable
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.declarations import OPTIONS
@@ -153,7 +153,8 @@ class _Settlement:
             notes = [*report.notes, *([] if sources else self._notes_of_plan)]
             job = self._source_jobs[path.job]
             taken = path._replace(path=report.path or path.path)
-            sources.append(source_of(job, taken, report.upload, notes, report.written_at_utc))
+            source = source_of(job, taken, report.upload, notes, report.written_at_utc)
+            sources.append(credited(self._node.cluster.state, job, taken, source, report.writer))
         return tuple(sources)
 
     async def _spec_or_reason(self) -> JobSpec | Reason:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Awaitable, Callable
 
@@ -41,6 +42,7 @@ class WaitingModel:
         self._import_model = import_model
         self._uploads: dict[str, str] = {}
         """By the references that the plan has in their place."""
+        self._received_models: dict[str, str] = {}
 
     async def plan(self, request: Json, changes: Json) -> tuple[Json, list[str]]:
         """Return the model's specification, and the plan's notes. Raises GpulayerError.
@@ -91,6 +93,7 @@ class WaitingModel:
         if not is_job_path(source.model):
             return source.facts
         report = await self._import_model(source.model, with_code)
+        self._received_models[source.model] = report.received_model
         facts: Json = msgspec.to_builtins(report.facts)
         self._uploads[local_part(replace(source, facts=facts), with_code=with_code).reference] = report.upload
         return facts
@@ -118,8 +121,10 @@ class WaitingModel:
             return base
         if cached := _IN_HUB_CACHE.fullmatch(text):
             return ModelSource(f"{cached[1].replace('--', '/')}@{cached[2]}")
-        if _ON_HUB.fullmatch(text):
+        # The path of the model that the training has received may look like a name on the hub.
+        received = self._received_models[body.model]
+        if _ON_HUB.fullmatch(text) and not (received and posixpath.normpath(text) == path.path):
             return ModelSource(text)
         shown = path.shown(training.name)
-        hint = f"name its base model: gpulayer serve BASE --lora {shown}"
+        hint = f"name its base model: gpulayer serve {received or 'BASE'} --lora {shown}"
         raise Refused(f"{shown} is a LoRA adapter, whose base model {text!r} the cluster cannot find", hint=hint)

@@ -7,6 +7,7 @@ from typing import ClassVar
 from msgspec import Struct
 
 from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.jobs.weight_sources import Writer
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.model.serving.model_facts import ModelFacts
@@ -73,3 +74,7 @@ class ImportReport(Struct, frozen=True, kw_only=True):
     """The path that was taken, if it is not the one that the order names."""
     notes: tuple[str, ...] = ()
     """For the model's status."""
+    writer: Writer | None = None
+    """Set if the job has only passed the weights on."""
+    received_model: str = ""
+    """JOB:PATH of another job's model, which lay beside the job's own weights and was left out."""

@@ -1,0 +1,171 @@
+"""A file that a job has received is passed on, and stays the work of the job that wrote it."""
+
+import json
+import os
+import shlex
+import sys
+
+import pytest
+
+from tests.fakes.hub import chat_model, safetensors
+from tests.integration.conftest import TWO_GPUS
+from tests.integration.daemon import Daemon
+from tests.integration.run.repository import commit, ended, write
+from tests.integration.running import UNTIL_GO
+from tests.serving import stand_in_engine
+from tests.serving.trainings import written
+
+pytestmark = pytest.mark.shared_daemon
+
+PRIVATE = '[tool.gpulayer]\nprivate = true\noutputs = ["out"]\n'
+ADAPTER = {
+    "adapter_config.json": json.dumps({"peft_type": "LORA", "r": 8, "base_model_name_or_path": "out"}).encode(),
+    "adapter_model.safetensors": safetensors(64),
+}
+LIST = ("sh", "-c", "find out -mindepth 1 | sort | xargs")
+
+
+@pytest.fixture(scope="module")
+def daemon_of_module(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("shared")
+    engine = shlex.join([sys.executable, stand_in_engine.__file__])
+    programs = written(tmp_path_factory.mktemp("bin"), {"vllm": f'#!/bin/sh\nexec {engine} "$@"\n'.encode()})
+    (programs / "vllm").chmod(0o755)
+    shared = Daemon(directory, config=TWO_GPUS)
+    shared.env["PATH"] = f"{programs}:{os.environ['PATH']}"
+    try:
+        yield shared.start()
+    finally:
+        shared.end()
+
+
+@pytest.fixture
+def private(project):
+    commit(project.directory, {"pyproject.toml": PRIVATE, ".gitignore": "out\n"})
+    return project
+
+
+def done(project, *arguments):
+    job = project.queue("--gpus", "0", *arguments)
+    ended(project, job)
+    return job
+
+
+def saving(project, name, files, *options, to="out"):
+    source = written(project.directory.parent / f"saved-by-{name}", files)
+    return done(project, "--name", name, *options, "sh", "-c", f"mkdir -p {to}; cp -r {source}/. {to}")
+
+
+def ok(project, *arguments):
+    code, output, errors = project.cli(*arguments)
+    assert code == 0, errors
+    return output.decode()
+
+
+def sources_of(project, *arguments):
+    """Serve a model, and return the job and the path of each of its sources, with its status."""
+    model = json.loads(ok(project, "serve", "--json", *arguments))["id"]
+    status = json.loads(ok(project, "job", "status", "--json", model))
+    return [(each["job"], each["path"]) for each in status["weight_sources"]], status
+
+
+def printed(project, *arguments):
+    code, output, errors = project.run("--gpus", "0", *arguments)
+    assert code == 0, errors
+    return output.decode().strip(), errors
+
+
+@pytest.mark.parametrize("place", [(), pytest.param(("--no-snapshot",), marks=pytest.mark.full)])
+def test_a_jobs_own_checkpoint_is_served_before_the_model_that_it_has_received(private, place):
+    sft = saving(private, "sft", chat_model(), *place)
+    dpo = saving(private, "dpo", chat_model(2048), "--after", sft, *place, to="out/checkpoint-10")
+    assert sources_of(private, f"{dpo}:out")[0] == [(dpo, "out/checkpoint-10")]
+
+
+@pytest.mark.full
+def test_a_received_checkpoint_with_a_higher_step_is_not_chosen(private):
+    sft = saving(private, "sft", chat_model(), to="out/checkpoint-900")
+    dpo = saving(private, "dpo", chat_model(2048), "--after", sft, to="out/checkpoint-10")
+    assert sources_of(private, f"{dpo}:out")[0] == [(dpo, "out/checkpoint-10")]
+    assert sources_of(private, "--name", "first", f"{dpo}:out/checkpoint-900")[0] == [(sft, "out/checkpoint-900")]
+
+
+@pytest.mark.full
+def test_a_model_in_another_directory_is_refused_with_both_paths(private):
+    sft = saving(private, "sft", chat_model())
+    dpo = saving(private, "dpo", chat_model(2048), "--after", sft, to="out/final")
+    code, _, errors = private.cli("serve", f"{dpo}:out")
+    assert (code != 0, "dpo:out/final" in errors, "sft:out" in errors) == (True, True, True), errors
+    assert sources_of(private, "--name", "final", "dpo:out/final")[0] == [(dpo, "out/final")]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_sweep", [False, True])
+def test_a_model_that_was_passed_on_twice_is_its_writers_also_after_a_prune(private, is_sweep):
+    sft = saving(private, "sft", chat_model())
+    first = done(private, "--after", sft, "true")
+    second = done(private, "--after", first, *(("--completions", "2") if is_sweep else ()), "touch", "out/eval.json")
+    ok(private, "job", "prune", "--free", sft, first)
+    path = f"{second}.1:out" if is_sweep else f"{second}:out"
+    assert sources_of(private, path)[0] == [(sft, "out")]
+    reader = ended(private, private.queue("--gpus", "0", "--weights", path, "true"))[0]
+    assert [each["job"] for each in reader["weight_sources"]] == [sft]
+
+
+def test_a_rerun_that_would_lack_the_files_of_a_pruned_job_is_refused(private):
+    train = saving(private, "train", {"model.pt": b"1"})
+    silent = done(private, "true")
+    evaluation = done(private, "--after", train, "--after", silent, "true")
+    ok(private, "job", "prune", silent)
+    ended(private, ok(private, "job", "rerun", "--detach", evaluation).strip())
+    ok(private, "job", "prune", train)
+    code, _, errors = private.cli("job", "rerun", "--detach", evaluation)
+    assert (code, "out/model.pt" in errors) == (5, True), errors
+
+
+@pytest.mark.parametrize("sweep", [(), pytest.param(("--completions", "1"), marks=pytest.mark.full)])
+def test_the_projects_old_outputs_do_not_mix_with_those_of_the_earlier_job(private, sweep):
+    write(private.directory, {"out/checkpoint-900/w": "", "out/baseline/w": "", "out/named.json": ""})
+    train = saving(private, "train", {"checkpoint-100/w": b""}, *sweep)
+    after = ("--after-each" if sweep else "--after", train, *sweep)
+    evaluation = done(private, *after, *LIST, "out", "out/baseline", "out/named.json")
+    found = "out/baseline out/baseline/w out/checkpoint-100 out/checkpoint-100/w out/named.json"
+    assert found in ok(private, "job", "logs", evaluation)
+    assert "checkpoint-900/w" in printed(private, "--after", done(private, "true"), *LIST)[0]
+
+
+def test_a_resume_is_told_the_option_that_gives_it_a_copy_of_the_outputs(private):
+    write(private.directory, {"out/last.pt": "old\n", "train.sh": "cat out/last.pt; echo new > out/last.pt"})
+    output, errors = printed(private, "sh", "train.sh", "--resume")
+    assert (output, "warning: the command says resume" in errors) == ("", True)
+    option = errors.partition("add: ")[2].splitlines()[0].split()
+    output, errors = printed(private, "--name", "resumed", *option, "sh", "train.sh", "--resume")
+    assert (output, "warning" in errors) == ("old", False)
+    assert (private.directory / "out/last.pt").read_text() == "old\n"
+    again = ok(private, "job", "rerun", "--detach", "--current-code", "resumed").strip()
+    ended(private, again)
+    assert "old" in ok(private, "job", "logs", again)
+    assert "does not exist" in private.run("--copy-output", "missing", "true")[2]
+
+
+def test_a_table_that_all_tasks_rewrite_does_not_keep_their_models_from_a_reader(project, tmp_path):
+    save = "mkdir -p out/lr0.$GPULAYER_INDEX; touch out/lr0.$GPULAYER_INDEX/w; sleep 2.1; "
+    save += "echo [$GPULAYER_INDEX] > out/scores.json; sleep 2.1"
+    grid = done(project, "--completions", "2", "--parallelism", "1", "sh", "-c", save)
+    found = json.loads(ok(project, "job", "cp", "--json", f"{grid}.*:out", str(tmp_path / "all")))
+    assert (found["copied"], "out/scores.json" in found["warnings"][0]) == (2, True)
+    ok(project, "job", "cp", f"{grid}.*:out/scores.json", str(tmp_path / "tables"))
+    assert "has replaced it" in project.cli("job", "cp", f"{grid}.0:out/scores.json", "-")[2]
+
+
+def test_the_finished_tasks_of_a_cancelled_sweep_are_copied_and_ranked(private, tmp_path):
+    script = f"mkdir out; echo 1 > out/w; test $GPULAYER_INDEX -lt 2 || {UNTIL_GO}"
+    grid = private.queue(
+        "--gpus", "0", "--name", "seeds", "--completions", "4", "--parallelism", "1", "sh", "-c", script
+    )
+    done(private, "--name", "judge", "--after", "seeds.1", "sh", "-c", """echo '{"a": 1}' > $GPULAYER_RESULT""")
+    ok(private, "job", "cancel", grid)
+    private.daemon.wait_ended(grid)
+    _, output, errors = private.cli("job", "cp", "--json", "seeds.*:out", str(tmp_path / "all"))
+    assert json.loads(output)["copied"] == 2, errors
+    assert "seeds.1" in ok(private, "job", "list", "--all", "--sort", "a")
