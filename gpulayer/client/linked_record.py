@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from gpulayer.client.repeated_notes import Detail
 from gpulayer.client.run_code import Prepared
 from gpulayer.files.jobs.code_record import named_files
 from gpulayer.model.errors import escaped
@@ -16,7 +17,7 @@ def with_linked_record(prepared: Prepared, repeated: str | None = None) -> Prepa
 
     named = named_files(prepared.spec.argv, prepared.spec.workdir or "", code.snapshot.directory)
     try:
-        notes = record_at_submit(code.project, code.snapshot.directory, named, repeated)
+        notes: list[str] = list(map(Detail, record_at_submit(code.project, code.snapshot.directory, named, repeated)))
     except OSError as error:
         notes = [escaped(f"note: changes to its linked data will be unknown: {error.strerror}")]
     return prepared._replace(notes=[*prepared.notes, *notes])

@@ -310,6 +310,7 @@ def _prepared(
 ) -> Prepared:
     from gpulayer.client import run_code
     from gpulayer.client.environment_check import require_environment
+    from gpulayer.client.repeated_notes import Detail
 
     spec = run.request.spec
     cause = run_code.wants_snapshot(transport, spec) if run.snapshot is None else None
@@ -329,7 +330,7 @@ def _prepared(
     options = run_code.awaited_options(transport, spec) if is_following else run.sharing
     options = options._replace(copied_outputs=run.sharing.copied_outputs)
     prepared = run_code.in_snapshot(spec, variables, run.checkpoint, options, is_for_agent=is_for_agent)
-    why = [f"the job gets a snapshot, because {cause}"] if cause is not None and spec.dependencies else []
+    why = [Detail(f"the job gets a snapshot, because {cause}")] if cause is not None and spec.dependencies else []
     return prepared._replace(notes=[*why, *prepared.notes, *of_environment])
 
 
@@ -369,7 +370,12 @@ def send_job(
 
         with suppress(OSError):  # `job prune --free` then keeps the snapshot, and says so
             record_job(code.snapshot.directory, response["id"])
-    for text in prepared.notes:
+    notes = prepared.notes
+    if is_new_snapshot and code is not None and code.snapshot is not None:
+        from gpulayer.client.repeated_notes import new_lines
+
+        notes = new_lines(notes, code.snapshot.directory)
+    for text in notes:
         on_note(text)
     cluster = max(node.get("cluster", "") for node in nodes)  # absent before 0.7.0
     # Without a writable home, a job must still run. Its rerun says that nothing was recorded.

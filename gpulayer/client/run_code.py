@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from gpulayer.client import calls
 from gpulayer.client.programs import which
+from gpulayer.client.repeated_notes import Detail
 from gpulayer.client.transport import Transport
 from gpulayer.files.jobs.code_record import Examiner, Record, Unknown, is_input, named_files, record
 from gpulayer.files.jobs.project import NO_OPTIONS, Project, Sharing, is_among_outputs, project_of, settings_of
@@ -177,7 +178,7 @@ def _moved_into(
     directory = os.path.realpath(spec.workdir or "")
     argv = _moved(spec.argv, directory, code, snapshot, manifest)
     if redirected := [typed for typed, word in zip(spec.argv, argv, strict=True) if snapshot in word]:
-        notes = [*notes, f"  these now lead into the snapshot: {changed_text(redirected)}"]
+        notes = [*notes, Detail(f"  these now lead into the snapshot: {changed_text(redirected)}")]
     env = spec.env
     if manifest.is_private:
         env = tuple(_moved_variables(dict(env), code, snapshot, manifest).items())
@@ -239,10 +240,15 @@ def _program_of(spec: JobSpec, variables: Mapping[str, str]) -> str | None:
 
 def _frozen(spec: JobSpec, variables: Mapping[str, str], code: Code, snapshot: str, manifest: Manifest) -> Prepared:
     """`spec` is in the snapshot already. Its manifest covers the copies, and the record covers any other script."""
+    from gpulayer.files.records.linked_data import TABLE_SUFFIXES
+
     variables = _with_environments(spec, variables, code, snapshot, manifest)
     variables = _moved_variables(variables, code, snapshot, manifest)
     named = named_files(spec.argv, spec.workdir or "", snapshot)
     scripts = [path for path in named if os.path.isabs(path) and is_input(path.removeprefix(f"{code.project}/"))]
+    # A linked results.csv is not code. The record of the linked data covers it.
+    tables = {os.path.realpath(f"{snapshot}/{link}") for link in manifest.links if link.endswith(TABLE_SUFFIXES)}
+    scripts = [path for path in scripts if path not in tables]
     try:
         fingerprints = Examiner(code.project, variables).fingerprints(scripts, code.commit)
     except Unknown:

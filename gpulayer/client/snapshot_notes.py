@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Sequence
 
+from gpulayer.client.repeated_notes import Detail
 from gpulayer.files.jobs.project import is_output
 from gpulayer.files.snapshots.plan import Plan
 from gpulayer.files.snapshots.private_plan import NAMED_BYTES_MAX
@@ -17,11 +18,11 @@ _CHOICES_MAX = 8
 
 def plan_notes(plan: Plan) -> Iterator[str]:
     if plan.shared:
-        yield f"  shared with the project, also for writing: {changed_text(sorted(plan.shared))}"
+        yield Detail(f"  shared with the project, also for writing: {changed_text(sorted(plan.shared))}")
     if copied := _unexpected_copies(plan):
-        yield f"  copied as they are now: {changed_text(copied)}"
+        yield Detail(f"  copied as they are now: {changed_text(copied)}")
     if plan.left_out:
-        yield f"  left out as earlier outputs: {changed_text(sorted(plan.left_out))} (see --copy-output)"
+        yield Detail(f"  left out as earlier outputs: {changed_text(sorted(plan.left_out))} (see --copy-output)")
     if named := _named_outputs(plan):
         yield f"warning: the command names {changed_text(named)}, so the job starts with its earlier files"
         yield "  a program may resume from them; to start from nothing, name a new directory"
@@ -32,8 +33,8 @@ def plan_notes(plan: Plan) -> Iterator[str]:
         yield "  to resume from it, name only the checkpoint that you need, or give it to --link"
     if weights := shared_weights(plan):
         yield f"warning: a job that saves to {changed_text(weights)} overwrites the project's and other jobs' files"
-    if not plan.is_private:
-        yield from _declaration(plan)
+    if not plan.is_private and (plan.guessed_links or plan.left_out):
+        yield Detail("\n".join(_declaration(plan)))
 
 
 def _named_outputs(plan: Plan) -> list[str]:
@@ -52,11 +53,8 @@ def _unexpected_copies(plan: Plan) -> list[str]:
 
 def _declaration(plan: Plan) -> Iterator[str]:
     """Each path that was guessed is a choice: as a link, as an output, or with neither as a private copy."""
-    weights = shared_weights(plan)
     links = sorted({*plan.declared_links, *plan.guessed_links})
-    outputs = sorted((*plan.left_out, *weights))
-    if not plan.guessed_links and not plan.left_out:
-        return
+    outputs = sorted(plan.left_out)
     yield "  to decide instead of these guesses, put this into pyproject.toml, with your choice of the paths:"
     yield "    [tool.gpulayer]"
     yield "    private = true"

@@ -57,7 +57,7 @@ def test_an_editable_install_of_the_bundle_is_reported_unless_the_job_avoids_it(
 
 def test_a_snapshot_names_its_guesses(snapshot):
     def notes(**fields):
-        return plan_notes(Plan(outputs=(), **fields))
+        return [line for note in plan_notes(Plan(outputs=(), **fields)) for line in note.split("\n")]
 
     copies = {"copied_whole": ["conf/"], "data": ["conf/a.csv", "b.csv"]}
     check_cases(

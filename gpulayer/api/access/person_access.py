@@ -10,6 +10,7 @@ core/cluster/access/person_access.py, and the states in model/access/standing.py
 """
 
 import math
+import os
 import time
 from typing import Annotated
 
@@ -36,6 +37,7 @@ from gpulayer.model.ids import NAME_PATTERN, TokenId
 from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.units import counted, format_time
+from gpulayer.runtime.host.logind import LINGER_DIRECTORY
 from gpulayer.wire.api.responses.people import ExtendedPersonJson, PersonJson, PersonStatusJson, RemovedPersonJson
 from gpulayer.wire.api.schema import doc
 from gpulayer.wire.api.sign_in import LinkPersonBody
@@ -173,6 +175,11 @@ async def remove_person(request: Request, query: _RemovalQuery) -> RemovedPerson
             f"{name} was an admin, and may have created tokens that stay valid, such as {some}; "
             "gpulayer token list shows all tokens, and gpulayer events who created them"
         )
+    if _may_linger(cluster.state, name):
+        status["notes"].append(
+            f"`gpulayer run` may have enabled lingering for {name}, which keeps their own systemd units running; "
+            f"on each node, run: sudo loginctl disable-linger {name}"
+        )
     if not is_complete:
         status["notes"].append("until every node runs 0.7.0, a removal does not keep out a member of user_group")
     removed: RemovedPersonJson = {
@@ -186,6 +193,12 @@ async def remove_person(request: Request, query: _RemovalQuery) -> RemovedPerson
     if "notebook" in status:
         removed["notebook"] = status["notebook"]
     return removed
+
+
+def _may_linger(state: ClusterState, name: str) -> bool:
+    """The leader sees only its own host's setting. For the other nodes, a listed job from `run` is the evidence."""
+    has_used_run = any(job.owner == name and job.spec.origin is not None for job in state.jobs.values())
+    return has_used_run or os.path.exists(f"{LINGER_DIRECTORY}/{name}")
 
 
 async def _cancel_own_jobs(node: NodeFacade, name: str, admin: str) -> int:

@@ -20,14 +20,16 @@ from gpulayer.api.jobs.replica_owner import AttemptDetails
 from gpulayer.api.jobs.reported_results import add_results, gpu_hours_of
 from gpulayer.core.cluster.serving.model_access import jobs_keeping
 from gpulayer.core.replica.start_errors import start_error
+from gpulayer.core.views.hints import missing_file_hint
 from gpulayer.core.views.open_replicas import is_port_known, port_warning
 from gpulayer.core.views.outlook import with_outlook
 from gpulayer.core.views.resolve import name_clash, own_named
 from gpulayer.core.views.status_types import JobView, ReplicaView
 from gpulayer.model.access.principal import Principal
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
+from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.reasons.commands import CANCELLED, RESTART_REQUESTED
-from gpulayer.model.reasons.exits import EXIT_ZERO
+from gpulayer.model.reasons.exits import EXIT_NONZERO, EXIT_ZERO
 from gpulayer.model.reasons.gpus import GPU_BROKEN
 from gpulayer.model.reasons.queue import QUEUED
 from gpulayer.model.scheduling.reserved_rooms import rooms_held_by
@@ -94,7 +96,7 @@ async def _add_private_parts(current: ClusterView, job: Job, status: JobStatusJs
     """Add the reported results, the advice from the output, and the warning about an open port."""
     if job.spec.kind == "batch":
         await add_results(current, job, status, asks_nodes=asks_nodes)
-    _add_next_steps(status, is_model=bool(job.spec.models))
+    _add_next_steps(status, job.spec)
     if job.spec.is_exposed and is_port_known(current.state, current.table, job):
         status["open_port"] = reason_to_json(port_warning(current.state, current.table, job))
 
@@ -133,8 +135,8 @@ def _with_latest_checks(view: JobView, details: Mapping[AttemptId, AttemptDetail
     return replace(view, replicas=replicas)
 
 
-def _add_next_steps(status: JobStatusJson, *, is_model: bool) -> None:
-    """Name the error in each failed replica's output, and begin its hint with the advice for that."""
+def _add_next_steps(status: JobStatusJson, spec: JobSpec) -> None:
+    """Name the error in each failed replica's output, and add the advice for that to its hint."""
     for replica in status["replicas"]:
         reason = replica["reason"]
         exit = replica["last_exit"]
@@ -142,15 +144,17 @@ def _add_next_steps(status: JobStatusJson, *, is_model: bool) -> None:
             continue
         if any(each and each["code"] == GPU_BROKEN.code for each in (reason, replica["warning"])):
             continue  # a broken GPU causes all kinds of errors
-        if (cause := start_error(replica["last_lines"]).cause) is None:
-            continue
-        replica["failure"] = cause.code
-        status["failure"] = status["failure"] or cause.code
-        if step := cause.step_for(is_model=is_model):
-            hint = f"{step}; {reason['hint']}" if reason["hint"] else step
-            if status["reason"] is not None and status["reason"]["hint"] == reason["hint"]:
-                status["reason"]["hint"] = hint
-            reason["hint"] = hint
+        clauses = [reason["hint"]]
+        if (cause := start_error(replica["last_lines"]).cause) is not None:
+            replica["failure"] = cause.code
+            status["failure"] = status["failure"] or cause.code
+            clauses.insert(0, cause.step_for(is_model=bool(spec.models)))
+        if reason["code"] == EXIT_NONZERO.code:
+            clauses.append(missing_file_hint(spec.snapshot, replica["last_lines"]))
+        hint = "; ".join(filter(None, clauses))
+        if status["reason"] is not None and status["reason"]["hint"] == reason["hint"]:
+            status["reason"]["hint"] = hint
+        reason["hint"] = hint
 
 
 def _use_id_in_hints(status: JobStatusJson) -> None:

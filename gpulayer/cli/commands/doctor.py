@@ -182,6 +182,7 @@ class _Daemon:
 def _findings(config: Config, query: DriverQuery, daemon: _Daemon) -> Iterator[Finding]:
     """Yield the findings of all checks, in the order in which they are shown."""
     from gpulayer.cli.doctor.cluster import check_access, check_cluster
+    from gpulayer.cli.run.own_daemon import variables_advice
     from gpulayer.model.nodes.finding import Finding
     from gpulayer.runtime.accelerators.survey import survey
 
@@ -192,6 +193,8 @@ def _findings(config: Config, query: DriverQuery, daemon: _Daemon) -> Iterator[F
         yield from check_access(daemon.policy, has_accounts=bool(accounts.run_as))
     for warning in config.warnings:
         yield Finding("config", "warning", warning)
+    if advice := variables_advice(config.data_dir):
+        yield Finding("daemon", "warning", advice)
     found = survey(
         query,
         data_dir=config.data_dir,

@@ -13,10 +13,13 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
+from pathlib import Path
 
 from gpulayer.cli.render import note
+from gpulayer.client.address import UnixSocket
 from gpulayer.client.bundle_source import BundleSource, script_in
 from gpulayer.client.calls import files_of
+from gpulayer.client.internal import transport_of
 from gpulayer.client.programs import which
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client
@@ -251,9 +254,20 @@ def _programs_here(spec: JobSpec, client: Client) -> Iterator[str]:
         instead = f"use {path}, or add --env PATH"
         if path_of_job is not None and there is None:
             yield f"{name} is {path} here, but the job uses {whose} and will not find it; {instead}"
+            if "PATH" not in dict(spec.env) and not _is_of_an_environment(path):
+                yield from _variables_of_own_daemon(client)
         elif _is_of_an_environment(path) and (there is None or not _is_same(path, there)):
             other = there or "another one"
             yield f"{name} is {path} here, but the job uses {whose} and finds {other}; {instead}"
+
+
+def _variables_of_own_daemon(client: Client) -> Iterator[str]:
+    """After a reboot, the daemon that `run` has started gets the variables of its first start again."""
+    from gpulayer.cli.run.own_daemon import variables_advice
+
+    address = transport_of(client).address
+    if isinstance(address, UnixSocket) and (advice := variables_advice(Path(address.path).parent)):
+        yield advice
 
 
 def _programs_of_an_environment(spec: JobSpec) -> Iterator[str]:

@@ -21,8 +21,8 @@ def prepare_own_daemon(cgroup: str) -> bool:
 
 def protect_job(client: Client, connection: Connection) -> None:
     """Call this before a submit. The daemon may be a root daemon, or have been started by an earlier release."""
-    is_local = isinstance(transport_of(client).address, UnixSocket)
-    if not is_local or "GPULAYER_JOB_ID" in os.environ:
+    address = transport_of(client).address
+    if not isinstance(address, UnixSocket) or "GPULAYER_JOB_ID" in os.environ:
         return
     uid = os.geteuid()
     threat = threat_of_logout(uid, cgroup_of(connection.starting_daemon()))
@@ -34,8 +34,19 @@ def protect_job(client: Client, connection: Connection) -> None:
         note("warning: this host stops your daemon and its jobs at your last logout")
         note_hint(f"stay logged in, or run `{ask_admin}`")
     elif threat == "shared_memory" and not _linger():
-        note("warning: this host may delete your files in /dev/shm at your last logout")
-        note_hint(f"if the job needs them, stay logged in until it has started, or run `{ask_admin}`")
+        if _belongs_to_root(address.path):
+            note("note: the daemon will enable lingering for your account when the job starts, and leave it enabled")
+            note_hint("a logout before that start may delete your files in /dev/shm, and a later one does not")
+        else:
+            note("warning: this host may delete your files in /dev/shm at your last logout")
+            note_hint(f"if the job needs them, stay logged in, or run `{ask_admin}`")
+
+
+def _belongs_to_root(socket: str) -> bool:
+    try:
+        return Path(socket).stat().st_uid == 0
+    except OSError:
+        return False
 
 
 def cgroup_of(pid: int | None) -> str:

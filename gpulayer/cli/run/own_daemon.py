@@ -32,6 +32,7 @@ from gpulayer.cli.connection import Connection
 from gpulayer.cli.render import note
 from gpulayer.cli.run.advice import account_setup
 from gpulayer.cli.run.logout import cgroup_of, prepare_own_daemon
+from gpulayer.cli.run.own_release import restart_command
 from gpulayer.cli.run.own_scope import in_own_scope
 from gpulayer.client.address import UnixSocket, is_loopback
 from gpulayer.client.internal import connect_as_account, transport_of
@@ -76,6 +77,8 @@ _KEPT = frozenset(
 )
 _KEPT_PREFIXES = ("LC_", "GPULAYER_", "HF_HUB_", "PIP_")
 _NOT_KEPT = ("GPULAYER_TOKEN", "HF_HUB_OFFLINE")
+# These differ between two logins or two commands, without any harm.
+_VARYING_PREFIXES = ("LC_", "LANG", "SHELL", "XDG_RUNTIME_DIR", "PYTHONPATH", "GPULAYER_")
 
 
 def start_own_daemon(client: Client, connection: Connection, absence: Unreachable) -> None:
@@ -111,6 +114,23 @@ def revive_own_daemon(connection: Connection, data_dir: Path) -> None:
         return
     if (pid := _start(connection, data_dir, variables)) is not None:
         note(f"gpulayer: started your own daemon again, after a reboot or a crash; `kill {pid}` stops it")
+        if advice := variables_advice(data_dir):
+            note(f"note: {advice}")
+
+
+def variables_advice(data_dir: Path) -> str:
+    """Name the own daemon's variables that differ from this shell's, or return an empty string.
+
+    The values are not shown, because a proxy's address may have a password.
+    """
+    earlier = recorded_variables(data_dir)
+    if earlier is None or "GPULAYER_JOB_ID" in os.environ:
+        return ""
+    current = daemon_environment(os.environ)
+    compared = (name for name in earlier | current if not name.startswith(_VARYING_PREFIXES))
+    names = ", ".join(sorted(name for name in compared if earlier.get(name) != current.get(name)))
+    advice = f"`{restart_command(data_dir)}` gives it this shell's, and keeps its jobs"
+    return f"your own daemon has kept other values of {names}; {advice}" if names else ""
 
 
 def restart_own_daemon(given_data_dir: str | None) -> None:

@@ -8,7 +8,7 @@ backticks.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -27,6 +27,12 @@ from gpulayer.model.state.cluster import Job
 # Bounds what one job adds to a list of jobs. A job of an earlier release may have megabytes of labels.
 TEXT_CHARS_MAX = 4096
 _RESUMABLE = codes_of(CANCELLED, EXIT_NONZERO, SIGNAL, OUT_OF_MEMORY, SANDBOX_FULL, INTERRUPTED)
+# The words of the C library, Python, Node.js, data loaders and transformers.
+_MISSING_FILE = re.compile(
+    r"no such file|not ?found|ENOENT|no file named|does(?: not|n't) (?:exist|appear to have)|not a local folder"
+    r"|(?:cannot|can't|could not|couldn't|unable to) (?:find|open|load)|incorrect path|repo id must",
+    re.IGNORECASE,
+)
 
 
 def hint_of(reason: Reason) -> str:
@@ -68,12 +74,13 @@ def _clauses_of_hint(reason: Reason, job: Job) -> Iterator[str]:
         yield "if it needs no port, submit it with --no-port"
     if can_resume:
         yield "`gpulayer job rerun JOB --resume` continues from its checkpoint"
-    if reason.code == EXIT_NONZERO.code and job.spec.snapshot is not None:
-        yield _missing_file_hint(job.spec.snapshot)
 
 
-def _missing_file_hint(snapshot: Snapshot) -> str:
-    """The names of the paths are the user's text, so they stand in the status and not in a hint."""
+def missing_file_hint(snapshot: Snapshot | None, output: Sequence[str]) -> str:
+    """Return the hint for a failed run whose last output names a missing file, or else an empty string."""
+    if snapshot is None or not any(map(_MISSING_FILE.search, output)):
+        return ""
+    # The names of the paths are the user's text, so they stand in the status and not in a hint.
     lacks = "earlier outputs and " if snapshot.left_out else ""
     return (
         f"if a file was missing: its snapshot lacks {lacks}whatever lies beside the project, "

@@ -11,13 +11,18 @@ import os
 import time
 from collections.abc import Iterable
 from contextlib import suppress
+from fnmatch import fnmatch
 from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
+from gpulayer.files.jobs.project import project_of, settings_of
 from gpulayer.files.records.listing import FILES_MAX, Limits, Listing, add_files, list_data
+from gpulayer.files.records.versions import Version, version_of
 from gpulayer.files.snapshots.manifest import read_manifest
+from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.code import OWN_DIRECTORY, changed_text
 
 T = TypeVar("T")
@@ -27,6 +32,8 @@ AT_FIRST_START = f"{OWN_DIRECTORY}/linked-start.json"
 SECONDS_MAX = 2.0
 # Each linked directory has a limit of its own. With more than ten of them, each gets an equal part of this.
 _FILES_IN_DIRECTORIES_MAX = 10 * FILES_MAX
+TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".txt", ".log", ".md")
+_TABLES_MAX = 32
 _LINKS_MAX = 10_000
 _FILE_BYTES_MAX = 16 * 2**20
 
@@ -37,6 +44,8 @@ class Linked(Struct, frozen=True):
     listing: Listing
     at_ns: int
     is_of_earlier_run: bool = False
+    tables: dict[str, Version] = {}
+    """The text files of declared links, to which jobs may append their results."""
 
 
 def shared_links(snapshot: str) -> list[str]:
@@ -68,6 +77,27 @@ def list_linked(project: str, links: list[str], *, reads_whole_tops: bool = Fals
     return Linked(listing, at_ns)
 
 
+def with_tables(project: str, linked: Linked, paths: Iterable[str]) -> Linked:
+    """Sample the text files that have changed last, in order to recognize an append later."""
+    files = linked.listing.files
+    texts = [path for path in paths if path in files and path.endswith(TABLE_SUFFIXES)]
+    latest = sorted(texts, key=lambda path: files[path][1])[-_TABLES_MAX:]
+    tables = {path: version_of(os.path.realpath(f"{project}/{path}"), files[path]) for path in latest}
+    return replace(linked, tables=tables)
+
+
+def _declared_files(project: str, snapshot: str, files: Iterable[str]) -> Iterable[str]:
+    """A private snapshot has no other links. Raises OSError."""
+    manifest = read_manifest(snapshot)
+    if manifest.is_private:
+        return files
+    links = manifest.options.links
+    with suppress(InvalidRequest):  # a rerun does not depend on the project's present settings
+        links += settings_of(project_of(project), project).sharing.links
+    patterns = [os.path.relpath(link, project) for link in links]
+    return [path for path in files if any(fnmatch(path, each) or fnmatch(path, f"{each}/*") for each in patterns)]
+
+
 def record_at_submit(project: str, snapshot: str, named: Iterable[str], earlier: str | None) -> list[str]:
     """Record a new snapshot's linked files, and return notes for the user. Raises OSError.
 
@@ -79,11 +109,12 @@ def record_at_submit(project: str, snapshot: str, named: Iterable[str], earlier:
         return []
     linked = list_linked(project, links)
     add_files(linked.listing, project, _as_linked(project, linked.listing, named), time.monotonic() + SECONDS_MAX)
+    linked = with_tables(project, linked, _declared_files(project, snapshot, linked.listing.files))
     notes = [f"  {text}" for text in unknown_notes(linked.listing)]
     if earlier is not None:
         of_earlier = load(f"{earlier}/{AT_FIRST_START}", Linked) or load(f"{earlier}/{AT_SUBMIT}", Linked)
         if of_earlier is not None:
-            linked = Linked(of_earlier.listing, of_earlier.at_ns, is_of_earlier_run=True)
+            linked = replace(of_earlier, is_of_earlier_run=True)
         else:
             notes.append("  whether the linked data has changed since the earlier job is unknown: it has no record")
     save(f"{snapshot}/{AT_SUBMIT}", linked)

@@ -25,8 +25,10 @@ from gpulayer.files.records.linked_data import (
     save,
     shared_links,
     unknown_notes,
+    with_tables,
 )
 from gpulayer.files.records.listing import Listing, Stamp, add_files, is_database, kind_of, stamp_from
+from gpulayer.files.records.versions import Version, is_appended
 from gpulayer.model.jobs.code import changed_text, is_source
 from gpulayer.model.jobs.warnings import naming
 
@@ -43,6 +45,8 @@ class Awaited(Struct, frozen=True):
     """By the real path, what the tasks have left."""
     is_recorded: bool
     """This node has a record of each job."""
+    tables: dict[str, Version] = {}
+    """Those of the written files to which other jobs may append."""
 
 
 class StartRequest(Struct, frozen=True):
@@ -73,17 +77,20 @@ def check_data(request: StartRequest) -> StartVerdict:
     now = linked.listing
     known = [path for each in (recorded, first) if each is not None for path in each.listing.files]
     missing = set(add_files(now, project, known, time.monotonic() + SECONDS_MAX))
+    linked = with_tables(project, linked, recorded.tables if recorded else ())
     if first is None:
         with suppress(OSError):  # on a full disk, each task takes itself for the first
             save(f"{request.snapshot}/{AT_FIRST_START}", linked, replaces=False)
 
-    late = _late_files(request, links, now)
+    late = [path for path in _late_files(request, links, now) if not _has_more_results(request, path, links, linked)]
     verdict = StartVerdict(_late_warnings(late), unknown_notes(now), linked)
     if recorded is None:
         verdict.notes.append("whether the linked data has changed since the submit is unknown: it has no record")
         return verdict
     before = recorded.listing
     changed = {path for path, stamp in before.files.items() if path in missing or now.files.get(path, stamp) != stamp}
+    # A file that is a link of its own collects results. In a linked directory, more lines are probably more data.
+    changed -= {path for path in links if is_appended(f"{project}/{path}", recorded.tables.get(path))}
     since = "the run that it repeats" if recorded.is_of_earlier_run else "the submit"
     # Later tasks would find what the earlier ones have added.
     if first is None:
@@ -94,6 +101,14 @@ def check_data(request: StartRequest) -> StartVerdict:
     if named := sorted(path for path in changed.difference(late) if not is_database(path)):
         verdict.warnings.append(naming(f"linked data has changed since {since}", named))
     return verdict
+
+
+def _has_more_results(request: StartRequest, path: str, links: list[str], linked: Linked) -> bool:
+    """Return whether a declared file has only been appended to, since an awaited job has ended."""
+    if request.awaited is None or path not in links or path not in linked.tables:
+        return False
+    real_path = os.path.realpath(f"{request.project}/{path}")
+    return is_appended(real_path, request.awaited.tables.get(real_path))
 
 
 def _has_waited(snapshot: str) -> bool:

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from gpulayer.files.records.linked_data import AT_FIRST_START, SECONDS_MAX, Linked, list_linked, load, shared_links
 from gpulayer.files.records.listing import FILES_MAX, Limits, Listing, Stamp, add_files, is_database, list_outputs
-from gpulayer.files.records.versions import Version, version_of
+from gpulayer.files.records.versions import Version, is_appended, version_of
 from gpulayer.model.jobs.job_end import FILE_CLOCK_SECONDS
 
 RECORD_NAME = "files.z"
@@ -86,7 +86,8 @@ def _linked_changes(at_start: LinkedAtStart, since_ns: int) -> tuple[dict[str, S
     # What the job's other tasks or attempts have created is not the project's.
     first = load(f"{at_start.snapshot}/{AT_FIRST_START}", Linked) or at_start.linked
     overwritten = [path for path in (*changed, *removed) if path in first.listing.files and not is_database(path)]
-    return written, sorted(overwritten)
+    tables = at_start.linked.tables
+    return written, sorted(path for path in overwritten if not is_appended(f"{project}/{path}", tables.get(path)))
 
 
 def _versions(written: dict[str, Stamp]) -> dict[str, Version]:

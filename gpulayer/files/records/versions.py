@@ -49,6 +49,18 @@ def fate_of(path: str, earlier: Version) -> Fate:
     return "same" if is_compared_whole else "unclear"
 
 
+def is_appended(path: str, earlier: Version | None) -> bool:
+    """Return whether a file has grown, and still begins as it did."""
+    if earlier is None or not earlier.sample:
+        return False
+    path = os.path.realpath(path)
+    size = earlier.stamp[0]
+    try:
+        return os.path.getsize(path) > size and _sample(path, size) == earlier.sample
+    except OSError:
+        return False
+
+
 def _sample(path: str, size: int) -> str:
     """Digest pieces of the first `size` bytes, including the first and the last."""
     if size <= _PIECES * _PIECE_BYTES:

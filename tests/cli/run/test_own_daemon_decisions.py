@@ -165,6 +165,9 @@ def test_a_logout_that_would_end_the_job_is_prevented_or_warned_of(shown, monkey
             with shown.case(f"the threat is {threat}, and lingering is {lingering}"):
                 shown.remark(f"a new daemon leaves its session: {logout.prepare_own_daemon('')}")
                 logout.protect_job(client, SimpleNamespace(starting_daemon=lambda: None))
+    with shown.case("lingering is forbidden, but the daemon is root's"):
+        client._transport.address = UnixSocket("/")
+        logout.protect_job(client, SimpleNamespace(starting_daemon=lambda: None))
     assert shown.text == shown.snapshot
 
 

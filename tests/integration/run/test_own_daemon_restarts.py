@@ -1,6 +1,8 @@
 """One's own daemon returns after a crash or a reboot, but not after a deliberate stop or an upgrade."""
 
 import os
+import re
+import shlex
 import signal
 from contextlib import closing
 
@@ -81,6 +83,26 @@ def test_a_restart_from_cron_keeps_the_variables_of_the_shell(project, tmp_path,
     assert call(project, *command.split(), env=of_cron)[0] == 0
     assert finds_tool(project)
     assert (project.daemon.data_dir / "own-daemon-variables").stat().st_mode & 0o777 == 0o600
+
+
+def test_a_failed_submit_and_doctor_name_the_variables_that_the_daemon_has_kept_from_long_ago(project, tmp_path):
+    tool = tmp_path / "new/tool"
+    tool.parent.mkdir()
+    tool.write_text("#!/bin/sh\n")
+    tool.chmod(0o755)
+    assert "up --restart" not in call(project, "doctor")[1]
+    project.env |= {"PATH": f"{tool.parent}:{project.env['PATH']}", "ALL_PROXY": "http://me:secret@127.0.0.1:9"}
+    end_own_daemon(project.daemon)
+    assert "ALL_PROXY, PATH" in call(project, "job", "list")[2]
+
+    code, _, errors = call(project, "submit", "--target", "remote", "tool")
+    report = call(project, "doctor")[1]
+    assert (code != 0, "ALL_PROXY, PATH" in errors, "ALL_PROXY, PATH" in report) == (True, True, True), errors
+    assert "secret" not in errors + report
+    advice = re.search("`gpulayer (up --restart.*?)`", errors)[1]
+    assert call(project, *shlex.split(advice))[0] == 0
+    assert finds_tool(project)
+    assert "up --restart" not in call(project, "doctor")[1]
 
 
 @pytest.mark.full

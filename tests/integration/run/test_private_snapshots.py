@@ -94,7 +94,7 @@ def test_a_guessed_snapshot_prints_a_declaration_that_works(project):
         "[tool.gpulayer]",
         "private = true",
         '# links = ["models/"]  # shared, also for writing',
-        '# outputs = ["checkpoints/", "models/"]  # empty in each job',
+        '# outputs = ["checkpoints/"]  # empty in each job',
     ]
     failed = json.loads(project.cli("job", "status", "--json", "cat")[1])
     assert "`links` in [tool.gpulayer]" in failed["reason"]["hint"]

@@ -9,7 +9,7 @@ from functools import partial
 import trio
 
 from gpulayer.core.replica.messages import Order, StartRun
-from gpulayer.files.records.linked_data import save
+from gpulayer.files.records.linked_data import TABLE_SUFFIXES, save
 from gpulayer.files.records.start_check import Awaited, StartRequest, StartVerdict, check_data
 from gpulayer.files.records.task_files import LinkedAtStart, unpacked
 from gpulayer.model.errors import escaped
@@ -78,6 +78,7 @@ def _awaited(context: AttemptContext, order: Order) -> Awaited:
     for attempt in sorted(sandboxes.attempts_of(set(order.spec.dependencies))):
         by_job[attempt.replica.job].append(attempt)
     written = defaultdict(list)
+    tables = {}
     recorded = set()
     for job, of_job in list(by_job.items())[-AWAITED_RECORDS_MAX:]:
         for attempt in of_job[-max(1, AWAITED_RECORDS_MAX // len(by_job)) :]:
@@ -88,5 +89,7 @@ def _awaited(context: AttemptContext, order: Order) -> Awaited:
             recorded.add(job)
             for path, version in record.written.items():
                 written[path].append(version.stamp)
+                if path.endswith(TABLE_SUFFIXES):
+                    tables[path] = version
     end_utc = None if order.spec.after_each else order.awaited_end_utc
-    return Awaited(end_utc, dict(written), is_recorded=len(recorded) == len(order.spec.dependencies))
+    return Awaited(end_utc, dict(written), is_recorded=len(recorded) == len(order.spec.dependencies), tables=tables)
