@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 import anyio
 import httpx
 from anyio.abc import SocketAttribute
+from msgspec.structs import replace
 
 from gpulayer.client.address import Address, UnixSocket
 from gpulayer.client.calls import Call, Feed
@@ -60,6 +61,8 @@ class AsyncTransport:
 
     async def call(self, call: Call[T]) -> T:
         """Send a request and return its result. Raises the error that the response describes."""
+        if call.then is not None:
+            call = call.then(await self.call(replace(call, then=None)))
         for _ in range(LISTING_REPEATS_MAX):
             try:
                 return await self._call_once(call)

@@ -63,6 +63,8 @@ class Call(WithSecrets, Generic[T], frozen=True, kw_only=True):
     """Files to upload first. Their digest then goes into the specification in `body`."""
     local_weights: tuple[str, ...] = ()
     """The file:// references in `body`, which are uploaded first."""
+    then: Callable[[Any], Call[T]] | None = None
+    """Builds a second request from this one's result. The caller gets the result of that one."""
 
 
 class Feed(Struct, Generic[T], frozen=True, kw_only=True):

@@ -133,32 +133,30 @@ def prune(
 
     `free` also deletes their files, and those of jobs that were pruned earlier. It takes only your own jobs, unless you
     give ids or an `owner`, and none whose files another job needs. It also deletes your snapshots on this machine.
+    A job whose snapshot has edited source files, later files or a live model's code stays, unless you give its id.
     """
+    from gpulayer.client.pruned_runs import prune_call
+
+    body = prune_body(jobs, state=state, older_than=older_than, owner=owner, dry_run=dry_run, free=free)
+    return prune_call(body, lambda report: report.removed)
+
+
+def prune_body(
+    jobs: JobName | Iterable[JobName] | None,
+    *,
+    state: str | None,
+    older_than: float,
+    owner: str | None,
+    dry_run: bool,
+    free: bool,
+) -> dict[str, Any]:
     from gpulayer.wire.options.arguments import job_names
 
     names = None if jobs is None else list(job_names("jobs", jobs))
     body: dict[str, object] = {"jobs": names, "state": state, "older_than_seconds": older_than, "dry_run": dry_run}
     body |= {} if owner is None else {"owner": owner}
     body |= {"free": True} if free else {}
-
-    def read(response: Any) -> list[PrunedJobJson]:
-        from gpulayer.client.pruned_runs import clean_up
-
-        pruned = pruned_jobs(response)
-        clean_up(pruned, free=free, dry_run=dry_run)
-        return pruned
-
-    return Call(method="POST", path="/v1/prune", body=body, read=read)
-
-
-def pruned_jobs(response: Any) -> list[PrunedJobJson]:
-    if "details" in response:
-        return array(response["details"])
-    # A leader before release 0.6.0 reports no more than this.
-    return [
-        {"id": job["id"], "name": job["name"], "owner": None, "files": [], "unanswered": [], "snapshot": None}
-        for job in array(response["jobs"])
-    ]
+    return body
 
 
 def status(self: object) -> Call[StatusJson]:

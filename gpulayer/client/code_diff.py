@@ -1,4 +1,4 @@
-"""Compare the code of a job's snapshot with its commit, or with that of another job. Blocks.
+"""Compare the code of a job's snapshot with its commit, its project, or the code of another job. Blocks.
 
 The files are read on this machine. The daemon only says where they are.
 """
@@ -6,12 +6,12 @@ The files are read on this machine. The daemon only says where they are.
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from gpulayer.client.earlier_code import code_in, require_snapshot_here, status_of_run
 from gpulayer.client.transport import Transport
 from gpulayer.files.snapshots.code_version import Frozen
-from gpulayer.files.snapshots.patch import patch_of
+from gpulayer.files.snapshots.patch import has_moved_on, patch_of
 from gpulayer.model.errors import Refused, escaped
 from gpulayer.model.jobs.inputs import job_and_task
 
@@ -20,14 +20,17 @@ if TYPE_CHECKING:
 
 
 def code_diff(transport: Transport, job: str, other: str | None) -> CodeDiffJson:
-    """Each name may be that of a task, such as grid.2. Raises GpulayerError."""
+    """Each name may be that of a task, such as grid.2. As `other`, "." is the job's project. Raises GpulayerError."""
     name, frozen = _frozen_code(transport, job)
-    base = None if other is None else _frozen_code(transport, other)[1]
-    if base is None and frozen.code.commit is None:
+    base: Frozen | Literal["project"] | None = None
+    if other is not None:
+        base = "project" if other == "." else _frozen_code(transport, other)[1]
+    if not isinstance(base, Frozen) and frozen.code.commit is None:
         message = f"the project of {name} had no Git commit to compare with"
         raise Refused(message, hint=f"compare it with another job: gpulayer job diff {job} OTHER")
     try:
         patch = patch_of(frozen, base)
+        is_outdated = base is None and has_moved_on(frozen.code)
     except OSError as error:
         where = f": {error.filename}" if error.filename else ""
         message = escaped(f"cannot compare the code of {name}: {error.strerror}{where}")
@@ -41,6 +44,8 @@ def code_diff(transport: Transport, job: str, other: str | None) -> CodeDiffJson
         "deleted": patch.deleted,
         "not_included": patch.not_included,
         "lost": patch.lost,
+        "uncommitted": patch.uncommitted,
+        "has_moved_on": is_outdated,
     }
 
 

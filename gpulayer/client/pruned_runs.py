@@ -1,20 +1,29 @@
 """Remove what this machine has of pruned jobs from `gpulayer run`: their variables, and with --free their snapshots.
 
 The client does this and not a node, because these files belong to the user. Blocks.
+
+Only the client sees whether a snapshot has files to *spare* (files/snapshots/sparing.py). So --free begins with a dry
+run, and then tells the leader which jobs stay listed.
 """
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from collections import defaultdict
+from collections.abc import Callable, Container, Mapping, Sequence
+from contextlib import suppress
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
+from gpulayer.client.calls import Call, array
 from gpulayer.model.errors import escaped
 from gpulayer.model.jobs.snapshot_paths import run_directory
 
 if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.job_actions import PrunedJobJson
+    from gpulayer.wire.api.responses.job_actions import PrunedJobJson, StayingJobJson
+
+T = TypeVar("T")
 
 
 class Removal(NamedTuple):
@@ -24,19 +33,64 @@ class Removal(NamedTuple):
     is_fully_measured: bool = True
 
 
+class Spared(NamedTuple):
+    edited: list[str]
+    late: list[str]
+    """These were written after the job's end."""
+    model: str | None
+    """The live model that the job has trained."""
+
+
+class Report(NamedTuple):
+    removed: list[PrunedJobJson]
+    staying: list[StayingJobJson]
+    removals: dict[str, Removal]
+    listed: list[PrunedJobJson]
+    """These stay for the files in `spared`."""
+    spared: dict[str, Spared]
+
+
 def snapshots_of(jobs: Sequence[PrunedJobJson]) -> list[str]:
     return sorted({snapshot for job in jobs if (snapshot := job.get("snapshot"))})  # absent before 0.7.0
 
 
-def clean_up(jobs: Sequence[PrunedJobJson], *, free: bool, dry_run: bool) -> dict[str, Removal]:
+def prune_call(body: Mapping[str, Any], convert: Callable[[Report], T]) -> Call[T]:
+    free = bool(body.get("free"))
+
+    def removal(preview: Sequence[PrunedJobJson]) -> Call[T]:
+        spared = _spared_in(preview, named=body["jobs"] or ())
+        listed = [job for job in preview if job.get("snapshot") in spared]
+
+        def read(response: Any) -> T:
+            removed = _pruned_jobs(response)
+            removals = clean_up(removed, free=free, dry_run=body["dry_run"], listed=listed, spared=spared)
+            staying = response.get("staying", [])  # absent before 0.7.0
+            return convert(Report(removed, staying, removals, listed, spared))
+
+        staying_ids = {"spared": [job["id"] for job in listed]} if listed else {}
+        return Call(method="POST", path="/v1/prune", body={**body, **staying_ids}, read=read)
+
+    if not free:
+        return removal([])
+    return Call(method="POST", path="/v1/prune", body={**body, "dry_run": True}, read=_pruned_jobs, then=removal)
+
+
+def clean_up(
+    jobs: Sequence[PrunedJobJson],
+    *,
+    free: bool,
+    dry_run: bool,
+    listed: Sequence[PrunedJobJson] = (),
+    spared: Mapping[str, Spared] = MappingProxyType({}),
+) -> dict[str, Removal]:
     """Return what has become of each snapshot that should be deleted, or what would. Add their sizes to `jobs`."""
     if sys.platform == "linux" and not dry_run:
         from gpulayer.client import recorded_variables
 
         recorded_variables.forget(job["id"] for job in jobs)
-    inner_first = reversed(snapshots_of(jobs) if free else [])
-    ids = {job["id"] for job in jobs}
-    removals = {snapshot: _remove(snapshot, ids, dry_run=dry_run) for snapshot in inner_first}
+    inner_first = reversed(snapshots_of([*jobs, *listed]) if free else [])
+    ids = {job["id"] for job in (*jobs, *listed)}
+    removals = {snapshot: _remove(snapshot, ids, spared.get(snapshot), dry_run=dry_run) for snapshot in inner_first}
     for job in jobs:
         removal = removals.get(job.get("snapshot") or "")
         if removal is not None and removal.obstacle is None:
@@ -44,21 +98,59 @@ def clean_up(jobs: Sequence[PrunedJobJson], *, free: bool, dry_run: bool) -> dic
     return removals
 
 
-def _remove(snapshot: str, pruned_ids: set[str], *, dry_run: bool) -> Removal:
+def _pruned_jobs(response: Any) -> Any:
+    if "details" in response:
+        return array(response["details"])
+    # A leader before release 0.6.0 reports no more than this.
+    return [
+        {"id": job["id"], "name": job["name"], "owner": None, "files": [], "unanswered": [], "snapshot": None}
+        for job in array(response["jobs"])
+    ]
+
+
+def _spared_in(jobs: Sequence[PrunedJobJson], named: Container[str]) -> dict[str, Spared]:
+    """Return the snapshots that have something to spare. A leader before 0.9.0 gives no end, and keeps no job."""
+    if sys.platform != "linux":
+        return {}
+    from gpulayer.files.snapshots.sparing import edited_sources, written_after
+
+    users = defaultdict[str, list["PrunedJobJson"]](list)  # a job that resumes another works in the same snapshot
+    for job in jobs:
+        if "ended_at_utc" in job:
+            users[job["snapshot"] or ""].append(job)
+    found: dict[str, Spared] = {}
+    for snapshot, alike in sorted(users.items(), reverse=True):
+        ids = {job["id"] for job in alike}
+        with suppress(OSError):  # its removal reports that
+            if any(id in named for id in ids) or _obstacle(snapshot, ids) is not None:
+                continue
+            edited = edited_sources(snapshot)
+            late = written_after(snapshot, max(job["ended_at_utc"] for job in alike))
+            model = next((job["model"] for job in alike if "model" in job), None)
+            has_spared_inside = any(inner.startswith(f"{run_directory(snapshot)}/") for inner in found)
+            if edited or late or model or has_spared_inside:
+                found[snapshot] = Spared(edited, late, model)
+    return found
+
+
+def _remove(snapshot: str, pruned_ids: set[str], spared: Spared | None, *, dry_run: bool) -> Removal:
     runs = os.path.dirname(run_directory(snapshot))
     if sys.platform != "linux" or not os.path.isdir(runs):
         return Removal("it is not on this machine")
+    from gpulayer.files.snapshots import sparing
     from gpulayer.files.snapshots.disk_use import disk_use
-    from gpulayer.files.snapshots.making import remove_snapshot
 
-    if not os.path.lexists(run_directory(snapshot)):
-        return Removal()
     try:
+        if not os.path.lexists(run_directory(snapshot)) or sparing.has_only_links(snapshot):
+            return Removal()
         if (obstacle := _obstacle(snapshot, pruned_ids)) is not None:
             return Removal(escaped(obstacle))
-        use = disk_use(snapshot)
-        if not dry_run:
-            remove_snapshot(snapshot)
+        left = set() if spared is None else sparing.files_to_leave(snapshot, [*spared.edited, *spared.late])
+        use = disk_use(snapshot, left)
+        if not dry_run and spared is None:
+            sparing.remove_but_for_links(snapshot)
+        elif not dry_run:
+            sparing.remove_results(snapshot, left)
     except OSError as error:
         return Removal(escaped(f"{error.strerror}: {error.filename}"))
     return Removal(bytes=use.bytes, is_fully_measured=use.is_complete)

@@ -14,6 +14,8 @@ from collections.abc import Callable, Generator, Mapping
 from contextlib import closing
 from typing import Any, TypeAlias, TypeVar, assert_never
 
+from msgspec.structs import replace
+
 from gpulayer.client.address import Address, Loopback, Secure, UnixSocket
 from gpulayer.client.calls import Call, Feed
 from gpulayer.client.connection_routes import Route, Routes, wrong_authority
@@ -53,6 +55,8 @@ class Transport:
 
     def call(self, call: Call[T]) -> T:
         """Send a request and return its result. Raises the error that the response describes."""
+        if call.then is not None:
+            call = call.then(self.call(replace(call, then=None)))
         for _ in range(LISTING_REPEATS_MAX):
             try:
                 return self._call_once(call)

@@ -84,7 +84,7 @@ def test_what_a_snapshot_has_linked_or_left_out_is_never_deleted(tmp_path, tmp_p
     commit(tmp_path, files | {".gitignore": "local.yaml\ndata/\n", ".gpulayerignore": "shards/\nout/\n"})
     git(tmp_path, "submodule", "add", str(library), "lib")
     commit(tmp_path, {})
-    assert patch_of(frozen_of(tmp_path), None) == (b"", [], [], [], ["shards"], [])
+    assert patch_of(frozen_of(tmp_path), None) == (b"", [], [], [], ["shards"], [], [])
 
     git(tmp_path, "rm", "-q", "--cached", "cached.py")
     git(tmp_path, "update-index", "--skip-worktree", "sparse.py")

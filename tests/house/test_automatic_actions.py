@@ -44,6 +44,7 @@ TABLES = {
     "core/cluster/jobs/test_awaited_files.py": {"files are arriving": "only_a_higher_priority_takes"},
     "core/replica/test_checkpoint_fate.py": {"verified successor": "a_sandbox_loses_its_checkpoint_only"},
     "core/replica/test_unfinished_saves.py": {"save was cut off": "the_last_file_decides"},
+    "files/test_spare_weights.py": {"agent's job": "only_a_finished_trial"},
     "sim/test_notebook_bounds.py": {"end date passes": "a_notebook_is_parked_only"},
     "sim/test_used_models.py": {"need room": "an_owners_idle_model_stops_only"},
 }

@@ -32,7 +32,7 @@ from gpulayer.core.leader.jobs.forgetting import FORGET_BATCH
 from gpulayer.core.views.needed_files import needed_files
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.core.views.shared_files import shared_files
-from gpulayer.core.views.snapshots import snapshots_in_use
+from gpulayer.core.views.snapshots import live_models_by_trainer, snapshots_in_use
 from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.access.principal import Precedence
 from gpulayer.model.errors import Refused
@@ -50,6 +50,7 @@ from gpulayer.wire.api.schema import doc
 
 # A response may have 10,000 jobs, and each names these nodes.
 UNANSWERED_MAX = 10
+SPARED_MAX = 10_000
 
 
 class PruneBody(Struct, frozen=True):
@@ -81,6 +82,13 @@ class PruneBody(Struct, frozen=True):
             "unless `owner` or an id names others, and none whose files another job needs."
         ),
     ] = False
+    spared: Annotated[
+        Annotated[
+            tuple[Annotated[str, Meta(pattern=f"^{NAME_PATTERN.pattern}$")], ...],
+            Meta(min_length=0, max_length=SPARED_MAX),
+        ],
+        doc("The ids of selected jobs that stay listed, because the client spares files in their snapshots."),
+    ] = ()
 
 
 @operation("POST", "/v1/prune", role="submit", users="all", agents=True, errors=(404, 409, 507))
@@ -96,6 +104,8 @@ async def prune(request: Request, body: PruneBody) -> PrunedJson:
     until_utc = node.cluster.time_utc() - body.older_than_seconds
     candidates = _candidates(state, caller_of_request(request), body, earlier)
     chosen, staying = _removable(state, body, [job for job in candidates if _passes_filters(job, body, until_utc)])
+    spared = {job.id for job in chosen}.intersection(body.spared)
+    chosen = [job for job in chosen if job.id not in spared]
 
     if body.dry_run:
         query = FilesQuery(tuple(chosen), "measure")
@@ -107,7 +117,7 @@ async def prune(request: Request, body: PruneBody) -> PrunedJson:
         needed = {*needed_files(committed), *shared_files(committed, chosen)} if body.free else set()
         chosen = [job for job in chosen if job.id not in committed.jobs and job.id not in needed]
         query = FilesQuery(tuple(chosen), "delete" if body.free else "remember")
-    details = _details(state, chosen, await prune_files(node, query))
+    details = _details(state, chosen, await prune_files(node, query), spared)
     return {"jobs": [{"id": job.id, "name": job.name} for job in chosen], "details": details, "staying": staying}
 
 
@@ -190,7 +200,7 @@ def _refuse_named(job: EndedJob, causes: Container[str], other: str, *, frees: b
 
 
 def _details(
-    state: ClusterState, jobs: Sequence[EndedJob], answers: Mapping[NodeId, list[JobFiles]]
+    state: ClusterState, jobs: Sequence[EndedJob], answers: Mapping[NodeId, list[JobFiles]], spared: set[JobId]
 ) -> list[PrunedJobJson]:
     """Describe where the jobs' files are. `state` is from before their removal."""
     files: dict[JobId, list[PrunedFilesJson]] = {job.id: [] for job in jobs}
@@ -206,7 +216,9 @@ def _details(
                 }
             )
     silent = [node for node in nodes if node.id not in answers]
-    in_use = snapshots_in_use(state, without={job.id for job in jobs})
+    # A spared job loses its outputs, so it needs those of no other job.
+    in_use = snapshots_in_use(state, without={job.id for job in jobs} | spared)
+    models = live_models_by_trainer(state)
     details: list[PrunedJobJson] = []
     for job in jobs:
         listed = state.jobs.get(job.id)
@@ -221,6 +233,10 @@ def _details(
                 "snapshot": None if run_directory(job.snapshot or "") in in_use else job.snapshot,
             }
         )
+        if details[-1]["snapshot"] is not None:
+            details[-1]["ended_at_utc"] = job.ended_at_utc
+            if job.id in models:
+                details[-1]["model"] = models[job.id]
     return details
 
 

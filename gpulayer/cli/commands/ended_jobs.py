@@ -13,8 +13,6 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from msgspec.structs import replace
-
 from gpulayer.cli.commands.job_control import wait_limit
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
@@ -28,9 +26,10 @@ from gpulayer.cli.run.rerun import rerun_from_here
 from gpulayer.cli.transfers.upload_progress import UploadPrinter
 from gpulayer.client import cluster_calls, job_calls
 from gpulayer.client.internal import send
-from gpulayer.client.pruned_runs import Removal, clean_up, snapshots_of
+from gpulayer.client.pruned_runs import Removal, Report, prune_call, snapshots_of
 from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import InvalidRequest, escaped
+from gpulayer.model.jobs.code import changed_text
 from gpulayer.model.jobs.declarations import RERUN_OPTIONS
 from gpulayer.model.jobs.name_patterns import is_pattern
 from gpulayer.model.jobs.snapshot_paths import run_directory
@@ -220,7 +219,8 @@ def job_prune(
     free
         Also delete their files, and those of jobs that were pruned earlier. Takes only your own jobs, unless you give
         ids or --owner. That includes their snapshots, with the outputs in them. A --workdir and files that a live job
-        needs stay. For 30 days after its end, a stateful service is deleted only by its id.
+        needs stay. For 30 days after its end, a stateful service is deleted only by its id. So are a snapshot's edited
+        source files, what was written there after the job's end, and the code of a live model.
     dry_run
         List the jobs without removing them. With --free, also list each snapshot with its size.
     """
@@ -232,14 +232,13 @@ def job_prune(
             raise InvalidRequest("a job name is empty", hint="give its name or id; see gpulayer job list --all")
     seconds = 0.0 if older_than is None else parse_duration(older_than, "older-than")
     client = connection.client()
-    call = cluster_calls.prune(
-        client, job or None, state=state, older_than=seconds, owner=owner, dry_run=dry_run, free=free
+    body = cluster_calls.prune_body(
+        job or None, state=state, older_than=seconds, owner=owner, dry_run=dry_run, free=free
     )
-    response: Any = send(client, replace(call, read=lambda whole: whole))
-    removed = cluster_calls.pruned_jobs(response)
-    removals = clean_up(removed, free=free, dry_run=dry_run)
-    if "staying" in response:  # absent before 0.7.0
-        _note_staying(response["staying"])
+    report = send(client, prune_call(body, lambda report: report))
+    removed = report.removed
+    removals = report.removals
+    _note_staying(report.staying)
     if json:
         print_json(removed)
     else:
@@ -248,7 +247,11 @@ def job_prune(
         note(f"{'would remove' if dry_run else 'removed'} {counted(len(removed), 'ended job')}{_owners_of(removed)}")
         _note_files(removed, free=free, dry_run=dry_run)
     if free:
-        _note_removals(removals, dry_run=dry_run)
+        whole = {
+            snapshot: each for snapshot, each in removals.items() if each.obstacle or snapshot not in report.spared
+        }
+        _note_removals(whole, dry_run=dry_run)
+        _note_spared(report, dry_run=dry_run)
     elif snapshots := snapshots_of(removed):
         note(f"without --free, this keeps {_counted_snapshots(snapshots)}")
     has_left_files = any(each.obstacle for each in removals.values()) or any(map(_may_have_files, removed))
@@ -268,6 +271,22 @@ def _note_staying(jobs: "list[StayingJobJson]") -> None:
             note(f"{job['name']} stays listed, because {user} needs its files")
     if len(jobs) > STAYING_SHOWN_MAX:
         note(f"{counted(len(jobs) - STAYING_SHOWN_MAX, 'more job stays', 'more jobs stay')} for the same reason")
+
+
+def _note_spared(report: Report, *, dry_run: bool) -> None:
+    for job in report.listed:
+        snapshot = job["snapshot"] or ""
+        spared = report.spared[snapshot]
+        note(f"{job['name']} stays listed, for its code and other files in {escaped(snapshot)}")
+        if spared.edited:
+            note(f"  edited there: {changed_text(spared.edited)}")
+        if spared.late:
+            note(f"  written after its end: {changed_text(spared.late)}")
+        if spared.model:
+            note(f"  its code has trained the live model {spared.model}")
+        note(f"  {'would delete' if dry_run else 'deleted'} its outputs, with {_size_of([report.removals[snapshot]])}")
+        ids = " ".join(each["id"] for each in report.listed if each["snapshot"] == snapshot)
+        note(f"  to delete the rest: gpulayer job prune --free {ids}")
 
 
 def _note_removals(removals: Mapping[str, Removal], *, dry_run: bool) -> None:

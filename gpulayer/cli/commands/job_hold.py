@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.options import JobOrReplica, Json, job_and_replica
+from gpulayer.cli.options import Json, job_and_replica
 from gpulayer.cli.render import note, print_json, reason_code
 from gpulayer.client.sync import Job
-from gpulayer.model.errors import WaitTimeout
+from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused, WaitTimeout
 from gpulayer.model.reasons.commands import HELD
 from gpulayer.model.units import format_duration, parse_duration
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.job_actions import HeldJson
 
 POLL_SECONDS = 0.1
 
@@ -20,29 +25,53 @@ POLL_SECONDS = 0.1
     examples={
         "Keep a queued job from starting.": "gpulayer job hold train",
         "Stop a crashing replica, to inspect its sandbox.": "gpulayer job hold web.1",
-    }
+    },
+    arguments="JOB…",
 )
-def job_hold(job: JobOrReplica, /, *, wait: str = "2m", json: Json = False, connection: Connection = LOCAL) -> None:
+def job_hold(*job: str, wait: str = "2m", json: Json = False, connection: Connection = LOCAL) -> None:
     """Keep a queued batch job from starting, or stop a service's replica for debugging, until job release.
 
     A replica's command and checks stop, but it keeps its sandbox and GPUs for job shell, exec and cp. For a service,
-    JOB means the first replica.
+    JOB means the first replica. --json prints one object, or an array for several jobs.
 
     Parameters
     ----------
+    job
+        One or more jobs, or JOB.N for one replica.
     wait
         Wait up to this long for the command to stop. Exits with 124 on a timeout.
     """
-    name, index = job_and_replica(job, connection)
     seconds = parse_duration(wait, "wait")
+    _for_each(job, lambda each: _hold(each, seconds, connection, json=json), json=json)
+
+
+def _for_each(jobs: Sequence[str], act: Callable[[str], HeldJson], *, json: bool) -> None:
+    """As in `job cancel`, a job that fails does not keep the others from their turn."""
+    if not jobs:
+        raise InvalidRequest("no job is named", hint="give its name or id; see gpulayer job list")
+    responses = []
+    failed = []
+    for job in jobs:
+        try:
+            responses.append(act(job))
+        except (InvalidRequest, NotFound, PermissionDenied, Refused, WaitTimeout) as error:
+            failed.append(error)
+    if json and (len(jobs) > 1 or responses):
+        print_json(responses if len(jobs) > 1 else responses[0])
+    for other in failed[1:]:
+        note(f"gpulayer: {other.message}")
+    if failed:
+        raise failed[0]
+
+
+def _hold(job: str, seconds: float, connection: Connection, *, json: bool) -> HeldJson:
+    name, index = job_and_replica(job, connection)
     handle = connection.client().job(name)
     response = handle.hold(index)
     if response.get("whole_job"):  # absent before 0.7.0
-        if json:
-            print_json(response)
-        else:
+        if not json:
             note(f"{response['name']} is held, and does not start until: gpulayer job release {response['name']}")
-        return
+        return response
     replica = f"{response['name']}.{response['replicas'][0]}"
     deadline = time.monotonic() + seconds
     while not _is_held(handle, response["replicas"][0]):
@@ -50,11 +79,10 @@ def job_hold(job: JobOrReplica, /, *, wait: str = "2m", json: Json = False, conn
             message = f"the command of {replica} has not stopped after {format_duration(seconds)}"
             raise WaitTimeout(message, hint=f"the hold still applies; see gpulayer job status {response['name']}")
         time.sleep(POLL_SECONDS)
-    if json:
-        print_json(response)
-    else:
+    if not json:
         note(f"{replica} is held; debug it with: gpulayer job shell {replica}")
         note(f"start it again with: gpulayer job release {replica}")
+    return response
 
 
 def _is_held(job: Job, index: int) -> bool:
@@ -62,17 +90,26 @@ def _is_held(job: Job, index: int) -> bool:
     return any(each["state"] == "unready" and reason_code(each["reason"]) == HELD.code for each in replicas)
 
 
-@Help(examples={"Start it again.": "gpulayer job release web.1"})
-def job_release(job: JobOrReplica, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
+@Help(examples={"Start it again.": "gpulayer job release web.1"}, arguments="JOB…")
+def job_release(*job: str, json: Json = False, connection: Connection = LOCAL) -> None:
     """Return a held batch job to the queue, or start the command of a held replica again.
 
-    A replica's shells are ended first. For a service, JOB means every held replica.
+    A replica's shells are ended first. For a service, JOB means every held replica. --json prints one object, or an
+    array for several jobs.
+
+    Parameters
+    ----------
+    job
+        One or more jobs, or JOB.N for one replica.
     """
+    _for_each(job, lambda each: _release(each, connection, json=json), json=json)
+
+
+def _release(job: str, connection: Connection, *, json: bool) -> HeldJson:
     name, index = job_and_replica(job, connection)
     response = connection.client().job(name).release(index)
-    if json:
-        print_json(response)
-    else:
+    if not json:
         which = ", ".join(f"{response['name']}.{each}" for each in response["replicas"])
         which = response["name"] if response.get("whole_job") else which
         note(f"released {which}; see: gpulayer job status {response['name']}")
+    return response

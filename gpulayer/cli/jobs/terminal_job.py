@@ -9,6 +9,7 @@ If the job starts again, as after a preemption, the client attaches to that new 
 from __future__ import annotations
 
 import signal
+import sys
 import time
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING
@@ -20,11 +21,13 @@ from gpulayer.cli.jobs.follow import exit_code_of, left_running
 from gpulayer.cli.jobs.log_printer import LogPrinter
 from gpulayer.cli.jobs.progress import BatchProgress
 from gpulayer.cli.render import note, reason_code
+from gpulayer.client.earlier_code import snapshot_in
 from gpulayer.client.session import Session
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.sync_base import open_session
 from gpulayer.client.waits import ENDED_STATES, waiting_for
-from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable, WaitTimeout
+from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable, WaitTimeout, escaped
+from gpulayer.model.jobs.code import changed_text
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, Kind
 from gpulayer.model.reasons.starts import SETTING_UP
 from gpulayer.model.units import format_duration
@@ -231,11 +234,22 @@ class TerminalJob:
                     if line.kind == "output":
                         printer.show(line)
             printer.close()
+        self._note_edits(status)
         exit = next((each["last_exit"] for each in status["replicas"] if each["index"] == self._index), None)
         if self._attempt and exit and exit["ended_by"] == "itself" and exit["code"] is not None:
             return exit["code"]  # a shell's last status needs no explanation
         self._end_line()
         return exit_code_of(self._job, status)
+
+    def _note_edits(self, status: JobStatusJson) -> None:
+        if (snapshot := snapshot_in(status)) is None or sys.platform != "linux":
+            return
+        from gpulayer.files.snapshots.sparing import edited_sources
+
+        with suppress(OSError):  # the snapshot is on another machine
+            if edited := edited_sources(snapshot):
+                self._note(f"edited in the snapshot, and not in the project: {changed_text(edited)}")
+                self._note(escaped(f"  copy what you want to keep from {snapshot}"))
 
     def _interrupted(self) -> Interrupted:
         if self._attempt or not self._is_new:

@@ -14,6 +14,7 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.snapshot_paths import divided_snapshot, moved, run_directory, task_directory
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.job_views.revisions import Revisions
 
 
 def with_earlier_snapshots(state: ClusterState, spec: JobSpec) -> JobSpec:
@@ -84,6 +85,16 @@ def snapshots_in_use(state: ClusterState, without: Container[JobId]) -> set[str]
         found.update(workdir[: each.end()] for each in re.finditer(f"/{re.escape(RUNS_DIRECTORY)}/[^/]+", workdir))
         if job.spec.snapshot is not None:
             found.update(map(run_directory, job.spec.snapshot.after))
+    return found
+
+
+def live_models_by_trainer(state: ClusterState) -> dict[JobId, str]:
+    """During an update, the revision to which a failure would return is live too."""
+    found: dict[JobId, str] = {}
+    for job in state.live_jobs():
+        back_to = job.rollout.back_to if job.rollout else None
+        for revision in {job.revision, back_to or job.revision}:
+            found |= {source.job: job.name for source in Revisions(job).sources_of(revision)}
     return found
 
 

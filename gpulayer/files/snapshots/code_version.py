@@ -14,8 +14,9 @@ from __future__ import annotations
 import hashlib
 import os
 import posixpath
+import shutil
 import stat
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -23,10 +24,11 @@ from gpulayer.files.jobs.code_record import digest_of
 from gpulayer.files.jobs.project import is_among_outputs
 from gpulayer.files.snapshots.frozen_code import has_stamp, is_result, size_of
 from gpulayer.files.snapshots.git_directory import Changes, recorded_changes
+from gpulayer.files.snapshots.git_program import run_git, split
 from gpulayer.files.snapshots.manifest import read_manifest
 from gpulayer.files.snapshots.plan import LARGE_BYTES
 from gpulayer.files.snapshots.scratch_repository import LINK_MODE, SUBMODULE_MODE, Entry, ScratchRepository
-from gpulayer.model.jobs.code import Code
+from gpulayer.model.jobs.code import Code, is_source
 
 _RULE_FILES = (".gitignore", ".gitattributes")
 
@@ -56,6 +58,34 @@ def committed_version(scratch: ScratchRepository, code: Code) -> Version:
     committed = scratch.entries_of(code)
     version = Version(committed, {path: each for path, each in committed.items() if each.mode != SUBMODULE_MODE})
     version.uncovered = {path: each.id for path, each in committed.items() if each.mode == SUBMODULE_MODE}
+    return version
+
+
+def uncommitted_paths(project: str) -> dict[str, bool]:
+    """Return the files that differ from the project's last commit, each with whether Git tracks it."""
+    options = ("--porcelain", "-z", "--no-renames", "--untracked-files=all", "--ignore-submodules")
+    return {line[3:]: not line.startswith("??") for line in split(run_git(project, "status", *options))}
+
+
+def present_version(scratch: ScratchRepository, head: Code, uncommitted: Mapping[str, bool], job: Version) -> Version:
+    """Read the project as it is now. An untracked file counts only if it is source code, or if the `job` has it."""
+    version = committed_version(scratch, head)
+    version.work_tree = job.work_tree + "-present"
+    shutil.copytree(job.work_tree, version.work_tree)
+    # A file of the job may have become ignored since, and Git then does not list it.
+    for path in uncommitted.keys() | (job.entries.keys() - version.entries.keys()):
+        source = f"{head.project}/{path}"
+        if not (uncommitted.get(path) or is_source(path) or path in job.entries):
+            continue
+        version.entries.pop(path, None)
+        if not (os.path.islink(source) or os.path.isfile(source)):
+            continue
+        if path not in uncommitted or os.lstat(source).st_size >= LARGE_BYTES:
+            version.uncovered[path] = None
+        elif os.path.islink(source):
+            version.entries[path] = _entry_of_link(scratch, os.readlink(source))
+        else:
+            version.entries[path] = _entry_of_file(scratch, source)
     return version
 
 
@@ -140,7 +170,7 @@ class FrozenVersion:
                 self._uncover(path, None)
                 self.version.lost.append(path)
             else:
-                self.version.entries[path] = self._entry_of_file(source)
+                self.version.entries[path] = _entry_of_file(self._scratch, source)
 
     def _take_links(self, links: list[str]) -> None:
         # A pattern such as data/ matches only a directory, which the link stands for.
@@ -153,20 +183,25 @@ class FrozenVersion:
             if os.path.isabs(target):  # the snapshot has made it, to share the project's file
                 self._uncover(path, None)
             else:
-                content = os.fsencode(target)
-                digest = hashlib.new(self._scratch.algorithm, b"blob %d\0%b" % (len(content), content))
-                self.version.entries[path] = Entry(LINK_MODE, digest.hexdigest(), target)
-
-    def _entry_of_file(self, source: str) -> Entry:
-        with open(source, "rb") as file:
-            found = os.fstat(file.fileno())
-            header = b"blob %d\0" % found.st_size
-            digest = hashlib.file_digest(file, lambda: hashlib.new(self._scratch.algorithm, header))
-        return Entry("100755" if found.st_mode & stat.S_IXUSR else "100644", digest.hexdigest(), source)
+                self.version.entries[path] = _entry_of_link(self._scratch, target)
 
     def _uncover(self, path: str, content: str | None) -> None:
         self.version.entries.pop(path, None)
         self.version.uncovered[path] = content
+
+
+def _entry_of_link(scratch: ScratchRepository, target: str) -> Entry:
+    content = os.fsencode(target)
+    digest = hashlib.new(scratch.algorithm, b"blob %d\0%b" % (len(content), content))
+    return Entry(LINK_MODE, digest.hexdigest(), target)
+
+
+def _entry_of_file(scratch: ScratchRepository, source: str) -> Entry:
+    with open(source, "rb") as file:
+        found = os.fstat(file.fileno())
+        header = b"blob %d\0" % found.st_size
+        digest = hashlib.file_digest(file, lambda: hashlib.new(scratch.algorithm, header))
+    return Entry("100755" if found.st_mode & stat.S_IXUSR else "100644", digest.hexdigest(), source)
 
 
 def _is_inside(path: str) -> bool:

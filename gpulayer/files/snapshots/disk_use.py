@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Container
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -18,8 +19,8 @@ class DiskUse(NamedTuple):
     """False if it has too many files to count them all."""
 
 
-def disk_use(snapshot: str) -> DiskUse:
-    """It includes the directories of the snapshot's tasks, and nothing behind a link."""
+def disk_use(snapshot: str, left: Container[str] = ()) -> DiskUse:
+    """It includes the directories of the snapshot's tasks, and nothing behind a link or in the files `left`."""
     total = 0
     count = 0
     unvisited = [run_directory(snapshot)]
@@ -30,7 +31,8 @@ def disk_use(snapshot: str) -> DiskUse:
                 if count > _ENTRIES_MAX:
                     return DiskUse(total, is_complete=False)
                 found = entry.stat(follow_symlinks=False)
-                total += getattr(found, "st_blocks", 0) * _BLOCK_BYTES  # Windows has none, and no snapshots
+                if entry.path not in left:
+                    total += getattr(found, "st_blocks", 0) * _BLOCK_BYTES  # Windows has none, and no snapshots
                 if entry.is_dir(follow_symlinks=False):
                     unvisited.append(entry.path)
     return DiskUse(total, is_complete=True)

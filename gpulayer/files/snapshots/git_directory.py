@@ -57,6 +57,10 @@ def add_git_directory(directory: str, root: str, commit: str, manifest: Manifest
     _write(f"{directory}/{_OWN}/HEAD", f"{commit}\n")
     _write(f"{directory}/{_OWN}/commondir", f"{common}\n")
     _write(f"{directory}/.git", f"gitdir: {_OWN}\n")
+    if os.path.isdir(f"{repository}/reftable"):  # Git then keeps HEAD in a table, and ignores the file
+        os.mkdir(f"{directory}/{_OWN}/reftable")
+        with suppress(GitFailed):
+            run_git(directory, "update-ref", "--no-deref", "HEAD", commit)
     with suppress(FileNotFoundError):
         _copy_index(_git_directory(source), f"{directory}/{_OWN}")
 

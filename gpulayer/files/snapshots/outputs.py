@@ -34,7 +34,7 @@ from gpulayer.files.snapshots.plan import LARGE_BYTES, WEIGHTS_SUFFIXES
 from gpulayer.files.snapshots.received import is_continued_by, record_received
 from gpulayer.model.jobs.code import OWN_DIRECTORY, Snapshot, is_source
 from gpulayer.model.jobs.job_end import numbers_in
-from gpulayer.model.jobs.snapshot_paths import TASK_PREFIX, frozen_directory
+from gpulayer.model.jobs.snapshot_paths import PRUNED_PATH, TASK_PREFIX, frozen_directory, run_directory
 
 if sys.platform != "win32":
     import fcntl
@@ -97,6 +97,8 @@ def take_outputs(project: str, wanted: Snapshot, awaited_end_utc: float | None =
         sweep = ""
         paired = paired_sweeps(snapshot, wanted.after_each) if wanted.has_task_directories else []
         for directory in wanted.after:
+            if os.path.exists(f"{run_directory(directory)}/{PRUNED_PATH}"):
+                raise OSError(0, "job prune --free has deleted the earlier job's outputs", directory)
             outputs, ambiguous = (_by_path(directory), set()) if directory in paired else _outputs_of(directory)
             latest = {path: output for path, output in (latest | outputs).items() if path not in ambiguous}
             collided |= ambiguous

@@ -1,4 +1,4 @@
-"""Make the patch that turns a commit, or another snapshot's code, into the code that a snapshot has frozen. Blocks.
+"""Make the patch that turns a commit, the project or another snapshot into the code that a snapshot has frozen. Blocks.
 
 code_version.py lists the files of both sides. A file that either side does not cover is only named, so the patch
 never deletes what a snapshot has merely linked or left out.
@@ -9,11 +9,21 @@ from __future__ import annotations
 import errno
 import os
 import tempfile
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
-from gpulayer.files.snapshots.code_version import Frozen, FrozenVersion, Version, committed_version
-from gpulayer.files.snapshots.git_program import split
+from msgspec.structs import replace
+
+from gpulayer.files.snapshots.code_version import (
+    Frozen,
+    FrozenVersion,
+    Version,
+    committed_version,
+    present_version,
+    uncommitted_paths,
+)
+from gpulayer.files.snapshots.git_program import run_git, split
 from gpulayer.files.snapshots.scratch_repository import LINK_MODE, ScratchRepository
+from gpulayer.model.jobs.code import Code, is_source
 from gpulayer.model.units import format_bytes
 
 CHANGED_BYTES_MAX = 256 * 2**20
@@ -28,23 +38,41 @@ class Patch(NamedTuple):
     """These differ, or may differ."""
     lost: list[str]
     """These belong in the patch, but their frozen content no longer exists."""
+    uncommitted: list[str]
+    """The project has uncommitted work in these, which the patch would overwrite."""
 
 
-def patch_of(frozen: Frozen, base: Frozen | None) -> Patch:
+def has_moved_on(code: Code) -> bool:
+    """Return whether a patch against the job's commit may give other code than the job's. Raises OSError."""
+    has_edits = any(is_tracked or is_source(path) for path, is_tracked in uncommitted_paths(code.project).items())
+    return has_edits or _head_of(code).commit != code.commit
+
+
+def patch_of(frozen: Frozen, base: Frozen | Literal["project"] | None) -> Patch:
     """Without `base`, compare with the commit. Raises OSError."""
+    project = frozen.code.project
+    uncommitted = uncommitted_paths(project) if base == "project" else {}
     with tempfile.TemporaryDirectory(prefix="gpulayer-diff-") as directory:
         scratch = ScratchRepository(directory, frozen.code)
         reader = FrozenVersion(scratch, frozen)
         new = reader.version
-        old = committed_version(scratch, frozen.code) if base is None else FrozenVersion(scratch, base).version
+        if base is None:
+            old = committed_version(scratch, frozen.code)
+        elif isinstance(base, Frozen):
+            old = FrozenVersion(scratch, base).version
+        else:
+            old = present_version(scratch, _head_of(frozen.code), uncommitted, new)
 
         uncovered = old.uncovered.keys() | new.uncovered.keys()
         not_included = {path for path in uncovered if _may_differ(old, new, path)}
         not_included |= reader.may_have_had(old.entries.keys() - new.entries.keys() - uncovered)
         covered = (old.entries.keys() | new.entries.keys()) - uncovered - not_included
         changed = {path for path in covered if _content_of(old, path) != _content_of(new, path)}
+        # Two commits may differ in a file of Git LFS, of which they have only pointers.
+        not_included |= scratch.in_lfs(new.work_tree, changed)
+        changed -= not_included
 
-        old_tree = _tree_of(scratch, (base or frozen).code.project, old, changed)
+        old_tree = _tree_of(scratch, base.code.project if isinstance(base, Frozen) else project, old, changed)
         new_tree = _tree_of(scratch, frozen.code.project, new, changed)
         text = scratch.difference(old_tree, new_tree, "--patch", "--binary", "--full-index")
         fields = split(scratch.difference(old_tree, new_tree, "--name-status", "-z"))
@@ -57,7 +85,12 @@ def patch_of(frozen: Frozen, base: Frozen | None) -> Patch:
         deleted=[path for path, status in statuses.items() if status == "D"],
         not_included=sorted(not_included - lost),
         lost=sorted(lost),
+        uncommitted=[path for path, status in statuses.items() if status != "A" and path in uncommitted],
     )
+
+
+def _head_of(code: Code) -> Code:
+    return replace(code, commit=run_git(code.project, "rev-parse", "HEAD").decode().strip())
 
 
 def _may_differ(old: Version, new: Version, path: str) -> bool:

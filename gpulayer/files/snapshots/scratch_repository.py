@@ -103,6 +103,8 @@ class ScratchRepository:
         for name in ("exclude", "attributes"):
             with suppress(FileNotFoundError):
                 shutil.copyfile(f"{repository}/info/{name}", f"{self._git_directory}/info/{name}")
+        # That filter looks for its key in the Git directory.
+        os.symlink(f"{repository}/git-crypt", f"{self._git_directory}/git-crypt")
 
     def _git(self, work_tree: str, *arguments: str, stdin: bytes = b"") -> bytes:
         return run_git(work_tree, *arguments, stdin=stdin, variables=self._variables(work_tree))

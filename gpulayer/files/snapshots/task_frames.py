@@ -12,11 +12,13 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing
 
 from gpulayer.files.jobs.project import parents_of
-from gpulayer.files.snapshots.manifest import REMOVED_PATH, removed_files
+from gpulayer.files.snapshots.frozen_code import has_stamp
+from gpulayer.files.snapshots.manifest import REMOVED_PATH, read_manifest, removed_files
 from gpulayer.files.transfers.tree_copy import CopiedEntry, explained, is_excluded
+from gpulayer.model.errors import Refused
 from gpulayer.model.jobs.code import RUNS_DIRECTORY
 from gpulayer.model.jobs.session import Frame, Kind
-from gpulayer.model.jobs.snapshot_paths import frozen_directory
+from gpulayer.model.jobs.snapshot_paths import frozen_directory, project_around
 
 _FramesOf = Callable[[str, str], Generator[Frame, None, None]]
 
@@ -28,7 +30,8 @@ def whole_frames(frames_of: _FramesOf, source: str, name: str, exclude: Sequence
         return
     with explained("read", source):
         removed = [f"{directory}/{path}" for path in removed_files(directory)]
-    original = frozen_directory(directory) + source.removeprefix(directory)
+        wanted = [path for path in removed if f"{path}/".startswith(f"{source}/")]
+        original = _origin_of(directory, wanted, source, exclude) + source.removeprefix(directory)
     below = [path.removeprefix(f"{source}/") for path in removed if path.startswith(f"{source}/")]
     if not below or os.path.isfile(source):
         yield from frames_of(original if source in removed else source, name)
@@ -49,6 +52,22 @@ def whole_frames(frames_of: _FramesOf, source: str, name: str, exclude: Sequence
         sent.update(parents)
         yield from _without_end(frames_of(f"{original}/{path}", f"{name}/{path}"))
     yield Frame(Kind.EOF)
+
+
+def _origin_of(directory: str, wanted: Sequence[str], source: str, exclude: Sequence[str]) -> str:
+    """Return where the removed files are. For an agent's trial, that is the project (spare_weights.py)."""
+    manifest = read_manifest(directory)
+    if manifest.role == "task":
+        return frozen_directory(directory)
+    project = project_around(directory)
+    for whole_path in wanted:
+        path = os.path.relpath(whole_path, directory)
+        below = os.path.relpath(whole_path, source)
+        is_sent = not any(is_excluded(each, exclude) for each in (*parents_of(below), below))
+        if is_sent and not has_stamp(f"{project}/{path}", manifest.files.get(path, "")):
+            message = f"{path!r} was an unchanged copy of the project's file, which has changed since"
+            raise Refused(message, hint="name only what the job has written, or leave that file out with --exclude")
+    return project
 
 
 def _thinned_directory_of(path: str) -> str | None:

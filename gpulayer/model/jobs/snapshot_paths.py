@@ -15,17 +15,23 @@ import posixpath
 
 from msgspec.structs import replace
 
-from gpulayer.model.jobs.code import RUNS_DIRECTORY
+from gpulayer.model.jobs.code import OWN_DIRECTORY, RUNS_DIRECTORY
 from gpulayer.model.jobs.job import JobSpec
 
 FROZEN_NAME = "frozen"
 TASK_PREFIX = "task-"
+# It marks a run directory whose outputs are deleted, although its job is still listed.
+PRUNED_PATH = f"{OWN_DIRECTORY}/pruned"
 
 
 def run_directory(path: str) -> str:
     """Return the innermost directory of .gpulayer/runs/ that has this path. It is kept and removed as a whole."""
     project, runs, inside = path.rpartition(f"/{RUNS_DIRECTORY}/")
     return project + runs + inside.partition("/")[0] if runs else path
+
+
+def project_around(snapshot: str) -> str:
+    return snapshot.rpartition(f"/{RUNS_DIRECTORY}/")[0]
 
 
 def task_directory(snapshot: str, index: int) -> str:

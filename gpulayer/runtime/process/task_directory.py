@@ -1,9 +1,13 @@
-"""Fill the directory of a private sweep's task before it starts, and thin it out when it has ended."""
+"""Fill the directory of a private sweep's task before it starts, and thin it out when it has ended.
+
+The snapshot of an agent's trial is thinned out too, of its weights.
+"""
 
 from __future__ import annotations
 
 from gpulayer.core.replica.messages import Order, StartDelayed
 from gpulayer.files.snapshots.outputs import NOTHING_TAKEN, Taken
+from gpulayer.files.snapshots.spare_weights import remove_spare_weights
 from gpulayer.files.snapshots.task_directories import TaskDirectory, fill, remove_unchanged
 from gpulayer.model.errors import escaped
 from gpulayer.model.jobs.code import Code
@@ -33,7 +37,17 @@ async def fill_task_directory(context: AttemptContext, order: Order, run: int) -
 async def thin_task_directory(ended: Ended) -> list[Finding]:
     if (task := _directory_of(ended.order)) is not None:
         await call_as_job(remove_unchanged, task, ended.sandbox, has_account=ended.has_account)
+    elif (snapshot := ended.order.spec.snapshot) is not None and _is_finished_trial(ended):
+        await call_as_job(remove_spare_weights, snapshot.directory, ended.sandbox, has_account=ended.has_account)
     return []
+
+
+def _is_finished_trial(ended: Ended) -> bool:
+    """No other task and no later attempt may work in the snapshot. Cut background work can requeue a job."""
+    order = ended.order
+    is_alone = order.spec.replicas == 1 and order.spec.completions is None
+    is_last_attempt = ended.has_succeeded and order.assignment.withdrawn is None and not ended.left_names
+    return order.is_of_agent and is_alone and is_last_attempt
 
 
 def in_task_directory(code: Code, variables: dict[str, str]) -> dict[str, str]:

@@ -62,7 +62,8 @@ def test_installing_includes_the_configuration_once_at_the_top(shell, ssh_key, m
 def test_a_diff_names_what_the_patch_lacks_and_what_git_would_refuse(shell, monkeypatch):
     def run(line, *, terminal=False, **more):
         usual = {"project": str(shell.directory), "commit": "0123456789abcdef", "patch": "+new line\n", "lost": []}
-        diff = usual | {"added": [], "modified": [], "deleted": [], "not_included": []} | more
+        diff = usual | {"added": [], "modified": [], "deleted": [], "not_included": []}
+        diff |= {"uncommitted": [], "has_moved_on": False} | more
 
         def code_diff(transport, job, other):
             print(f"(compares {job} with {other})")
@@ -77,8 +78,10 @@ def test_a_diff_names_what_the_patch_lacks_and_what_git_would_refuse(shell, monk
     run("job diff grid.2 grid.0", patch="", not_included=["data"])
     run("job diff best", lost=["train.py"])
     run("job diff best --json", lost=["train.py"])
-    run("job diff best", added=["present.py"])
-    run("job diff best", added=["present.py"], terminal=True)
+    run("job diff best", added=["present.py"], has_moved_on=True)
+    run("job diff best .", modified=["present.py"], uncommitted=["present.py"])
+    run("job diff best .", modified=["present.py"], uncommitted=["present.py"], terminal=True)
+    run("job diff best .", project="/elsewhere")
     shell.assert_transcript()
 
 

@@ -2,12 +2,14 @@
 
 import json
 import os
+import re
+import shutil
 import subprocess
 
 import pytest
 
 import gpulayer as gl
-from tests.integration.run.repository import commit, ended, git, write
+from tests.integration.run.repository import PYTHON, blocker, commit, ended, git, write
 
 pytestmark = pytest.mark.shared_daemon
 
@@ -139,3 +141,78 @@ def test_a_task_keeps_its_code_when_the_failed_tasks_are_rerun_with_other_code(p
     assert "no task 2" in project.cli("job", "diff", "mixed.2")[2]
     assert project.run("--after", "mixed.0", "--same-code", "cat", "train.sh")[1] == b"exit $GPULAYER_INDEX\n"
     assert project.cli("job", "rerun", "mixed.0", "--", "grep", "-q", "exit", "train.sh")[0] == 0
+
+
+def as_printed(project, line):
+    """Run a line in the user's shell, and return its exit code and its standard error."""
+    script = f'set -o pipefail; gpulayer() {{ {PYTHON} -m gpulayer "$@"; }}; {line}'
+    identity = {f"GIT_{who}_{what}": "test" for who in ("AUTHOR", "COMMITTER") for what in ("NAME", "EMAIL")}
+    env = project.env | identity
+    done = subprocess.run(["bash", "-c", script], cwd=project.directory, env=env, capture_output=True, text=True)
+    return done.returncode, done.stderr
+
+
+def test_the_code_of_a_trial_comes_back_after_a_commit_and_over_later_edits(project):
+    root = project.directory
+    commit(root, {"model.py": "WIDTH = 1\n", "train.py": "LR = 1\n", "kept.py": ""})
+    code = {"model.py": "WIDTH = 2\n", "train.py": "LR = 1\n", "kept.py": "", "new.py": "new\n", "same.py": "same\n"}
+    write(root, code)
+    best = project.queue("--snapshot", "true")
+    write(root, {"train.py": "LR = 9\n", "later.py": "later\n"})
+    git(root, "add", "train.py", "later.py")
+    git(root, "commit", "-m", "Later")
+    write(root, {"model.py": "WIDTH = 3\n", "new.py": "newer\n", "a [1].py": "mine\n", "notes.txt": "mine\n"})
+
+    [advice] = re.findall(r"gpulayer job diff .*", project.cli("job", "diff", best)[2])
+    exit_code, errors = as_printed(project, advice)
+    assert (exit_code != 0, (root / "train.py").read_text()) == (True, "LR = 9\n")
+    [stash] = re.findall(r"git stash push -u -- .*", errors)
+    assert as_printed(project, stash)[0] == 0
+    stashed = git(root, "stash", "show", "--include-untracked", "--name-only")
+    assert stashed.splitlines() == ["a [1].py", "model.py", "new.py"]
+
+    assert as_printed(project, advice) == (0, "")
+    assert {path.name: path.read_text() for path in root.glob("*.*") if path.is_file()} == code | {
+        "notes.txt": "mine\n"
+    }
+    assert project.cli("job", "diff", best, ".")[:2] == (0, b"")
+
+
+@pytest.mark.parametrize(
+    "kind", ["safecrlf", *(pytest.param(each, marks=pytest.mark.full) for each in ("reftable", "git-crypt"))]
+)
+def test_the_code_comes_back_in_an_unusual_repository(project, kind, monkeypatch):
+    root = project.directory
+    if kind == "reftable":
+        if not os.path.exists(newer := os.environ.get("GPULAYER_TEST_GIT", "")):
+            pytest.skip("needs Git 2.45")
+        project.env["PATH"] = f"{os.path.dirname(newer)}:{project.env['PATH']}"
+        monkeypatch.setenv("PATH", project.env["PATH"])
+        git(root, "init", "--ref-format=reftable")
+    if kind == "git-crypt":
+        if not shutil.which("git-crypt"):
+            pytest.skip("needs git-crypt")
+        commit(root, {".gitattributes": "model.py filter=git-crypt diff=git-crypt\n"})
+        git(root, "crypt", "init")
+    head = commit(root, {"model.py": "WIDTH = 1\n"})
+    if kind == "safecrlf":
+        git(root, "config", "core.autocrlf", "input")
+        git(root, "config", "core.safecrlf", "true")
+    (root / "model.py").write_bytes(b"WIDTH = 2\r\n")
+    name = f"in-{kind}"
+    assert project.run("--snapshot", "--name", name, "git", "rev-parse", "HEAD")[:2] == (0, f"{head}\n".encode())
+
+    for base in ("", "."):
+        write(root, {"model.py": "WIDTH = 1\n"})
+        exit_code, errors = as_printed(project, f"gpulayer job diff {name} {base} | git apply")
+        assert (exit_code, (root / "model.py").read_text()) == (0, "WIDTH = 2\n"), errors
+
+
+def test_several_queued_jobs_are_held_and_released_at_once(project):
+    after = blocker(project)
+    jobs = [project.queue(*after, "true") for _ in range(2)]
+    held = json.loads(project.cli("job", "hold", "--json", *jobs)[1])
+    assert [each["id"] for each in held] == jobs
+    project.go()
+    assert project.cli("job", "release", jobs[0], "no-such-job", jobs[1])[0] == 4
+    assert [ended(project, job)[0]["state"] for job in jobs] == ["succeeded"] * 2

@@ -78,7 +78,8 @@ def test_options_declare_the_same_and_hold_for_followers_and_reruns(project):
     assert len(list(root.glob(".gpulayer/runs/[!.]*"))) == 4
     own = [job["id"] for job in listed if str(root) in project.cli("job", "status", job["id"])[1].decode()]
     assert project.cli("job", "prune", "--free", *own)[0] == 0
-    assert sorted(os.listdir(root / ".gpulayer/runs")) == [".gitignore", ".gpulayerignore"]
+    left = [path.name for path in root.glob(".gpulayer/runs/*/*")]
+    assert left == ["sets"] * 4  # the declared link of each
     assert (os.path.exists(snapshot), (root / "../sets/a").read_text()) == (False, "A")
 
 

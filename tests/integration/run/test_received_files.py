@@ -169,3 +169,21 @@ def test_the_finished_tasks_of_a_cancelled_sweep_are_copied_and_ranked(private, 
     _, output, errors = private.cli("job", "cp", "--json", "seeds.*:out", str(tmp_path / "all"))
     assert json.loads(output)["copied"] == 2, errors
     assert "seeds.1" in ok(private, "job", "list", "--all", "--sort", "a")
+
+
+def test_a_prune_spares_the_code_of_a_live_model_until_a_newer_training_is_served(private):
+    write(private.directory, {"model.py": "WIDTH = 2"})
+    first = saving(private, "tuning", chat_model())
+    sources_of(private, "--name", "tuned", "tuning:out")
+    code, output, errors = private.cli("job", "prune", "--free", "tuning")
+    assert (code, output, "live model tuned" in errors) == (0, b"", True), errors
+    [snapshot] = private.directory.glob(".gpulayer/runs/tuning-*")
+    assert (b"+WIDTH = 2" in private.cli("job", "diff", first)[1], (snapshot / "out/config.json").exists()) == (
+        True,
+        False,
+    )
+
+    saving(private, "tuning", chat_model(2048))
+    sources_of(private, "--name", "tuned", "--update", "tuning:out")
+    assert ok(private, "job", "prune", "--free", "tuning").split() == [first, "tuning"]
+    assert not snapshot.exists()

@@ -14,3 +14,5 @@ class CodeDiffJson(TypedDict):
     deleted: list[str]
     not_included: Annotated[list[str], doc("What may differ too, such as a submodule, an ignored file or a link.")]
     lost: Annotated[list[str], doc("The files whose frozen content no longer exists. The patch lacks them.")]
+    uncommitted: Annotated[list[str], doc("Against `.`: the files whose uncommitted work the patch would overwrite.")]
+    has_moved_on: Annotated[bool, doc("Against the commit: the project's code is no longer that of the commit.")]

@@ -85,6 +85,8 @@ class PrunedJobJson(Named):
     snapshot: Annotated[
         str | None, doc("Its copy of a project, unless another job uses that. The client deletes it, not the cluster.")
     ]
+    ended_at_utc: NotRequired[Annotated[Utc, doc("Set with `snapshot`. Later files there are not the job's own.")]]
+    model: NotRequired[Annotated[str, doc("Set with `snapshot`, if this live model has the job's weights.")]]
     snapshot_bytes: NotRequired[
         Annotated[Count, doc("Added by the client, with `free`: the size of a snapshot that it deletes, or would.")]
     ]

@@ -1,0 +1,45 @@
+"""Remove a succeeded trial's copies of the project's ignored weights, so that 100 trials do not keep 100 copies.
+
+They are listed as those of an ended task are, and a reader gets the project's files instead (task_frames.py). A rerun
+takes missing data from the project anyway, and warns if that has changed (making.py).
+"""
+
+from __future__ import annotations
+
+import json
+import os
+
+from gpulayer.files.jobs.project import parents_of
+from gpulayer.files.snapshots.frozen_code import has_stamp
+from gpulayer.files.snapshots.git_program import ignored_among
+from gpulayer.files.snapshots.manifest import REMOVED_PATH, read_manifest
+from gpulayer.files.snapshots.outputs import written_in
+from gpulayer.files.snapshots.plan import WEIGHTS_SUFFIXES
+from gpulayer.files.transfers.git_tree import tracked_paths
+from gpulayer.model.jobs.snapshot_paths import project_around
+
+
+def remove_spare_weights(snapshot: str) -> None:
+    """Raises OSError."""
+    snapshot = os.path.realpath(snapshot)
+    project = project_around(snapshot)
+    manifest = read_manifest(snapshot)
+    weights = [path for path in manifest.data if path in manifest.files and path.endswith(WEIGHTS_SUFFIXES)]
+    if not weights:
+        return
+    # A result such as out/best.pt may be a link to one of the copies.
+    targets = {os.path.realpath(each.source) for each in written_in(snapshot) if os.path.islink(each.source)}
+    spare = []
+    for path in sorted(ignored_among(project, weights) - tracked_paths(project)):
+        copy = f"{snapshot}/{path}"
+        is_linked_to = any(f"{snapshot}/{each}" in targets for each in (*parents_of(path), path))
+        # The job may have replaced a directory by a link to the project's own.
+        is_own_copy = os.path.realpath(copy) == copy and not is_linked_to
+        stamp = manifest.files[path]
+        if is_own_copy and has_stamp(copy, stamp) and has_stamp(f"{project}/{path}", stamp):
+            spare.append(path)
+    if spare:
+        with open(f"{snapshot}/{REMOVED_PATH}", "w") as file:
+            json.dump(spare, file)
+    for path in spare:
+        os.unlink(f"{snapshot}/{path}")

@@ -1,0 +1,132 @@
+"""Find the files of a snapshot that are not its job's results, and delete the others. Blocks, and raises OSError.
+
+For example, MLflow stores the first job's directory as the place for all artifacts, so later jobs write there. If they
+do so through a declared link, that link must outlast the snapshot. Otherwise their files must.
+"""
+
+from __future__ import annotations
+
+import filecmp
+import os
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from glob import escape, glob
+from pathlib import Path
+
+from gpulayer.files.jobs.project import is_among_outputs, project_of, settings_of
+from gpulayer.files.snapshots.frozen_code import has_stamp, is_result
+from gpulayer.files.snapshots.git_directory import remove_repository_links
+from gpulayer.files.snapshots.making import is_snapshot, remove_snapshot
+from gpulayer.files.snapshots.manifest import Manifest, read_manifest
+from gpulayer.files.transfers.environments import is_environment
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.jobs.code import OWN_DIRECTORY, is_source
+from gpulayer.model.jobs.snapshot_paths import PRUNED_PATH, TASK_PREFIX, project_around, run_directory
+
+_NOT_WORK = (OWN_DIRECTORY, ".git", "__pycache__")
+
+
+def edited_sources(snapshot: str) -> list[str]:
+    """Return the source files that were changed or added in a snapshot, unless the project has the same by now."""
+    manifest = read_manifest(snapshot)
+    edited = [path for path in _code_of(manifest) if not has_stamp(f"{snapshot}/{path}", manifest.files[path])]
+    for directory in (".", *manifest.directories):
+        # Trainings save their configurations all over, so only a new script counts.
+        scripts = map(os.path.normpath, glob(f"{escape(directory)}/*.py", root_dir=snapshot))
+        added = (path for path in scripts if path not in manifest.files and path not in manifest.links)
+        edited += [path for path in added if not is_among_outputs(path, tuple(manifest.outputs))]
+    return sorted(path for path in edited if is_source(path) and _is_only_in(snapshot, path))
+
+
+def written_after(snapshot: str, end_utc: float) -> list[str]:
+    """Return paths relative to the snapshot. Unlike mtime, ctime also reveals a file from `cp -p` or `mv`."""
+    files = _entries(run_directory(snapshot), skipped=_NOT_WORK)
+    late = (each for each in files if each.is_file(follow_symlinks=False) and each.stat().st_ctime > end_utc)
+    return sorted(os.path.relpath(each.path, snapshot) for each in late)
+
+
+def remove_but_for_links(snapshot: str) -> None:
+    if links := _declared_links(snapshot):
+        _remove_others(snapshot, links, skipped=())
+        remove_repository_links(snapshot)
+    else:
+        remove_snapshot(snapshot)
+
+
+def files_to_leave(snapshot: str, spared: Collection[str]) -> set[str]:
+    """Return whole paths. A job that stays listed keeps its code too, for `job diff` and for a rerun."""
+    manifest = read_manifest(snapshot)
+    own_links = (path for path in manifest.links if os.path.islink(f"{snapshot}/{path}"))
+    paths = (*spared, *_code_of(manifest), *own_links, *manifest.directories)
+    return _declared_links(snapshot) | {os.path.normpath(f"{snapshot}/{path}") for path in paths}
+
+
+def remove_results(snapshot: str, left: Collection[str]) -> None:
+    """`left` is from `files_to_leave`. The mark keeps a later job from taking the remains for the job's outputs."""
+    mark = Path(run_directory(snapshot), PRUNED_PATH)
+    mark.parent.mkdir(exist_ok=True)
+    mark.touch()
+    _remove_others(snapshot, left, skipped=(OWN_DIRECTORY, ".git"))
+
+
+def has_only_links(snapshot: str) -> bool:
+    """That is what a prune has left."""
+    entries = _entries(run_directory(snapshot), skipped=())
+    return all(each.is_symlink() or each.is_dir() for each in entries)
+
+
+def _code_of(manifest: Manifest) -> list[str]:
+    return [path for path in manifest.files.keys() - set(manifest.data) if not is_result(path, manifest)]
+
+
+def _is_only_in(snapshot: str, path: str) -> bool:
+    with suppress(OSError):
+        return not filecmp.cmp(f"{snapshot}/{path}", f"{project_around(snapshot)}/{path}", shallow=False)
+    return os.path.isfile(f"{snapshot}/{path}")
+
+
+def _declared_links(snapshot: str) -> set[str]:
+    manifest = read_manifest(snapshot)
+    patterns = _link_patterns(snapshot, manifest)
+    targets = {path: target for path, target in manifest.links.items() if not is_environment(target)}
+    declared = [path for path, target in targets.items() if any(fnmatchcase(target, each) for each in patterns)]
+    tasks = glob(f"{escape(os.path.dirname(snapshot))}/{TASK_PREFIX}*") if manifest.role == "sweep" else []
+    directories = (snapshot, *filter(is_snapshot, tasks))
+    paths = (os.path.normpath(f"{directory}/{path}") for directory in directories for path in declared)
+    return set(filter(os.path.islink, paths))
+
+
+def _link_patterns(snapshot: str, manifest: Manifest) -> list[str]:
+    """A private snapshot has guessed none of its links. For any other, the project's present settings tell."""
+    if manifest.is_private:
+        return ["/*"]
+    project = project_around(snapshot)
+    links = list(manifest.options.links)
+    with suppress(InvalidRequest):
+        links += settings_of(project_of(project), project).with_options(manifest.options).links
+    return [pattern for link in links for pattern in (link.rstrip("/"), escape(link.rstrip("/")))]
+
+
+def _remove_others(snapshot: str, left: Collection[str], skipped: Collection[str]) -> None:
+    """Each directory is opened without following a link, as in shutil.rmtree, because a job may have written here."""
+    run = run_directory(snapshot)
+    for parent, directories, files, descriptor in os.fwalk(run, topdown=False):
+        is_skipped = any(step in skipped for step in parent.removeprefix(run).split("/"))
+        for name in () if is_skipped else (*files, *directories):
+            path = f"{parent}/{name}"
+            if name in skipped or path in left:
+                continue
+            if name in files or os.path.islink(path):
+                os.unlink(name, dir_fd=descriptor)
+            elif not os.listdir(path):
+                os.rmdir(name, dir_fd=descriptor)
+
+
+def _entries(directory: str, skipped: Collection[str]) -> Iterator[os.DirEntry[str]]:
+    unvisited = [directory]
+    while unvisited:
+        with os.scandir(unvisited.pop()) as listing:
+            entries = [entry for entry in listing if entry.name not in skipped]
+        unvisited += [entry.path for entry in entries if entry.is_dir(follow_symlinks=False)]
+        yield from entries
