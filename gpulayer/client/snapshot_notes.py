@@ -11,6 +11,7 @@ from gpulayer.files.snapshots.plan import Plan
 from gpulayer.files.snapshots.private_plan import NAMED_BYTES_MAX
 from gpulayer.files.snapshots.protection import shared_weights
 from gpulayer.model.jobs.code import changed_text
+from gpulayer.model.trees.ways import PRIVATE_COPY, left_out_text
 from gpulayer.model.units import format_bytes
 
 _CHOICES_MAX = 8
@@ -21,8 +22,10 @@ def plan_notes(plan: Plan) -> Iterator[str]:
         yield Detail(f"  shared with the project, also for writing: {changed_text(sorted(plan.shared))}")
     if copied := _unexpected_copies(plan):
         yield Detail(f"  copied as they are now: {changed_text(copied)}")
-    if plan.left_out:
-        yield Detail(f"  left out as earlier outputs: {changed_text(sorted(plan.left_out))} (see --copy-output)")
+    if outputs := set(plan.left_out).difference(plan.uncopyable):
+        yield Detail(f"  left out as earlier outputs: {changed_text(sorted(outputs))} (see --copy-output)")
+    if plan.uncopyable:
+        yield Detail(f"  {left_out_text(PRIVATE_COPY, plan.uncopyable)}")
     if named := _named_outputs(plan):
         yield f"warning: the command names {changed_text(named)}, so the job starts with its earlier files"
         yield "  a program may resume from them; to start from nothing, name a new directory"

@@ -21,7 +21,7 @@ from gpulayer.api.transfers.result_gathering import PlanRequest, find_plan
 from gpulayer.core.disk.ranks import FOR_A_JOB, FOR_A_TEMPORARY_COPY, Cost
 from gpulayer.core.results import CollectionPlan
 from gpulayer.files.serving.model_traits import is_of_tokenizer
-from gpulayer.files.transfers.tree_copy import explained
+from gpulayer.files.transfers.tree_copy import explained, is_excluded
 from gpulayer.files.weights.training_checkpoints import STATE_FILE, candidates_in, lacks_final_model, none_is_usable
 from gpulayer.model import ranges
 from gpulayer.model.errors import InvalidRequest, NotFound, escaped
@@ -30,6 +30,7 @@ from gpulayer.model.jobs.weight_sources import Authors
 from gpulayer.model.meter import Meter
 from gpulayer.model.trees.job_paths import parse_job_path
 from gpulayer.model.trees.weights import key_of
+from gpulayer.model.trees.ways import INPUT, left_out_text
 from gpulayer.runtime.storage.arrivals import Arrival
 from gpulayer.runtime.weights.imports import remove_stray_links
 from gpulayer.wire.peer.weights import ImportOrder, ImportReport
@@ -46,6 +47,7 @@ class _Copy(NamedTuple):
     path: Path
     warnings: tuple[str, ...]
     authors: Authors
+    notes: tuple[str, ...]
 
 
 async def follow_import(node: NodeFacade, order: ImportOrder) -> ImportReport:
@@ -85,7 +87,7 @@ class _Importer:
         authors = copy.authors
         has_own = bool(authors.own_models if self._order.is_model else authors.own)
         report = await self._node.weight_imports.store(self._order, copy.path)
-        report = replace(report, warnings=copy.warnings, writer=None if has_own else authors.writer)
+        report = replace(report, warnings=copy.warnings, notes=copy.notes, writer=None if has_own else authors.writer)
         return replace(report, received_model=self._received_model(authors) if has_own else "")
 
     def _received_model(self, authors: Authors) -> str:
@@ -111,7 +113,7 @@ class _Importer:
         """Return None if the path has no checkpoints. Raises InvalidRequest if none is usable."""
         source = self._source
         problems: list[str] = []
-        async with self.copy_of(source.path, (*_BESIDE_STATE_FILES, *_OPTIMIZER_STATE)) as (outline, _, _):
+        async with self.copy_of(source.path, (*_BESIDE_STATE_FILES, *_OPTIMIZER_STATE)) as (outline, *_):
             await trio.to_thread.run_sync(remove_stray_links, outline)
             for candidate in await trio.to_thread.run_sync(candidates_in, outline):
                 path = posixpath.normpath(f"{source.path}/{candidate.name}")
@@ -120,7 +122,8 @@ class _Importer:
                 except InvalidRequest as error:
                     problems.append(f"{candidate.name} is unusable: {error.message}")
                 else:
-                    return replace(report, path=path, notes=(candidate.note(source.shown(self._plan.name), problems),))
+                    choice = candidate.note(source.shown(self._plan.name), problems)
+                    return replace(report, path=path, notes=(choice, *report.notes))
         if problems:
             raise none_is_usable(problems)
         return None
@@ -138,7 +141,9 @@ class _Importer:
                 try:
                     if self._order.is_model and authors.own_models:
                         await trio.to_thread.run_sync(_remove_received_models, copy, authors)
-                    yield _Copy(copy, tuple(notes.warnings), authors)
+                    lacking = [each for each in notes.skipped if not is_excluded(each.partition("/")[2], exclude)]
+                    said = (left_out_text(INPUT, lacking),) if lacking else ()
+                    yield _Copy(copy, tuple(notes.warnings), authors, said)
                 finally:
                     with trio.CancelScope(shield=True):
                         await trio.to_thread.run_sync(arrival.remove)

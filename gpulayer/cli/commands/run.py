@@ -13,15 +13,15 @@ from gpulayer.model.jobs.options import GROUP_TITLES
 @Help(
     examples={
         "Train on a free GPU.": "gpulayer run python train.py",
-        "Queue it, with the code as it is now.": "gpulayer run --detach --snapshot python train.py --lr 0.01",
+        "Queue it, with the code as it is now.": "gpulayer run --detach --private-copy python train.py",
         "Run it 20 times, each with its own $GPULAYER_INDEX.": "gpulayer run --completions 20 python train.py",
     },
     arguments="CMD ARG…",
-    common_options="--gpus --detach --snapshot --name --completions --after --timeout --checkpoint",
+    common_options="--gpus --detach --private-copy --name --completions --after --timeout --checkpoint",
     sections={
         "Follow the job": "--detach --wait --dry-run --json",
         GROUP_TITLES["job"]: "--file",
-        "Freeze the code": "--snapshot --no-snapshot --private-copy --link --outputs --copy-output --same-code",
+        "Freeze the code": "--private-copy --link --outputs --copy-output --same-code --snapshot --no-snapshot",
         GROUP_TITLES["queue"]: "--begin --timezone",
     },
 )

@@ -80,11 +80,11 @@ def run(
     file
         Read the job from a TOML file, whose keys are the option names and `command`. Options given here override it.
     snapshot
-        Run it in its own copy of the project, which later edits do not affect. Its outputs appear there.
+        Like --private-copy, but guess from their names which files to share. The job can overwrite those.
     no_snapshot
         Run it in this directory, although pyproject.toml or --after asks for a snapshot.
     private_copy
-        Run it in a snapshot that guesses nothing: it changes no file of the project, apart from those of --link.
+        Run it in its own copy of the project, a snapshot, which later edits do not affect. Its outputs appear there.
     link
         Share this file or directory with the snapshot, for reading and writing, as in --link data. Repeatable.
     outputs
@@ -246,7 +246,7 @@ def _with_input(run: Run, *, is_attached: bool) -> Run:
 def _note_queued(job: Job, *, has_snapshot: bool) -> None:
     note(f"queued as {job.name}; see its output with: gpulayer job logs -f {job.name}")
     if not has_snapshot and waits_in_project(job):
-        note("note: it has to wait, and will run the code as it is then; --snapshot freezes the code")
+        note("note: it has to wait, and will run the code as it is then; --private-copy freezes the code")
 
 
 def _run_from(keys: Mapping[str, Any]) -> Run:

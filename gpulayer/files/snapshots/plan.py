@@ -70,6 +70,8 @@ class Plan:
     shared: list[str] = field(default_factory=list)
     """The links through which a job reaches the project's own files. A directory ends with a slash."""
     left_out: list[str] = field(default_factory=list)
+    uncopyable: list[str] = field(default_factory=list)
+    """The part of `left_out` that is no output, such as a pipe."""
     data: list[str] = field(default_factory=list)
     """The copies that are not code."""
     is_private: bool = False

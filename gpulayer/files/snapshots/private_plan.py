@@ -171,6 +171,7 @@ class _Planner:
             self.plan.take_link(self._root, path, _destination_of(entry.path, self._root))
         elif not _can_be_copied(entry):
             self.plan.left_out.append(marked(path, is_directory))
+            self.plan.uncopyable.append(marked(path, is_directory))
         else:
             return self._copy(directory._replace(is_in_output=is_in_output), path, entry)
         return None

@@ -36,7 +36,7 @@ def test_an_edit_while_queued_is_named_everywhere_and_does_not_reach_a_snapshot(
     after = blocker(project)
     code, output, errors = project.run("--detach", *after, PYTHON, "train.py", "plain")
     assert code == 0
-    assert "--snapshot freezes the code" in errors
+    assert "--private-copy freezes the code" in errors
     plain = output.decode().strip()
     after = ("--after", plain)
     code, output, errors = project.run("--detach", "--snapshot", *after, PYTHON, f"{project.directory}/train.py", "a")
