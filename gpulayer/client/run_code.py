@@ -15,11 +15,11 @@ from gpulayer.client.repeated_notes import Detail
 from gpulayer.client.transport import Transport
 from gpulayer.files.jobs.code_record import Examiner, Record, Unknown, is_input, named_files, record
 from gpulayer.files.jobs.project import NO_OPTIONS, Project, Sharing, is_among_outputs, project_of, settings_of
-from gpulayer.model.errors import InvalidRequest, NotFound, StorageFailed, escaped
+from gpulayer.model.errors import InvalidRequest, NotFound, Refused, StorageFailed, escaped
 from gpulayer.model.jobs.code import LEFT_OUT_CHARS_MAX, LEFT_OUT_NAMES_MAX, Code, Snapshot, changed_text
 from gpulayer.model.jobs.inputs import job_and_task
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.snapshot_paths import TASK_PREFIX, has_independent_tasks, moved
+from gpulayer.model.jobs.snapshot_paths import PRUNED_PATH, TASK_PREFIX, has_independent_tasks, moved, run_directory
 
 if TYPE_CHECKING:
     from gpulayer.files.snapshots.manifest import Manifest
@@ -204,6 +204,9 @@ def in_same_code(spec: JobSpec, variables: Mapping[str, str], code: Code, earlie
     from gpulayer.files.snapshots.making import repeat_snapshot
     from gpulayer.files.snapshots.manifest import edited_files, read_manifest
 
+    if continues and os.path.exists(f"{run_directory(earlier)}/{PRUNED_PATH}"):
+        message = f"job prune --free has deleted the outputs of {spec.name}"
+        raise Refused(message, hint="rerun it from the start, without --resume and --failed")
     try:
         snapshot = earlier
         if not continues:

@@ -21,7 +21,7 @@ from gpulayer.files.snapshots.code_version import (
     present_version,
     uncommitted_paths,
 )
-from gpulayer.files.snapshots.git_program import run_git, split
+from gpulayer.files.snapshots.git_program import GitFailed, run_git, split
 from gpulayer.files.snapshots.scratch_repository import LINK_MODE, ScratchRepository
 from gpulayer.model.jobs.code import Code, is_source
 from gpulayer.model.units import format_bytes
@@ -43,9 +43,12 @@ class Patch(NamedTuple):
 
 
 def has_moved_on(code: Code) -> bool:
-    """Return whether a patch against the job's commit may give other code than the job's. Raises OSError."""
-    has_edits = any(is_tracked or is_source(path) for path, is_tracked in uncommitted_paths(code.project).items())
-    return has_edits or _head_of(code).commit != code.commit
+    """Return whether a patch against the job's commit may give other code than the job's."""
+    try:
+        has_edits = any(is_tracked or is_source(path) for path, is_tracked in uncommitted_paths(code.project).items())
+        return has_edits or _head_of(code).commit != code.commit
+    except GitFailed:  # as on a branch without a commit, where the patch itself still works
+        return True
 
 
 def patch_of(frozen: Frozen, base: Frozen | Literal["project"] | None) -> Patch:

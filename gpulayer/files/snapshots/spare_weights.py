@@ -10,11 +10,11 @@ import json
 import os
 
 from gpulayer.files.jobs.project import parents_of
-from gpulayer.files.snapshots.frozen_code import has_stamp
+from gpulayer.files.snapshots.frozen_code import has_stamp, size_of
 from gpulayer.files.snapshots.git_program import ignored_among
 from gpulayer.files.snapshots.manifest import REMOVED_PATH, read_manifest
 from gpulayer.files.snapshots.outputs import written_in
-from gpulayer.files.snapshots.plan import WEIGHTS_SUFFIXES
+from gpulayer.files.snapshots.plan import LARGE_BYTES, WEIGHTS_SUFFIXES
 from gpulayer.files.transfers.git_tree import tracked_paths
 from gpulayer.model.jobs.snapshot_paths import project_around
 
@@ -24,7 +24,8 @@ def remove_spare_weights(snapshot: str) -> None:
     snapshot = os.path.realpath(snapshot)
     project = project_around(snapshot)
     manifest = read_manifest(snapshot)
-    weights = [path for path in manifest.data if path in manifest.files and path.endswith(WEIGHTS_SUFFIXES)]
+    data = manifest.files.keys() & manifest.data
+    weights = [path for path in data if path.endswith(WEIGHTS_SUFFIXES) or size_of(path, manifest) >= LARGE_BYTES]
     if not weights:
         return
     # A result such as out/best.pt may be a link to one of the copies.

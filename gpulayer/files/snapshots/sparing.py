@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import filecmp
 import os
+import sys
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from fnmatch import fnmatchcase
@@ -110,6 +111,8 @@ def _link_patterns(snapshot: str, manifest: Manifest) -> list[str]:
 
 def _remove_others(snapshot: str, left: Collection[str], skipped: Collection[str]) -> None:
     """Each directory is opened without following a link, as in shutil.rmtree, because a job may have written here."""
+    if sys.platform == "win32":  # it has no snapshots
+        return
     run = run_directory(snapshot)
     for parent, directories, files, descriptor in os.fwalk(run, topdown=False):
         is_skipped = any(step in skipped for step in parent.removeprefix(run).split("/"))

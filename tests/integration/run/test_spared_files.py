@@ -8,7 +8,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import trio
 
+import gpulayer as gl
+from tests.files.snapshots import large
 from tests.integration.run.repository import commit, ended, write
 
 pytestmark = pytest.mark.shared_daemon
@@ -104,6 +107,26 @@ def test_a_shell_names_its_edits_and_a_prune_spares_them(project):
     assert not snapshot.exists()
 
 
+@pytest.mark.full
+def test_a_late_file_of_one_task_is_spared_and_the_sweep_cannot_be_continued(project):
+    declare(project, ["artifacts/"], {"model.py": ""})
+    script = "mkdir out; echo > out/ckpt.pt; exit $GPULAYER_INDEX"
+    job = project.queue("--name", "grid", "--completions", "2", "sh", "-c", script)
+    project.daemon.wait_ended(job)
+    [run] = project.directory.glob(".gpulayer/runs/grid-*")
+    write(run, {"task-0/out/notes.txt": "mine"})
+
+    async def pruned(name):
+        return await gl.aio.connect(data_dir=project.daemon.data_dir).prune(name, free=True)
+
+    assert trio.run(pruned, "grid") == []
+    assert [path.name for path in run.glob("task-*/out/*")] == ["notes.txt"]
+    code, _, errors = project.cli("job", "rerun", "--failed", job)
+    assert (code, "job prune" in errors) == (5, True), errors
+    assert [each["id"] for each in trio.run(pruned, job)] == [job]
+    assert [path.name for path in run.glob("*/*")] == ["artifacts"] * 3
+
+
 def test_what_a_cancelled_job_saves_while_it_stops_is_its_own(project):
     commit(project.directory, {})
     script = f"trap 'sleep 0.3; echo > last.pt; exit 1' TERM; echo 1 > {project.directory}/up; sleep 600 & wait"
@@ -138,6 +161,7 @@ def test_the_artifacts_of_kept_mlflow_runs_open(project, links):
 
 def test_an_agents_trial_gives_up_the_weights_that_the_project_still_has(project):
     write(project.directory, {"models/base.pt": "base", "models/head.pt": "old", "models/net.py": ""})
+    large(project.directory / "models/pytorch_model.bin")
     commit(project.directory, {".gitignore": "models/\n"})
     token = project.cli("token", "create", "--role", "agent", "--gpu-hours", "1", "--for", "1h")[1]
     agent = {"GPULAYER_TOKEN": token.decode().strip()}
