@@ -263,6 +263,8 @@ def _programs_here(spec: JobSpec, client: Client) -> Iterator[str]:
 
 def _variables_of_own_daemon(client: Client) -> Iterator[str]:
     """After a reboot, the daemon that `run` has started gets the variables of its first start again."""
+    if sys.platform != "linux":
+        return
     from gpulayer.cli.run.own_daemon import variables_advice
 
     address = transport_of(client).address

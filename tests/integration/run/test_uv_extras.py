@@ -1,0 +1,57 @@
+"""The real uv says whether a snapshot's job would lack a package. test_real_environments.py has more cases."""
+
+import os
+import re
+import subprocess
+import zipfile
+
+import pytest
+
+from tests.integration.run.repository import PYTHON, commit
+
+pytestmark = pytest.mark.shared_daemon
+
+PYPROJECT = """
+[project]
+name = "gpt"
+version = "1"
+requires-python = ">=3.11"
+dependencies = []
+optional-dependencies.fast = ["fast"]
+
+[tool.uv]
+no-index = true
+find-links = ["."]
+"""
+
+
+def test_a_missing_extra_is_refused_and_a_missing_dependency_warned_of_until_the_printed_command_has_run(project):
+    root = project.directory
+    project.env.pop("VIRTUAL_ENV", None)
+    project.env |= {"PATH": f"{os.path.dirname(PYTHON)}:{project.env['PATH']}", "UV_NO_CACHE": "1"}
+    project.env |= {"UV_PYTHON": os.path.realpath(PYTHON), "UV_OFFLINE": "1"}
+    with zipfile.ZipFile(root / "fast-1-py3-none-any.whl", "w") as wheel:
+        wheel.writestr("fast.py", "")
+        wheel.writestr("fast-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: fast\nVersion: 1\n")
+        wheel.writestr("fast-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr("fast-1.dist-info/RECORD", "fast.py,,\n")
+    commit(root, {"pyproject.toml": PYPROJECT, ".gitignore": ".venv/\n"})
+
+    def shell(line):
+        subprocess.run(["sh", "-c", line], cwd=root, env=project.env, check=True)
+
+    with_extra = ("--snapshot", "uv", "run", "--extra", "fast", "python", "-c", "import fast")
+    code, _, errors = project.run(*with_extra)
+    assert (code, "warning: uv" in errors) == (0, False), errors  # without an environment, uv makes one
+
+    shell("uv sync")
+    code, _, refusal = project.run(*with_extra)
+    assert code == 125, refusal
+
+    commit(root, {"pyproject.toml": PYPROJECT.replace("dependencies = []", 'dependencies = ["fast"]')})
+    code, _, errors = project.run("--snapshot", "uv", "run", "true")
+    assert (code, "run `uv sync --inexact`" in errors) == (0, True), errors
+
+    shell(re.search("run `(.*)`", refusal)[1])
+    code, _, errors = project.run(*with_extra)
+    assert (code, "warning" in errors) == (0, False), errors
