@@ -13,6 +13,8 @@ class Use(NamedTuple):
     """Beside the project's inputs."""
     writes: tuple
     renames: tuple = ()
+    copy_output: str = ""
+    """The output that it reads, although its command does not name it."""
 
 
 class PublicProject(NamedTuple):
@@ -70,7 +72,7 @@ PROJECTS = {
         directory="imagenet",
         inputs={},
         earlier_outputs={IMAGENET: MEDIUM},
-        declaration="",
+        declaration='outputs = ["*.pth.tar"]',
         train=Use((), (), (IMAGENET,)),
         resume=Use(("--resume", "checkpoint.pth.tar"), (IMAGENET,), (IMAGENET,)),
     ),
@@ -78,18 +80,18 @@ PROJECTS = {
         ignored="runs/*\n*.pt\n",
         inputs={"../datasets/coco128/images/9.jpg": SMALL, "yolov5s.pt": SMALL},
         earlier_outputs={YOLO: SMALL},
-        declaration='links = ["../datasets"]',
+        declaration='links = ["../datasets", "yolov5s.pt"]\noutputs = ["runs"]',
         train=Use((), (), (YOLO.replace("exp", "exp2"),)),
-        resume=Use(("--resume",), (YOLO,), (YOLO,)),
+        resume=Use(("--resume",), (YOLO,), (YOLO,), copy_output="runs"),
     ),
     "BasicSR": PublicProject(
         ignored="datasets/*\nexperiments/*\n",
         tracked=("datasets/README", "experiments/pretrained_models/README"),
         inputs={"datasets/DIV2K/0001.png": SMALL},
         earlier_outputs={BASICSR: SMALL},
-        declaration='links = ["datasets"]',
+        declaration='links = ["datasets", "experiments/pretrained_models"]\noutputs = ["experiments"]',
         train=Use((), (), (BASICSR,), renames=("experiments/edsr", "experiments/edsr_archived")),
-        resume=Use(("--auto_resume",), (BASICSR,), (BASICSR,)),
+        resume=Use(("--auto_resume",), (BASICSR,), (BASICSR,), copy_output="experiments"),
     ),
     "litgpt": PublicProject(
         ignored="checkpoints\nout\n",
@@ -103,17 +105,17 @@ PROJECTS = {
         ignored="saves/\n",
         inputs={},
         earlier_outputs={LLAMA: MEDIUM},
-        declaration="",
+        declaration='outputs = ["saves"]',
         train=Use((), (), (LLAMA,)),
-        resume=Use((), (LLAMA,), ()),
+        resume=Use((), (LLAMA,), (), copy_output="saves"),
     ),
     "Time-Series-Library": PublicProject(
         ignored="/dataset/\n/checkpoints/\n/results/\n/test_results/\n",
         inputs={"dataset/ETT/ETTh1.csv": SMALL},
         earlier_outputs=dict.fromkeys(SERIES, SMALL),
-        declaration='links = ["dataset"]\noutputs = ["results", "test_results"]',
+        declaration='links = ["dataset"]\noutputs = ["checkpoints", "results", "test_results"]',
         train=Use((), (), SERIES),
-        resume=Use(("--is_training", "0"), SERIES[:1], SERIES[1:]),
+        resume=Use(("--is_training", "0"), SERIES[:1], SERIES[1:], copy_output="checkpoints"),
     ),
     "DiT": PublicProject(
         ignored="",

@@ -50,7 +50,14 @@ def run_in(project, name, use_name, *, is_declared):
     changes = git(root, "status", "--porcelain")
 
     program = "program.py" if public.directory == "." else "../program.py"
-    job = project.queue("--workdir", str(root / public.directory), PYTHON, program, *use.arguments)
+    command = ("--workdir", str(root / public.directory), PYTHON, program, *use.arguments)
+    if is_declared and use.copy_output:
+        code, output, notes = project.run("--detach", *command)
+        assert (code, "--copy-output" in notes, use.copy_output in notes) == (0, True, True)
+        assert (f"add: --copy-output {use.copy_output}\n" in notes) == ("resume" in " ".join(use.arguments))
+        project.daemon.wait_ended(output.decode().strip())
+        command = ("--copy-output", use.copy_output, *command)
+    job = project.queue(*command)
     code, output, errors = project.cli("job", "wait", "--json", job)
     assert code == 0, (errors, project.cli("job", "logs", job))
     read = next(json.loads(line) for line in project.cli("job", "logs", job)[1].splitlines() if line.startswith(b"{"))

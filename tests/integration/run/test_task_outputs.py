@@ -77,7 +77,16 @@ def test_a_rerun_warns_if_the_job_before_it_was_repaired_with_other_code_or_has_
     assert rerun_warnings(project, "its-score") == []
 
     assert project.cli("job", "prune", "repaired")[0] == 0
-    (text,) = rerun_warnings(project, "its-score")
+    code, _, errors = project.cli("job", "rerun", "--detach", "its-score")
+    assert (code, "has been pruned" in errors) == (5, True)
+
+
+def test_a_rerun_without_private_only_warns_if_the_job_before_it_has_been_pruned(project):
+    training = project.queue("--snapshot", "touch", "weights")
+    evaluation = project.queue("--after", training, "true")
+    assert project.cli("job", "wait", evaluation)[0] == 0
+    assert project.cli("job", "prune", training)[0] == 0
+    (text,) = rerun_warnings(project, evaluation)
     assert "has been pruned" in text
 
 
