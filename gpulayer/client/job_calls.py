@@ -279,9 +279,9 @@ def move(self: Handle, node: str | None = None, *, replica: int | None = None, e
     return post(f"{job_path(self.id)}/move", {"node": node, "replica": replica, "empty": empty})
 
 
-def keep(self: Handle, kept: bool = True) -> Call[KeptJson]:
-    """Keep the job and its results until `keep(False)` releases them. Raises Refused above the owner's limit."""
-    return post(f"{job_path(self.id)}/keep", {"kept": kept})
+def keep(self: Handle, kept: bool = True, *, task: int | None = None) -> Call[KeptJson]:
+    """Keep the job, or one `task`, until `keep(False)` releases the job. Raises Refused above the owner's limit."""
+    return post(f"{job_path(self.id)}/keep", {"kept": kept} if task is None else {"kept": kept, "task": task})
 
 
 def directories(self: Handle, replica: int | None = None) -> Call[list[DirectoryJson]]:

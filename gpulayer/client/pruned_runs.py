@@ -65,6 +65,7 @@ def prune_call(body: Mapping[str, Any], convert: Callable[[Report], T]) -> Call[
             removed = _pruned_jobs(response)
             removals = clean_up(removed, free=free, dry_run=body["dry_run"], listed=listed, spared=spared)
             staying = response.get("staying", [])  # absent before 0.7.0
+            removals |= {job["snapshot"]: _thin(job, body["dry_run"]) for job in staying if "snapshot" in job}
             return convert(Report(removed, staying, removals, listed, spared))
 
         staying_ids = {"spared": [job["id"] for job in listed]} if listed else {}
@@ -154,6 +155,19 @@ def _remove(snapshot: str, pruned_ids: set[str], spared: Spared | None, *, dry_r
     except OSError as error:
         return Removal(escaped(f"{error.strerror}: {error.filename}"))
     return Removal(bytes=use.bytes, is_fully_measured=use.is_complete)
+
+
+def _thin(job: StayingJobJson, dry_run: bool) -> Removal:
+    """Delete the directories of the tasks that are not kept."""
+    snapshot = job["snapshot"]
+    try:
+        if (obstacle := _obstacle(snapshot, {job["id"]})) is None and not dry_run:
+            from gpulayer.files.snapshots.sparing import remove_other_tasks
+
+            remove_other_tasks(snapshot, job["kept_tasks"], job["ended_at_utc"])
+    except OSError as error:
+        obstacle = f"{error.strerror}: {error.filename}"
+    return Removal(obstacle and escaped(obstacle))
 
 
 def _obstacle(snapshot: str, pruned_ids: set[str]) -> str | None:

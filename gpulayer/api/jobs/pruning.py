@@ -18,6 +18,7 @@ from collections.abc import Container, Mapping, Sequence
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 from starlette.requests import Request
 
 from gpulayer.api.components.facade import NodeFacade
@@ -31,13 +32,13 @@ from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job
 from gpulayer.core.leader.jobs.forgetting import FORGET_BATCH
 from gpulayer.core.views.needed_files import needed_files
 from gpulayer.core.views.resolve import resolve_job
-from gpulayer.core.views.shared_files import shared_files
+from gpulayer.core.views.shared_files import shared_files, tasks_to_leave
 from gpulayer.core.views.snapshots import live_models_by_trainer, snapshots_in_use
 from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.access.principal import Precedence
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId
-from gpulayer.model.jobs.snapshot_paths import run_directory
+from gpulayer.model.jobs.snapshot_paths import divided_snapshot, run_directory
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import DURATION_MAX
 from gpulayer.wire.api.responses.job_actions import (
@@ -103,7 +104,12 @@ async def prune(request: Request, body: PruneBody) -> PrunedJson:
     state = node.cluster.state
     until_utc = node.cluster.time_utc() - body.older_than_seconds
     candidates = _candidates(state, caller_of_request(request), body, earlier)
-    chosen, staying = _removable(state, body, [job for job in candidates if _passes_filters(job, body, until_utc)])
+    selected = [job for job in candidates if _passes_filters(job, body, until_utc)]
+    thinned = _with_kept_tasks(state, selected) if body.free else {}
+    chosen, staying = _removable(state, body, [job for job in selected if job.id not in thinned])
+    if thinned:
+        await prune_files(node, FilesQuery(tuple(thinned.values()), "measure" if body.dry_run else "delete"))
+        staying += (_thinned_to_json(state, job) for job in thinned.values())
     spared = {job.id for job in chosen}.intersection(body.spared)
     chosen = [job for job in chosen if job.id not in spared]
 
@@ -152,6 +158,25 @@ def _meant_for_deletion(
             hint = f"to delete its files, add --owner {job.owner}" if job.owner else f"name it by its id, {job.id}"
             raise Refused(f"job {job.name} belongs to {job.owner or 'nobody'}", hint=hint)
     return meant
+
+
+def _with_kept_tasks(state: ClusterState, jobs: Sequence[EndedJob]) -> dict[JobId, EndedJob]:
+    """Return the sweeps that stay listed for some kept tasks, while nothing needs the files of their other tasks."""
+    sweeps = [job for job in jobs if job.id in state.jobs and state.jobs[job.id].retention.kept_tasks]
+    if not sweeps:
+        return {}
+    needed = {id for id, needs in needed_files(state).items() if any(each.cause != "kept" for each in needs)}
+    needed.update(shared_files(state, sweeps))
+    found = (replace(job, kept_tasks=tasks_to_leave(state, state.jobs[job.id])) for job in sweeps)
+    return {job.id: job for job in found if job.kept_tasks and job.id not in needed}
+
+
+def _thinned_to_json(state: ClusterState, job: EndedJob) -> StayingJobJson:
+    found: StayingJobJson = {"id": job.id, "name": job.name, "needed_by": job.name, "kept_tasks": list(job.kept_tasks)}
+    if (snapshot := divided_snapshot(state.jobs[job.id].spec)) is not None:
+        found["snapshot"] = snapshot
+        found["ended_at_utc"] = job.ended_at_utc
+    return found
 
 
 def _removable(

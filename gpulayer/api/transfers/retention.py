@@ -3,7 +3,7 @@
 from typing import Annotated, TypeVar
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -28,8 +28,9 @@ from gpulayer.api.transfers.retention_requests import (
 )
 from gpulayer.core.cluster.commands import KeepResults
 from gpulayer.core.disk.pruning import FilesQuery
+from gpulayer.core.views.dependencies import run_with_task
 from gpulayer.core.views.needed_files import has_ended_on_former_node
-from gpulayer.core.views.resolve import resolve_job
+from gpulayer.core.views.resolve import check_replica, resolve_job
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.state.features import level_of
@@ -42,6 +43,10 @@ T = TypeVar("T")
 
 class KeepBody(Struct, frozen=True):
     kept: Annotated[bool, doc("False releases the results, whose retention then begins again.")] = True
+    task: Annotated[
+        Annotated[int, Meta(ge=0, le=2**31 - 1)] | None,
+        doc("Keep only this task of an array, beside those that are kept already."),
+    ] = None
 
 
 @operation("POST", "/v1/jobs/{job}/keep", role="submit", users="own", errors=(404, 409, 507))
@@ -49,11 +54,17 @@ async def keep(request: Request, body: KeepBody) -> KeptJson:
     """Keep a job and its results until they are released, even when a disk runs full."""
     node = node_of(request)
     job = resolve_job(node.cluster.state, request.path_params["job"])
+    if body.task is not None:
+        if job.tasks is None or not body.kept:
+            message = "only a whole job can be released" if job.tasks else f"{job.name} is not an array"
+            raise InvalidRequest(message, hint=f"name the whole job, {job.name}")
+        job = node.cluster.state.jobs[run_with_task(node.cluster.state, job, body.task)]
+        check_replica(job, body.task)
     if not body.kept and caller_of_request(request).agent is not None:
         raise not_for_agents("release results, which its person may have kept")
     may_record_agent = node.cluster.state.feature_level >= level_of("KeepResults.agent")
     agent = caller_of_request(request).principal.agent if may_record_agent else None
-    command = KeepResults(job=job.id, kept=body.kept, agent=agent)
+    command = KeepResults(job=job.id, kept=body.kept, agent=agent, task=body.task)
     require_level(node, command, node.cluster.state.feature_level)
     # Also a release asks the nodes, so that they survey their disks again.
     obstacles = await obstacles_to_keep(node, job, agent)

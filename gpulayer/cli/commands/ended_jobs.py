@@ -238,7 +238,7 @@ def job_prune(
     report = send(client, prune_call(body, lambda report: report))
     removed = report.removed
     removals = report.removals
-    _note_staying(report.staying)
+    _note_staying(report.staying, dry_run=dry_run)
     if json:
         print_json(removed)
     else:
@@ -247,9 +247,8 @@ def job_prune(
         note(f"{'would remove' if dry_run else 'removed'} {counted(len(removed), 'ended job')}{_owners_of(removed)}")
         _note_files(removed, free=free, dry_run=dry_run)
     if free:
-        whole = {
-            snapshot: each for snapshot, each in removals.items() if each.obstacle or snapshot not in report.spared
-        }
+        partial = {*report.spared, *(job.get("snapshot") for job in report.staying)}
+        whole = {snapshot: each for snapshot, each in removals.items() if each.obstacle or snapshot not in partial}
         _note_removals(whole, dry_run=dry_run)
         _note_spared(report, dry_run=dry_run)
     elif snapshots := snapshots_of(removed):
@@ -258,13 +257,16 @@ def job_prune(
     return 1 if free and not dry_run and has_left_files else 0
 
 
-def _note_staying(jobs: "list[StayingJobJson]") -> None:
+def _note_staying(jobs: "list[StayingJobJson]", *, dry_run: bool) -> None:
     for job in jobs[:STAYING_SHOWN_MAX]:
         if "kept_until_utc" in job:
             note(
                 f"{job['name']} was stateful, and stays until {utc(job['kept_until_utc'])}; "
                 f"to delete its files: gpulayer job prune --free {job['id']}"
             )
+        elif "kept_tasks" in job:
+            tasks = changed_text([f"{job['name']}.{task}" for task in job["kept_tasks"]])
+            note(f"{job['name']} stays listed for {tasks}; its other tasks {'would ' * dry_run}lose their own files")
         else:
             is_namesake = job["needed_by"] == job["name"]
             user = "another job of that name" if is_namesake else job["needed_by"]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.jobs.handles import job_handle
-from gpulayer.cli.options import JobName, Json, whole_job
+from gpulayer.cli.options import JobOrReplica, Json, job_and_replica
 from gpulayer.cli.render import ago, note, print_json, utc
 from gpulayer.model.units import counted
 
@@ -22,17 +22,21 @@ if TYPE_CHECKING:
         "Stop keeping them.": "gpulayer job keep train --release",
     }
 )
-def job_keep(job: JobName, /, *, release: bool = False, json: Json = False, connection: Connection = LOCAL) -> None:
+def job_keep(
+    job: JobOrReplica, /, *, release: bool = False, json: Json = False, connection: Connection = LOCAL
+) -> None:
     """Keep a job, its files and its logs until you release them, even when a disk runs full.
 
-    The job may still be waiting or running. Other results stay while their disk has room.
+    The job may still be waiting or running. Other results stay while their disk has room. If you keep tasks, as in
+    grid.2, `job prune --free grid` deletes the files of the others.
 
     Parameters
     ----------
     release
         Stop keeping them. They then stay only while there is room.
     """
-    response = job_handle(connection.client(), whole_job(job, "keep")).keep(not release)
+    name, task = job_and_replica(job, connection)
+    response = job_handle(connection.client(), name).keep(not release, task=task)
     if json:
         print_json(response)
         return
@@ -53,6 +57,8 @@ def results_lines(results: ResultsJson, name: str, *, has_ended: bool = False) -
     if results.get("on_former_node"):  # absent before 0.7.0
         yield "warning: it ran on a host that is no longer in the cluster, so the files there cannot be fetched"
         subject = "results on other hosts, if any"
+    if tasks := results.get("kept_tasks"):
+        subject += f" of {', '.join(f'{name}.{task}' for task in tasks)}"
     if results["kept"]:
         yield f"{subject}: kept until you run: gpulayer job keep {name} --release"
     elif (until_utc := results.get("kept_until_utc")) is not None:  # absent before 0.8.0

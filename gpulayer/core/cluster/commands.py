@@ -862,6 +862,7 @@ class KeepResults(Struct, frozen=True, kw_only=True):
     """For a release that a node asks for: by how much the results exceed their owner's limit there."""
     agent: str | None = None
     """The id of the agent's token that asks to keep them. None for a person."""
+    task: int | None = None
 
 
 class EndProtection(Struct, frozen=True, kw_only=True):

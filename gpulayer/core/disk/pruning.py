@@ -23,6 +23,8 @@ class EndedJob(Struct, frozen=True, kw_only=True):
     reuse: str | None
     snapshot: str | None = None
     agent: str | None = None
+    kept_tasks: tuple[int, ...] = ()
+    """Set if the job stays listed, and only its other tasks lose their files."""
 
     @property
     def principal(self) -> Principal:

@@ -20,7 +20,7 @@ from gpulayer.core.views.needed_files import SANDBOX_PATH, earlier_runs, paths_o
 from gpulayer.core.views.snapshot_readers import snapshot_readers
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.snapshot_names import tags_in
-from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.state.cluster import ClusterState, Job
 
 _REUSED_PATH = re.compile(r"/sandboxes/reused/([a-z0-9-]+)")
 
@@ -39,6 +39,18 @@ def shared_files(state: ClusterState, candidates: Collection[EndedJob]) -> dict[
         if other := by_id.get(candidate.id) or by_reuse_key.get(candidate.reuse or ""):
             found[candidate.id] = other
     return found
+
+
+def tasks_to_leave(state: ClusterState, sweep: Job) -> tuple[int, ...]:
+    """Return the kept tasks, and those that a listed job follows. Empty if the sweep's files stay as a whole."""
+    tasks = set(sweep.retention.kept_tasks)
+    for other in state.jobs.values() if tasks else ():
+        followed = other.spec.awaited_tasks_of(sweep.id)
+        is_same_work = other is not sweep and (other.first_run or other.id) == (sweep.first_run or sweep.id)
+        if is_same_work or (sweep.id in other.spec.dependencies and not followed):
+            return ()
+        tasks.update(followed)
+    return tuple(sorted(tasks))
 
 
 def _staying(state: ClusterState, candidates: Collection[EndedJob]) -> set[str]:

@@ -71,6 +71,13 @@ def remove_results(snapshot: str, left: Collection[str]) -> None:
     _remove_others(snapshot, left, skipped=(OWN_DIRECTORY, ".git"))
 
 
+def remove_other_tasks(snapshot: str, kept: Collection[int], end_utc: float) -> None:
+    """`snapshot` is the frozen one of a private sweep, which stays."""
+    late = {os.path.normpath(f"{snapshot}/{path}") for path in written_after(snapshot, end_utc)}
+    skipped = {os.path.basename(snapshot), *(f"{TASK_PREFIX}{task}" for task in kept)}
+    _remove_others(snapshot, _declared_links(snapshot) | late, skipped)
+
+
 def has_only_links(snapshot: str) -> bool:
     """That is what a prune has left."""
     entries = _entries(run_directory(snapshot), skipped=())

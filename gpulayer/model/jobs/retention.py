@@ -10,6 +10,7 @@ from gpulayer.model.ids import JobId
 
 # Kept jobs stay in the replicated state, and so in every voter's memory.
 KEPT_JOBS_MAX = 500
+KEPT_TASKS_MAX = 100
 # Without --max-kept, an owner may keep this part of each node's disk, so that nobody can close a node alone.
 KEPT_SHARE = 0.25
 # How long the files of a stateful service are protected after its end.
@@ -38,6 +39,8 @@ class Retention(Struct, frozen=True, kw_only=True):
     """The id of an agent's token, if only that agent has asked to keep them."""
     protected_until_utc: float | None = None
     """Set while the files of an ended stateful service are protected (core/cluster/jobs/protection.py)."""
+    kept_tasks: tuple[int, ...] = ()
+    """Set if only some tasks of a sweep are kept. `job prune --free` may then delete the files of the others."""
 
 
 class Removal(Struct, frozen=True, kw_only=True):

@@ -544,6 +544,7 @@ _ROWS: tuple[Feature, ...] = (
         name="the warning about stopped background processes",
         formats=("WarnJob.code=background_stopped", "JobWarning.code=background_stopped"),
     ),
+    Feature(level=8, name="keeping one task", formats=("KeepResults.task", "Retention.kept_tasks")),
     # These add no format, and change what `apply` computes (LEVEL_OF_0_9).
     Feature(level=8, name="resuming a stateful service", formats=()),
     Feature(level=8, name="losses that use no retry, and an audience that waits for its update", formats=()),

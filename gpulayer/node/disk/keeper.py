@@ -387,8 +387,10 @@ class DiskKeeper:
         stores = self._stores
         live = self._node().replicas.supervisor.live
         if query.action != "measure":
-            await self._in_thread(pruned_jobs.add, stores.sandboxes, query.jobs)
+            await self._in_thread(pruned_jobs.add, stores.sandboxes, [job for job in query.jobs if not job.kept_tasks])
         attempts = await self._in_thread(stores.sandboxes.attempts_of, {job.id for job in query.jobs})
+        kept = {(job.id, task) for job in query.jobs for task in job.kept_tasks}
+        attempts = [each for each in attempts if (each.replica.job, each.replica.index) not in kept]
         if not attempts:
             return []
         if query.action != "delete":

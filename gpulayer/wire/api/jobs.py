@@ -192,6 +192,7 @@ class TaskIndicesJson(TypedDict):
 
 class ResultsJson(TypedDict):
     kept: Annotated[bool, doc("Its owner keeps the job and its results until they are released.")]
+    kept_tasks: NotRequired[Annotated[list[int], doc("Present if only these tasks are kept.")]]
     kept_until_utc: Annotated[Utc | None, doc("The files of an ended stateful service are kept until then.")]
     until_utc: Annotated[Utc | None, doc("Always null: results stay while there is room.")]
     removed_sandboxes: Annotated[Count, doc("How many sandboxes have lost their files early, for lack of room.")]
@@ -576,7 +577,7 @@ def _job_fields(view: JobView, spec: JobSpec) -> JobFields:
 
 
 def results_to_json(retention: Retention, *, on_former_node: bool) -> ResultsJson:
-    return {
+    results: ResultsJson = {
         "kept": retention.kept_at_utc is not None,
         "kept_until_utc": retention.protected_until_utc,
         "until_utc": None,
@@ -585,6 +586,9 @@ def results_to_json(retention: Retention, *, on_former_node: bool) -> ResultsJso
         "removed_from": retention.removed_from or None,
         "on_former_node": on_former_node,
     }
+    if retention.kept_tasks:
+        results["kept_tasks"] = list(retention.kept_tasks)
+    return results
 
 
 def _tasks_to_json(tasks: TasksView) -> TasksJson:

@@ -180,7 +180,7 @@ def test_keep_says_how_long_the_results_stay(shell):
     shell.run("job keep train", keeps(on_former_node=True))
     shell.run("job keep train --release", keeps(kept=False))
     shell.run("job keep train --release", keeps(kept=False, until_utc=NOW + DAY))
-    shell.run("job keep train.1")
+    shell.run("job keep train.1", keeps(kept_tasks=[1]))
     shell.assert_transcript()
 
 

@@ -35,7 +35,8 @@ def test_each_task_of_a_private_sweep_has_its_own_files(project):
     code, output, errors = project.run("--detach", *command, env={"LOG": f"{root}/log"})
     assert code == 0, errors
     assert (
-        "also for writing: data/\n  copied as they are now: best.bin\n  left out as earlier outputs: out/\n" in errors
+        "also for writing: data/\n  copied as they are now: best.bin\n  left out as earlier outputs: out/ (see"
+        in errors
     )
     grid = output.decode().strip()
     status, said = ended(project, grid)

@@ -187,3 +187,26 @@ def test_a_prune_spares_the_code_of_a_live_model_until_a_newer_training_is_serve
     sources_of(private, "--name", "tuned", "--update", "tuning:out")
     assert ok(private, "job", "prune", "--free", "tuning").split() == [first, "tuning"]
     assert not snapshot.exists()
+
+
+def test_a_prune_frees_the_tasks_of_a_sweep_that_are_not_kept(private):
+    grid = done(private, "--name", "grid", "--completions", "4", "sh", "-c", "mkdir out; echo $GPULAYER_INDEX > out/w")
+    done(private, "--after", "grid.3", "true")
+    assert "results of grid.2: kept" in private.cli("job", "keep", "grid.2")[2]
+    assert private.cli("job", "keep", "grid.2", "--release")[0] != 0
+
+    def left():
+        return sorted(path.read_text().strip() for path in private.directory.glob(".gpulayer/runs/grid-*/task-*/out/w"))
+
+    ok(private, "job", "prune", "--free", "--dry-run", "grid")
+    assert left() == ["0", "1", "2", "3"]
+    ok(private, "job", "prune", "--free", "grid")
+    assert left() == ["2", "3"]
+    assert len(list(private.daemon.data_dir.glob(f"sandboxes/{grid}.*"))) == 2
+    assert ok(private, "job", "cp", "grid.2:out/w", "-") == "2\n"
+    assert private.run("--gpus", "0", "--after", "grid.0", "true")[0] != 0
+
+    ok(private, "job", "keep", "grid")
+    ok(private, "job", "keep", "grid.2")
+    assert "are kept" in private.cli("job", "prune", "--free", "grid")[2]
+    ok(private, "job", "keep", "grid", "--release")

@@ -41,7 +41,7 @@ def test_an_edit_while_queued_is_named_everywhere_and_does_not_reach_a_snapshot(
     after = ("--after", plain)
     code, output, errors = project.run("--detach", "--snapshot", *after, PYTHON, f"{project.directory}/train.py", "a")
     assert "also for writing: data/train.bin\n" in errors
-    assert "left out as earlier outputs: out/\n" in errors
+    assert "left out as earlier outputs: out/ (see --copy-output)\n" in errors
     assert "freezes" not in errors
     frozen = output.decode().strip()
     reader = project.queue("--snapshot", "--after", plain, "grep", "plain", "out/result")

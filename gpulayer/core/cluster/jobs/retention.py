@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import KeepResults, NoteEmptyJobs, RemoveResults
 from gpulayer.core.cluster.instances import node_name, with_job
-from gpulayer.model.jobs.retention import KEPT_JOBS_MAX, REMOVALS_MAX, Removal, RemovalCause
+from gpulayer.model.jobs.retention import KEPT_JOBS_MAX, KEPT_TASKS_MAX, REMOVALS_MAX, Removal, RemovalCause
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
 from gpulayer.model.units import counted, format_bytes
@@ -41,20 +41,27 @@ def keep_results(state: ClusterState, command: KeepResults) -> Applied:
     if job is None:
         return rejected(state, "not_found", f"there is no job {command.job}")
     accepted = Accepted(job=job.id, name=job.name)
+    # To keep a task never takes the protection from a job that is kept as a whole.
+    is_whole = not command.kept or (job.results.is_kept and not job.retention.kept_tasks)
+    tasks = () if is_whole or command.task is None else tuple(sorted({*job.retention.kept_tasks, command.task}))
+    if len(tasks) > KEPT_TASKS_MAX:
+        return rejected(state, "refused", f"at most {KEPT_TASKS_MAX} tasks can be kept", "keep the whole job")
+    is_unchanged = job.results.is_kept == command.kept and tasks == job.retention.kept_tasks
     is_taken_over = command.kept and command.agent is None and job.retention.kept_by_agent is not None
     # A node that releases a kept job decides about its protection separately.
     ends_protection = job.results.is_protected and not command.kept and not command.over_limit
-    if job.results.is_kept == command.kept and not is_taken_over and not ends_protection:
+    if is_unchanged and not is_taken_over and not ends_protection:
         return Applied(state=state, result=accepted)
     if command.kept and job.spec.reuse is not None:
         message = f"{job.name} cannot be kept, because --reuse passes its directory on to the next job with that key"
         return rejected(state, "refused", message, "copy its results with gpulayer job cp")
-    if command.kept and is_at_limit(state, job, command.agent):
+    if command.kept and (is_taken_over or not job.results.is_kept) and is_at_limit(state, job, command.agent):
         message = f"{job.owner or 'its owner'} already keeps {KEPT_JOBS_MAX} jobs, which is the limit"
         return rejected(state, "refused", message, "release one with gpulayer job keep JOB --release")
 
     if command.kept:
-        retention = replace(job.retention, kept_at_utc=state.time_utc, kept_by_agent=command.agent)
+        agent = None if job.results.is_kept and job.retention.kept_by_agent is None else command.agent
+        retention = replace(job.retention, kept_at_utc=state.time_utc, kept_by_agent=agent)
         kind = "results.kept"
         text = f"the results of {job.name} are kept until they are released"
     else:
@@ -68,7 +75,7 @@ def keep_results(state: ClusterState, command: KeepResults) -> Applied:
         # Outboxes store this text, so it must be what older voters write.
         limit = "" if state.feature_level >= level_of("Job.interruptions") else " for 7d"
         text += f", and stay{limit} if there is room: {command.over_limit}"
-    after = with_job(state, replace(job, retention=retention))
+    after = with_job(state, replace(job, retention=replace(retention, kept_tasks=tasks)))
     return Applied(state=after, result=accepted, events=(event_of(state, kind, text, job=job.id),))
 
 

@@ -95,6 +95,9 @@ class PrunedJobJson(Named):
 class StayingJobJson(Named):
     needed_by: Annotated[str, doc("The name of a job that needs its files.")]
     kept_until_utc: NotRequired[Annotated[Utc, doc("Set for a stateful service, which stays for its own files.")]]
+    kept_tasks: NotRequired[Annotated[list[int], doc("Set for a sweep whose other tasks lose their files.")]]
+    snapshot: NotRequired[Annotated[str, doc("That of such a sweep, if each task has its own directory there.")]]
+    ended_at_utc: NotRequired[Utc]
 
 
 class PrunedJson(TypedDict):
