@@ -76,6 +76,15 @@ provide_snakemake() {
   export GPULAYER_TEST_SNAKEMAKE=$prefix/bin/snakemake
 }
 
+# Set GPULAYER_TEST_MLFLOW_PYTHON to a Python with MLflow's client and its SQL store.
+provide_mlflow() {
+  local prefix=$CACHE/mlflow
+  [ -x "$prefix/bin/mlflow" ] ||
+    pip_install "$prefix" mlflow-skinny sqlalchemy alembic ||
+    warn "cannot install MLflow; tests that need it are skipped"
+  export GPULAYER_TEST_MLFLOW_PYTHON=$prefix/bin/python
+}
+
 # Set GPULAYER_TEST_PYTHON_TOOLS to a PATH with the tools that manage a Python project's environment.
 provide_python_tools() {
   local tool links=$CACHE/python-tools
@@ -264,6 +273,9 @@ provide_for_part() {
       install_programs slurmctld:slurm-wlm munged:munge
       provide_web_apps
       provide_snakemake
+      provide_mlflow
+      install_programs git-crypt:git-crypt
+      provide_newer git git 2.45
       provide_python_tools
       provide_fine_tuning
       provide_from_conda ollama ollama

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 from gpulayer.client.calls import Call, Feed, array, body_of, document, event_feed, get, path_of, post, segment
 from gpulayer.client.inference_calls import names_of
@@ -149,7 +149,7 @@ def prune_body(
     owner: str | None,
     dry_run: bool,
     free: bool,
-) -> dict[str, Any]:
+) -> dict[str, object]:
     from gpulayer.wire.options.arguments import job_names
 
     names = None if jobs is None else list(job_names("jobs", jobs))

@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from gpulayer.client.calls import Call, array
 from gpulayer.model.errors import escaped
@@ -54,18 +54,19 @@ def snapshots_of(jobs: Sequence[PrunedJobJson]) -> list[str]:
     return sorted({snapshot for job in jobs if (snapshot := job.get("snapshot"))})  # absent before 0.7.0
 
 
-def prune_call(body: Mapping[str, Any], convert: Callable[[Report], T]) -> Call[T]:
-    free = bool(body.get("free"))
+def prune_call(body: Mapping[str, object], convert: Callable[[Report], T]) -> Call[T]:
+    free = "free" in body
+    dry_run = bool(body["dry_run"])
 
     def removal(preview: Sequence[PrunedJobJson]) -> Call[T]:
-        spared = _spared_in(preview, named=body["jobs"] or ())
+        spared = _spared_in(preview, named=cast("list[str] | None", body["jobs"]) or ())
         listed = [job for job in preview if job.get("snapshot") in spared]
 
         def read(response: Any) -> T:
             removed = _pruned_jobs(response)
-            removals = clean_up(removed, free=free, dry_run=body["dry_run"], listed=listed, spared=spared)
+            removals = clean_up(removed, free=free, dry_run=dry_run, listed=listed, spared=spared)
             staying = response.get("staying", [])  # absent before 0.7.0
-            removals |= {job["snapshot"]: _thin(job, body["dry_run"]) for job in staying if "snapshot" in job}
+            removals |= {job["snapshot"]: _thin(job, dry_run) for job in staying if "snapshot" in job}
             return convert(Report(removed, staying, removals, listed, spared))
 
         staying_ids = {"spared": [job["id"] for job in listed]} if listed else {}

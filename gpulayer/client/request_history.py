@@ -284,4 +284,6 @@ HISTORY = """
 0.8.0 POST /v1/runs origin.code.snapshot.has_task_directories origin.code.snapshot.is_private
 0.8.0 POST /v1/runs origin.code.snapshot.left_out origin.code.snapshot.left_out_count origin.named_snapshots
 0.8.0 POST /v1/tokens/*/extend gpu_hours lasts_seconds
+0.9.0 POST /v1/jobs/*/keep task
+0.9.0 POST /v1/prune spared
 """

@@ -62,6 +62,7 @@ def test_every_key_that_is_read_with_get_exists() -> None:
     `chat` reads a model's responses instead, `sign_in` a provider's, `logins` its file, and the others srun's options.
     """
     keys = {key for each in RESULT_TYPES for key in each.__annotations__}
+    keys.add("staying")  # of a prune's response, of which a method returns only a part
     exempt = {"cli/commands/chat", "cli/access/sign_in", "client/logins", "cli/sbatch/checks", "cli/sbatch/mode"}
     unknown = {
         (name, key)

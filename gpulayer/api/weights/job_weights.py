@@ -29,8 +29,8 @@ from gpulayer.model.jobs.inputs import Input
 from gpulayer.model.jobs.weight_sources import Authors
 from gpulayer.model.meter import Meter
 from gpulayer.model.trees.job_paths import parse_job_path
-from gpulayer.model.trees.weights import key_of
 from gpulayer.model.trees.ways import INPUT, left_out_text
+from gpulayer.model.trees.weights import key_of
 from gpulayer.runtime.storage.arrivals import Arrival
 from gpulayer.runtime.weights.imports import remove_stray_links
 from gpulayer.wire.peer.weights import ImportOrder, ImportReport

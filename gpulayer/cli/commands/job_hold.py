@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.options import Json, job_and_replica
+from gpulayer.cli.options import JobOrReplica, Json, job_and_replica
 from gpulayer.cli.render import note, print_json, reason_code
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused, WaitTimeout
@@ -26,9 +26,11 @@ POLL_SECONDS = 0.1
         "Keep a queued job from starting.": "gpulayer job hold train",
         "Stop a crashing replica, to inspect its sandbox.": "gpulayer job hold web.1",
     },
-    arguments="JOB…",
+    arguments="[JOB…]",
 )
-def job_hold(*job: str, wait: str = "2m", json: Json = False, connection: Connection = LOCAL) -> None:
+def job_hold(
+    job: JobOrReplica, /, *more: str, wait: str = "2m", json: Json = False, connection: Connection = LOCAL
+) -> None:
     """Keep a queued batch job from starting, or stop a service's replica for debugging, until job release.
 
     A replica's command and checks stop, but it keeps its sandbox and GPUs for job shell, exec and cp. For a service,
@@ -36,19 +38,17 @@ def job_hold(*job: str, wait: str = "2m", json: Json = False, connection: Connec
 
     Parameters
     ----------
-    job
-        One or more jobs, or JOB.N for one replica.
+    more
+        Further jobs or replicas.
     wait
         Wait up to this long for the command to stop. Exits with 124 on a timeout.
     """
     seconds = parse_duration(wait, "wait")
-    _for_each(job, lambda each: _hold(each, seconds, connection, json=json), json=json)
+    _for_each([job, *more], lambda each: _hold(each, seconds, connection, json=json), json=json)
 
 
 def _for_each(jobs: Sequence[str], act: Callable[[str], HeldJson], *, json: bool) -> None:
     """As in `job cancel`, a job that fails does not keep the others from their turn."""
-    if not jobs:
-        raise InvalidRequest("no job is named", hint="give its name or id; see gpulayer job list")
     responses = []
     failed = []
     for job in jobs:
@@ -90,8 +90,8 @@ def _is_held(job: Job, index: int) -> bool:
     return any(each["state"] == "unready" and reason_code(each["reason"]) == HELD.code for each in replicas)
 
 
-@Help(examples={"Start it again.": "gpulayer job release web.1"}, arguments="JOB…")
-def job_release(*job: str, json: Json = False, connection: Connection = LOCAL) -> None:
+@Help(examples={"Start it again.": "gpulayer job release web.1"}, arguments="[JOB…]")
+def job_release(job: JobOrReplica, /, *more: str, json: Json = False, connection: Connection = LOCAL) -> None:
     """Return a held batch job to the queue, or start the command of a held replica again.
 
     A replica's shells are ended first. For a service, JOB means every held replica. --json prints one object, or an
@@ -99,10 +99,10 @@ def job_release(*job: str, json: Json = False, connection: Connection = LOCAL) -
 
     Parameters
     ----------
-    job
-        One or more jobs, or JOB.N for one replica.
+    more
+        Further jobs or replicas.
     """
-    _for_each(job, lambda each: _release(each, connection, json=json), json=json)
+    _for_each([job, *more], lambda each: _release(each, connection, json=json), json=json)
 
 
 def _release(job: str, connection: Connection, *, json: bool) -> HeldJson:

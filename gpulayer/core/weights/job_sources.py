@@ -167,7 +167,7 @@ def credited(state: ClusterState, job: Job, path: JobPath, source: WeightSource,
     notes = (f"{source.shown} has only passed these weights on"[:NOTE_LENGTH_MAX], *source.notes)[:NOTES_MAX]
     first = state.jobs.get(JobId(writer.job))
     # A job can edit its record, and must not learn the commit of another account's job in that way.
-    if first is None or first.spec.requirements.user != job.spec.requirements.user:
+    if first is None or not job.principal.may_change(first.principal):
         named = WeightSource(weights=source.weights, job=JobId(writer.job), name=writer.name, task=writer.task)
         return replace(named, path=source.path, notes=notes)
     first = state.jobs[run_with_task(state, first, writer.task)] if first.tasks is not None else first

@@ -1,42 +1,23 @@
 """A file that a job has received is passed on, and stays the work of the job that wrote it."""
 
 import json
-import os
-import shlex
-import sys
 
 import pytest
 
 from tests.fakes.hub import chat_model, safetensors
-from tests.integration.conftest import TWO_GPUS
-from tests.integration.daemon import Daemon
 from tests.integration.run.repository import commit, ended, write
+from tests.integration.run.stages import PRIVATE, done, ok, sources_of
+from tests.integration.run.stages import daemon_of_module as daemon_of_module
 from tests.integration.running import UNTIL_GO
-from tests.serving import stand_in_engine
 from tests.serving.trainings import written
 
 pytestmark = pytest.mark.shared_daemon
 
-PRIVATE = '[tool.gpulayer]\nprivate = true\noutputs = ["out"]\n'
 ADAPTER = {
     "adapter_config.json": json.dumps({"peft_type": "LORA", "r": 8, "base_model_name_or_path": "out"}).encode(),
     "adapter_model.safetensors": safetensors(64),
 }
 LIST = ("sh", "-c", "find out -mindepth 1 | sort | xargs")
-
-
-@pytest.fixture(scope="module")
-def daemon_of_module(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("shared")
-    engine = shlex.join([sys.executable, stand_in_engine.__file__])
-    programs = written(tmp_path_factory.mktemp("bin"), {"vllm": f'#!/bin/sh\nexec {engine} "$@"\n'.encode()})
-    (programs / "vllm").chmod(0o755)
-    shared = Daemon(directory, config=TWO_GPUS)
-    shared.env["PATH"] = f"{programs}:{os.environ['PATH']}"
-    try:
-        yield shared.start()
-    finally:
-        shared.end()
 
 
 @pytest.fixture
@@ -45,28 +26,9 @@ def private(project):
     return project
 
 
-def done(project, *arguments):
-    job = project.queue("--gpus", "0", *arguments)
-    ended(project, job)
-    return job
-
-
 def saving(project, name, files, *options, to="out"):
     source = written(project.directory.parent / f"saved-by-{name}", files)
     return done(project, "--name", name, *options, "sh", "-c", f"mkdir -p {to}; cp -r {source}/. {to}")
-
-
-def ok(project, *arguments):
-    code, output, errors = project.cli(*arguments)
-    assert code == 0, errors
-    return output.decode()
-
-
-def sources_of(project, *arguments):
-    """Serve a model, and return the job and the path of each of its sources, with its status."""
-    model = json.loads(ok(project, "serve", "--json", *arguments))["id"]
-    status = json.loads(ok(project, "job", "status", "--json", model))
-    return [(each["job"], each["path"]) for each in status["weight_sources"]], status
 
 
 def printed(project, *arguments):

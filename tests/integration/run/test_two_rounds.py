@@ -7,9 +7,8 @@ import pytest
 
 from tests.fakes.hub import chat_model, safetensors
 from tests.integration.run.repository import PYTHON, commit, ended, write
-from tests.integration.run.test_received_files import PRIVATE, done, ok, sources_of
-from tests.integration.run.test_received_files import daemon_of_module as daemon_of_module
-from tests.serving.test_job_weights import start_of
+from tests.integration.run.stages import PRIVATE, done, ok, sources_of, start_of
+from tests.integration.run.stages import daemon_of_module as daemon_of_module
 from tests.serving.trainings import written
 
 pytestmark = pytest.mark.shared_daemon
