@@ -156,7 +156,8 @@ def _place_beside_own_code(
 ) -> Taken:
     # A rerun may still need the copies from which the job that it continues has resumed.
     continued = {each for each in {one.giver for one in latest.values()} if each and is_continued_by(snapshot, each)}
-    written = [path for path, output in latest.items() if output.giver not in continued]
+    # A job without a snapshot has no giver. The project's own directory is its result, whatever the times of the files.
+    written = [path for path, output in latest.items() if output.giver and output.giver not in continued]
     _remove_projects_outputs(snapshot, manifest, [*written, *collided])
     own_sources = filter(is_source, latest.keys() & manifest.files.keys())
     own_code = {path for path in own_sources if manifest.files[path] != latest[path].replaced_stamp}
