@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -76,7 +77,9 @@ def _check_uv(argv: Sequence[str], directory: str, variables: Mapping[str, str])
         unknown = f"warning: uv cannot tell whether its environment has these packages; to be sure, {advice}"
         return [unknown] if choices else []
     problem = "uv's environment lacks packages that this command asks for, and a job in a snapshot installs none"
-    if choices:
+    # uv lists a package that has another version both as added and as removed.
+    added, removed = ({*re.findall(rb"^ %b ([\w.-]+)" % sign, done.stderr, re.MULTILINE)} for sign in (rb"\+", b"-"))
+    if choices and added - removed:
         raise Refused(problem, hint=f"{advice}, and submit the job again")
     # The user may have replaced a package on purpose, and the job may not need the others.
     return [f"warning: {problem}; {advice}"]

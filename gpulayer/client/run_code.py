@@ -126,7 +126,8 @@ def in_snapshot(
     except OSError as error:
         raise _failure(error) from None
     code = with_untracked_copies(code, original.record.fingerprints, snapshot, manifest)
-    notes = [*original.notes, _place_note(snapshot, manifest), *plan_notes(plan)]
+    notes = [*original.notes, _place_note(snapshot, manifest)]
+    notes += plan_notes(plan, has_earlier_jobs=bool(spec.dependencies))
     if continues is None and not options.copied_outputs:
         notes += resume_notes(spec, project.root, plan)
     if cause is not None:

@@ -17,7 +17,7 @@ from gpulayer.model.units import format_bytes
 _CHOICES_MAX = 8
 
 
-def plan_notes(plan: Plan) -> Iterator[str]:
+def plan_notes(plan: Plan, *, has_earlier_jobs: bool = False) -> Iterator[str]:
     if plan.shared:
         yield Detail(f"  shared with the project, also for writing: {changed_text(sorted(plan.shared))}")
     if copied := _unexpected_copies(plan):
@@ -29,6 +29,8 @@ def plan_notes(plan: Plan) -> Iterator[str]:
     if named := _named_outputs(plan):
         yield f"warning: the command names {changed_text(named)}, so the job starts with its earlier files"
         yield "  a program may resume from them; to start from nothing, name a new directory"
+        if has_earlier_jobs and plan.is_private:
+            yield "  if a job in --after writes there, it gets only that job's files; --copy-output keeps both"
     if plan.too_large:
         names = changed_text(plan.too_large)
         limit = format_bytes(NAMED_BYTES_MAX)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+from pathlib import Path
 
 from gpulayer.files.jobs.project import parents_of
 from gpulayer.files.snapshots.frozen_code import has_stamp, size_of
@@ -17,6 +18,8 @@ from gpulayer.files.snapshots.outputs import written_in
 from gpulayer.files.snapshots.plan import LARGE_BYTES, WEIGHTS_SUFFIXES
 from gpulayer.files.transfers.git_tree import tracked_paths
 from gpulayer.model.jobs.snapshot_paths import project_around
+
+_CONFIGURATION_BYTES_MAX = 2**16
 
 
 def remove_spare_weights(snapshot: str) -> None:
@@ -29,11 +32,17 @@ def remove_spare_weights(snapshot: str) -> None:
     if not weights:
         return
     # A result such as out/best.pt may be a link to one of the copies.
-    targets = {os.path.realpath(each.source) for each in written_in(snapshot) if os.path.islink(each.source)}
+    results = list(written_in(snapshot))
+    targets = {os.path.realpath(each.source) for each in results if os.path.islink(each.source)}
+    # An adapter's configuration may have the absolute path of its base.
+    configurations = [Path(each.source).read_bytes() for each in results if _is_configuration(each.source)]
     spare = []
     for path in sorted(ignored_among(project, weights) - tracked_paths(project)):
         copy = f"{snapshot}/{path}"
         is_linked_to = any(f"{snapshot}/{each}" in targets for each in (*parents_of(path), path))
+        top = os.fsencode(f"{snapshot}/{path.partition('/')[0]}")
+        if any(top in each for each in configurations):
+            continue
         # The job may have replaced a directory by a link to the project's own.
         is_own_copy = os.path.realpath(copy) == copy and not is_linked_to
         stamp = manifest.files[path]
@@ -44,3 +53,7 @@ def remove_spare_weights(snapshot: str) -> None:
             json.dump(spare, file)
     for path in spare:
         os.unlink(f"{snapshot}/{path}")
+
+
+def _is_configuration(path: str) -> bool:
+    return path.endswith("config.json") and os.path.isfile(path) and os.path.getsize(path) <= _CONFIGURATION_BYTES_MAX

@@ -43,6 +43,8 @@ def _be_child(connection: int, lifeline: int) -> None:
     try:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # whoever has the daemon's socket gets the calls of all users
+        for fd in (connection, lifeline):
+            os.set_inheritable(fd, False)
         _die_with(lifeline)
         link = socket.socket(fileno=connection)
         link.setblocking(True)

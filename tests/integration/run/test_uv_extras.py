@@ -25,16 +25,21 @@ find-links = ["."]
 """
 
 
+def write_wheel(directory, version):
+    info = f"fast-{version}.dist-info"
+    with zipfile.ZipFile(directory / f"fast-{version}-py3-none-any.whl", "w") as wheel:
+        wheel.writestr("fast.py", "")
+        wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: fast\nVersion: {version}\n")
+        wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr(f"{info}/RECORD", "fast.py,,\n")
+
+
 def test_a_missing_extra_is_refused_and_a_missing_dependency_warned_of_until_the_printed_command_has_run(project):
     root = project.directory
     project.env.pop("VIRTUAL_ENV", None)
     project.env |= {"PATH": f"{os.path.dirname(PYTHON)}:{project.env['PATH']}", "UV_NO_CACHE": "1"}
     project.env |= {"UV_PYTHON": os.path.realpath(PYTHON), "UV_OFFLINE": "1"}
-    with zipfile.ZipFile(root / "fast-1-py3-none-any.whl", "w") as wheel:
-        wheel.writestr("fast.py", "")
-        wheel.writestr("fast-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: fast\nVersion: 1\n")
-        wheel.writestr("fast-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
-        wheel.writestr("fast-1.dist-info/RECORD", "fast.py,,\n")
+    write_wheel(root, 1)
     commit(root, {"pyproject.toml": PYPROJECT, ".gitignore": ".venv/\n"})
 
     def shell(line):
@@ -55,3 +60,8 @@ def test_a_missing_extra_is_refused_and_a_missing_dependency_warned_of_until_the
     shell(re.search("run `(.*)`", refusal)[1])
     code, _, errors = project.run(*with_extra)
     assert (code, "warning" in errors) == (0, False), errors
+
+    write_wheel(root.parent, 2)  # as a build for another CUDA version, which is installed by hand
+    shell("uv pip install --python .venv ../fast-2-py3-none-any.whl")
+    code, _, errors = project.run(*with_extra)
+    assert code == 0, errors
