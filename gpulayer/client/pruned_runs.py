@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from gpulayer.client.calls import Call, array
 from gpulayer.model.errors import escaped
-from gpulayer.model.jobs.snapshot_paths import run_directory
+from gpulayer.model.jobs.snapshot_paths import run_directory, task_directory
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.responses.job_actions import PrunedJobJson, StayingJobJson
@@ -64,10 +64,13 @@ def prune_call(body: Mapping[str, object], convert: Callable[[Report], T]) -> Ca
 
         def read(response: Any) -> T:
             removed = _pruned_jobs(response)
-            removals = clean_up(removed, free=free, dry_run=dry_run, listed=listed, spared=spared)
             staying = response.get("staying", [])  # absent before 0.7.0
+            needed_ids = {job["id"] for job in staying}  # since the dry run
+            needed = {job["snapshot"] for job in listed if job["id"] in needed_ids}
+            thinned = [job for job in listed if job["snapshot"] not in needed]
+            removals = clean_up(removed, free=free, dry_run=dry_run, listed=thinned, spared=spared)
             removals |= {job["snapshot"]: _thin(job, dry_run) for job in staying if "snapshot" in job}
-            return convert(Report(removed, staying, removals, listed, spared))
+            return convert(Report(removed, staying, removals, thinned, spared))
 
         staying_ids = {"spared": [job["id"] for job in listed]} if listed else {}
         return Call(method="POST", path="/v1/prune", body={**body, **staying_ids}, read=read)
@@ -90,9 +93,10 @@ def clean_up(
         from gpulayer.client import recorded_variables
 
         recorded_variables.forget(job["id"] for job in jobs)
-    inner_first = reversed(snapshots_of([*jobs, *listed]) if free else [])
+    inner_first = snapshots_of([*jobs, *listed])[::-1] if free else []
     ids = {job["id"] for job in (*jobs, *listed)}
-    removals = {snapshot: _remove(snapshot, ids, spared.get(snapshot), dry_run=dry_run) for snapshot in inner_first}
+    linked = _linked_from_others(inner_first)
+    removals = {each: linked.get(each) or _remove(each, ids, spared.get(each), dry_run=dry_run) for each in inner_first}
     for job in jobs:
         removal = removals.get(job.get("snapshot") or "")
         if removal is not None and removal.obstacle is None:
@@ -161,6 +165,9 @@ def _remove(snapshot: str, pruned_ids: set[str], spared: Spared | None, *, dry_r
 def _thin(job: StayingJobJson, dry_run: bool) -> Removal:
     """Delete the directories of the tasks that are not kept."""
     snapshot = job["snapshot"]
+    kept = (snapshot, *(task_directory(snapshot, task) for task in job["kept_tasks"]))
+    if linked := _linked_from_others([snapshot], kept):
+        return linked[snapshot]
     try:
         if (obstacle := _obstacle(snapshot, {job["id"]})) is None and not dry_run:
             from gpulayer.files.snapshots.sparing import remove_other_tasks
@@ -169,6 +176,26 @@ def _thin(job: StayingJobJson, dry_run: bool) -> Removal:
     except OSError as error:
         obstacle = f"{error.strerror}: {error.filename}"
     return Removal(obstacle and escaped(obstacle))
+
+
+def _linked_from_others(snapshots: Sequence[str], kept: Sequence[str] = ()) -> dict[str, Removal]:
+    """Return those into which another snapshot links, outside of `kept`. The leader knows only the direct heirs."""
+    if sys.platform != "linux":
+        return {}
+    from gpulayer.files.snapshots.received import received_links
+
+    by_run = {run_directory(each): each for each in snapshots}
+    # A link such as ../datasets moves the snapshots deeper into their runs, and so does a sweep.
+    depth_max = 2 + max((each.removeprefix(run).count("/") for run, each in by_run.items()), default=0)
+    found = {}
+    for runs in set(map(os.path.dirname, by_run)):
+        for link, target in received_links(runs, depth_max):
+            run = run_directory(target)
+            is_deleted = run in by_run and not target.startswith(tuple(f"{each}/" for each in kept))
+            if is_deleted and run_directory(link) not in by_run:
+                text = f"{run_directory(link)} links to its {os.path.relpath(target, run)}"
+                found[by_run[run]] = Removal(escaped(text))
+    return found
 
 
 def _obstacle(snapshot: str, pruned_ids: set[str]) -> str | None:

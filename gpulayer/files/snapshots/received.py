@@ -9,7 +9,7 @@ from __future__ import annotations
 import glob
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from itertools import islice
 
 import msgspec
@@ -53,6 +53,15 @@ def givers_to(snapshot: str) -> dict[str, str]:
     tasks = glob.iglob(f"{glob.escape(os.path.dirname(snapshot))}/{TASK_PREFIX}*")
     directories = [snapshot, *islice(tasks if snapshot == frozen_directory(snapshot) else (), _TASKS_MAX)]
     return {job: path for each in directories for job, path in _read(each).givers.items()}
+
+
+def received_links(runs: str, depth_max: int) -> Iterator[tuple[str, str]]:
+    """Yield each received link in the snapshots below `runs`, with its target. Large outputs arrive as links."""
+    for depth in range(1, depth_max + 1):
+        for record in glob.iglob(f"{glob.escape(runs)}{'/*' * depth}/{_RECORD_PATH}"):
+            directory = record.removesuffix(f"/{_RECORD_PATH}")
+            paths = (f"{directory}/{path}" for path in _read(directory).files)
+            yield from ((path, os.readlink(path)) for path in paths if os.path.islink(path))
 
 
 def is_continued_by(snapshot: str, giver: str) -> bool:

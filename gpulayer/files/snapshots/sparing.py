@@ -13,13 +13,14 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from glob import escape, glob
+from operator import attrgetter
 from pathlib import Path
 
 from gpulayer.files.jobs.project import is_among_outputs, project_of, settings_of
 from gpulayer.files.snapshots.frozen_code import has_stamp, is_result
 from gpulayer.files.snapshots.git_directory import remove_repository_links
 from gpulayer.files.snapshots.making import is_snapshot, remove_snapshot
-from gpulayer.files.snapshots.manifest import Manifest, read_manifest
+from gpulayer.files.snapshots.manifest import MANIFEST_PATH, Manifest, read_manifest
 from gpulayer.files.transfers.environments import is_environment
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.code import OWN_DIRECTORY, is_source
@@ -42,8 +43,11 @@ def edited_sources(snapshot: str) -> list[str]:
 
 def written_after(snapshot: str, end_utc: float) -> list[str]:
     """Return paths relative to the snapshot. Unlike mtime, ctime also reveals a file from `cp -p` or `mv`."""
+    manifest = os.stat(f"{snapshot}/{MANIFEST_PATH}")
+    has_all_ctimes_changed = manifest.st_mtime <= end_utc < manifest.st_ctime  # as by `chmod -R`
+    time_of = attrgetter("st_mtime" if has_all_ctimes_changed else "st_ctime")
     files = _entries(run_directory(snapshot), skipped=_NOT_WORK)
-    late = (each for each in files if each.is_file(follow_symlinks=False) and each.stat().st_ctime > end_utc)
+    late = (each for each in files if each.is_file(follow_symlinks=False) and time_of(each.stat()) > end_utc)
     return sorted(os.path.relpath(each.path, snapshot) for each in late)
 
 

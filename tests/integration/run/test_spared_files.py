@@ -5,12 +5,14 @@ import os
 import re
 import shlex
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
 import trio
 
 import gpulayer as gl
+from gpulayer.client.pruned_runs import prune_call
 from tests.files.snapshots import large
 from tests.integration.run.repository import commit, ended, write
 
@@ -181,3 +183,45 @@ def test_an_agents_trial_gives_up_the_weights_that_the_project_still_has(project
     assert re.search("warning: .*models/base.pt", project.cli("job", "rerun", job, env=agent)[2])
     code, _, errors = project.cli("job", "cp", f"{job}:models", "later")
     assert (code != 0, "base.pt" in errors) == (True, True), errors
+
+
+@pytest.mark.parametrize("is_sweep", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_a_large_output_stays_while_a_later_snapshot_links_to_it(project, is_sweep):
+    declare(project, [], {})
+    tasks = ("--completions", "2") if is_sweep else ()
+    first = project.queue(*tasks, "sh", "-c", "mkdir out; truncate -s 17G out/big.pt")
+    ended(project, first)
+    second = ran(project, "middle", "--after", f"{first}.0" if is_sweep else first, "true")[0]
+    snapshot = ran(project, "last", "--after", second, "true")[1]
+    if is_sweep:
+        assert project.cli("job", "keep", f"{first}.1")[0] == 0
+        prune(project, second)
+
+    errors = project.cli("job", "prune", "--free", first, *(() if is_sweep else (second,)))[2]
+    assert (snapshot / "out/big.pt").exists()
+    assert re.search("stays: .* links to its .*out/big.pt", errors), errors
+
+
+@pytest.mark.full
+def test_a_chain_with_linked_outputs_goes_as_a_whole(project):
+    declare(project, [], {})
+    first, snapshot = ran(project, "big", "sh", "-c", "mkdir out; truncate -s 17G out/big.pt")
+    prune(project, first, ran(project, "reader", "--after", first, "true")[0])
+    assert not snapshot.exists()
+
+
+def test_a_change_of_all_modes_spares_nothing(project):
+    declare(project, [], {})
+    snapshot = ran(project, "opened", "sh", "-c", "mkdir out; echo > out/ckpt.pt")[1]
+    subprocess.run(["chmod", "-R", "g+rX", project.directory], check=True)
+    assert (prune(project, "opened")[0], snapshot.exists()) == (["opened"], False)
+
+
+def test_a_spared_job_that_is_needed_after_the_dry_run_keeps_its_outputs(project):
+    declare(project, [], {"model.py": ""})
+    job, snapshot = ran(project, "needed", "sh", "-c", "mkdir out; echo > out/ckpt.pt; echo 1 > model.py")
+    preview = {"id": job, "name": "needed", "snapshot": str(snapshot), "ended_at_utc": time.time()}
+    call = prune_call({"free": True, "dry_run": False, "jobs": None}, lambda report: report).then([preview])
+    assert call.body["spared"] == [job]
+    report = call.read({"details": [], "staying": [{"id": job, "name": "needed", "needed_by": "later"}]})
+    assert (report.listed, (snapshot / "out/ckpt.pt").exists()) == ([], True)
