@@ -75,6 +75,8 @@ class Taken(NamedTuple):
     """The name of that sweep."""
     of_any_task: list[str]
     """The job follows single tasks, but any task of their sweep may have written these."""
+    pruned: Sequence[str] = ()
+    """The tasks of an earlier sweep whose outputs are deleted."""
 
 
 NOTHING_TAKEN = Taken([], [], [], [], "", [])
@@ -114,6 +116,8 @@ def take_outputs(project: str, wanted: Snapshot, awaited_end_utc: float | None =
         with open(f"{snapshot}/{OUTPUTS_DONE_PATH}", "wb") as done:
             done.writelines(os.fsencode(path) + b"\0" for path in of_any_task)
     late = [path for path, output in latest.items() if awaited_end_utc and output.written_at_utc > awaited_end_utc]
+    marks = (f"{each}/{PRUNED_PATH}" for each in wanted.after if each not in paired)
+    taken = taken._replace(pruned=sorted(name for each in filter(os.path.isdir, marks) for name in os.listdir(each)))
     return taken._replace(
         late=sorted(late), collided=sorted(collided - latest.keys()), sweep=sweep, of_any_task=of_any_task
     )
@@ -144,6 +148,8 @@ def take_predecessors_outputs(directory: str, manifest: Manifest, sweeps: Sequen
     name = os.path.basename(directory)
     latest: dict[str, Output] = {}
     for sweep in sweeps:
+        if os.path.exists(f"{sweep}/{PRUNED_PATH}/{name}"):
+            raise OSError(0, "job prune --free has deleted the earlier task's outputs", os.path.dirname(sweep))
         candidates = (f"{os.path.dirname(each)}/{name}" for each in lineage_of(sweep))
         # A task that never started has no directory.
         if predecessor := next(filter(_has_manifest, candidates), None):

@@ -79,6 +79,10 @@ def remove_other_tasks(snapshot: str, kept: Collection[int], end_utc: float) -> 
     """`snapshot` is the frozen one of a private sweep, which stays."""
     late = {os.path.normpath(f"{snapshot}/{path}") for path in written_after(snapshot, end_utc)}
     skipped = {os.path.basename(snapshot), *(f"{TASK_PREFIX}{task}" for task in kept)}
+    marks = Path(snapshot, PRUNED_PATH)
+    marks.mkdir(exist_ok=True)
+    for name in set(glob(f"{TASK_PREFIX}*", root_dir=os.path.dirname(snapshot))) - skipped:
+        (marks / name).touch()
     _remove_others(snapshot, _declared_links(snapshot) | late, skipped)
 
 

@@ -21,6 +21,7 @@ from gpulayer.model.jobs.job import JobSpec
 FROZEN_NAME = "frozen"
 TASK_PREFIX = "task-"
 # It marks a run directory whose outputs are deleted, although its job is still listed.
+# In the frozen snapshot of a sweep, it is a directory with a mark for each deleted task, such as task-2.
 PRUNED_PATH = f"{OWN_DIRECTORY}/pruned"
 
 

@@ -225,3 +225,16 @@ def test_a_spared_job_that_is_needed_after_the_dry_run_keeps_its_outputs(project
     assert call.body["spared"] == [job]
     report = call.read({"details": [], "staying": [{"id": job, "name": "needed", "needed_by": "later"}]})
     assert (report.listed, (snapshot / "out/ckpt.pt").exists()) == ([], True)
+
+
+def test_a_pruned_task_is_missed_by_those_that_follow_its_sweep(project):
+    declare(project, [], {})
+    sweep = project.queue("--completions", "2", "sh", "-c", "mkdir out; echo $GPULAYER_INDEX > out/ckpt.pt")
+    ended(project, sweep)
+    assert project.cli("job", "keep", f"{sweep}.1")[0] == 0
+    prune(project, sweep)
+
+    status = project.daemon.wait_ended(project.queue("--completions", "2", "--after-each", sweep, "touch", "ran"))
+    assert [path.parent.name for path in project.directory.glob(".gpulayer/runs/*/*/ran")] == ["task-1"], status
+    assert "inputs_unavailable" in json.dumps(status)
+    assert re.search("warning: .*job prune.*task-0", project.run("--after", sweep, "true")[2])

@@ -98,6 +98,9 @@ async def _report_outputs(context: AttemptContext, order: Order, taken: Taken, n
     if taken.of_any_task:
         fact = "the earlier tasks share one directory, so these files may be from another task"
         await record_warning(context, "input_changed", naming(fact, taken.of_any_task, SEPARATE_TASKS), notes)
+    if taken.pruned:
+        text = f"job prune --free has deleted the outputs of these earlier tasks: {changed_text(list(taken.pruned))}"
+        await record_warning(context, "input_changed", text, notes)
     # A job that names inputs has followed this advice.
     if taken.collided and not order.spec.inputs:
         await record_warning(context, "input_changed", _collision_text(order, taken), notes)
