@@ -29,7 +29,11 @@ def serve(call: dict[str, Any]) -> dict[str, Any]:
 
 
 def main() -> None:
-    print(json.dumps(serve(json.load(sys.stdin))), flush=True)
+    call = json.load(sys.stdin)
+    response = serve(call)
+    if call["function"] == "fill" and "result" in response:
+        response["result"] = response["result"][:6]  # the fields that Taken had in 0.8.0
+    print(json.dumps(response), flush=True)
 
 
 if __name__ == "__main__":

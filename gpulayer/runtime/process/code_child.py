@@ -41,7 +41,9 @@ def serve(request: dict[str, Any]) -> dict[str, Any]:
 
 
 def main() -> None:
-    print(json.dumps(serve(json.load(sys.stdin))), flush=True)
+    response = serve(json.load(sys.stdin))
+    response.pop("pruned", None)  # such a daemon accepts no key that it does not know
+    print(json.dumps(response), flush=True)
     if os.getpgrp() == os.getpid():
         os.killpg(0, signal.SIGKILL)  # a filter that Git has started may still be running
 

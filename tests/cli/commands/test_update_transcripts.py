@@ -218,7 +218,7 @@ def test_prune_says_what_happens_to_the_files(shell):
         "job prune a b --state failed --older-than 2d --owner bob --free", prunes(job("a", None, freed=1024))
     )
     shell.run("job prune --free", prunes(job("a", unanswered=["gpu3", "gpu2"])))
-    needed = {"name": "train", "needed_by": "llm"}
+    needed = {"id": "j-train", "name": "train", "needed_by": "llm"}
     stateful = {"id": "j-db", "name": "db", "kept_until_utc": NOW + DAY}
     for count in (9, 11):
         shell.run("job prune", prunes(staying=[stateful, *[needed] * count]))
