@@ -457,6 +457,7 @@ def set_policy(
     close_exposed: bool | None = None,
     create_accounts: bool | None = None,
     account_uids: str | None = None,
+    limit_memory: bool | None = None,
 ) -> Call[PolicyJson]:
     """Change the settings that are given, and return the policy. 0 turns a setting off.
 
@@ -464,6 +465,7 @@ def set_policy(
     "unlimited" exempts `owner`. `gateway_only` closes models and private services to direct connections, and
     `close_exposed` every exposed service without `public` or `expose_port`. With `create_accounts`, the nodes create
     a Unix account for each user who has none, with a uid from `account_uids`, such as "70000-99999".
+    `limit_memory` gives new jobs a memory limit, except on the nodes that the result names in `unenforced`.
     """
     settings: dict[str, object] = {"half_life_seconds": half_life_seconds, "idle_timeout_seconds": idle_timeout_seconds}
     if gateway_only is not None:  # an older daemon does not know the key
@@ -474,6 +476,8 @@ def set_policy(
         settings["create_accounts"] = create_accounts
     if account_uids is not None:
         settings["account_uids"] = account_uids
+    if limit_memory is not None:
+        settings["limit_memory"] = limit_memory
     return Call(method="POST", path="/v1/policy", body={**settings, "limits": limits, "owner": owner}, read=_policy)
 
 

@@ -51,6 +51,7 @@ class Attempt(NamedTuple):
     stops_top_first: bool
     work_mount: tuple[str, ...]
     save: SaveRules | None
+    policy_limit_mib: int | None
 
 
 class PreStopCommand(NamedTuple):
@@ -98,6 +99,7 @@ def _attempt(content: Json) -> Attempt:
         stops_top_first=content.get("stop_target") == "top",
         work_mount=tuple(map(str, content.get("work_mount", ()))),
         save=_save_rules(field(content, "save", dict)) if "save" in content else None,
+        policy_limit_mib=content.get("policy_limit_mib"),
     )
 
 

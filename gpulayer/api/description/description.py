@@ -66,6 +66,7 @@ from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.schedule import Schedule
 from gpulayer.model.jobs.secret import name_of
+from gpulayer.model.scheduling.memory_policy import unenforcing_nodes
 from gpulayer.model.state.applied_set import MEMBERS_MAX, PlannedModel, SetMember
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.features import level_of
@@ -369,7 +370,7 @@ def _change_json(node: NodeFacade, change: Change, strangers: Mapping[str, str],
         "differences": differences_of(change),
         "restarts": change.restarts,
         "warning": text,
-        "notes": _notes_on_files(change),
+        "notes": unenforcing_nodes(change.state) if wanted.kind == "policy" else _notes_on_files(change),
         "set_owner": strangers.get(wanted.path),
     }
 

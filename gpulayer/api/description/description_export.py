@@ -76,6 +76,7 @@ def _json_of(value: Value | None) -> Any:
             settings |= {"idle_timeout_seconds": value.idle_timeout_seconds} if value.idle_timeout_seconds else {}
             settings |= {"gateway_only": True} if value.is_gateway_only else {}
             settings |= {"close_exposed": True} if value.closes_exposed else {}
+            settings |= {"limit_memory": True} if value.limits_memory else {}
             return {**settings, **limits_to_json(value.limits.get(EVERYONE, {}))}
         case Destination():
             events = {} if value.events == TROUBLE else {"events": list(value.events)}

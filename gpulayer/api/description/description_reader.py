@@ -295,18 +295,21 @@ class DescriptionReader:
 
 
 def _policy(entry: Json, current: ClusterPolicy) -> Wanted:
-    fields = Fields(entry, (*_SETTINGS, *LIMITS, "gateway_only", "close_exposed"), "policy")
+    fields = Fields(entry, (*_SETTINGS, *LIMITS, "gateway_only", "close_exposed", "limit_memory"), "policy")
     given = limits_from_json({key: value for key, value in entry.items() if key in LIMITS})
     limits = {key: value for key, value in given.items() if value is not None and value != LIFTED}
     settings = {key: float(fields.number(key, 0, DURATION_MAX)) for key in _SETTINGS if fields.given(key)}
     # A file from before the setting must not open the cluster.
     is_gateway_only = fields.flag("gateway_only") if fields.given("gateway_only") else current.is_gateway_only
     closes_exposed = fields.flag("close_exposed") if fields.given("close_exposed") else current.closes_exposed
+    limits_memory = fields.flag("limit_memory") if fields.given("limit_memory") else current.limits_memory
     policy = ClusterPolicy(
         **settings,
         limits={EVERYONE: limits} if limits else {},
         is_gateway_only=is_gateway_only,
         closes_exposed=closes_exposed,
+        limits_memory=limits_memory,
     )
-    is_empty = policy == ClusterPolicy() and not current.is_gateway_only and not current.closes_exposed
+    has_switch_on = current.is_gateway_only or current.closes_exposed or current.limits_memory
+    is_empty = policy == ClusterPolicy() and not has_switch_on
     return Wanted("policy", "", "", None if is_empty else policy)

@@ -8,13 +8,14 @@ from starlette.requests import Request
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
-from gpulayer.core.cluster.commands import SetCloseExposed, SetCreateAccounts, SetGatewayOnly, SetPolicy
+from gpulayer.core.cluster.commands import SetCloseExposed, SetCreateAccounts, SetGatewayOnly, SetLimitMemory, SetPolicy
 from gpulayer.core.cluster.gateway.keys import opens_any_owner
 from gpulayer.core.cluster.scheduling.owner_limits import commands_to_change
 from gpulayer.core.views.open_replicas import needs_closing, open_replicas
 from gpulayer.model.access.created_accounts import range_problem
 from gpulayer.model.access.keys import UseLimits
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.scheduling.memory_policy import unenforcing_nodes
 from gpulayer.model.scheduling.owner_limits import EVERYONE, GPU_HOURS, GPUS, LIMITS, OUTSIDE_BUDGET
 from gpulayer.model.scheduling.quota import limits_set_for, owners_with_limits
 from gpulayer.model.units import DURATION_MAX
@@ -45,6 +46,7 @@ class PolicyRequestBody(Struct, frozen=True):
         doc("The uids of the accounts that are created from now on."),
         hint("use a range such as 70000-99999"),
     ] = None
+    limit_memory: Annotated[bool | None, doc("Give each job that is submitted from now on a memory limit.")] = None
 
 
 @operation("GET", "/v1/policy", role="read", users="all")
@@ -60,7 +62,11 @@ async def set_policy(request: Request, body: PolicyRequestBody) -> PolicyJson:
     is_global = (body.half_life_seconds, body.idle_timeout_seconds) != (None, None)
     if is_global and body.owner is not None:
         raise InvalidRequest("the half-life and the idle timeout are the same for all owners", hint="remove the owner")
-    # This comes first, so that nothing has changed if a cluster with older nodes refuses it.
+    # The newest settings come first, so that nothing has changed if a cluster with older nodes refuses one.
+    if body.limit_memory is not None:
+        if body.owner is not None:
+            raise InvalidRequest("limit-memory is the same for all owners", hint="remove the owner")
+        await cluster.propose(SetLimitMemory(is_on=body.limit_memory))
     if body.create_accounts is not None or body.account_uids is not None:
         await cluster.propose(_account_command(node_of(request), body))
     if body.close_exposed is not None:
@@ -111,6 +117,8 @@ def _document(request: Request) -> PolicyJson:
         "close_exposed": state.policy.closes_exposed,
         "create_accounts": state.uids.is_on,
         "account_uids": "-".join(map(str, state.uids.range)),
+        "limit_memory": state.policy.limits_memory,
+        "unenforced": unenforcing_nodes(state),
         "unbound_keys": sum(map(opens_any_owner, state.tokens.values())),
         "needs_closing": needs_closing(state),
         "open_replicas": [

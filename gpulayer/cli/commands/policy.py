@@ -59,7 +59,7 @@ def policy_show(*, json: Json = False, connection: Connection = LOCAL) -> None:
         "Limit an owner's use of models": "--rpm --tpm --concurrency --daily-budget --monthly-budget --outside-budget",
         "Set the rules of the queue": "--half-life --idle-timeout",
         "Close ports": "--gateway-only --close-exposed",
-        "Keep people apart": "--create-accounts --account-uids",
+        "Keep people apart": "--create-accounts --account-uids --limit-memory",
     },
 )
 def policy_set(
@@ -87,6 +87,7 @@ def policy_set(
     close_exposed: bool | None = None,
     create_accounts: bool | None = None,
     account_uids: Annotated[str | None, Parameter(metavar="FIRST-LAST")] = None,
+    limit_memory: bool | None = None,
     json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
@@ -144,6 +145,8 @@ def policy_set(
         Let each root daemon create a Unix account for a user who has none there, when their first job starts.
     account_uids
         The uids of the accounts that are created from now on. Default: 70000-99999.
+    limit_memory
+        Limit each job that is submitted from now on to its --memory, or else to its GPUs' part of the host's memory.
     """
     given = {
         "max-gpus": max_gpus,
@@ -164,7 +167,7 @@ def policy_set(
         "outside-budget": outside_budget,
     }
     limits = {KEY_OF_OPTION[option]: limit_of(option, value) for option, value in given.items() if value is not None}
-    settings = (half_life, idle_timeout, gateway_only, close_exposed, create_accounts, account_uids)
+    settings = (half_life, idle_timeout, gateway_only, close_exposed, create_accounts, account_uids, limit_memory)
     if all(setting is None for setting in settings) and not limits:
         raise InvalidRequest("nothing to set", hint="add --half-life, --idle-timeout or a limit such as --max-gpus")
     client = connection.client()
@@ -177,6 +180,7 @@ def policy_set(
         close_exposed=close_exposed,
         create_accounts=create_accounts,
         account_uids=account_uids,
+        limit_memory=limit_memory,
     )
     is_for_class = owner is not None and is_class([owner])
     for each in existing_people(client, [owner]) if owner and is_for_class else [owner]:
@@ -230,6 +234,10 @@ def _print(policy: PolicyJson, *, json: bool) -> None:
             print_line(f"limits of {owner}: {', '.join(shown)}")
     if policy.get("create_accounts"):
         print_line(f"create-accounts: on, with the uids {policy['account_uids']}")
+    if policy.get("limit_memory"):
+        print_line("limit-memory: on")
+        for sentence in policy["unenforced"]:
+            print_line(f"  {sentence}")
     if policy.get("gateway_only"):
         print_line("gateway-only: on")
     if policy.get("close_exposed"):

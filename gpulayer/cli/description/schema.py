@@ -84,6 +84,7 @@ def schema() -> Json:
     access = {
         "gateway_only": {"type": "boolean", "description": "Close the ports of models and private services."},
         "close_exposed": {"type": "boolean", "description": "Close the ports of exposed services that need a key."},
+        "limit_memory": {"type": "boolean", "description": "Give each new job a memory limit."},
     }
     top = {
         "set": _text("The name under which the cluster remembers what these files have created."),

@@ -1036,6 +1036,12 @@ class SetCloseExposed(Struct, frozen=True, kw_only=True):
     is_on: bool
 
 
+class SetLimitMemory(Struct, frozen=True, kw_only=True):
+    """Give new jobs a memory limit, or stop that."""
+
+    is_on: bool
+
+
 class SetGatewayOnly(Struct, frozen=True, kw_only=True):
     """Close models and private services to direct connections, or open them."""
 
@@ -1366,6 +1372,7 @@ Command: TypeAlias = (
     | SetGatewayOnly
     | SetCloseExposed
     | SetCreateAccounts
+    | SetLimitMemory
     | SetOwnerLimits
     | BeginJob
     | SetSchedule

@@ -26,6 +26,7 @@ from gpulayer.model.reasons.exits import (
     SIGNAL,
     SUPERVISOR_KILLED,
     TIMEOUT,
+    memory_advice,
 )
 from gpulayer.model.reasons.files import NOT_SYNCED
 from gpulayer.model.reasons.gpus import GPU_BROKEN, GPU_UUID_REJECTED
@@ -116,7 +117,7 @@ def _reason_for_status(exit: Exit, spec: JobSpec, warning: Reason | None, after:
     """Explain a run that ended by itself, from its exit code or signal."""
     limit_mib = spec.requirements.memory_limit_mib
     if exit.oom_peak_mib is not None and not exit.succeeded:
-        return _out_of_memory(exit.oom_peak_mib, limit_mib, after, see_log)
+        return _out_of_memory(exit, limit_mib or exit.policy_limit_mib, after, see_log)
     hint = see_log
     is_killed_container = spec.image is not None and exit.code == 128 + _SIGKILL
     if is_killed_container and limit_mib:
@@ -137,13 +138,14 @@ def _reason_for_status(exit: Exit, spec: JobSpec, warning: Reason | None, after:
     return EXIT_NONZERO.reason(f"exit code {exit.code} {after}", hint=hint)
 
 
-def _out_of_memory(peak_mib: int, limit_mib: int | None, after: str, see_log: str) -> Reason:
-    sizes = {"peak": peak_mib, "limit": limit_mib}
+def _out_of_memory(exit: Exit, limit_mib: int | None, after: str, see_log: str) -> Reason:
+    sizes = {"peak": exit.oom_peak_mib, "limit": limit_mib}
     use = ", ".join(f"{name} {format_size(mib)}" for name, mib in sizes.items() if mib)
     text = f"out of memory {after}"
     if use:
         text += f" ({use})"
-    hint = "raise --memory-limit, or use less memory" if limit_mib else "the host is short of memory"
+    is_by_policy = exit.policy_limit_mib is not None
+    hint = memory_advice(is_by_policy=is_by_policy) if limit_mib else "the host is short of memory"
     return OUT_OF_MEMORY.reason(text, hint=f"{hint}; {see_log}")
 
 

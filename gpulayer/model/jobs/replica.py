@@ -61,6 +61,8 @@ class Exit(Struct, frozen=True, kw_only=True):
     """Why the container engine did not run the command, or could not report its exit."""
     oom_peak_mib: int | None = None
     """Set if the kernel killed one of its processes for lack of memory. 0 if the kernel does not report the peak."""
+    policy_limit_mib: int | None = None
+    """With `oom_peak_mib`: the memory limit that the cluster's policy gave it."""
 
     @property
     def succeeded(self) -> bool:
@@ -240,6 +242,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """If its directory cannot be copied, its node refuses it (core/cluster/services/failed_moves.py)."""
     restore_wait: Reason | None = None
     """While it is set, no run starts. A run that has started goes on (core/cluster/services/restores.py)."""
+    is_limited_by_policy: bool = False
+    """Its node computes a memory limit for it (model/scheduling/memory_policy.py)."""
 
     @property
     def awaits_copy(self) -> bool:

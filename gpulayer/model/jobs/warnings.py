@@ -22,6 +22,7 @@ WarningCode = Literal[
     "tasks_overwrite",
     "driver_too_old",
     "background_stopped",
+    "process_killed",
 ]
 """Each is declared in model/reasons/job_warnings.py."""
 KeptCode = Literal[WarningCode, "conda_build"]

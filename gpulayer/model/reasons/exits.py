@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from gpulayer.model.reasons.kind import NO_ACTION, ReasonKind
 from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.units import format_size
 
 TITLE = "The end of a command"
 
@@ -39,10 +40,24 @@ OUT_OF_MEMORY = ReasonKind(
     code="out_of_memory",
     headline="Out of memory",
     meaning="The kernel killed one of the replica's processes, normally at its [limit](reference/jobs.md#limits).",
-    states=("backing_off", "stopping", "ended"),
+    states=("backing_off", "stopping", "ended", "warning"),
     hint="raise --memory-limit, or make the job use less memory",
     slurm_state="OUT_OF_MEMORY",
 )
+
+
+def memory_advice(*, is_by_policy: bool) -> str:
+    option = "the cluster's limit with --memory SIZE" if is_by_policy else "--memory-limit"
+    return f"files in /dev/shm count too; raise {option}, or use less memory"
+
+
+def process_killed(own_limit_mib: int | None, policy_limit_mib: int | None) -> str:
+    """Describe a kill that the run has survived. The text includes the advice, because a log shows no hint."""
+    fact = "the kernel killed a process for lack of memory"
+    if (limit_mib := own_limit_mib or policy_limit_mib) is None:
+        return fact
+    return f"{fact} (limit {format_size(limit_mib)}); {memory_advice(is_by_policy=own_limit_mib is None)}"
+
 
 TIMEOUT = ReasonKind(
     code="timeout",

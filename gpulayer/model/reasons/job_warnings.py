@@ -59,6 +59,11 @@ WARNING_KINDS = (
         remedy="End the script with `wait`, or stop those processes in the script.",
     ),
     WarningKind(
+        code="process_killed",
+        meaning="A process was killed at the job's [memory limit](reference/jobs.md#limits), but the job went on.",
+        remedy="Check the result. Raise the limit with the option that the warning names, or use less memory.",
+    ),
+    WarningKind(
         code="driver_too_old",
         meaning="PyTorch has reported that the host's driver is too old, so the job may have run on the CPU.",
         remedy="Install a build of PyTorch that suits the driver, or upgrade the driver.",

@@ -30,6 +30,8 @@ class ClusterPolicy(Struct, frozen=True, kw_only=True):
     """Models and private services are closed to direct connections (model/access/closed_services.py)."""
     closes_exposed: bool = False
     """So is every exposed service that is not public and has no relayed port."""
+    limits_memory: bool = False
+    """The nodes give new jobs a memory limit (memory_policy.py)."""
 
     def limit(self, owner: str, key: str) -> float | None:
         """Return the limit that applies to an owner, if any."""

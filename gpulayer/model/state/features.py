@@ -545,6 +545,15 @@ _ROWS: tuple[Feature, ...] = (
         formats=("WarnJob.code=background_stopped", "JobWarning.code=background_stopped"),
     ),
     Feature(level=8, name="keeping one task", formats=("KeepResults.task", "Retention.kept_tasks")),
+    Feature(
+        level=8,
+        name="limiting the memory of every job",
+        formats=(
+            *("SetLimitMemory", "ClusterPolicy.limits_memory", "Job.is_under_memory_policy"),
+            *("Assignment.is_limited_by_policy", "Exit.policy_limit_mib"),
+            *("WarnJob.code=process_killed", "JobWarning.code=process_killed"),
+        ),
+    ),
     # These add no format, and change what `apply` computes (LEVEL_OF_0_9).
     Feature(level=8, name="resuming a stateful service", formats=()),
     Feature(level=8, name="losses that use no retry, and an audience that waits for its update", formats=()),

@@ -266,6 +266,8 @@ class StoredJob(Struct, frozen=True, kw_only=True):
     """Its replicas may have used the attempt numbers up to this one between a backup and its restore."""
     gets_created_account: bool = False
     """It was first placed while the cluster created accounts, so it never runs under `fallback_account`."""
+    is_under_memory_policy: bool = False
+    """It was submitted while the cluster limited memory (model/scheduling/memory_policy.py)."""
 
     @property
     def principal(self) -> Principal:

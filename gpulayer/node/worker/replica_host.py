@@ -204,6 +204,7 @@ class ReplicaHost:
             report=self._report,
             commit=self._commit,
             count_check=self.service_counts.checked,
+            capabilities=lambda: self.own_record.capabilities(),  # the record is made later
         )
 
     async def filter_ports(self, catalog: Watch[Catalog]) -> None:

@@ -37,6 +37,7 @@ from gpulayer.runtime.checks.connections import watch_connections
 from gpulayer.runtime.checks.probes import Target
 from gpulayer.runtime.process.adoption import OnDisk, cgroup_of, run_id_from
 from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.memory_limit import watch_memory
 from gpulayer.runtime.process.run_notes import RunNotes
 from gpulayer.runtime.process.run_pause import RunPause
 from gpulayer.runtime.process.run_terminal import RunTerminal
@@ -354,6 +355,7 @@ class AttemptShell:
             context.start_soon(connection.handle_death, connected_shim)
         else:
             self._tracker.watch_port(run, fresh=False)
+            context.start_soon(watch_memory, context, run.number, run.pid or 0, lambda: run.has_exited or run.is_gone)
             connection.flush_events()
 
     async def _reopen_job_socket(self, run: Run) -> None:

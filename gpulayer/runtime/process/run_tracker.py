@@ -37,6 +37,7 @@ from gpulayer.model.serving.fallback import builds_in
 from gpulayer.runtime.process import adoption, orphans
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.driver_watch import watch_driver
+from gpulayer.runtime.process.memory_limit import watch_memory
 from gpulayer.runtime.process.run_background import report_gpu_work
 from gpulayer.runtime.process.shim_connection import ShimConnection
 from gpulayer.runtime.process.shim_link import REPLY_SECONDS_MAX, Json, ShimGone, ShimProcess, ShimSilent
@@ -106,6 +107,7 @@ class RunTracker:
         pid = run.pid or 0
         self._emit(messages.RunStarted(run=run.number, pid=pid, port=run.port, at_utc=time.time(), warning=warning))
         self.watch_port(run, fresh=True)
+        self._context.start_soon(watch_memory, self._context, run.number, pid, lambda: run.has_exited or run.is_gone)
         if self._context.shares:
             self._context.start_soon(watch_driver, self._context, run.number, lambda: run.has_exited or run.is_gone)
         order = self._context.cluster.order(self._context.id)

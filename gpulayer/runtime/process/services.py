@@ -18,6 +18,7 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.declarations import GpuIds
 from gpulayer.model.jobs.inputs import InputNotes, WantedInputs
 from gpulayer.model.meter import Meter
+from gpulayer.model.nodes.node import Capabilities
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.checkpoints.restore import Restorer
@@ -108,6 +109,7 @@ class HostResources:
     accounts: NodeAccounts
     live_attempts: Callable[[], Awaitable[Container[AttemptId]]]
     limit_groups: LimitGroups
+    capabilities: Callable[[], Capabilities]
     cgroup_base: CgroupBase | None = None
     # Limits concurrent scans of /proc when many shims die together.
     sweeps: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(4))

@@ -43,6 +43,7 @@ from gpulayer.model.ids import AttemptId, NodeId, ReplicaId
 from gpulayer.model.jobs.check import CheckStatus
 from gpulayer.model.jobs.declarations import GpuIds
 from gpulayer.model.jobs.replica import SandboxState
+from gpulayer.model.nodes.node import Capabilities
 from gpulayer.model.serving.gateway import Catalog
 from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.checkpoints.restore import Restorer
@@ -148,6 +149,7 @@ class Supervisor:
         report: Callable[[LogReport], None] = lambda _: None,
         commit: Callable[[LogReport], Awaitable[None]] = no_log,
         count_check: Callable[[AttemptId, CheckOutcome], None] = lambda *_: None,
+        capabilities: Callable[[], Capabilities] = lambda: Capabilities(cpus_milli=0, memory_mib=0),
     ) -> None:
         """Configure the supervisor.
 
@@ -213,6 +215,7 @@ class Supervisor:
                 accounts=self.accounts,
                 live_attempts=self._live_attempts,
                 limit_groups=self.limit_groups,
+                capabilities=capabilities,
             ),
             sources=Sources(
                 provide_bundle=provide_bundle,

@@ -46,7 +46,7 @@ def _is_finished_trial(ended: Ended) -> bool:
     """No other task and no later attempt may work in the snapshot. Cut background work can requeue a job."""
     order = ended.order
     is_alone = order.spec.replicas == 1 and order.spec.completions is None
-    is_last_attempt = ended.has_succeeded and order.assignment.withdrawn is None and not ended.left_names
+    is_last_attempt = ended.has_succeeded and order.assignment.withdrawn is None and not ended.exit.left_names
     return order.is_of_agent and is_alone and is_last_attempt
 
 

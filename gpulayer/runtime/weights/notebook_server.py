@@ -89,6 +89,14 @@ NOTICE_SCRIPT = """<script>
   };
 })();
 </script>"""
+# JupyterLab only says that a kernel has died. The page cannot know why, so this names a possible cause.
+MEMORY_SCRIPT = """<script>
+new MutationObserver(() => {
+  for (const body of document.querySelectorAll(".jp-Dialog-body")) {
+    if (/appears to have died/.test(body.textContent) && !body.textContent.includes("/dev/shm")) body.append(ADVICE);
+  }
+}).observe(document.body, { childList: true });
+</script>"""
 PIP = '#!/bin/sh\nexec "$(dirname "$0")/python" -m pip "$@"\n'
 
 
@@ -118,6 +126,17 @@ def prepare_kernel(own: Path) -> None:
     write(own / "server/kernels/python3/kernel.json", json.dumps(kernel))
 
 
+def memory_script(env: dict[str, str]) -> str:
+    if "GPULAYER_MEMORY_LIMIT_MIB" not in env:
+        return ""
+    advice = (
+        f" A kernel is killed if this notebook uses more than {env['GPULAYER_MEMORY_LIMIT_MIB']} MiB of memory, "
+        f"including files in /dev/shm. To raise that, run: gpulayer job update {env['GPULAYER_JOB_NAME']} --memory SIZE"
+        " (or --memory-limit SIZE, if you have set one)."
+    )
+    return MEMORY_SCRIPT.replace("ADVICE", json.dumps(advice))
+
+
 def prepare_page(server: Path, env: dict[str, str]) -> list[str]:
     """Copy JupyterLab's page with NOTICE_SCRIPT added, and return the options that make the server use the copy."""
     application = Path(env.get("JUPYTERLAB_DIR") or f"{sys.prefix}/share/jupyter/lab")
@@ -125,7 +144,7 @@ def prepare_page(server: Path, env: dict[str, str]) -> list[str]:
         page = (application / "static/index.html").read_text()
     except OSError:
         return []  # JupyterLab reports that itself
-    write(server / "templates/index.html", page.replace("</body>", f"{NOTICE_SCRIPT}</body>"))
+    write(server / "templates/index.html", page.replace("</body>", f"{NOTICE_SCRIPT}{memory_script(env)}</body>"))
     return [f"--LabApp.templates_dir={server}/templates"]
 
 

@@ -280,6 +280,8 @@ def _commands(state: ClusterState, wanted: Wanted) -> list[cmd.Command]:
                 commands.append(cmd.SetGatewayOnly(is_on=policy.is_gateway_only))
             if value is not None and policy.closes_exposed != state.policy.closes_exposed:
                 commands.append(cmd.SetCloseExposed(is_on=policy.closes_exposed))
+            if value is not None and policy.limits_memory != state.policy.limits_memory:
+                commands.append(cmd.SetLimitMemory(is_on=policy.limits_memory))
             return commands
         case "limits", _:
             return [_limits(state, id, value if isinstance(value, Mapping) else {})]

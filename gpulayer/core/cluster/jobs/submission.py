@@ -163,6 +163,8 @@ def _with_current_rules(state: ClusterState, job: Job) -> Job:
     if spec.can_resume and state.feature_level >= _SAVES_LEVEL:
         limit = state.policy.limit(job.owner, "max_stop_grace_seconds")
         job = replace(job, save_seconds_max=save_seconds_max(spec, limit))
+    if state.policy.limits_memory:
+        job = replace(job, is_under_memory_policy=True)
     return job
 
 

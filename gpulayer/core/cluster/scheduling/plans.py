@@ -37,6 +37,7 @@ from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.jobs.requirements import Requirements
 from gpulayer.model.nodes.node import Node, excluded_by
+from gpulayer.model.scheduling.memory_policy import is_limited_by_policy
 from gpulayer.model.scheduling.quota import has_limits, held_by_owner, is_exempt, limits_of
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
@@ -308,6 +309,7 @@ def _assignment(placement: cmd.Placement, job: Job, replica: Replica, state: Clu
         is_on_loopback=starts_on_loopback(state, job),
         may_use_loopback=may_use_loopback(state, job),
         account_offer=uids.offer_for(state, job),
+        is_limited_by_policy=is_limited_by_policy(state, job),
         requeued_from=directories_for(job, replica, placement.node) if inherits is None else (),
         inherits=inherits,
         load=None if replica.next_start is None else replica.next_start.load,

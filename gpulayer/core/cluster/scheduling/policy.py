@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
-from gpulayer.core.cluster.commands import SetCloseExposed, SetGatewayOnly, SetPolicy
+from gpulayer.core.cluster.commands import SetCloseExposed, SetGatewayOnly, SetLimitMemory, SetPolicy
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.scheduling.policy import UNITS_PER_MILLI, PastUse, faded
 from gpulayer.model.scheduling.quota import milli_of
@@ -47,6 +47,12 @@ def set_gateway_only(state: ClusterState, command: SetGatewayOnly) -> Applied:
 def set_close_exposed(state: ClusterState, command: SetCloseExposed) -> Applied:
     event = event_of(state, "policy.set", f"policy set: close-exposed {'on' if command.is_on else 'off'}")
     policy = replace(state.policy, closes_exposed=command.is_on)
+    return Applied(state=replace(state, policy=policy), result=Accepted(), events=(event,))
+
+
+def set_limit_memory(state: ClusterState, command: SetLimitMemory) -> Applied:
+    event = event_of(state, "policy.set", f"policy set: limit-memory {'on' if command.is_on else 'off'}")
+    policy = replace(state.policy, limits_memory=command.is_on)
     return Applied(state=replace(state, policy=policy), result=Accepted(), events=(event,))
 
 

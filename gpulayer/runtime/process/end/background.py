@@ -14,8 +14,8 @@ from gpulayer.runtime.process.end.ended import Ended, Finding
 
 
 async def check_background(ended: Ended) -> Sequence[Finding]:
-    if not ended.has_succeeded or not ended.left_names:
+    if not ended.has_succeeded or not ended.exit.left_names:
         return []
     fact = "its result may be incomplete, because processes in the background were stopped"
     remedy = "end the script with `wait` if they have work to finish, and otherwise stop them in the script"
-    return [Finding("background_stopped", escaped(naming(fact, sorted(set(ended.left_names)), remedy)))]
+    return [Finding("background_stopped", escaped(naming(fact, sorted(set(ended.exit.left_names)), remedy)))]

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gpulayer.core.replica.messages import Order
+from gpulayer.model.jobs.replica import Exit
 from gpulayer.model.jobs.warnings import KeptCode
 
 
@@ -18,8 +19,8 @@ class Ended(NamedTuple):
     started_at_utc: float
     ended_at_utc: float
     has_succeeded: bool
-    left_names: tuple[str, ...] = ()
-    """The names of the first processes that outlived its last run."""
+    exit: Exit
+    """That of its last run."""
 
 
 class Finding(NamedTuple):

@@ -19,6 +19,7 @@ from gpulayer.runtime.process.end.background import check_background
 from gpulayer.runtime.process.end.ended import Ended, Finding
 from gpulayer.runtime.process.end.environments import check_environments
 from gpulayer.runtime.process.end.file_records import FileRecords
+from gpulayer.runtime.process.memory_limit import check_memory
 from gpulayer.runtime.process.sandbox.sandbox_account import account_in
 from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes, has_exited_well
 from gpulayer.runtime.process.task_directory import thin_task_directory
@@ -32,7 +33,12 @@ _Step = Callable[[Ended], Awaitable[Sequence[Finding]]]
 
 
 def has_end_steps(order: Order) -> bool:
-    return _works_among_users_files(order) or _is_batch_with_gpus(order)
+    return _works_among_users_files(order) or _is_batch_with_gpus(order) or _is_limited_batch(order)
+
+
+def _is_limited_batch(order: Order) -> bool:
+    has_limit = order.assignment.is_limited_by_policy or order.spec.requirements.memory_limit_mib is not None
+    return order.spec.kind == "batch" and has_limit
 
 
 def _is_batch_with_gpus(order: Order) -> bool:
@@ -66,6 +72,8 @@ class EndSteps:
         if ended is None:
             return findings
         steps: list[_Step] = [check_driver] if _is_batch_with_gpus(order) else []
+        if _is_limited_batch(order):
+            steps.append(check_memory)
         if order.spec.origin is not None and not order.spec.interactive:  # only these wait for background work
             steps.append(check_background)
         if _works_among_users_files(order):
@@ -97,5 +105,5 @@ class EndSteps:
             started_at_utc=adoption.number(runs[0].marker.get("started_at_utc"), now_utc),
             ended_at_utc=adoption.number((runs[-1].exit or {}).get("ended_at_utc"), now_utc),
             has_succeeded=has_exited_well(runs[-1]),
-            left_names=adoption.exit_of(len(runs), runs[-1].exit or {}).left_names,
+            exit=adoption.exit_of(len(runs), runs[-1].exit or {}),
         )

@@ -111,6 +111,8 @@ class RunCommand:
         env = with_snapshot_variables(order.spec.code, env)
         env |= sharing_variables(gpu_readings(self._context))
         env |= socket_variables(self._context)
+        if limit_mib := order.spec.requirements.memory_limit_mib or self._context.content.get("policy_limit_mib"):
+            env["GPULAYER_MEMORY_LIMIT_MIB"] = str(limit_mib)
         gateway = self._context.cluster.gateway if order.spec.used_models else None
         if gateway is not None and (access := gateway.port_and_key(self._context.id.replica.job)):
             env |= model_variables(env, *access)

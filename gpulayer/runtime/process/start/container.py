@@ -223,7 +223,7 @@ class RunContainer:
             shm_mib=spec.shm_size_mib or os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2**21,
             stop_signal=spec.stop_signal,
             stop_grace_seconds=spec.stop_grace_seconds,
-            memory_limit_mib=spec.requirements.memory_limit_mib,
+            memory_limit_mib=spec.requirements.memory_limit_mib or context.content.get("policy_limit_mib"),
             cpu_limit_milli=spec.requirements.cpu_limit_milli,
             pids_limit=spec.requirements.pids_limit,
         )

@@ -6,12 +6,15 @@ import os
 from collections.abc import Container, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs import save_time
 from gpulayer.model.jobs.replica import LOOPBACK
 from gpulayer.model.nodes.accounts import reuse_key
 from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.memory_limit import policy_limit_mib
 from gpulayer.runtime.process.sandbox.result_file import make_result_directory
 from gpulayer.runtime.process.start.confinement import confinement
 from gpulayer.runtime.process.start.container import write_group_file
@@ -24,9 +27,13 @@ from gpulayer.shim.saves import SaveRules
 
 def make_sandbox(context: AttemptContext, order: Order, live: Container[AttemptId]) -> None:
     spec = order.spec
-    limits = context.host.limit_groups.of(str(context.id), spec.requirements)
+    policy_mib = policy_limit_mib(context, order)
+    needs = spec.requirements if policy_mib is None else replace(spec.requirements, memory_limit_mib=policy_mib)
+    limits = context.host.limit_groups.of(str(context.id), needs)
     _choose_cgroup(context, limits)
     context.content = _settings(context, order, limits, live)
+    if policy_mib is not None:
+        context.content["policy_limit_mib"] = policy_mib
     key = reuse_key(spec.reuse, spec.requirements.user)
     bytes_max = order.assignment.sandbox_mib_max * 2**20
     if (holder := holder_for(order)) is not None:

@@ -111,6 +111,8 @@ class PolicyJson(TypedDict):
     close_exposed: NotRequired[Annotated[bool, doc("So is every exposed service without `public` or `expose_port`.")]]
     create_accounts: NotRequired[Annotated[bool, doc("Nodes create a Unix account for each user who has none.")]]
     account_uids: NotRequired[Annotated[str, doc("The uids of those accounts, such as 70000-99999.")]]
+    limit_memory: NotRequired[Annotated[bool, doc("New jobs get a memory limit.")]]
+    unenforced: NotRequired[Annotated[list[str], doc("A sentence for each node that cannot enforce `limit_memory`.")]]
     unbound_keys: NotRequired[Annotated[Count, doc("The keys that have `opens_any_owner`.")]]
     needs_closing: NotRequired[Annotated[bool, doc("Other machines can reach what `gateway_only` would close.")]]
     open_replicas: NotRequired[
