@@ -73,6 +73,7 @@ from gpulayer.core.cluster.scheduling import (
     plans,
     policy,
     refunds,
+    teams,
 )
 from gpulayer.core.cluster.scheduling.claims import with_claims
 from gpulayer.core.cluster.services import (
@@ -299,6 +300,8 @@ HANDLERS = dict(
         _handles(cmd.SetSecret, secrets.set_secret),
         _handles(cmd.RemoveSecret, secrets.remove_secret),
         _handles(cmd.SetQuota, owner_limits.set_quota),
+        _handles(cmd.SetTeam, teams.set_team),
+        _handles(cmd.RemoveTeam, teams.remove_team),
         _handles(cmd.SetGatewayOnly, policy.set_gateway_only),
         _handles(cmd.SetCloseExposed, policy.set_close_exposed),
         _handles(cmd.SetLimitMemory, policy.set_limit_memory),

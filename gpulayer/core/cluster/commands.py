@@ -1030,6 +1030,21 @@ class SetCreateAccounts(Struct, frozen=True, kw_only=True):
     """With a range: the uids that nodes are refusing."""
 
 
+class SetTeam(Struct, frozen=True, kw_only=True):
+    """Create or change a team. None keeps a list. A host of another team passes to this one."""
+
+    name: str
+    members: tuple[str, ...] | None = None
+    nodes: tuple[str, ...] | None = None
+    """The names of its hosts, which need not have joined."""
+
+
+class RemoveTeam(Struct, frozen=True, kw_only=True):
+    """Remove a team. Its hosts become common."""
+
+    name: str
+
+
 class SetCloseExposed(Struct, frozen=True, kw_only=True):
     """Close the exposed services that need a key to direct connections, or open them."""
 
@@ -1401,6 +1416,8 @@ Command: TypeAlias = (
     | StartStandIn
     | EndStandIn
     | RewindTime
+    | SetTeam
+    | RemoveTeam
 )
 
 

@@ -242,6 +242,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """If its directory cannot be copied, its node refuses it (core/cluster/services/failed_moves.py)."""
     restore_wait: Reason | None = None
     """While it is set, no run starts. A run that has started goes on (core/cluster/services/restores.py)."""
+    guest_of: str = ""
+    """The team whose host it has borrowed. Use `guests.guest_of`, which knows of later changes."""
     is_limited_by_policy: bool = False
     """Its node computes a memory limit for it (model/scheduling/memory_policy.py)."""
 

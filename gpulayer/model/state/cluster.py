@@ -32,6 +32,7 @@ from gpulayer.model.jobs.secret import Secret
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.scheduling.gpu_time import GpuTime, LowBudget
 from gpulayer.model.scheduling.policy import ClusterPolicy, PastUse
+from gpulayer.model.scheduling.team import Team, TeamHost
 from gpulayer.model.serving.model_route import ModelRoute
 from gpulayer.model.state.applied_set import SetMember
 from gpulayer.model.state.job_table import JobTable
@@ -191,6 +192,9 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """By owner."""
     restore: Restore | None = None
     uids: Uids = msgspec.field(default_factory=Uids)
+    teams: Mapping[str, Team] = {}
+    team_hosts: Mapping[str, TeamHost] = {}
+    """By the node's name. Every other host is common."""
 
     def __post_init__(self) -> None:
         if type(self.jobs) is not JobTable:

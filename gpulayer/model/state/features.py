@@ -554,6 +554,14 @@ _ROWS: tuple[Feature, ...] = (
             *("WarnJob.code=process_killed", "JobWarning.code=process_killed"),
         ),
     ),
+    Feature(
+        level=8,
+        name="teams",
+        formats=(
+            *("SetTeam", "RemoveTeam", "ClusterState.teams", "ClusterState.team_hosts"),
+            *("Job.kept_hosts", "Assignment.guest_of"),
+        ),
+    ),
     # These add no format, and change what `apply` computes (LEVEL_OF_0_9).
     Feature(level=8, name="resuming a stateful service", formats=()),
     Feature(level=8, name="losses that use no retry, and an audience that waits for its update", formats=()),

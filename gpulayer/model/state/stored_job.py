@@ -266,6 +266,8 @@ class StoredJob(Struct, frozen=True, kw_only=True):
     """Its replicas may have used the attempt numbers up to this one between a backup and its restore."""
     gets_created_account: bool = False
     """It was first placed while the cluster created accounts, so it never runs under `fallback_account`."""
+    kept_hosts: tuple[str, ...] = ()
+    """For a service: the teams' hosts that it may go on using, because it was there before (guests.py)."""
     is_under_memory_policy: bool = False
     """It was submitted while the cluster limited memory (model/scheduling/memory_policy.py)."""
 

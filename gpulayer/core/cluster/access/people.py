@@ -25,6 +25,7 @@ from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.access.person_access import end_suspension, has_room_for, with_holds
 from gpulayer.core.cluster.access.secrets import set_secret
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
+from gpulayer.core.cluster.scheduling.teams import without_member
 from gpulayer.core.cluster.serving.model_access import is_removed
 from gpulayer.model.access.people import (
     CLIENT_SECRET_NAME,
@@ -38,6 +39,7 @@ from gpulayer.model.access.people import (
 )
 from gpulayer.model.access.standing import extension_hint, record_of, signed_in_person, standing_of
 from gpulayer.model.jobs.schedule import Schedule
+from gpulayer.model.scheduling.guests import teams_of
 from gpulayer.model.state.cluster import ClusterState, Token
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import LEVEL_OF_0_8
@@ -221,7 +223,8 @@ def remove_person(state: ClusterState, command: cmd.RemovePerson) -> Applied:
     closes_socket = command.is_complete and not record_of(state, name).removed_at_utc
     if closes_socket and not has_room_for(state, name):
         return Applied(state=state, result=_too_many())
-    if person is None and not ended_tokens and not ended_schedules and not closes_socket:
+    has_something_to_end = ended_tokens or ended_schedules or closes_socket or teams_of(state, name)
+    if person is None and not has_something_to_end:
         problem = "was already removed" if name in state.removed_people else "has no sign-in, token, key or schedule"
         return rejected(state, "not_found", f"{name} {problem}", _LIST_HINT)
     removed = dict(state.removed_people)
@@ -235,6 +238,7 @@ def remove_person(state: ClusterState, command: cmd.RemovePerson) -> Applied:
         removed[name] = replace(unrestricted, removed_at_utc=state.time_utc)
     people = _without(state.people, name)
     changed = replace(state, tokens=tokens, schedules=schedules, people=people, removed_people=removed)
+    changed = without_member(changed, name)
     if command.is_complete and state.feature_level >= LEVEL_OF_0_8:
         changed = with_holds(changed, name)
     what = f"removed, with {ended_tokens} of their tokens and keys, and {counted(ended_schedules, 'schedule')}"
@@ -285,6 +289,7 @@ def link_person(state: ClusterState, command: cmd.LinkPerson) -> Applied:
     vacated = _with_restrictions_of(state.people[name], state.removed_people.get(owner, Person()))
     removed = {**_without(state.removed_people, owner), name: vacated}
     changed = replace(state, people=_without(state.people, name), removed_people=removed, tokens=tokens)
+    changed = without_member(changed, name, successor=owner)
     person = _with_restrictions_of(record_of(state, owner), state.people[name])
     changed = with_holds(_with_person(changed, owner, person), owner)
     event = _event(state, "person.linked", name, f"is now {owner}")

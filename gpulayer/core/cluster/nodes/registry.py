@@ -12,6 +12,7 @@ from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of,
 from gpulayer.core.cluster.commands import AdmitNode, CreateCluster, JoinNode, RemoveNode
 from gpulayer.core.cluster.nodes.key_rotation import with_exposed_keys
 from gpulayer.core.cluster.nodes.outages import end_waits_for
+from gpulayer.core.cluster.scheduling.teams import with_renamed_host
 from gpulayer.model.access.trust import JoinToken
 from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId, TokenId
 from gpulayer.model.nodes.node import Accelerator, Capabilities, Node
@@ -272,7 +273,7 @@ def _registered(
     node = replace(known_or_new, name=name, capabilities=command.capabilities, advertise=command.advertise)
     if node == known and token is None:
         return Applied(state=state, result=Accepted(name=node.name))
-    entered = replace(state, nodes={**state.nodes, node.id: node})
+    entered = with_renamed_host(replace(state, nodes={**state.nodes, node.id: node}), known_or_new.name, name)
     data = (("id", node.id), *((("join_token", token.id),) if token is not None else ()))
     events: tuple[Event, ...] = ()
     if known is None:

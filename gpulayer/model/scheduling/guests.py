@@ -1,0 +1,89 @@
+"""Say what a host is to a job: its team's own, common, or another team's, where the job is a *guest*.
+
+For example, the team vision owns gpu1, and bob is not a member. His job may start there only with --preemptible. Its
+instance is then marked with `guest_of`, and any job of a member stops it. What he ran there before vision got the host
+has no such mark, and is stopped only by the ordinary rules. His services also keep that host (`Job.kept_hosts`).
+
+The planner and apply() share these rules. core/placement/lending.py says when guests get their turn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from enum import IntEnum
+
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.replica import Assignment
+from gpulayer.model.state.cluster import ClusterState, Job
+
+GUEST_STOP_SECONDS_MAX = 900.0
+
+
+class Tenure(IntEnum):
+    """In the order in which work takes hosts."""
+
+    OWN = 0
+    COMMON = 1
+    BORROWED = 2
+
+
+def teams_of(state: ClusterState, owner: str) -> list[str]:
+    return sorted(name for name, team in state.teams.items() if owner in team.members)
+
+
+def hosts_of(state: ClusterState, team: str) -> list[str]:
+    return sorted(name for name, host in state.team_hosts.items() if host.team == team)
+
+
+def team_of_host(state: ClusterState, host: str) -> str:
+    """Return the team that owns a host, or an empty string if the host is common."""
+    owned = state.team_hosts.get(host)
+    return "" if owned is None else owned.team
+
+
+def own_hosts(state: ClusterState, owner: str) -> frozenset[str]:
+    """Return the names of the hosts that an owner's teams own."""
+    return frozenset(name for name, host in state.team_hosts.items() if owner in state.teams[host.team].members)
+
+
+def tenure_of_owner(state: ClusterState, owner: str, host: str, kept: Collection[str] = ()) -> Tenure:
+    """`kept` are the hosts that a service has used since before they were closed to its owner."""
+    owned = state.team_hosts.get(host)
+    if owned is None:
+        return Tenure.COMMON
+    if owner in state.teams[owned.team].members:
+        return Tenure.OWN
+    return Tenure.COMMON if host in kept else Tenure.BORROWED
+
+
+def tenure_of(state: ClusterState, job: Job, host: str) -> Tenure:
+    return tenure_of_owner(state, job.owner, host, job.kept_hosts)
+
+
+def kept_hosts_of(state: ClusterState, spec: JobSpec, owner: str) -> tuple[str, ...]:
+    """Return `Job.kept_hosts` of the service that a specification updates, if any."""
+    services = state.live_jobs_named(spec.name) if spec.kind == "service" else ()
+    return next((each.kept_hosts for each in services if each.owner == owner), ())
+
+
+def guest_of(state: ClusterState, job: Job, instance: Assignment) -> str:
+    """Return the team whose guest an instance is. That ends when its owner joins, or the team gives the host up."""
+    if not instance.guest_of:
+        return ""
+    host = state.nodes[instance.node].name
+    is_still_guest = team_of_host(state, host) == instance.guest_of and tenure_of(state, job, host) is Tenure.BORROWED
+    return instance.guest_of if is_still_guest else ""
+
+
+def reclaims(state: ClusterState, job: Job, other: Job, instance: Assignment) -> bool:
+    """Return whether `job` is a member's, and may stop this instance of `other` because that is a guest."""
+    team = guest_of(state, other, instance)
+    return bool(team) and job.owner in state.teams[team].members
+
+
+def is_shielded(state: ClusterState, job: Job, other: Job, instance: Assignment) -> bool:
+    """Return whether `job` would be a guest beside this instance of a member's job, and so has to leave it alone."""
+    if not state.team_hosts:
+        return False
+    host = state.nodes[instance.node].name
+    return tenure_of(state, job, host) is Tenure.BORROWED and tenure_of(state, other, host) is Tenure.OWN

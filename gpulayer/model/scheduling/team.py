@@ -1,0 +1,24 @@
+"""A team and its hosts, as the replicated state stores them. guests.py has the rules that follow from them."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+TEAM_PREFIX = "team:"
+"""In a list of people, `team:NAME` stands for that team's present members."""
+TEAMS_MAX = 200
+# A team's two lists are one log entry.
+MEMBERS_MAX = 5000
+HOSTS_MAX = 1000
+
+
+class Team(Struct, frozen=True, kw_only=True):
+    members: frozenset[str] = frozenset()
+    """Owners' names, which need not have signed in."""
+
+
+class TeamHost(Struct, frozen=True, kw_only=True):
+    """A host that a team owns. It is known by its name, so it stays the team's when it is installed again."""
+
+    team: str
+    since_utc: float
