@@ -311,7 +311,8 @@ class Run:
         }
         if (peak := self._memory.oom_peak_bytes()) is not None:
             note["oom_peak_bytes"] = peak
-            note["policy_limit_mib"] = self._shared.attempt.policy_limit_mib
+        if (limit_mib := self._shared.attempt.policy_limit_mib) is not None:
+            note["policy_limit_mib"] = limit_mib
         note |= cause
         self.output.note(json.dumps(note), log_format.RUN_ENDED)
         if self.is_last and code == 0 and self.ended_by == "itself":

@@ -236,7 +236,16 @@ def test_a_container_gets_the_limits_and_reports_an_out_of_memory_kill(node, ima
     job = node.batch(["sh", "-c", "sleep 1; exec tail /dev/zero"], image=image, memory_limit_mib=32)
     reason = node.wait_ended(job)["reason"]
     # The engine may remove the container's cgroup before the shim has read it.
-    assert reason["code"] == "out_of_memory" or "probably for exceeding --memory-limit" in reason["hint"]
+    assert reason["code"] == "out_of_memory" or "probably at its memory limit of 32MiB" in reason["hint"]
+
+
+def test_a_container_gets_the_limit_of_the_memory_policy(node, image):
+    node.client().set_policy(limit_memory=True)
+    job = node.batch(["sh", "-c", "sleep 1; head -c 500m /dev/zero | tail"], image=image, memory_mib=32)
+    reason = node.wait_ended(job)["reason"]
+    node.client().set_policy(limit_memory=False)
+    assert "32MiB" in reason["text"] + reason["hint"]
+    assert "--memory SIZE" in reason["hint"]
 
 
 def test_an_unprivileged_image_can_replace_its_result(node, publish):

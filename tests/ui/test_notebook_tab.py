@@ -12,6 +12,7 @@ import pytest
 from playwright.sync_api import expect
 
 import gpulayer
+from gpulayer.runtime.process.limit_groups import detect
 from tests.compat.release import extract, upgrade
 from tests.fakes.nvml import FakeNvml
 from tests.integration.conftest import ONE_GPU
@@ -102,6 +103,25 @@ def test_a_jupyterlab_of_0_7_0_deletes_uses_the_proxy_and_explains_an_idle_timeo
     assert node.cli("notebook").returncode == 0
     expect(notice).to_be_hidden()
     assert "password-of-the-proxy" not in str(node.output(name)) + node.log_path.read_text()
+
+
+@pytest.mark.root
+@pytest.mark.skipif("memory" not in detect("probe").usable, reason="needs a writable memory controller")
+def test_a_kernel_that_is_killed_at_the_memory_policys_limit_is_explained(tab, stack, tmp_path):
+    node = Daemon(tmp_path / "node", config='[resources]\nmemory = "1200MiB"\n', env={"HOME": str(tmp_path)})
+    stack.callback(node.end)
+    node.start().client().set_policy(limit_memory=True)
+    notebook = node.cli_json("notebook", "--gpus", "0")
+    tab.goto(notebook["link"])
+    wait_for_jupyterlab(tab)
+    run_cell(tab, "1")
+    tab.locator(".jp-Cell .cm-content").last.fill("data = b'x' * 900 * 2**20")
+    tab.keyboard.press("Shift+Enter")
+
+    for part in ("600 MiB", "/dev/shm", f"gpulayer job update {notebook['name']} --memory SIZE"):
+        expect(tab.locator(".jp-Dialog")).to_contain_text(part, timeout=SECONDS_MAX * 1000)
+    replica = node.wait_replica(notebook["name"], lambda each: each["warning"])
+    assert (replica["run"], replica["warning"]["code"]) == (1, "out_of_memory")
 
 
 def test_one_button_moves_a_notebook_from_its_full_node(tab, stack, tmp_path):

@@ -115,13 +115,14 @@ def _lease_expired(spec: JobSpec, after: str) -> Reason:
 
 def _reason_for_status(exit: Exit, spec: JobSpec, warning: Reason | None, after: str, see_log: str) -> Reason:
     """Explain a run that ended by itself, from its exit code or signal."""
-    limit_mib = spec.requirements.memory_limit_mib
+    limit_mib = spec.requirements.memory_limit_mib or exit.policy_limit_mib
     if exit.oom_peak_mib is not None and not exit.succeeded:
-        return _out_of_memory(exit, limit_mib or exit.policy_limit_mib, after, see_log)
+        return _out_of_memory(exit, limit_mib, after, see_log)
     hint = see_log
     is_killed_container = spec.image is not None and exit.code == 128 + _SIGKILL
     if is_killed_container and limit_mib:
-        hint = f"the container was killed, probably for exceeding --memory-limit; {hint}"
+        limit = f"its memory limit of {format_size(limit_mib)}"
+        hint = f"the container was killed, probably at {limit}; {memory_advice(exit.policy_limit_mib)}; {hint}"
     if exit.signal == _SIGKILL:
         hint = f"the host may have run out of memory: check `dmesg` for oom-kill; {hint}"
     if exit.signal is not None:
@@ -144,8 +145,7 @@ def _out_of_memory(exit: Exit, limit_mib: int | None, after: str, see_log: str) 
     text = f"out of memory {after}"
     if use:
         text += f" ({use})"
-    is_by_policy = exit.policy_limit_mib is not None
-    hint = memory_advice(is_by_policy=is_by_policy) if limit_mib else "the host is short of memory"
+    hint = memory_advice(exit.policy_limit_mib) if limit_mib else "the host is short of memory"
     return OUT_OF_MEMORY.reason(text, hint=f"{hint}; {see_log}")
 
 

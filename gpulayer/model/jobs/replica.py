@@ -62,7 +62,7 @@ class Exit(Struct, frozen=True, kw_only=True):
     oom_peak_mib: int | None = None
     """Set if the kernel killed one of its processes for lack of memory. 0 if the kernel does not report the peak."""
     policy_limit_mib: int | None = None
-    """With `oom_peak_mib`: the memory limit that the cluster's policy gave it."""
+    """The memory limit that the cluster's policy gave it."""
 
     @property
     def succeeded(self) -> bool:

@@ -46,8 +46,9 @@ OUT_OF_MEMORY = ReasonKind(
 )
 
 
-def memory_advice(*, is_by_policy: bool) -> str:
-    option = "the cluster's limit with --memory SIZE" if is_by_policy else "--memory-limit"
+def memory_advice(policy_limit_mib: int | None) -> str:
+    """Say what to do about a kill at the policy's limit or, without that, at the job's own."""
+    option = "--memory-limit" if policy_limit_mib is None else "the limit with --memory SIZE"
     return f"files in /dev/shm count too; raise {option}, or use less memory"
 
 
@@ -56,7 +57,7 @@ def process_killed(own_limit_mib: int | None, policy_limit_mib: int | None) -> s
     fact = "the kernel killed a process for lack of memory"
     if (limit_mib := own_limit_mib or policy_limit_mib) is None:
         return fact
-    return f"{fact} (limit {format_size(limit_mib)}); {memory_advice(is_by_policy=own_limit_mib is None)}"
+    return f"{fact} (limit {format_size(limit_mib)}); {memory_advice(policy_limit_mib)}"
 
 
 TIMEOUT = ReasonKind(

@@ -7,6 +7,7 @@ import pytest
 
 from gpulayer.runtime.process.limit_groups import detect
 from tests.fakes.hub import FakeHub, chat_model
+from tests.fakes.nvml import FakeNvml
 from tests.integration.daemon import Daemon, get, wait_for
 from tests.serving.serve_command import chatty_engine
 
@@ -132,3 +133,17 @@ def test_an_older_service_stays_unlimited_and_an_update_raises_the_limit_of_a_ne
     assert has_room(newer)
     for job in (older, newer):
         node.cancel(job)
+
+
+@pytest.mark.full
+@pytest.mark.root
+@needs_cgroups
+def test_a_job_on_unified_memory_is_not_limited(tmp_path):
+    nvml = FakeNvml(tmp_path, gpus=1)
+    nvml.on("nvmlDeviceGetMemoryInfo", "error", 3)  # not supported, as on DGX Spark
+    node = Daemon(tmp_path / "node", env=nvml.env())
+    try:
+        node.start().client().set_policy(limit_memory=True)
+        assert node.wait_ended(node.batch(HOG, gpus=1, memory_mib=64))["state"] == "succeeded"
+    finally:
+        node.end()
