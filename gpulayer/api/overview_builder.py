@@ -101,11 +101,12 @@ class OverviewBuilder:
             warnings = _warnings_of(current, seen)
             rooms = rooms_on.get(node.id, [])
             awaits_copy = current.node.cluster.leads and drain_awaits_copy(current.state, node)
-            inputs = (_inputs_of(seen, node, holders), warnings, rooms, awaits_copy)
+            team = current.team_of(node.name)
+            inputs = (_inputs_of(seen, node, holders), warnings, rooms, awaits_copy, team)
             known = self._nodes.get(node.id)
             if known is None or known[0] != inputs:
-                row = node_fields(node_capacity(seen, node, holders, rooms, has_only_checkpoint=awaits_copy))
-                fingerprint = _fingerprint((seen.state, node.marks, *seen.replicas.values(), *holders, *rooms))
+                row = node_fields(node_capacity(seen, node, holders, rooms, has_only_checkpoint=awaits_copy), team)
+                fingerprint = _fingerprint((seen.state, node.marks, team, *seen.replicas.values(), *holders, *rooms))
                 known = inputs, {**row, "warnings": list(warnings), "fingerprint": fingerprint}
                 touched.update(holder.assignment.replica.job for holder in holders)
                 await self._row_built()

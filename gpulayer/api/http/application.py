@@ -87,7 +87,7 @@ from gpulayer.api.monitoring import (
     status,
 )
 from gpulayer.api.nodes import ca, cluster, internal, join_tokens, leave, liveness, nodes, recovery
-from gpulayer.api.scheduling import explain, policy, quotas, usage
+from gpulayer.api.scheduling import explain, policy, quotas, teams, usage
 from gpulayer.api.scheduling.leaders_view import catch_up_with_leader
 from gpulayer.api.services import directories, endpoints, moves, notebooks, updates
 from gpulayer.api.serving import model_plans
@@ -167,6 +167,7 @@ OPERATIONS = operations_in(
     token_usage,
     recent_requests,
     quotas,
+    teams,
     schedules,
     notebooks,
     notifications,

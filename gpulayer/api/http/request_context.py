@@ -5,7 +5,7 @@ the statuses that the nodes report, and with the reason why its replicas wait.
 
 A *plan* is one pass of the scheduler over the queue, which is expensive. An *outlook* predicts when a waiting job
 starts. A *reserved room* is capacity on a node that is kept for a waiting job; a node without the Raft log must be
-given the leader's (`rooms_of_leader`). `closed_nodes` gives the reason why each node is excluded from placement, or ""
+given the leader's (`of_leader`). `closed_nodes` gives the reason why each node is excluded from placement, or ""
 if it is not.
 """
 
@@ -28,6 +28,7 @@ from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.outlooks import Outlooks
 from gpulayer.api.http.problems import JSON
 from gpulayer.api.jobs.replica_owner import ReplicaOwners
+from gpulayer.api.scheduling.leaders_view import LeadersView
 from gpulayer.api.services.endpoint_probe import EndpointProber
 from gpulayer.core.cluster.checkpoints.checkpoints import drain_awaits_copy
 from gpulayer.core.placement.capacity import NodeUsage, capacities_of
@@ -45,13 +46,14 @@ from gpulayer.core.views.problems import (
     port_problems,
 )
 from gpulayer.core.views.restore_problems import restore_problems
-from gpulayer.core.views.status_types import JobView
+from gpulayer.core.views.status_types import JobView, ReplicaView
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.replica import ReplicaStatus
 from gpulayer.model.nodes.node_view import Table
 from gpulayer.model.reasons.files import FETCHING
 from gpulayer.model.reasons.queue import NO_CAPACITY, QUOTA
 from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.scheduling.guests import guest_of, team_of_host
 from gpulayer.model.scheduling.outlook import Outlook
 from gpulayer.model.scheduling.pool import wakes_on_gpus
 from gpulayer.model.scheduling.quota import limits_of
@@ -74,6 +76,7 @@ WAIT_FOR_REVOCATION = "gpulayer.refused_later"
 
 # Describing 200 nodes with eight GPUs each takes 25 ms, so requests within this time share the result.
 RECENT_SECONDS = 0.05
+_UNKNOWN = LeadersView()
 
 
 class ClusterView:
@@ -85,7 +88,7 @@ class ClusterView:
         owners: ReplicaOwners,
         waiting: WaitingReasons,
         outlooks: Outlooks,
-        rooms_of_leader: Sequence[ReservedRoom] = (),
+        of_leader: LeadersView = _UNKNOWN,
     ) -> None:
         self.node = node
         self.owners = owners
@@ -94,7 +97,7 @@ class ClusterView:
         self.statuses: Mapping[AttemptId, ReplicaStatus] = node.peers.statuses()
         self.now_utc = time.time()
         self.node_names: dict[NodeId, str] = {known.id: known.name for known in self.state.nodes.values()}
-        self.rooms_of_leader = rooms_of_leader
+        self.of_leader = of_leader
         self._waiting = waiting
         self._outlooks = outlooks
 
@@ -110,11 +113,14 @@ class ClusterView:
 
     @cached_property
     def reserved_rooms(self) -> Sequence[ReservedRoom]:
-        return reserved_rooms(self.state) if self.node.cluster.has_log else self.rooms_of_leader
+        return reserved_rooms(self.state) if self.node.cluster.has_log else self.of_leader.rooms
+
+    def team_of(self, host: str) -> str:
+        return team_of_host(self.state, host) if self.node.cluster.has_log else self.of_leader.teams.get(host, "")
 
     @cached_property
     def node_documents(self) -> list[NodeJson]:
-        return [node_to_json(each) for each in self.usage]
+        return [node_to_json(each, self.team_of(each.node.name)) for each in self.usage]
 
     @cached_property
     def problems(self) -> list[Problem]:
@@ -143,6 +149,8 @@ class ClusterView:
             suggest_explain=suggest_explain,
             also=also,
         )
+        if self.state.team_hosts:
+            view = replace(view, replicas=tuple(self._with_guest_mark(job, each) for each in view.replicas))
         # A running array shows no waiting task. Its owner would see free GPUs, and no reason why they stay unused.
         if job.tasks is not None and view.reason is None and (self._has_models or limits_of(self.state, job.owner)):
             reason = next(map(self._reason_to_wait(job.id), job.queueing.waiting_replicas()), None)
@@ -151,6 +159,12 @@ class ClusterView:
         if view.state == "waiting" and self.never_starts(job):
             return as_never_starting(view)
         return view
+
+    def _with_guest_mark(self, job: Job, view: ReplicaView) -> ReplicaView:
+        replica = job.find_replica(view.index)
+        if replica is None or replica.assignment is None:
+            return view
+        return replace(view, guest_of=guest_of(self.state, job, replica.assignment))
 
     def never_starts(self, job: Job) -> bool:
         """Return whether a job's outlook is `never`. This needs no plan, and equal jobs share the answer."""
@@ -252,18 +266,18 @@ class ViewFactory:
         self._waiting = WaitingReasons(node)
         self._outlooks = Outlooks(node)
 
-    def now(self, rooms_of_leader: Sequence[ReservedRoom] = ()) -> ClusterView:
-        return ClusterView(self.node, self.owners, self._waiting, self._outlooks, rooms_of_leader)
+    def now(self, of_leader: LeadersView = _UNKNOWN) -> ClusterView:
+        return ClusterView(self.node, self.owners, self._waiting, self._outlooks, of_leader)
 
-    def recent(self, rooms_of_leader: Sequence[ReservedRoom] = ()) -> ClusterView:
+    def recent(self, of_leader: LeadersView = _UNKNOWN) -> ClusterView:
         """Return a view that may be RECENT_SECONDS old, if nothing has changed since."""
         now = trio.current_time()
         if self._recent is not None:
             made_at, view = self._recent
-            is_unchanged = view.version == self.node.changes.version and view.rooms_of_leader == rooms_of_leader
+            is_unchanged = view.version == self.node.changes.version and view.of_leader == of_leader
             if is_unchanged and now - made_at <= RECENT_SECONDS:
                 return view
-        self._recent = now, self.now(rooms_of_leader)
+        self._recent = now, self.now(of_leader)
         return self._recent[1]
 
 

@@ -190,6 +190,8 @@ async def nodes(request: Request) -> list[NodeJson]:
 @operation("GET", "/v1/nodes/{node}", role="read", users="all", served_by="any_node", errors=(404,))
 async def node(request: Request) -> NodeStatusJson:
     """Show one node, with the replicas that it reports."""
-    usage = {each.node.id: each for each in (await _capacity_view(request)).usage}
+    current = await _capacity_view(request)
+    usage = {each.node.id: each for each in current.usage}
     names = {each.node.id: each.node.name for each in usage.values()}
-    return node_status(usage[resolve_node(names, request.path_params["node"])])
+    id = resolve_node(names, request.path_params["node"])
+    return node_status(usage[id], current.team_of(names[id]))

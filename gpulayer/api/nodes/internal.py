@@ -76,11 +76,12 @@ async def peer_accounts(request: Request, query: _NameQuery) -> Json:
 
 @operation("GET", RESERVED_PATH, role="peer", served_by="any_node")
 async def peer_reserved_rooms(request: Request) -> Json:
-    """List the room that is reserved for waiting jobs, and the states of tasks that gossip lacks."""
+    """List the room that is reserved for waiting jobs, the hosts' teams, and the states of tasks that gossip lacks."""
     node = node_of(request)
     return {
         "rooms": msgspec.to_builtins(reserved_rooms(node.cluster.state)),
         "tasks": msgspec.to_builtins(node.peers.tasks_ahead_of_gossip()),
+        "teams": {name: host.team for name, host in node.cluster.state.team_hosts.items()},
     }
 
 

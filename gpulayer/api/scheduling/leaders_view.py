@@ -1,4 +1,4 @@
-"""Ask the leader for what gossip lacks: the reserved room, and the latest states of a sweep's tasks."""
+"""Ask the leader for what gossip lacks: the reserved room, the hosts' teams, and the latest states of tasks."""
 
 from __future__ import annotations
 
@@ -18,22 +18,24 @@ LEADER_SECONDS_MAX = 0.25
 
 
 class LeadersView(msgspec.Struct, frozen=True):
-    rooms: tuple[ReservedRoom, ...]
+    rooms: tuple[ReservedRoom, ...] = ()
     tasks: tuple[TaskStates, ...] = ()
+    teams: dict[str, str] = {}
+    """By the name of the host."""
 
 
-async def catch_up_with_leader(node: NodeFacade) -> tuple[ReservedRoom, ...]:
-    """Bring the tasks in the node's table up to date, and return the reserved rooms, if the leader responds in time."""
+async def catch_up_with_leader(node: NodeFacade) -> LeadersView:
+    """Bring the tasks in the node's table up to date, and return the rest. It is empty without a timely response."""
     table = node.peers.table()
     leader = None if table.leader is None else table.nodes.get(table.leader)
     if leader is None or leader.is_self or leader.state != "alive":
-        return ()
+        return LeadersView()
     head = RequestHead(method="GET", path=RESERVED_PATH, query="", headers=(), role="node", body=b"")
     try:
         with trio.fail_after(LEADER_SECONDS_MAX):
             view = msgspec.json.decode(await ask_node(node.peers, leader.id, head), type=LeadersView)
     except (trio.TooSlowError, GpulayerError, msgspec.DecodeError):
-        return ()
+        return LeadersView()
     for tasks in view.tasks:
         node.peers.take_tasks(tasks)
-    return view.rooms
+    return msgspec.structs.replace(view, tasks=())

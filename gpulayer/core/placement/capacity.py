@@ -15,6 +15,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.nodes.node import Accelerator, Capabilities, Node
 from gpulayer.model.nodes.node_view import NodeView, Table
+from gpulayer.model.scheduling.guests import guest_of
 from gpulayer.model.scheduling.reserved_rooms import ReservedRoom
 from gpulayer.model.state.cluster import ClusterState
 
@@ -26,6 +27,7 @@ class Holder(Struct, frozen=True, kw_only=True):
 
     job_name: str
     assignment: Assignment
+    guest_of: str = ""
 
 
 class NodeUsage(Struct, frozen=True, kw_only=True):
@@ -145,7 +147,8 @@ def _holders_of_log(state: ClusterState) -> dict[NodeId, list[Holder]]:
     for job in state.job_table.active.values():
         for replica in job.replicas:
             for instance in replica.instances:
-                found.setdefault(instance.node, []).append(Holder(job_name=job.name, assignment=instance))
+                holder = Holder(job_name=job.name, assignment=instance, guest_of=guest_of(state, job, instance))
+                found.setdefault(instance.node, []).append(holder)
     return found
 
 

@@ -125,6 +125,8 @@ class ReplicaView(Struct, frozen=True, kw_only=True):
     """Its place in its gang or group."""
     kept_files: tuple[str, ...] = ()
     """The files that its bundle has not replaced."""
+    guest_of: str = ""
+    """The team whose host it has borrowed."""
 
 
 class RolledBack(Struct, frozen=True, kw_only=True):

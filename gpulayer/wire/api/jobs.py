@@ -167,6 +167,7 @@ class ReplicaJson(TypedDict):
     result_note: Annotated[str | None, doc("Why the result is absent, or may mislead.")]
     retries: Annotated[Count, doc("How many of a batch job's retries it has used.")]
     preemptions: Count
+    guest_of: Annotated[str | None, doc("The team whose host it has borrowed, and whose members can stop it.")]
     rank: Annotated[Count | None, doc("Its place in its gang or group. Rank 0 has a group's endpoint.")]
     checkpoint: Annotated[CheckpointJson | None, doc("Null without `checkpoint`, and before the first start.")]
 
@@ -900,6 +901,7 @@ def replica_status(
         "result_note": None,
         "retries": view.retries,
         "preemptions": view.preemptions,
+        "guest_of": view.guest_of or None,
         "rank": view.rank,
         "checkpoint": None
         if (saved := view.checkpoint) is None

@@ -1,6 +1,6 @@
 """The JSON form of nodes, their devices and the cluster's capacity. nodes.py builds it."""
 
-from typing import Annotated, TypeAlias, TypedDict
+from typing import Annotated, NotRequired, TypeAlias, TypedDict
 
 from gpulayer.model.jobs.replica_state import ReplicaState
 from gpulayer.model.nodes.node import ACCELERATOR_KINDS, GpuDetect
@@ -36,6 +36,7 @@ class Holder(TypedDict):
     name: str
     replica: Count
     share: Share
+    guest_of: NotRequired[Annotated[str, doc("For a guest, the host's team. Only the leader reports it.")]]
 
 
 class ReservedShare(OtherJob):
@@ -119,6 +120,7 @@ class NodeFields(NodeFacts):
     gpulayer_version: str | None
     supported_level: Annotated[Count | None, doc("The highest feature level that its version supports.")]
     labels: dict[str, str]
+    team: Annotated[str | None, doc("The team that owns it; null if it is common.")]
     cpus_free: float
     memory_free_mib: Mib
     disk_free_mib: Annotated[Count, doc("MiB that no replica has requested.")]

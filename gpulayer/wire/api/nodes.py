@@ -40,11 +40,11 @@ from gpulayer.wire.api.node_types import (
 from gpulayer.wire.api.outlook import job_of_room
 
 
-def node_to_json(usage: NodeUsage) -> NodeJson:
-    return {**node_fields(usage), "load": load_to_json(usage.seen.load)}
+def node_to_json(usage: NodeUsage, team: str = "") -> NodeJson:
+    return {**node_fields(usage, team), "load": load_to_json(usage.seen.load)}
 
 
-def node_fields(usage: NodeUsage) -> NodeFields:
+def node_fields(usage: NodeUsage, team: str = "") -> NodeFields:
     seen = usage.seen
     node = usage.node
     has = node.capabilities
@@ -75,6 +75,7 @@ def node_fields(usage: NodeUsage) -> NodeFields:
         "gpulayer_version": (facts.gpulayer_version or None) if facts is not None else None,
         "supported_level": facts.supported_level if facts is not None else None,
         "labels": dict(has.labels),
+        "team": team or None,
         "cpus": share(has.cpus_milli),
         "cpus_free": share(usage.cpus_idle_milli),
         "memory_mib": has.memory_mib,
@@ -144,11 +145,11 @@ def blocks_to_json(node: Node) -> list[Block]:
     ]
 
 
-def node_status(usage: NodeUsage) -> NodeStatusJson:
+def node_status(usage: NodeUsage, team: str = "") -> NodeStatusJson:
     """Describe a node in full, with the replicas that it reports."""
     seen = usage.seen
     return {
-        **node_to_json(usage),
+        **node_to_json(usage, team),
         "disks": [_disk_to_json(each) for each in seen.load.disks] if seen.load is not None else [],
         "warnings": list(seen.facts.warnings) if seen.facts is not None else [],
         "replicas": [
@@ -216,6 +217,8 @@ def _held_by(usage: NodeUsage) -> dict[str, list[Holder]]:
                 "replica": replica.index,
                 "share": share(part.milli),
             }
+            if holder.guest_of:
+                holding["guest_of"] = holder.guest_of
             held.setdefault(part.uuid, []).append(holding)
     return held
 
