@@ -30,6 +30,7 @@ from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES, ended, is_all_ready, waiting_for
 from gpulayer.model.errors import GpulayerError, JobEnded, Unreachable, WaitTimeout
+from gpulayer.model.reasons.exits import OUT_OF_MEMORY
 from gpulayer.model.reasons.gpus import GPU_UUID_REJECTED
 from gpulayer.model.reasons.health import CHECK_REJECTED
 from gpulayer.model.units import format_duration
@@ -369,7 +370,8 @@ def exit_code_of(job: Job, status: JobStatusJson) -> int:
         if error.hint:
             note(f"hint: {error.hint}")
         return NO_JOB_EXIT_CODE
-    if error.hint and (status.get("tasks") or (status["gpus"] and _has_rejected_gpu_uuid(job))):
+    is_out_of_memory = reason_code(status["reason"]) == OUT_OF_MEMORY.code
+    if error.hint and (is_out_of_memory or status.get("tasks") or (status["gpus"] and _has_rejected_gpu_uuid(job))):
         # A batch's own output usually explains its failure, but it cannot name these fixes.
         note(f"hint: {error.hint}")
     first = failed[0]

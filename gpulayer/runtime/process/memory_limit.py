@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from gpulayer.core.replica.messages import Order, RunWarning
-from gpulayer.model.reasons.exits import OUT_OF_MEMORY, process_killed
+from gpulayer.model.reasons.exits import OUT_OF_MEMORY, memory_advice, process_killed
 from gpulayer.model.scheduling.memory_policy import limit_mib
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.end.ended import Ended, Finding
@@ -44,7 +44,7 @@ async def watch_memory(context: AttemptContext, run: int, pid: int, has_ended: C
             if not (own_mib or policy_mib):
                 return
             if watch.oom_peak_bytes() is not None:
-                warning = OUT_OF_MEMORY.reason(process_killed(own_mib, policy_mib), hint="")
+                warning = OUT_OF_MEMORY.reason(process_killed(own_mib, policy_mib), memory_advice(policy_mib))
                 context.emit(RunWarning(run=run, warning=warning))
                 return
         await next_tick(POLL_SECONDS)

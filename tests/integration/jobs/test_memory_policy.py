@@ -72,9 +72,9 @@ def test_only_the_leaking_job_dies_beside_a_model(node):
     assert served.returncode == 0, served.stderr
     before = node.replica("chat")
 
-    status = node.wait_ended(node.batch(LEAK, gpus=1))
-    assert (status["state"], status["reason"]["code"]) == ("failed", "out_of_memory")
-    assert names_the_way_out(f"{status['reason']['text']} {status['reason']['hint']}")
+    leaked = node.cli("run", "--name", "leak", "--gpus", "1", "--", *LEAK)
+    assert (leaked.returncode, node.job("leak")["reason"]["code"]) == (137, "out_of_memory")
+    assert names_the_way_out(leaked.stderr)
 
     after = node.replica("chat")
     assert (after["pid"], after["state"]) == (before["pid"], "ready")

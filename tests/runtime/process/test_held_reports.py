@@ -17,10 +17,13 @@ ENDED = ReplicaEnded(**dict.fromkeys(ReplicaEnded.__struct_fields__))
 RELEASED = ReplicaReleased(**dict.fromkeys(ReplicaReleased.__struct_fields__))
 
 
-def order_of(attempt=1, gpus_milli=0, **fields):
+def order_of(attempt=1, gpus_milli=0, memory_limit_mib=None, is_limited_by_policy=False, **fields):
     spec = {"kind": "batch", "workdir": "/app", "image": None, "origin": None, "completions": None} | fields
-    spec = SimpleNamespace(requirements=SimpleNamespace(gpus_milli=gpus_milli), **spec)
-    return SimpleNamespace(spec=spec, assignment=SimpleNamespace(id=an_attempt(attempt)))
+    spec = SimpleNamespace(
+        requirements=SimpleNamespace(gpus_milli=gpus_milli, memory_limit_mib=memory_limit_mib), **spec
+    )
+    assignment = SimpleNamespace(id=an_attempt(attempt), is_limited_by_policy=is_limited_by_policy)
+    return SimpleNamespace(spec=spec, assignment=assignment)
 
 
 @pytest.mark.parametrize(
@@ -29,13 +32,16 @@ def order_of(attempt=1, gpus_milli=0, **fields):
         ({}, True),
         ({"workdir": None}, False),
         ({"workdir": None, "gpus_milli": 1}, True),
+        ({"workdir": None, "memory_limit_mib": 64}, True),
+        ({"workdir": None, "is_limited_by_policy": True}, True),
+        ({"kind": "service", "is_limited_by_policy": True}, False),
         ({"kind": "service", "gpus_milli": 1000}, False),
         ({"image": "img"}, False),
         ({"completions": 9}, False),
         ({"completions": 9, "origin": "gpu1"}, True),
     ],
 )
-def test_only_a_batch_job_with_gpus_or_among_its_users_files_has_last_steps(fields, expected):
+def test_only_a_batch_job_with_gpus_or_a_memory_limit_or_among_its_users_files_has_last_steps(fields, expected):
     assert has_end_steps(order_of(**fields)) is expected
 
 
