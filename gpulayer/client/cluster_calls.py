@@ -216,7 +216,8 @@ def usage(
 ) -> Call[UsageJson]:
     """Return the GPU-hours that jobs held (default: in the last 7 days): `rows`, and their total `gpu_hours`.
 
-    `by` groups by `job`, `name`, `node` or `model`. Check `is_complete`: `gaps` lists the periods without records.
+    `by` groups by `job`, `name`, `owner`, `team`, `node` or `model`. By team, a row also has `lent_gpu_hours` and
+    `borrowed_gpu_hours`. Check `is_complete`: `gaps` lists the periods without records.
     """
     dimensions = ",".join(map(str, by)) if isinstance(by, Iterable) and not isinstance(by, str) else by
     return get(path_of("/v1/usage", since_utc=since_utc, until_utc=until_utc, by=dimensions))

@@ -7,6 +7,7 @@ from typing import Annotated, cast
 import msgspec
 import trio
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -15,6 +16,8 @@ from gpulayer.api.http.problems import JSON
 from gpulayer.api.http.request_context import node_of
 from gpulayer.api.scheduling.usage_gaps import SEGMENTS_PATH, fill_gaps
 from gpulayer.core.usage.spans import Account, Period, to_ms
+from gpulayer.core.usage.teams import NOTES, Held, by_team
+from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.units import MILLI
 from gpulayer.runtime.storage.usage_db import HOUR_MS, Totals
 from gpulayer.wire.api.fields import invalid, shown
@@ -22,11 +25,12 @@ from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.responses.usage import UsageGap, UsageJson, UsageRow
 from gpulayer.wire.api.schema import doc
 
-# The fields of Account that each dimension selects. Every report has the model.
+# The columns that each dimension selects, which are fields of Account except for the team. Every report has the model.
 DIMENSIONS: Mapping[str, tuple[str, ...]] = {
     "job": ("job_id", "job"),
     "name": ("job",),
     "owner": ("owner",),
+    "team": ("team",),
     "node": ("node",),
     "model": (),
 }
@@ -58,14 +62,22 @@ async def usage(request: Request, query: _Query) -> Response:
     now_utc = node.cluster.time_utc()
     since_utc, until_utc = window_of(query.since_utc, query.until_utc, now_utc)
     window = to_ms(since_utc), to_ms(until_utc)
-    fields = list(dict.fromkeys([*(field for name in query.by.split(",") for field in DIMENSIONS[name]), "model"]))
-    totals = await node.usage.totals(window, fields, to_ms(now_utc))
+    columns = list(dict.fromkeys([*(field for name in query.by.split(",") for field in DIMENSIONS[name]), "model"]))
+    state = node.cluster.state
+    is_by_team = "team" in columns
+    fields = sorted({*columns, "owner", "node"} - {"team"}) if is_by_team else columns
+    given_ms = {name: to_ms(host.since_utc) for name, host in state.team_hosts.items()} if is_by_team else None
+    totals = await node.usage.totals(window, fields, to_ms(now_utc), given_ms)
     if any(until > totals.horizon_ms for _, until in totals.gaps):
         with trio.move_on_after(FILL_SECONDS_MAX):
             await fill_gaps(node)
-        totals = await node.usage.totals(window, fields, to_ms(now_utc))
-    body = await trio.to_thread.run_sync(lambda: msgspec.json.encode(report(totals, window, fields)))
-    return Response(body, media_type=JSON)
+        totals = await node.usage.totals(window, fields, to_ms(now_utc), given_ms)
+
+    def encoded() -> bytes:
+        made = _team_report(state, totals, window, fields, columns) if is_by_team else report(totals, window, fields)
+        return msgspec.json.encode(made)
+
+    return Response(await trio.to_thread.run_sync(encoded), media_type=JSON)
 
 
 def window_of(since_utc: float | None, until_utc: float | None, now_utc: float) -> tuple[float, float]:
@@ -99,6 +111,24 @@ def report(totals: Totals, window: Period, fields: Sequence[str], rows_max: int 
         "is_complete": not gaps and len(largest) <= rows_max,
         "is_exact": totals.is_exact,
     }
+
+
+def _team_report(
+    state: ClusterState, totals: Totals, window: Period, fields: Sequence[str], columns: Sequence[str]
+) -> UsageJson:
+    """Regroup the totals, whose keys are `fields`, by `columns`."""
+    records = (
+        Held(account=dict(zip(fields, key, strict=True)), milli_ms=held, since_given=totals.since_given.get(key, 0.0))
+        for key, held in totals.milli_ms.items()
+    )
+    uses = by_team(state, records, columns)
+    made = report(replace(totals, milli_ms={key: use.held for key, use in uses.items()}), window, columns)
+    for row in made["rows"]:
+        use = uses[tuple(str(row.get(column)) for column in columns)]
+        row["lent_gpu_hours"] = _hours(use.lent)
+        row["borrowed_gpu_hours"] = _hours(use.borrowed)
+    made["notes"] = list(NOTES)
+    return made
 
 
 def _hours(milli_ms: float) -> float:

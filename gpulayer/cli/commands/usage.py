@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, cast
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.gateway.request_report import print_requests
@@ -21,7 +21,8 @@ from gpulayer.model.units import counted, format_duration
 if TYPE_CHECKING:
     from gpulayer.wire.api.responses.usage import UsageJson, UsageRow
 
-_MERGED_JOBS = "(merged jobs)"
+_EMPTY_CELLS = {"job": "(merged jobs)", "team": "(no team)"}
+_HEADERS = {"gpu_hours": "GPU-HOURS", "lent_gpu_hours": "LENT", "borrowed_gpu_hours": "BORROWED"}
 # The year 3000. The API refuses much later times, and ends every window at the present.
 _LATEST_UTC = 32_503_680_000.0
 _GAP_REASONS = {"expired": "have expired", "not_recorded": "are missing"}
@@ -31,6 +32,7 @@ _GAP_REASONS = {"expired": "have expired", "not_recorded": "are missing"}
     examples={
         "Show the GPU-hours of the last 7 days.": "gpulayer usage",
         "Export a month by owner.": "gpulayer usage --since 30d --by owner --csv",
+        "Show what each team has used, lent and borrowed.": "gpulayer usage --by team",
         "Show the tokens of each key.": "gpulayer usage --tokens --by key",
     }
 )
@@ -57,8 +59,8 @@ def usage(
     until
         An age or a UTC time, which is excluded. Default: now.
     by
-        Group by job, name, owner, node or model, or several with commas. Default: job,node. With --tokens: key,
-        owner, model, hour or day, and the default is owner,model.
+        Group by job, name, owner, team, node or model, or several with commas. Default: job,node. With --tokens:
+        key, owner, model, hour or day, and the default is owner,model.
     tokens
         Report input, cached and output tokens, and the GPU-hours per million tokens.
     requests
@@ -115,8 +117,19 @@ def _moment(option: str, text: str | None) -> float | None:
 
 def _print_csv(report: UsageJson) -> None:
     columns = report["columns"]
-    sys.stdout.write(csv_line([*columns, "gpu_hours"]))
-    sys.stdout.writelines(csv_line([*_group_of(row, columns).values(), row["gpu_hours"]]) for row in report["rows"])
+    figures = _figures_of(report)
+    sys.stdout.write(csv_line([*columns, *figures]))
+    for row in report["rows"]:
+        sys.stdout.write(csv_line([*_group_of(row, columns).values(), *(_figure(row, key) for key in figures)]))
+
+
+def _figures_of(report: UsageJson) -> list[str]:
+    """Return the keys of the rows' numbers."""
+    return list(_HEADERS) if "team" in report["columns"] else ["gpu_hours"]
+
+
+def _figure(row: UsageRow, key: str) -> float:
+    return cast(float, row.get(key))
 
 
 def _group_of(row: UsageRow, columns: Sequence[str]) -> dict[str, str]:
@@ -132,19 +145,20 @@ def _print_table(report: UsageJson) -> None:
     if not rows:
         print_wrapped(f"No GPU usage is recorded {window}.")
         return
-    width = max(len("GPU-HOURS"), len(_hours(rows[0]["gpu_hours"])))
+    largest = {key: max(_figure(row, key) for row in rows) for key in _figures_of(report)}
+    widths = {key: max(len(_HEADERS[key]), len(_hours(hours))) for key, hours in largest.items()}
     headers = ["ID" if column == "job_id" else column.upper() for column in columns]
     cells = (
         [
-            _hours(row["gpu_hours"]).rjust(width),
-            *(value or (_MERGED_JOBS if key == "job" else "-") for key, value in _group_of(row, columns).items()),
+            *(_hours(_figure(row, key)).rjust(width) for key, width in widths.items()),
+            *(value or _EMPTY_CELLS.get(key, "-") for key, value in _group_of(row, columns).items()),
         ]
         for row in rows
     )
     print_table(
-        ["GPU-HOURS".rjust(width), *headers],
+        [*(_HEADERS[key].rjust(width) for key, width in widths.items()), *headers],
         [*map(Row, cells)],
-        names=("JOB", "OWNER", "NODE"),
+        names=("JOB", "OWNER", "TEAM", "NODE"),
         is_whole_elsewhere=True,
     )
     print_line()
@@ -154,10 +168,12 @@ def _print_table(report: UsageJson) -> None:
         by_model[row["model"]] = by_model.get(row["model"], 0.0) + row["gpu_hours"]
     if 1 < len(by_model) < len(rows):
         for model, hours in sorted(by_model.items(), key=lambda item: -item[1]):
-            print_line(f"{_hours(hours).rjust(width)}  {model}")
+            print_line(f"{_hours(hours).rjust(widths['gpu_hours'])}  {model}")
 
 
 def _warn(report: UsageJson) -> None:
+    for text in report.get("notes", ()):
+        note(f"note: {text}")
     for gap in report["gaps"]:
         note(
             f"warning: incomplete: the records from {_time(gap['since_utc'])} to {_time(gap['until_utc'])} "

@@ -11,7 +11,7 @@ Invariant: every span lies within a covered period, and no covered period begins
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
@@ -68,6 +68,8 @@ class Totals(Struct, frozen=True, kw_only=True):
     horizon_ms: int
     is_exact: bool
     """False if the window cuts a merged span, which then counts in proportion."""
+    since_given: dict[tuple[str, ...], float] = {}
+    """The part of `milli_ms` that lies after the time at which its node was given to a team."""
 
 
 @contextmanager
@@ -113,8 +115,17 @@ def coverage(path: Path) -> Coverage:
         return _coverage(db)
 
 
-def totals(path: Path, window: Period, fields: Sequence[str], unwritten: Iterable[Segment] = ()) -> Totals:
-    """Sum the stored and the `unwritten` usage in a window, by these fields of Account."""
+def totals(
+    path: Path,
+    window: Period,
+    fields: Sequence[str],
+    unwritten: Iterable[Segment] = (),
+    given_ms: Mapping[str, int] | None = None,
+) -> Totals:
+    """Sum the stored and the `unwritten` usage in a window, by these fields of Account.
+
+    `given_ms` has the time at which each node was given to a team.
+    """
     assert fields
     assert set(fields) <= set(Account.__struct_fields__), fields
     columns = ", ".join(fields)
@@ -132,6 +143,7 @@ def totals(path: Path, window: Period, fields: Sequence[str], unwritten: Iterabl
             {"since": window[0], "until": window[1]},
         ):
             sums[row[2:]], is_exact = row[0], is_exact and not row[1]
+        since_given = _sums_since(db, window, columns, given_ms) if given_ms else {}
     covered = list(known.periods)
     for segment in unwritten:
         for period in uncovered((max(segment.since_ms, window[0]), min(segment.until_ms, window[1])), covered):
@@ -139,7 +151,28 @@ def totals(path: Path, window: Period, fields: Sequence[str], unwritten: Iterabl
             for span in segment.within(period).spans:
                 key = tuple(getattr(span.account, field) for field in fields)
                 sums[key] = sums.get(key, 0.0) + span.milli_ms
-    return Totals(milli_ms=sums, gaps=uncovered(window, covered), horizon_ms=known.horizon_ms, is_exact=is_exact)
+                if given_ms and span.account.node in given_ms:
+                    for part in clipped([span], (given_ms[span.account.node], window[1])):
+                        since_given[key] = since_given.get(key, 0.0) + part.milli_ms
+    gaps = uncovered(window, covered)
+    return Totals(milli_ms=sums, gaps=gaps, horizon_ms=known.horizon_ms, is_exact=is_exact, since_given=since_given)
+
+
+def _sums_since(
+    db: sqlite3.Connection, window: Period, columns: str, starts_ms: Mapping[str, int]
+) -> dict[tuple[str, ...], float]:
+    """Sum the usage of some nodes in a window, each from its own start on."""
+    db.execute("CREATE TEMP TABLE starts (node PRIMARY KEY, at_ms)")
+    starts = [(node, max(at_ms, window[0])) for node, at_ms in starts_ms.items()]
+    db.executemany("INSERT INTO starts VALUES (?, ?)", starts)
+    rows = db.execute(
+        f"SELECT total(1.0 * milli * (min(until_ms, :until) - max(since_ms, at_ms))), {columns}"
+        # With CROSS, SQLite reads the spans once, and not once for each node.
+        " FROM spans CROSS JOIN starts USING (node)"
+        f" WHERE until_ms > at_ms AND since_ms < :until AND at_ms < :until GROUP BY {columns}",
+        {"until": window[1]},
+    )
+    return {row[1:]: row[0] for row in rows}
 
 
 def first_segment(path: Path, period: Period, *, spans_max: int = PAGE_SPANS) -> Segment | None:

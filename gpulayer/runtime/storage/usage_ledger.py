@@ -9,7 +9,7 @@ from __future__ import annotations
 import shutil
 import sqlite3
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -147,12 +147,14 @@ class UsageLedger:
             old.unlink()
         usage_db.drop_after(self.path, at_ms)
 
-    async def totals(self, window: Period, fields: Sequence[str], now_ms: int) -> usage_db.Totals:
+    async def totals(
+        self, window: Period, fields: Sequence[str], now_ms: int, given_ms: Mapping[str, int] | None = None
+    ) -> usage_db.Totals:
         """Sum the usage in a window. The current holds count until `now_ms`. Raise StorageFailed."""
         if self._is_file_outdated:
             await self.flush()  # its records would hide the true ones
         unwritten = (*self._unwritten, self._meter.peek(now_ms))
-        return await self._in_thread("read", partial(usage_db.totals, self.path, window, fields, unwritten))
+        return await self._in_thread("read", partial(usage_db.totals, self.path, window, fields, unwritten, given_ms))
 
     async def gaps(self) -> list[Period]:
         """Return the periods that only another node can provide. Raise StorageFailed."""

@@ -224,3 +224,14 @@ def test_a_write_by_a_release_without_checksums_is_no_damage(path):
         db.execute("UPDATE spans SET until_ms = 20")
         db.execute("UPDATE covered SET until_ms = 20")
     assert usage_db.totals(path, (0, 20), ["job"]).milli_ms == {("a",): 20_000}
+
+
+@pytest.mark.parametrize("is_written", [True, False])
+def test_the_time_since_a_node_was_given_is_summed_within_the_window(path, is_written):
+    nodes = ("early", "midway", "late", "common")
+    records = Segment(0, 100, tuple(Span(Account("j-a", "a", node, "H100"), 0, 100, 1) for node in nodes))
+    if is_written:
+        usage_db.add(path, [records], 100)
+    totals = usage_db.totals(path, (20, 80), ["node"], [records], {"early": 10, "midway": 70, "late": 90})
+    assert totals.milli_ms == {(node,): 60 for node in nodes}
+    assert totals.since_given == {("early",): 60, ("midway",): 10}

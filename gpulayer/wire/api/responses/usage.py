@@ -1,6 +1,6 @@
 """The responses with GPU-hours and with the last hour of measurements."""
 
-from typing import Annotated, Literal, TypeAlias, TypedDict
+from typing import Annotated, Literal, NotRequired, TypeAlias, TypedDict
 
 from gpulayer.wire.api.schema import Count, Positive, Utc, doc
 
@@ -12,6 +12,9 @@ class UsageRow(TypedDict):
     node: Annotated[str | None, doc("Null unless grouped by node.")]
     model: str
     gpu_hours: float
+    team: NotRequired[Annotated[str, doc("Only if grouped by team. Empty for those without a team.")]]
+    lent_gpu_hours: NotRequired[Annotated[float, doc("With team: what others held on its hosts.")]]
+    borrowed_gpu_hours: NotRequired[Annotated[float, doc("With team: the part of gpu_hours on other teams' hosts.")]]
 
 
 class UsageGap(TypedDict):
@@ -30,6 +33,7 @@ class UsageJson(TypedDict):
     gaps: Annotated[list[UsageGap], doc("The periods for which there are no records.")]
     is_complete: Annotated[bool, doc("False if there are gaps or omitted rows.")]
     is_exact: Annotated[bool, doc("False if the window cuts merged records, which then count in proportion.")]
+    notes: NotRequired[Annotated[list[str], doc("Only if grouped by team: how the hours are divided.")]]
 
 
 SeriesValues: TypeAlias = list[float | None]
