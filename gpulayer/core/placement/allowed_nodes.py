@@ -1,7 +1,9 @@
-"""Decide which nodes a job may use at all, whatever they have free: by its options, its files and its owner's limit.
+"""Decide which nodes a job may use at all, whatever they have free: by its options, its files and its owner.
 
 An exclusive replica gets all GPUs of its node, but a limit admits a replica by the number that it requests. Under a GPU
 limit, an exclusive job therefore runs only on nodes that have no more than that number.
+
+A team's host takes other people's jobs only if they are preemptible. lending.py says when those get their turn.
 """
 
 from __future__ import annotations
@@ -11,11 +13,20 @@ from collections.abc import Hashable
 
 from msgspec.structs import replace
 
-from gpulayer.core.placement.fit import gpus_of, suits
-from gpulayer.core.placement.refusal import NotChosen, NotPlaceable, PinnedElsewhere, Refusal, TooManyGpus
+from gpulayer.core.placement.fit import Choice, fit, gpus_of, left_of, suits
+from gpulayer.core.placement.refusal import (
+    NotChosen,
+    NotPlaceable,
+    OwnedByTeam,
+    PinnedElsewhere,
+    Refusal,
+    TooManyGpus,
+    is_permanent,
+)
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.nodes.node import Node
+from gpulayer.model.scheduling.guests import Tenure, kept_hosts_of, team_of_host, tenure_of_owner
 from gpulayer.model.scheduling.quota import limits_of
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.hosts import required_nodes
@@ -55,7 +66,25 @@ def refusal_by_options(state: ClusterState, spec: JobSpec, owner: str, node: Nod
         return NotChosen(node=node.name, is_excluded=False, lacks_origin=True)
     if _has_fixed_size(state, spec, owner) and len(gpus_of(node)) * MILLI > spec.requirements.gpus_milli:
         return TooManyGpus(node=node.name, all=len(gpus_of(node)), requested_milli=spec.requirements.gpus_milli)
+    if not spec.preemptible and _would_be_guest(state, spec, owner, node.name):
+        return OwnedByTeam(node=node.name, team=team_of_host(state, node.name))
     return None
+
+
+def _would_be_guest(state: ClusterState, spec: JobSpec, owner: str, host: str) -> bool:
+    if host not in state.team_hosts:
+        return False
+    return tenure_of_owner(state, owner, host, kept_hosts_of(state, spec, owner)) is Tenure.BORROWED
+
+
+def detailed(refusal: Refusal, spec: JobSpec, node: Node) -> Refusal:
+    """Prepare a refusal for users. A team is not blamed for a node on which the job could not run in any case."""
+    if not isinstance(refusal, OwnedByTeam):
+        return refusal
+    found = fit(spec.requirements, node, left_of(node))
+    if not isinstance(found, Choice) and is_permanent(found):
+        return found
+    return replace(refusal, may_borrow=not spec.stateful)
 
 
 def is_allowed(state: ClusterState, spec: JobSpec, owner: str, node: Node) -> bool:
@@ -66,6 +95,8 @@ def restriction_of(state: ClusterState, spec: JobSpec, owner: str) -> Hashable:
     """Return None if every node is allowed. Otherwise it is equal for equal requirements with the same nodes."""
     parts = *spec.node_names, _nodes_beside_its_jobs(state, spec, owner), _has_fixed_size(state, spec, owner)
     parts += (hosts_of_its_files(state, spec, owner),)
+    if foreign := [host for host in state.team_hosts if _would_be_guest(state, spec, owner, host)]:
+        parts += (spec.preemptible, *((host, team_of_host(state, host)) for host in foreign))
     return parts if any(parts) else None
 
 
@@ -75,7 +106,9 @@ def sized_for_limit(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
         return spec
     needs = spec.requirements
     at_once = spec.nodes or 1
-    suitable = (node for node in state.nodes.values() if spec.may_run_on(node.name) and suits(needs, node))
+    named = (node for node in state.nodes.values() if spec.may_run_on(node.name))
+    allowed = (node for node in named if spec.preemptible or not _would_be_guest(state, spec, owner, node.name))
+    suitable = (node for node in allowed if suits(needs, node))
     counts = Counter(len(gpus_of(node)) * MILLI for node in suitable)
     sizes = [milli for milli, count in counts.items() if milli and count >= at_once]
     if not sizes or needs.gpus_milli in sizes:

@@ -6,8 +6,8 @@ and ranks after unreserved room.
 
 `for_replica` narrows the choice in this order: the node to which the replica is bound; its *home*, which has its
 previous attempt's files (home.py); the nodes where it has not failed. `best` then prefers a node with a `--reuse`
-directory, and then one with the image. For example, a preempted training returns to gpu1, which has its checkpoint,
-although gpu2 has a better score.
+directory, then one that the owner's team owns, and then one with the image. For example, a preempted training returns
+to gpu1, which has its checkpoint, although gpu2 has a better score.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from gpulayer.core.placement.allowed_nodes import is_allowed, refusal_of, restri
 from gpulayer.core.placement.fit import Choice, Free, fit
 from gpulayer.core.placement.home import home_of
 from gpulayer.core.placement.index import Index
+from gpulayer.core.placement.lending import Lending
 from gpulayer.core.placement.model_rooms import ModelRoom
 from gpulayer.core.placement.preferred import PreferredNodes
 from gpulayer.core.placement.refusal import (
@@ -44,6 +45,7 @@ from gpulayer.model.jobs.requirements import Requirements
 from gpulayer.model.nodes.accounts import reuse_key
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.reasons.containers import ENGINE_FAILED
+from gpulayer.model.scheduling.guests import Tenure
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.hosts import required_node
 from gpulayer.model.state.replicas import Replica
@@ -62,12 +64,18 @@ class NodeChoice:
     """`own` counts the job's instances on each node. The caller hides those nodes in the index before `for_replica`."""
 
     def __init__(
-        self, index: Index, closed: Mapping[NodeId, str], reservations: Reservations, changed: Sequence[NodeId]
+        self,
+        index: Index,
+        closed: Mapping[NodeId, str],
+        reservations: Reservations,
+        lending: Lending,
+        changed: Sequence[NodeId],
     ) -> None:
         """The caller appends to `changed` every node whose free resources change."""
         self._index = index
         self._closed = closed
         self._reservations = reservations
+        self._lending = lending
         self._changed = changed
         self._preferred: dict[tuple[str, str, Requirements], PreferredNodes] = {}
         self.limits_lenders: dict[JobId, JobId | None] = {}
@@ -132,7 +140,8 @@ class NodeChoice:
         def candidate(position: int, node: NodeId) -> gangs.Candidate:
             has_sandbox = key is not None and index.has_stopped_sandbox(key, node)
             reluctance: tuple[bool, ...] = node in failed, node in alike, node not in claimed, self._is_loan(job, node)
-            reluctance += not has_sandbox, node not in with_image
+            tenure = self._lending.tenure(job, node)
+            reluctance += tenure is Tenure.BORROWED, not has_sandbox, tenure is not Tenure.OWN, node not in with_image
             found = fit(needs, index.state.nodes[node], index.free[node])
             uuids = [share.uuid for share in found.devices] if isinstance(found, Choice) else []
             models = (each.model for each in index.state.nodes[node].capabilities.accelerators if each.uuid in uuids)
@@ -155,6 +164,8 @@ class NodeChoice:
             has_sandbox = partial(self._index.has_stopped_sandbox, key)
             if found := self._best_among(job, own, ("reuse", key), self._index.reusable.get(key, ()), has_sandbox):
                 return found
+        if found := self._best_of_own_teams(job, own):
+            return found
         if (image := job.spec.wanted_image(job.revision)) is not None:
             holders = self._index.with_image.get(image.key, set())
             if found := self._best_among(job, own, ("image", image.key), holders, holders.__contains__):
@@ -164,6 +175,15 @@ class NodeChoice:
             with_room = self._best_among(job, own, ("disk", ""), self._index.state.nodes, self._has_disk_room)
             return [place for place in with_room if not self._is_loan(job, place[1])] or found
         return found
+
+    def _best_of_own_teams(self, job: Job, own: Mapping[NodeId, int]) -> Ranking:
+        if not (home := self._lending.home_of(job)):
+            return []
+        with_room = (node for node in home if node not in own and self._index.offer(job.spec.requirements, node))
+        places = [place for place in self.ranked(job, own, with_room) if not self._is_loan(job, place[1])]
+        if job.spec.kind == "batch":
+            places.sort(key=lambda place: not self._has_disk_room(place[1]))
+        return self._with_image_if_any(job, places)
 
     def _has_disk_room(self, node: NodeId) -> bool:
         return not self._index.state.nodes[node].capabilities.is_disk_crowded
@@ -180,17 +200,20 @@ class NodeChoice:
         index = self._index
         spec = job.spec
         state = self._index.state
-        if restriction_of(state, spec, job.owner) is None:
+        if not state.team_hosts and restriction_of(state, spec, job.owner) is None:
             return index.best(spec.requirements, 1 + NEXT_BEST)
         if names := spec.on_nodes if spec.origin is None else spec.origin.nodes:
             named = (index.by_name[name] for name in names if name in index.by_name)
             unreserved = (node for node in named if node not in own and node not in self._reservations.by_node)
             return self.ranked(job, own, unreserved)[: 1 + NEXT_BEST]
-        is_narrowed = spec.requirements.exclusive or job.pin or spec.stateful
+        is_narrowed = spec.requirements.exclusive or job.pin or spec.stateful or state.team_hosts
         most = len(state.nodes) if is_narrowed else 1 + NEXT_BEST + len(spec.exclude_node)
         places = index.best(spec.requirements, most)
-        allowed = (place for place in places if is_allowed(state, spec, job.owner, state.nodes[place[1]]))
-        return list(islice(allowed, 1 + NEXT_BEST))
+        return list(islice((place for place in places if self.may_use(job, place[1])), 1 + NEXT_BEST))
+
+    def may_use(self, job: Job, node: NodeId) -> bool:
+        state = self._index.state
+        return not self._lending.bars(job, node) and is_allowed(state, job.spec, job.owner, state.nodes[node])
 
     def _best_among(
         self,
@@ -222,7 +245,12 @@ class NodeChoice:
 
     def _sorted(self, job: Job, places: Ranking) -> Ranking:
         nodes = self._index.state.nodes
-        return sorted(places, key=lambda each: (self._is_loan(job, each[1]), each[0], nodes[each[1]].name, each[1]))
+
+        def order(place: tuple[Score, NodeId]) -> tuple[bool, Tenure, Score, str, NodeId]:
+            score, node = place
+            return self._is_loan(job, node), self._lending.tenure(job, node), score, nodes[node].name, node
+
+        return sorted(places, key=order)
 
     def _is_loan(self, job: Job, node: NodeId) -> bool:
         return node in self._reservations.by_node and (found := self.access(job, node)) is not None and found[0].is_loan
@@ -230,11 +258,20 @@ class NodeChoice:
     def best_except(self, job: Job, own: Mapping[NodeId, int], excluded: Collection[NodeId]) -> Ranking:
         """Return the best places outside `excluded`. Asks every node, so it is only for replicas that have failed."""
         places = self.ranked(job, own, (node for node in self._index.state.nodes if node not in excluded))
+        return self._with_image_if_any(job, places)
+
+    def _with_image_if_any(self, job: Job, places: Ranking) -> Ranking:
         image = job.spec.wanted_image(job.revision)
         holders = () if image is None else self._index.with_image.get(image.key, ())
         return ([place for place in places if place[1] in holders] or places)[: 1 + NEXT_BEST]
 
     def verdict(self, job: Job, node: Node, own: Mapping[NodeId, int]) -> Score | Refusal:
+        found = self.verdict_in_any_round(job, node, own)
+        if isinstance(found, Score) and self._lending.bars(job, node.id):
+            return NotPlaceable(node=node.name, reason="the job tries other hosts first")
+        return found
+
+    def verdict_in_any_round(self, job: Job, node: Node, own: Mapping[NodeId, int]) -> Score | Refusal:
         if (refusal := refusal_of(self._index.state, job.spec, job.owner, node)) is not None:
             return refusal
         if job.spec.same is not None and gangs.label_of(node, job.spec.same) is None:

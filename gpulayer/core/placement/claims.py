@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from gpulayer.core.placement.allowed_nodes import is_allowed
 from gpulayer.core.placement.fit import Choice, Free, fit, seats_of
 from gpulayer.core.placement.index import Index
+from gpulayer.core.placement.lending import Lending
 from gpulayer.core.placement.owners import Owners
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment, DeviceShare
@@ -35,11 +36,17 @@ class Claims:
     """The claims that one plan honours. `put` changes a node's free resources until the plan ends."""
 
     def __init__(
-        self, index: Index, closed: Collection[NodeId], owners: Owners, put: Callable[[NodeId, Free], None]
+        self,
+        index: Index,
+        closed: Collection[NodeId],
+        owners: Owners,
+        lending: Lending,
+        put: Callable[[NodeId, Free], None],
     ) -> None:
         self._index = index
         self._closed = closed
         self._owners = owners
+        self._lending = lending
         self._put = put
         self._rooms: dict[JobId, list[Room]] = {}
         self.lapsed: list[tuple[JobId, Claim]] = []
@@ -59,11 +66,23 @@ class Claims:
         for job in jobs:
             self._owners.claim(job, len(self.of(job)))
             self.release(job)
-            for claim in (each for each in job.claims if each.node in nodes and self._is_usable(job, each.node)):
-                if (room := self._room(job, claim.node, claim.devices)) is not None:
-                    self.add(job, room)
-                else:
-                    self.lapsed.append((job.id, claim))
+            self._hold_or_lapse(job, (each for each in job.claims if each.node in nodes))
+
+    def hold_borrowed(self) -> None:
+        """Hold the guests' claims, which count only in a plan's second round (lending.py)."""
+        for job in self.claimants():
+            self._hold_or_lapse(job, self.borrowed(job))
+
+    def borrowed(self, job: Job) -> list[Claim]:
+        nodes = self._index.state.nodes
+        return [each for each in job.claims if each.node in nodes and self._lending.borrows(job, each.node)]
+
+    def _hold_or_lapse(self, job: Job, claims: Iterable[Claim]) -> None:
+        for claim in (each for each in claims if self._is_usable(job, each.node)):
+            if (room := self._room(job, claim.node, claim.devices)) is not None:
+                self.add(job, room)
+            else:
+                self.lapsed.append((job.id, claim))
 
     def claimants(self) -> list[Job]:
         return sorted(self._index.queue.claimants.values(), key=lambda job: (job.claims[0].since_utc, job.id))
@@ -115,7 +134,7 @@ class Claims:
 
     def _is_usable(self, job: Job, node: NodeId) -> bool:
         state = self._index.state
-        if node in self._closed:
+        if node in self._closed or self._lending.bars(job, node):
             return False
         # A replica that is moving is bound to its new node, but needs the old one if the copy fails.
         is_way_back = job.spec.stateful and any(

@@ -24,12 +24,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.placement import gangs
-from gpulayer.core.placement.allowed_nodes import is_allowed
 from gpulayer.core.placement.choosing import NEXT_BEST, NodeChoice, own_replicas
 from gpulayer.core.placement.claims import Claims, Room, lender_of
 from gpulayer.core.placement.entitlement import FETCH_SECONDS, Standing
 from gpulayer.core.placement.fit import Choice, Free, fit, without_weights
 from gpulayer.core.placement.index import Index
+from gpulayer.core.placement.lending import Lending
 from gpulayer.core.placement.making_room import RoomMaker
 from gpulayer.core.placement.model_rooms import ModelRooms
 from gpulayer.core.placement.needs import Need, need_of, ranks_needed, starting_together
@@ -44,6 +44,7 @@ from gpulayer.core.placement.view import View
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.limits import TOGETHER_MAX
 from gpulayer.model.jobs.replica import Assignment, DeviceShare
+from gpulayer.model.scheduling.guests import Tenure
 from gpulayer.model.scheduling.pool import first_instance, has_weights, yields_between_runs
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.hosts import required_node
@@ -173,11 +174,14 @@ class Draft:
         """What the plan has left free on the nodes that it changed, once it has been put aside."""
         self.reservations = Reservations(index, ModelRooms(index, self.closed, None if view is None else view.at_utc))
         self.owners = Owners(index, self.reservations)
-        self.claims = Claims(index, self.closed, self.owners, self._put)
-        self.choice = NodeChoice(index, self.closed, self.reservations, self._changed)
+        self.lending = Lending(index.state, is_open=view is None)
+        self.claims = Claims(index, self.closed, self.owners, self.lending, self._put)
+        self.choice = NodeChoice(index, self.closed, self.reservations, self.lending, self._changed)
         self.why = Refusals(index, self.choice, self.owners, self.claims, self.reservations)
         view = view or View(index.state.time_utc)
-        self.site = Site(index, view, self.closed, self.claims, self.reservations, self.owners, self._instances, {})
+        self.site = Site(
+            index, view, self.closed, self.claims, self.reservations, self.owners, self.lending, self._instances, {}
+        )
         self.rooms = RoomMaker(self.site, self._room_to_move)
 
     def __enter__(self) -> Draft:
@@ -204,7 +208,7 @@ class Draft:
         """Place the replicas whose claimed room has become free. This precedes every job's turn."""
         for job in self.claims.claimants():
             rooms = self.claims.of(job)
-            if rooms and job.id in self._index.queue.jobs:
+            if rooms and job.id in self._index.queue.jobs and not self._awaits_lending(job):
                 self._place_claimant(job, rooms)
         for placed in self.placements:
             self.rooms.note_placement(self._state.jobs[placed.job])
@@ -310,6 +314,37 @@ class Draft:
         self.rooms.restore(priority, self.need_of)
         self.why.forget()
 
+    def begin_lending(self) -> None:
+        """Begin the second round (lending.py), in which a preemptible job may have another turn."""
+        if self.lending.is_open or not self._state.team_hosts:
+            return
+        # A claim that this plan has made could not be held again after a turn. The next plan follows at once.
+        clearing = {each.need.job.id for each in self.rooms.clearings}
+        placed = {(each.job, each.replica): each.node for each in self.placements}
+        for job in [self._state.jobs[id] for id in self._results if id not in clearing]:
+            if job.spec.preemptible:
+                self._allow_another_turn(job, placed)
+        self.lending.is_open = True
+        self.claims.hold_borrowed()
+        self.why.forget()
+
+    def _allow_another_turn(self, job: Job, placed: Mapping[ReplicaKey, NodeId]) -> None:
+        """Its replicas for which room is being freed do not borrow, or that would have been for nothing."""
+        waiting = job.queueing.waiting_replicas()
+        unplaced = [index for index in waiting if (job.id, index) not in placed]
+        if not (rest := unplaced[len(self.claims.of(job)) :]):
+            return
+        taken = [placed[job.id, index] for index in waiting if (job.id, index) in placed] if job.tasks is None else []
+        self._paused[job.id] = rest, taken
+        del self._results[job.id]
+        for index in rest:
+            self.refusals.pop((job.id, index), None)
+
+    def _awaits_lending(self, job: Job) -> bool:
+        """Return whether ranks that start together have claimed borrowed hosts and others, and so keep both."""
+        is_a_set = job.spec.nodes is not None or job.starts_together
+        return is_a_set and not self.lending.is_open and bool(self.claims.of(job) and self.claims.borrowed(job))
+
     def result_of(self, job: Job) -> Result | None:
         return self._results.get(job.id)
 
@@ -322,7 +357,7 @@ class Draft:
         Replicas that start together are placed all or nothing. Replicas that are moving go first, individually.
         After about `most` placements the job pauses, and another call continues with it.
         """
-        if self.result_of(job) in (Result.SERVED, Result.NOTHING):
+        if self.result_of(job) in (Result.SERVED, Result.NOTHING) or self._awaits_lending(job):
             return
         if self._is_losing_a_model(job):
             self._results[job.id] = Result.SERVED  # unlike NOTHING, this says nothing about similar jobs
@@ -338,6 +373,8 @@ class Draft:
         own.update(earlier_nodes)
         waiting.sort(key=together.__contains__)
         if job.spec.stateful:
+            if self._should_start_at_home(job, waiting):
+                self.lending.staying_home.add(job.id)
             waiting.sort(key=partial(self._turn_of_stateful, job, own))
 
         # The job's own claims are free for its replicas.
@@ -359,6 +396,16 @@ class Draft:
             self._make_room(job, progress.rest, progress.refused_count, progress.own, standing)
         elif progress.together and progress.stop is not _Stop.NO_ROOM:
             self.together.append(job.id)
+
+    def _should_start_at_home(self, job: Job, waiting: list[int]) -> bool:
+        """A new stateful replica stays where it starts, so it stops its team's guests although a common GPU is free."""
+        home = self.lending.home_of(job)
+        if not (home and self._makes_room) or any(self._host_of(job, replica) for replica in waiting):
+            return False
+        if any(room.node in home for room in self.claims.of(job)):
+            return True
+        need = self.need_of(job)._replace(only_on=Tenure.OWN)
+        return bool(self.rooms.finder(need).instead_of_guests(1))
 
     def _turn_of_stateful(self, job: Job, own: Mapping[NodeId, int], replica: int) -> int:
         """Order the replicas so that none takes another's host, and none waits behind one whose host is away."""
@@ -474,7 +521,9 @@ class Draft:
         claimed = len(self.claims.of(job))
         count -= claimed
         need = need_of(self._state, self.site.view, job, ranks_needed(job), own)
-        if count > 0:
+        if self.lending.is_open:
+            is_served = count >= need.ranks and self.rooms.make_room_as_guest(need, count)
+        elif count > 0:
             is_served = self.rooms.make_room(need._replace(ranks=min(need.ranks, count)), count, standing)
         else:
             is_served = self.rooms.hasten(need)
@@ -571,7 +620,7 @@ class Draft:
                 heappush(places, (answer._replace(own_replicas=there), self._state.nodes[node].name, node, there))
 
         for node, there in own.items():
-            if node not in self.closed and is_allowed(self._state, job.spec, job.owner, self._state.nodes[node]):
+            if node not in self.closed and self.choice.may_use(job, node):
                 offer(node, there)
         for number, replica in enumerate(waiting):
             if not places:

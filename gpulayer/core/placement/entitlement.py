@@ -52,6 +52,18 @@ class Entitlement:
 
     def new_place(self, need: Need, finder: Finder, standing: Standing) -> Place | None:
         """Return the place that a need may reserve, if any."""
+        place = self._new_place(need, finder, standing)
+        # On a common host, anybody with a higher priority may take it, so only a known start is worth that risk.
+        if (place is None or place.is_unknown) and self._site.lending.home_of(need.job):
+            return self._new_place(need, finder.at_home(), standing) or place
+        return place
+
+    def reservations_beside(self, job: Job) -> list[PlannedReservation]:
+        """Return the reservations that count against the same slots as the job's."""
+        home_of = self._site.lending.home_of
+        return [each for each in self._site.reservations.by_job.values() if home_of(each.job) == home_of(job)]
+
+    def _new_place(self, need: Need, finder: Finder, standing: Standing) -> Place | None:
         job = need.job
         if not self._has_slot(need):
             return None
@@ -74,7 +86,7 @@ class Entitlement:
 
     def _has_slot(self, need: Need) -> bool:
         job = need.job
-        reservations = self._site.reservations.by_job.values()
+        reservations = self.reservations_beside(job)
         if self._site.claims.of(job) or (need.urgency is Urgency.DORMANT and job.reservation is None):
             return False
         if must_answer(job):
@@ -160,7 +172,8 @@ class Entitlement:
 
     def _could_use(self, job: Job, node: Node) -> bool:
         devices = self._site.index.devices(job.spec.requirements, node.id, left_of(node))
-        return devices is not None and is_allowed(self._state, job.spec, job.owner, node)
+        is_open = is_allowed(self._state, job.spec, job.owner, node) and not self._site.lending.borrows(job, node.id)
+        return devices is not None and is_open
 
     def could_start(self, job: Job) -> bool:
         if job.id not in self._can_ever_start:

@@ -148,6 +148,7 @@ class Explainer:
                 if _is_behind(turn, job, draft) or len(draft.placements) >= EXPLAINED_AHEAD_MAX:
                     break
                 draft.add(turn.job, most=turn.most, is_ahead=turn.is_ahead)
+            draft.begin_lending()
             for id, verdict in draft.verdicts(job).items():
                 node = state.nodes[id]
                 if not isinstance(verdict, Score):
@@ -186,6 +187,7 @@ class Explainer:
                     break
             if job not in state.jobs:
                 return ()
+            draft.begin_lending()
             draft.claims.release(state.jobs[job])
             return _verdicts(state, draft.verdicts(state.jobs[job]))
 

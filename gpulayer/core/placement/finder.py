@@ -31,6 +31,7 @@ from gpulayer.core.placement.search import Scope, Search, cheapest_place
 from gpulayer.core.placement.site import Site
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment
+from gpulayer.model.scheduling.guests import Tenure
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.stored_job import Claim, Reservation
 
@@ -57,6 +58,10 @@ class Finder:
         job = replace(self._need.job, spec=without_weights(self._need.job.spec))
         return Finder(self._site, self._need._replace(job=job), self._moving, self._promised_utc)
 
+    def at_home(self) -> Finder:
+        """Return a finder for the same need on the hosts of its owner's teams."""
+        return Finder(self._site, self._need._replace(only_on=Tenure.OWN), self._moving, self._promised_utc)
+
     # --- now ------------------------------------------------------------------------------------------------------
 
     def now(self, most: int, *, by_utc: float = UNKNOWN) -> tuple[list[Place], Sequence[Relocation]]:
@@ -75,6 +80,22 @@ class Finder:
         if may_move and (found := self._now_with_moves(scope, most)) is not None:
             return found
         return self._search_now(scope, most), ()
+
+    def instead_of_guests(self, most: int) -> list[Place]:
+        """Return up to `most` places that would be free by now if the need's team had lent nothing."""
+
+        def guests(instance: Assignment) -> Iterator[Release]:
+            return (release for release in self._due(instance) if release.is_guest or release.how == "stopping")
+
+        return self._now_by(guests, most)
+
+    def now_without_moves(self, most: int) -> list[Place]:
+        is_anything_going = bool(self._site.index.stopping or self._site.stopped)
+        return self._now_by(self._due, most) if is_anything_going or self.first_stop_utc <= self._now_utc else []
+
+    def _now_by(self, releases: Callable[[Assignment], Iterable[Release]], most: int) -> list[Place]:
+        borrows = self._need.job.scaling.is_waking
+        return self._search_now(Scope(releases, self.first_stop_utc, waits=False, borrows=borrows), most)
 
     def _now_with_moves(self, scope: Scope, most: int) -> tuple[list[Place], Sequence[Relocation]] | None:
         """Search with moves allowed. Return None if, in every try, the cheapest place needs impossible moves."""

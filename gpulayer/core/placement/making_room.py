@@ -29,6 +29,7 @@ Invariants:
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import takewhile
 from typing import NamedTuple
@@ -44,7 +45,8 @@ from gpulayer.core.placement.promises import Promises
 from gpulayer.core.placement.releases import HANDOVER_SECONDS, UNKNOWN, Release
 from gpulayer.core.placement.reservations import PlannedReservation
 from gpulayer.core.placement.site import Site
-from gpulayer.model.ids import JobId
+from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.scheduling.guests import Tenure
 from gpulayer.model.scheduling.pool import backoff_ends_utc
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.stored_job import Reservation
@@ -85,7 +87,10 @@ class RoomMaker:
         self._disturbed: set[JobId] = set()
         """The jobs that are waiting for a fault of their place to pass."""
         self._again_at_utc = site.reservations.model_rooms.changes_at_utc
-        self._searches = self._rooms = 0
+        self._searches = Counter[frozenset[NodeId]]()
+        """By `Lending.home_of`."""
+        self._searches_of_guests = 0
+        self._rooms = 0
 
     @property
     def again_at_utc(self) -> float:
@@ -106,7 +111,7 @@ class RoomMaker:
             job = self._unrestored.pop()
             if site.claims.of(job) or (reservation := self.promises.of(job)) is None:
                 continue  # its claims stand for it, or it has been placed
-            has_slot = len(site.reservations.by_job) < 2 * RESERVATIONS_MAX
+            has_slot = len(self._entitlement.reservations_beside(job)) < 2 * RESERVATIONS_MAX
             if has_slot and job.id in site.index.queue.jobs:
                 self._restore_one(need_for(job), job, reservation)
             else:
@@ -151,17 +156,22 @@ class RoomMaker:
         if job.id in self._disturbed and job.id in site.reservations.by_job:
             return True
         reservation = site.reservations.remove(job)
-        has_done_enough = self._rooms >= ROOMS_MAX or (self.clearings and site.visits.total() >= VISITS_MAX)
-        if reservation is None and (has_done_enough or self._searches >= SEARCHES_MAX):
+        home = site.lending.home_of(job)
+        if reservation is None and (self._has_done_enough() or self._searches[home] >= SEARCHES_MAX):
             return False
         if standing.has_started:
             need = need._replace(since_utc=self._now_utc, has_started=True)
         finder = self.finder(need)
         self._note_deadlines(need, finder)
 
+        # 0. A member does not wait, or stop anybody else, while her team's guests have the room.
+        most = min(count // need.ranks, max(1, ROOMS_MAX - self._rooms))
+        if home and (lent := self._lent_places(need, finder, most)):
+            self._clear(need, lent, (), count)
+            return True
+
         # 1. Find the two candidates.
         kept = None if reservation is None else self._still_reserved(reservation, finder)
-        most = min(count // need.ranks, max(1, ROOMS_MAX - self._rooms))
         at_once, moves = finder.now(most, by_utc=UNKNOWN if kept is None else self.promises.start_by_utc(job))
         later = self._later_place(need, finder, kept, standing)
 
@@ -174,7 +184,7 @@ class RoomMaker:
             return True
 
         # 3. Otherwise reserve.
-        self._searches += 1
+        self._searches[home] += 1
         if later is not None and self._entitlement.may_keep(need, later):
             self._reserve(need, later, is_continued=kept is not None and bool(kept.spots) == bool(later.spots))
             count -= need.ranks
@@ -183,6 +193,33 @@ class RoomMaker:
         if count > 0 and not site.owners.excess(job, need.ranks):
             self._entitlement.note_unserved(job)
         return job.id in site.reservations.by_job
+
+    def make_room_as_guest(self, need: Need, count: int) -> bool:
+        """Claim room on other teams' hosts, if it can be had now. A guest reserves none, and moves nothing."""
+        if self._has_done_enough() or self._searches_of_guests >= SEARCHES_MAX:
+            return False
+        lending = self._site.lending
+        # The other ranks of a gang may be on common hosts.
+        finder = self.finder(need._replace(only_on=Tenure.BORROWED) if need.ranks == 1 else need)
+        self._note_deadlines(need, finder)
+        found = finder.now_without_moves(min(count // need.ranks, ROOMS_MAX - self._rooms))
+        places = [place for place in found if any(lending.borrows(need.job, spot.node) for spot in place.spots)]
+        if places:
+            self._claim(need, places, ())
+        else:
+            self._searches_of_guests += 1
+        return bool(places)
+
+    def _has_done_enough(self) -> bool:
+        return self._rooms >= ROOMS_MAX or (bool(self.clearings) and self._site.visits.total() >= VISITS_MAX)
+
+    def _lent_places(self, need: Need, finder: Finder, most: int) -> list[Place]:
+        promised_utc = self.promises.start_by_utc(need.job)
+        found = finder.at_home().instead_of_guests(most)
+        in_time = [
+            each for each in found if not breaks_promise(each.releases, need.job.id, self._now_utc, promised_utc)
+        ]
+        return in_time if any(release.is_guest for place in in_time for release in place.releases) else []
 
     def hasten(self, need: Need) -> bool:
         """Give a service with held requests other room, if the victim that it has claimed is slow to finish."""
@@ -269,10 +306,15 @@ class RoomMaker:
 
     def _clear(self, need: Need, places: Sequence[Place], moves: Sequence[Relocation], count: int) -> None:
         """Stop what is in the way of these places, and claim them. `count` is how many replicas the job lacks."""
+        if not self._site.claims.of(need.job):
+            self.promises.make(need.job, places[0], is_continued=True, leaves_room_idle=False)
+        self._claim(need, places, moves)
+        if len(places) * need.ranks < count:
+            self._entitlement.note_unserved(need.job)
+
+    def _claim(self, need: Need, places: Sequence[Place], moves: Sequence[Relocation]) -> None:
         site = self._site
         job = need.job
-        if not site.claims.of(job):
-            self.promises.make(job, places[0], is_continued=True, leaves_room_idle=False)
         # The job may use a part of its owner's limits that is reserved for another job, which can then take it back.
         if (lender := site.owners.lender(job, 1, starts_now=False)) is not None:
             places = [place.lent_by(lender) for place in places]
@@ -281,13 +323,11 @@ class RoomMaker:
             self._stop(need, places, releases, moves)
             self._rooms += len(places) * need.ranks
         else:  # everything in the way is already stopping, so the claim lasts only for this plan
-            self._searches += 1
+            self._searches[site.lending.home_of(job)] += 1
         for place in places:
             for spot in place.spots:
                 awaited = (each for release in (*spot.releases, *place.for_limits) for each in release.instances)
                 site.claims.add(job, Room(spot.node, spot.devices, tuple(awaited)))
-        if len(places) * need.ranks < count:
-            self._entitlement.note_unserved(job)
 
     def _reserve(self, need: Need, place: Place, *, is_continued: bool) -> None:
         """Keep the place from later needs. `is_continued` means that it follows from the job's last reservation."""

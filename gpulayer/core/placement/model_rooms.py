@@ -31,7 +31,7 @@ from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.needs import ranks_needed
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment
-from gpulayer.model.scheduling import pool
+from gpulayer.model.scheduling import guests, pool
 from gpulayer.model.scheduling.pool import has_weights
 from gpulayer.model.scheduling.quota import limits_of
 from gpulayer.model.state.cluster import Job
@@ -90,6 +90,8 @@ class ModelRooms:
         """Return the rooms on a node that a job must leave."""
         if node not in self.nodes or not pool.leaves_room_for_models(job):
             return []
+        if guests.tenure_of(self._state, job, self._state.nodes[node].name) is guests.Tenure.BORROWED:
+            return []  # the members' models can stop it
         waived = self._waived_kinds(job)
         kind = self._kind_of(job), ranks_needed(job), job.spec.shares_nodes, waived
         if kind not in self._binding:
@@ -252,6 +254,8 @@ class ModelRooms:
 
     def _gives_way(self, instance: Assignment, job: Job) -> bool:
         other = self._state.jobs[instance.replica.job]
+        if guests.reclaims(self._state, job, other, instance):
+            return True
         if pool.is_pinned_against(job, other, instance):
             return False
         is_running = instance in self._index.held_on(instance.node)
@@ -295,15 +299,20 @@ class ModelRooms:
         return least
 
     def _is_open(self, job: Job, node: NodeId) -> bool:
-        return node not in self._closed and is_allowed(self._state, job.spec, job.owner, self._state.nodes[node])
+        return node not in self._closed and self._is_permitted(job, node)
+
+    def _is_permitted(self, job: Job, id: NodeId) -> bool:
+        """No room is kept for a guest."""
+        node = self._state.nodes[id]
+        is_guest = guests.tenure_of(self._state, job, node.name) is guests.Tenure.BORROWED
+        return not is_guest and is_allowed(self._state, job.spec, job.owner, node)
 
     def _is_expected_back(self, job: Job, node: NodeId) -> bool:
         """A daemon's restart must not cost a model its room. The wait ends with the node's batch work."""
         is_given_up = node in self._index.lost or node in self._index.marked
         running = (self._state.jobs[each.replica.job] for each in self._index.held_on(node) if not each.withdrawn)
         has_batch_work = any(each.spec.kind == "batch" for each in running)
-        is_permitted = is_allowed(self._state, job.spec, job.owner, self._state.nodes[node])
-        return has_batch_work and is_permitted and not is_given_up
+        return has_batch_work and self._is_permitted(job, node) and not is_given_up
 
     def _kind_of(self, job: Job) -> Hashable:
         spec = without_weights(job.spec)

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from gpulayer.core.placement.view import View
 from gpulayer.model.ids import NodeId
+from gpulayer.model.scheduling.guests import Tenure
 from gpulayer.model.scheduling.pool import backoff_ends_utc, max_wait_seconds
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
@@ -46,6 +47,8 @@ class Need(NamedTuple):
     since_utc: float
     has_started: bool = False
     """The plan has just placed another replica of its job, which `job` does not show yet."""
+    only_on: Tenure | None = None
+    """Narrows a search to its own teams' hosts, or to those of other teams."""
 
     @property
     def patient_until_utc(self) -> float:

@@ -6,14 +6,14 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from gpulayer.core.placement.allowed_nodes import hosts_of_its_files, refusal_of, restriction_of
+from gpulayer.core.placement.allowed_nodes import detailed, hosts_of_its_files, refusal_of, restriction_of
 from gpulayer.core.placement.fit import Choice, fit, left_of
 from gpulayer.core.placement.gangs import domains
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.permanence import may_fit_on_nodes, permanent_obstacles
-from gpulayer.core.placement.refusal import OverQuota, Refusal, is_permanent
-from gpulayer.core.placement.refusal_text import NAMES_SHOWN
-from gpulayer.core.placement.waiting_reason import quota_reason, waiting_reason
+from gpulayer.core.placement.refusal import OverQuota, OwnedByTeam, Refusal, is_permanent
+from gpulayer.core.placement.refusal_text import NAMES_SHOWN, by_frequency
+from gpulayer.core.placement.waiting_reason import quota_reason, team_hint, waiting_reason
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.nodes.node import Node
@@ -35,7 +35,9 @@ class Obstacles:
     def of(self, index: Index, spec: JobSpec, owner: str) -> Reason | None:
         state = index.state
         restriction = restriction_of(state, spec, owner)
+        inputs: tuple[object, ...]
         inputs = spec.requirements, restriction, spec.nodes, spec.same, spec.replicas, spec.shares_nodes, state.nodes
+        inputs += (spec.stateful,)
         if inputs != self._last[0]:
             self._last = inputs, _on_empty_nodes(index, spec, owner)
         return self._last[1] or _in_limits(state, spec, owner) or _beside_permanent_work(index, spec, owner)
@@ -92,6 +94,14 @@ def _on_empty_nodes(index: Index, spec: JobSpec, owner: str) -> Reason | None:
         if not refused:
             return None  # the cluster has no nodes yet
         return waiting_reason(replace(found, node=node.name) for found, nodes in refused for node in nodes)
+    reason = _obstacle_to_replicas(state, spec, owner, fitting)
+    if reason is None or not (owned := [found for found, _ in refused if isinstance(found, OwnedByTeam)]):
+        return reason
+    text = f"{reason.text}; {by_frequency(owned)}"
+    return replace(reason, text=text, hint=f"{reason.hint}; or {team_hint(owned)}")
+
+
+def _obstacle_to_replicas(state: ClusterState, spec: JobSpec, owner: str, fitting: list[NodeId]) -> Reason | None:
     if spec.nodes is not None:
         return _obstacle_to_gangs(state, spec, spec.nodes, fitting)
     if spec.stateful and hosts_of_its_files(state, spec, owner):
@@ -112,7 +122,8 @@ def _fitting_and_refused(
     if restriction_of(state, spec, owner) is not None:
         verdicts = {id: refusal_of(state, spec, owner, node) for id, node in state.nodes.items()}
         makes = [{id: node for id, node in nodes.items() if verdicts[id] is None} for nodes in makes]
-        refused += [(found, [state.nodes[id]]) for id, found in verdicts.items() if found is not None]
+        barred = ((found, state.nodes[id]) for id, found in verdicts.items() if found is not None)
+        refused += [(detailed(found, spec, node), [node]) for found, node in barred]
     for nodes in filter(None, makes):
         first = next(iter(nodes.values()))  # the nodes of one make are alike, so it stands for all
         found = fit(spec.requirements, first, left_of(first))

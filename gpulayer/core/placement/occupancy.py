@@ -66,7 +66,7 @@ def occupancy_of(state: ClusterState, instances: Iterable[Assignment]) -> Occupa
             stopping += milli
             continue
         running += milli
-        if job.spec.preemptible or instance.awaits_files or surplus(job, during_updates=True):
+        if job.spec.preemptible or instance.guest_of or instance.awaits_files or surplus(job, during_updates=True):
             stoppable += milli
         elif job.spec.kind == "service":
             permanent += milli

@@ -17,7 +17,8 @@ from gpulayer.core.placement.refusal import is_permanent
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.scheduling.autoscaling import replica_range
-from gpulayer.model.scheduling.pool import may_move_for_room, may_preempt, surplus
+from gpulayer.model.scheduling.guests import Tenure, may_stop, tenure_of
+from gpulayer.model.scheduling.pool import may_move_for_room, surplus
 from gpulayer.model.scheduling.quota import amount_of, limits_of, milli_of
 from gpulayer.model.state.cluster import Job
 
@@ -165,7 +166,7 @@ class _Question:
         for instance in sorted(movers, key=lambda each: (-milli_of(each), each.id)):
             mover = self._state.jobs[instance.replica.job]
             needs = without_weights(mover.spec).requirements
-            for id in sorted(id for id in nodes.keys() - {instance.node} if mover.spec.may_run_on(nodes[id].name)):
+            for id in sorted(id for id in nodes.keys() - {instance.node} if self._may_move_to(mover, id)):
                 if id not in left:
                     left[id] = self._left_beside(id, is_taken=id in taken)
                 has_sibling = not mover.spec.shares_nodes and mover.id in left[id].replicas
@@ -175,6 +176,10 @@ class _Question:
             else:
                 return False
         return True
+
+    def _may_move_to(self, mover: Job, id: NodeId) -> bool:
+        name = self._state.nodes[id].name
+        return mover.spec.may_run_on(name) and tenure_of(self._state, mover, name) is not Tenure.BORROWED
 
     def _left_beside(self, id: NodeId, *, is_taken: bool) -> Free:
         """Return what is free on a node in the end, beside a rank of the job if it takes the node."""
@@ -190,7 +195,7 @@ class _Question:
             other = self._state.jobs[instance.replica.job]
             has_ended = other.replica(instance.replica.index).outcome is not None
             is_going = instance.withdrawn or instance.leaving or has_ended or other.spec.kind == "batch"
-            if is_going or may_preempt(self._job, other, instance):
+            if is_going or may_stop(self._state, self._job, other, instance):
                 continue
             head = ReplicaId(other.id, other.head_of(instance.replica.index))
             if other.id == self._job.id or head in self._kept or not surplus(other, during_updates=True):
@@ -200,6 +205,8 @@ class _Question:
 
     def _may_move(self, instance: Assignment) -> bool:
         other = self._state.jobs[instance.replica.job]
+        if tenure_of(self._state, self._job, self._state.nodes[instance.node].name) is Tenure.BORROWED:
+            return False  # a guest moves nothing
         # One that is being updated or replaced can move afterwards.
         is_changing = other.rollout is not None or bool(other.replica(instance.replica.index).others)
         return may_move_for_room(self._job, other, other.replica(instance.replica.index)) or (

@@ -9,6 +9,7 @@ inputs make the same plan, so proposing it twice after an election is harmless.
     finder.py       asks search.py for those places, from what releases.py allows
     claims.py       keeps the room that is being freed, and reservations.py the room that is waited for
     model_rooms.py  keeps room for the models in use
+    lending.py      lets guests use the teams' hosts, after every other turn
     promises.py     writes the reservations and their expected starts, and forecast.py explains them
 
 explainer.py uses the same steps to tell users why a job waits, and what_if.py to tell the leader what would fit.
@@ -38,7 +39,7 @@ from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.stored_job import Claim
 
 # The planner's version. Increase it whenever the same state can yield another plan or digest: versions may be mixed.
-RULES = 22
+RULES = 23
 
 
 class Plan(Struct, frozen=True, kw_only=True):

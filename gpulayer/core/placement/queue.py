@@ -53,8 +53,8 @@ def family_of(job: Job) -> Hashable:
     needs = job.spec.requirements
     has_instances = any(replica.instances for replica in job.replicas)
     has_started_tasks = job.tasks is not None and job.attempts > 0
-    if spec.stateful:
-        return job.id  # it may be bound to a node
+    if spec.stateful or job.kept_hosts:
+        return job.id  # it may be bound to a node, or have one that is closed to its owner
     if job.rollout or has_instances or has_started_tasks or job.claims or spec.is_autoscaled:
         return job.id  # its own replicas exclude nodes or restart its wait, or traffic decides what it may do
     shape = _other_requirements(needs), tuple(needs.limits), needs.image is None
@@ -208,7 +208,9 @@ class Queue:
             )
             bound = (each for each in job.replicas if each.directory or each.next_start)
             homes = [(each.index, each.directory, each.next_start) for each in bound]
-            self._digests[id] = digest_of(id, job.revision, job.spec.priority, waiting, history, victims, homes)
+            # A batch job's update has no new revision.
+            options = job.revision, job.spec.priority, job.spec.preemptible, job.spec.timeout_seconds
+            self._digests[id] = digest_of(id, options, waiting, history, victims, homes)
             self._digest ^= self._digests[id]
         self._digested = {}
         return self._digest

@@ -112,6 +112,17 @@ class NotChosen(Struct, frozen=True, kw_only=True):
     """Instead, it is not among the nodes of the job's origin."""
 
 
+class OwnedByTeam(Struct, frozen=True, kw_only=True):
+    """The job is not preemptible, and its owner is not in the team that owns the node."""
+
+    node: str
+    team: str
+    may_borrow: bool = False
+    """With --preemptible, the job could run here."""
+    idle_milli: int | None = None
+    """If it could then start at once: the node's idle GPUs, or 0 for a job without GPUs."""
+
+
 class TooManyGpus(Struct, frozen=True, kw_only=True):
     """An exclusive job would get more GPUs than its owner's limit has admitted (allowed_nodes.py)."""
 
@@ -331,6 +342,7 @@ Refusal: TypeAlias = (
     | OverQuota
     | PinnedElsewhere
     | NotChosen
+    | OwnedByTeam
     | TooManyGpus
     | NodeInUse
     | NodeTaken
@@ -381,7 +393,7 @@ def is_permanent(refusal: Refusal) -> bool:
             return needed > all_mib
         case MissingLabel() | MissingVolume() | WrongAcceleratorKind() | WrongVendor() | WrongModel() | WrongVersion():
             return True
-        case MissingSoftware() | NotChosen() | TooManyGpus():
+        case MissingSoftware() | NotChosen() | OwnedByTeam() | TooManyGpus():
             return True
         case NodeInUse() | NodeTaken() | KeptForModel():
             return False

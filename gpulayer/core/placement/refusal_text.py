@@ -40,6 +40,7 @@ from gpulayer.core.placement.refusal import (
     NotPlaceable,
     NoUnprivilegedContainers,
     OverQuota,
+    OwnedByTeam,
     PinnedElsewhere,
     Preempting,
     Refusal,
@@ -115,6 +116,8 @@ def _sentence(refusal: Refusal, where: str) -> str:
             return f"{where} skipped: named by --exclude-node"
         case NotChosen():
             return f"{where} skipped: not named by --on-nodes"
+        case OwnedByTeam(team=team):
+            return f"{where} owned by the team {team}"
         case TooManyGpus(all=all_gpus, requested_milli=milli):
             return f"{_gpus(all_gpus)} on {where}, and the exclusive job counts as {format_gpus(milli)} in its quota"
         case NodeInUse():
@@ -288,10 +291,11 @@ def summary(refusals: Iterable[Refusal]) -> str:
             return f"the job is pinned to {pinned}, which is not in the cluster"
         subject = "the stateful service is bound" if is_bound_by_files(refusals) else "the job is pinned"
         return f"{subject} to {pinned}: " + "; ".join(map(explain, there))
-    return _by_frequency(refusals)
+    text = by_frequency(refusals)
+    return f"no node can run this job: {text}" if all(map(is_permanent, refusals)) else text
 
 
-def _by_frequency(refusals: Iterable[Refusal]) -> str:
+def by_frequency(refusals: Iterable[Refusal]) -> str:
     """Join the most frequent sentences, each with the names of its nodes."""
     grouped: dict[object, list[Refusal]] = {}
     for refusal in refusals:
@@ -310,9 +314,7 @@ def _by_frequency(refusals: Iterable[Refusal]) -> str:
     if len(listed) > GROUPS_SHOWN:
         others = -sum(count for count, _ in listed[GROUPS_SHOWN:])
         sentences.append(f"other reasons on {others} more node{'' if others == 1 else 's'}")
-    text = "; ".join(sentences)
-    never = all(is_permanent(alike[0]) for alike in grouped.values())
-    return f"no node can run this job: {text}" if never else text
+    return "; ".join(sentences)
 
 
 def _listed(words: Iterable[str]) -> str:

@@ -3,6 +3,8 @@
     instance                                    when                                        loss
     ------------------------------------------  ------------------------------------------  ------------------------
     stopping                                    now                                         none
+    a guest on a host of the need's team        now                                         GPU time since its last save
+    a member's job, for a guest on her host     as other batch work, or never
     a replica that is only kept warm            now, unless `_would_lose_it_again`          the waiting that it causes
     a replica above its minimum                 see `_yield_times`                          the same
     the owner's own model, for `gpulayer run`   between two requests                        the same
@@ -47,7 +49,7 @@ from gpulayer.core.placement.view import View
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.jobs.save_time import extra_seconds
-from gpulayer.model.scheduling import pool
+from gpulayer.model.scheduling import guests, pool
 from gpulayer.model.scheduling.outlook import How
 from gpulayer.model.scheduling.queue_view import YieldOffer
 from gpulayer.model.scheduling.quota import Limited, amount_of, milli_of
@@ -99,6 +101,8 @@ class Release(NamedTuple):
     is_guessed: bool = False
     """Running work whose end neither a time limit nor a measurement tells."""
     is_spare: bool = False
+    is_guest: bool = False
+    """It has borrowed a host of the need's team."""
     is_queued: bool = False
     """The instances stand for a job that is yet to start in this room."""
 
@@ -148,7 +152,9 @@ class Releases:
     def of(self, instance: Assignment) -> list[Release]:
         """Return the ways in which an instance can go, except by a move."""
         if (id := instance.id) not in self._known:
-            self._known[id] = list(self._find(instance))
+            found = self._find(instance)
+            is_guest = guests.reclaims(self._state, self._need.job, self._state.jobs[instance.replica.job], instance)
+            self._known[id] = [_of_guest(each) for each in found] if is_guest else list(found)
         return self._known[id]
 
     def first_stop_utc(self) -> float:
@@ -157,7 +163,8 @@ class Releases:
         queue = self._index.queue
         if self._need.urgency is Urgency.DORMANT:
             return UNKNOWN
-        if queue.warm or job.id in self._index.borrowers:
+        may_have_guests = bool(queue.preemptible_priorities and guests.own_hosts(self._state, job.owner))
+        if queue.warm or job.id in self._index.borrowers or may_have_guests:
             return self._now_utc
         if job.spec.origin is not None and any(pool.yields_to_run(model, job) for model in queue.models.values()):
             return self._now_utc
@@ -238,9 +245,13 @@ class Releases:
                 seconds = pool.start_seconds(other)
                 yield Release("stopping", other, (instance,), self._now_utc, self._now_utc, UNKNOWN, seconds, seconds)
             return
-        stops = [*self._yields(other, replica, instance)] if other.id != job.id else []
+        if guests.reclaims(self._state, job, other, instance):
+            yield self._when_allowed(self._preempted(other, replica, instance), replica, instance)
+            return
+        may_yield = other.id != job.id and not guests.is_shielded(self._state, job, other, instance)
+        stops = [*self._yields(other, replica, instance)] if may_yield else []
         has_requests = self._has_demand or job.scaling.is_waking
-        if pool.may_preempt(job, other, instance, has_requests=has_requests):
+        if guests.may_stop(self._state, job, other, instance, has_requests=has_requests):
             stops.append(self._preempted(other, replica, instance))
         yield from (self._when_allowed(each, replica, instance) for each in stops)
         if other.spec.kind == "batch":
@@ -447,6 +458,15 @@ class Releases:
         has_replica = need.has_started or any(each.assignment for each in job.replicas)
         is_answering = job.spec.kind == "service" and has_replica
         return _YieldTimes(unused=unused_utc, idle=None, busy=None if is_answering else overdue_utc)
+
+
+def _of_guest(release: Release) -> Release:
+    return release._replace(
+        is_guest=True,
+        is_certain=True,
+        stop_seconds=min(release.stop_seconds, guests.GUEST_STOP_SECONDS_MAX),
+        stop_seconds_max=min(release.stop_seconds_max, guests.GUEST_STOP_SECONDS_MAX),
+    )
 
 
 def _stand_ins(job: Job, rooms: Sequence[Assignment]) -> tuple[Assignment, ...]:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from gpulayer.core.placement.allowed_nodes import is_allowed, restriction_of
 from gpulayer.core.placement.claims import Claims
 from gpulayer.core.placement.index import Index
+from gpulayer.core.placement.lending import Lending
 from gpulayer.core.placement.needs import Need
 from gpulayer.core.placement.owners import Owners
 from gpulayer.core.placement.releases import Release
@@ -27,6 +28,7 @@ class Site:
     claims: Claims
     reservations: Reservations
     owners: Owners
+    lending: Lending
     placed: Mapping[NodeId, Sequence[Assignment]]
     """The instances that the plan has placed."""
     stopped: dict[AttemptId, Release]
@@ -45,6 +47,8 @@ class Site:
         nodes = known if among is None else (node for node in among if node in known)
         if restriction_of(state, job.spec, job.owner) is not None:
             nodes = (node for node in list(nodes) if is_allowed(state, job.spec, job.owner, known[node]))
+        if state.team_hosts:
+            nodes = (node for node in list(nodes) if self._is_its_turn_on(need, node))
         taken: Collection[NodeId] = ()
         if not job.spec.shares_nodes:
             taken = {
@@ -54,6 +58,9 @@ class Site:
         elif job.tasks is not None:
             taken = need.own_nodes  # those that refuse its image
         return [node for node in nodes if node not in self.closed and node not in taken]
+
+    def _is_its_turn_on(self, need: Need, node: NodeId) -> bool:
+        return need.only_on in (None, self.lending.tenure(need.job, node)) and not self.lending.bars(need.job, node)
 
     def _is_leaving(self, job: Job, node: NodeId) -> bool:
         return all(each.withdrawn or each.leaving for each in self.instances_on(node) if each.replica.job == job.id)

@@ -11,6 +11,7 @@ Among one owner's jobs, those that have waited long go first, the longest wait f
 
 A turn ahead of the fair order is for one need. A fair turn ends when another owner's share is smaller, so large jobs
 alternate. Preemptible batch work has no turn before a woken service, which would only preempt it.
+If teams own hosts, a second round in the same order lends them to preemptible jobs (lending.py).
 
 In a *turn*, draft.py places a job's replicas or makes room for them. A *need* is the job's next replica, task or gang.
 A job is *overdue* if it has waited for 5 minutes and has no instance, and its owner runs no GPU batch job of this
@@ -63,7 +64,16 @@ class Turn(NamedTuple):
 
 def turns(index: Index, draft: Draft, *, lowest_priority: int = 0) -> Iterator[Turn]:
     """Yield the turns of a plan. The caller gives each to the draft before it asks for the next."""
-    for priority, level in _levels(index):
+    yield from _round(index, draft, _levels(index), lowest_priority)
+    if index.state.team_hosts:
+        draft.reach(lowest_priority)
+        draft.begin_lending()
+        guests = _round(index, draft, _levels(index, only_preemptible=True), lowest_priority)
+        yield from (turn for turn in guests if turn.job.spec.preemptible)
+
+
+def _round(index: Index, draft: Draft, levels: list[tuple[int, _Level]], lowest_priority: int) -> Iterator[Turn]:
+    for priority, level in levels:
         if priority < lowest_priority:
             return
         draft.reach(priority)
@@ -76,11 +86,12 @@ def turns(index: Index, draft: Draft, *, lowest_priority: int = 0) -> Iterator[T
         yield from _fair(index, draft, level)
 
 
-def _levels(index: Index) -> list[tuple[int, _Level]]:
+def _levels(index: Index, *, only_preemptible: bool = False) -> list[tuple[int, _Level]]:
     levels: dict[int, dict[str, list[Family]]] = {}
     for family in index.queue.families():
         first = index.queue.jobs[family.positions[0][2]]
-        levels.setdefault(first.spec.priority, {}).setdefault(first.owner, []).append(family)
+        if first.spec.preemptible or not only_preemptible:
+            levels.setdefault(first.spec.priority, {}).setdefault(first.owner, []).append(family)
     return sorted(levels.items(), key=lambda each: -each[0])
 
 

@@ -8,13 +8,14 @@ from functools import partial
 from msgspec.structs import replace
 
 from gpulayer.core.placement import gangs
-from gpulayer.core.placement.allowed_nodes import restriction_of
+from gpulayer.core.placement.allowed_nodes import detailed, restriction_of
 from gpulayer.core.placement.choosing import NodeChoice
 from gpulayer.core.placement.claims import Claims, Room
+from gpulayer.core.placement.fit import idle_milli_of, without_weights
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.needs import ranks_needed
 from gpulayer.core.placement.owners import Owners
-from gpulayer.core.placement.refusal import NotAllAtOnce, Preempting, Refusal, is_permanent
+from gpulayer.core.placement.refusal import NotAllAtOnce, OwnedByTeam, Preempting, Refusal, is_permanent
 from gpulayer.core.placement.reservations import Reservations
 from gpulayer.core.placement.score import Score
 from gpulayer.model.ids import NodeId
@@ -56,13 +57,31 @@ class Refusals:
         refusals: list[Refusal] = []
         for node, found in verdicts:
             if not isinstance(found, Score):
-                refusals.append(found)
+                refusals.append(detailed(found, spec, node))
             elif given_back or job.starts_together:  # one replica fits here, but it cannot start alone
                 refusals.append(not_all(node=node.name))
         if is_ordinary and not fitting:
             self._known[key] = tuple(refusals)
             return self._known[key]
-        return tuple(refusals)
+        return self._with_idle_gpus(job, own, refusals)
+
+    def _with_idle_gpus(self, job: Job, own: Mapping[NodeId, int], refusals: list[Refusal]) -> tuple[Refusal, ...]:
+        """Mark the teams' hosts on which the job would start at once if it were preemptible."""
+        index = self._index
+        if not any(isinstance(each, OwnedByTeam) and each.may_borrow for each in refusals):
+            return tuple(refusals)
+        guest = replace(job, spec=replace(without_weights(job.spec), preemptible=True))
+        nodes = self._choice.by_name
+        fitting = [node.id for node in nodes if isinstance(self._choice.verdict_in_any_round(guest, node, own), Score)]
+        idle: dict[str, int] = {}
+        for domain in gangs.domains(index.state, job.spec, fitting):
+            for node in (index.state.nodes[id] for id in domain if len(domain) >= ranks_needed(job)):
+                idle_milli = sum(idle_milli_of(node, index.free[node.id]).values())
+                idle[node.name] = idle_milli if job.spec.requirements.gpus_milli else 0
+        return tuple(
+            replace(each, idle_milli=idle.get(each.node)) if isinstance(each, OwnedByTeam) else each
+            for each in refusals
+        )
 
     def _is_ordinary(self, job: Job) -> bool:
         """Return whether the job is no gang, holds no room, and may use every node."""

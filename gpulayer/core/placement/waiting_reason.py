@@ -34,6 +34,7 @@ from gpulayer.core.placement.refusal import (
     NotPlaceable,
     NoUnprivilegedContainers,
     OverQuota,
+    OwnedByTeam,
     PinnedElsewhere,
     Preempting,
     Refusal,
@@ -47,7 +48,7 @@ from gpulayer.core.placement.refusal import (
     over_quota,
     pinned_node,
 )
-from gpulayer.core.placement.refusal_text import explain, summary
+from gpulayer.core.placement.refusal_text import NAMES_SHOWN, explain, summary
 from gpulayer.model.access.created_accounts import CREATE_HINT
 from gpulayer.model.access.people import is_derived_name
 from gpulayer.model.nodes.software import parse_software
@@ -55,7 +56,7 @@ from gpulayer.model.reasons.files import FETCHING
 from gpulayer.model.reasons.queue import NEVER_FITS, NO_CAPACITY, PREEMPTING, QUOTA
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.quota import command_to_allow
-from gpulayer.model.units import format_size
+from gpulayer.model.units import MILLI, format_gpus, format_size
 
 MODELS_SHOWN = 8
 _Kind = TypeVar("_Kind", bound=Refusal)
@@ -85,11 +86,12 @@ def waiting_reason(refusals: Iterable[Refusal]) -> Reason:
     if _any_is(Preempting, refusals):
         return _preempting_reason(refusals)
     temporary = [refusal for refusal in refusals if not is_permanent(refusal)]
+    borrowing = _hint_to_borrow(_of_kind(OwnedByTeam, refusals))
     if not temporary:
-        return NEVER_FITS.reason(summary(refusals), hint=_never_fits_hint(refusals))
+        return NEVER_FITS.reason(summary(refusals), hint=borrowing or _never_fits_hint(refusals))
     if _any_is(MissingWeights, temporary):
         return FETCHING.reason("fetching its weights")
-    hint = _no_capacity_hint(temporary, pinned=pinned_node(refusals))
+    hint = borrowing or _no_capacity_hint(temporary, pinned=pinned_node(refusals))
     return NO_CAPACITY.reason(summary(refusals), hint=hint)
 
 
@@ -103,6 +105,34 @@ def _all_are(kind: type[Refusal], refusals: Iterable[Refusal]) -> bool:
 
 def _of_kind(kind: type[_Kind], refusals: Iterable[Refusal]) -> list[_Kind]:
     return [refusal for refusal in refusals if isinstance(refusal, kind)]
+
+
+def _hint_to_borrow(refusals: Sequence[OwnedByTeam]) -> str:
+    """Return the advice for a job that would start at once as a guest, or an empty string."""
+    with_room = [each for each in refusals if each.idle_milli is not None]
+    if not with_room:
+        return ""
+    teams = _teams(with_room, "and")
+    milli = sum(each.idle_milli or 0 for each in with_room)
+    if not milli:
+        return f"a host of {teams} has room; add --preemptible to borrow it"
+    if milli <= MILLI:
+        return f"{format_gpus(milli)} GPU of {teams} is idle; add --preemptible to borrow it"
+    return f"{format_gpus(milli)} GPUs of {teams} are idle; add --preemptible to borrow them"
+
+
+def team_hint(refusals: Sequence[OwnedByTeam]) -> str:
+    """Return the advice for a job that only other teams' hosts would suit."""
+    joining = f"ask an administrator to add its owner to the team {_teams(refusals, 'or')}"
+    if any(each.may_borrow for each in refusals):
+        return f"add --preemptible to run there whenever the team leaves room, or {joining}"
+    return f"{joining}, because a stateful service cannot borrow a host"
+
+
+def _teams(refusals: Sequence[OwnedByTeam], conjunction: str) -> str:
+    names = sorted({each.team for each in refusals})
+    shown = names if len(names) <= NAMES_SHOWN else [*names[:NAMES_SHOWN], "others"]
+    return f" {conjunction} ".join(shown)
 
 
 def _preempting_reason(refusals: Sequence[Refusal]) -> Reason:
@@ -177,6 +207,8 @@ def _hint_for_too_few_nodes(refusals: Iterable[Refusal], *, is_pinned: bool) -> 
 
 def _never_fits_hint(refusals: Sequence[Refusal]) -> str:
     """Return a hint that suggests a correction, or a request that some node could satisfy."""
+    if owned := _of_kind(OwnedByTeam, refusals):
+        return team_hint(owned)
     if is_bound_by_files(refusals):
         return "request less, or move it and its files to another node with `gpulayer job move TASK NODE`"
     if pinned := pinned_node(refusals):

@@ -12,8 +12,12 @@ from __future__ import annotations
 from collections.abc import Collection
 from enum import IntEnum
 
+from msgspec.structs import replace
+
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Assignment
+from gpulayer.model.jobs.save_time import extra_seconds
+from gpulayer.model.scheduling.pool import may_preempt
 from gpulayer.model.state.cluster import ClusterState, Job
 
 GUEST_STOP_SECONDS_MAX = 900.0
@@ -87,3 +91,28 @@ def is_shielded(state: ClusterState, job: Job, other: Job, instance: Assignment)
         return False
     host = state.nodes[instance.node].name
     return tenure_of(state, job, host) is Tenure.BORROWED and tenure_of(state, other, host) is Tenure.OWN
+
+
+def may_stop(state: ClusterState, job: Job, other: Job, instance: Assignment, *, has_requests: bool = False) -> bool:
+    """Return `may_preempt`, with the two exceptions on a team's host."""
+    if reclaims(state, job, other, instance):
+        return True
+    return may_preempt(job, other, instance, has_requests=has_requests) and not is_shielded(state, job, other, instance)
+
+
+def as_placed(state: ClusterState, job: Job, instance: Assignment) -> Assignment:
+    """Mark a new instance if it is a guest, and shorten its stop if that could take too long."""
+    host = state.nodes[instance.node].name
+    if tenure_of(state, job, host) is not Tenure.BORROWED:
+        return instance
+    spec = job.spec
+    drain_seconds = spec.drain_seconds if spec.is_exposed else 0.0
+    is_slow = drain_seconds + spec.stop_seconds + extra_seconds(spec, job.save_seconds_max) > GUEST_STOP_SECONDS_MAX
+    limit = GUEST_STOP_SECONDS_MAX if is_slow else None
+    return replace(instance, guest_of=team_of_host(state, host), grace_seconds_max=limit)
+
+
+def hosting_teams(state: ClusterState, job: Job) -> list[str]:
+    """Return the teams on whose hosts a job runs as a guest."""
+    running = (each for replica in job.replicas for each in replica.instances if not each.withdrawn)
+    return sorted({guest_of(state, job, each) for each in running} - {""})

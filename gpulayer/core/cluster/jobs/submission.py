@@ -33,6 +33,7 @@ from gpulayer.core.cluster.jobs.dependencies import (
 from gpulayer.core.cluster.jobs.rerun_warnings import rerun_warnings
 from gpulayer.core.cluster.jobs.termination import after_end_of, finish
 from gpulayer.core.cluster.scheduling.owner_limits import obstacle_to_queue, within_limits
+from gpulayer.core.cluster.scheduling.teams import obstacle_to_update
 from gpulayer.core.cluster.serving.model_access import with_used_models
 from gpulayer.core.cluster.weights.missing_updates import refusal_of_use, warnings_of_use
 from gpulayer.core.cluster.weights.renewed_updates import as_rerun, renewed
@@ -280,7 +281,8 @@ def update_batch(state: ClusterState, command: cmd.UpdateBatch) -> Applied:
         spec.__post_init__()  # older versions of msgspec skip it in `replace`
     except InvalidRequest as error:
         return rejected(state, error.code, error.message, error.hint)
-    if isinstance(allowed := within_limits(state, job.owner, spec, job.spec), Rejected):
+    allowed = obstacle_to_update(state, job, spec) or within_limits(state, job.owner, spec, job.spec)
+    if isinstance(allowed, Rejected):
         return Applied(state=state, result=allowed)
     spec = allowed
     wanted = {name: getattr(allowed, name) for name in wanted}

@@ -37,6 +37,7 @@ from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.jobs.requirements import Requirements
 from gpulayer.model.nodes.node import Node, excluded_by
+from gpulayer.model.scheduling import guests
 from gpulayer.model.scheduling.memory_policy import is_limited_by_policy
 from gpulayer.model.scheduling.quota import has_limits, held_by_owner, is_exempt, limits_of
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -138,10 +139,13 @@ def _placed_replicas(
         replica = replicas.get(placement.replica) or job.replica(placement.replica)
         milli = sum(share.milli for share in placement.devices)
         is_bound_elsewhere = required_node(state, job, replica) not in (None, node.id)
-        if is_bound_elsewhere or not _is_within_quota(state, job, replica, held, milli):
+        # A batch job's update has no new revision.
+        is_barred = not job.spec.preemptible and guests.tenure_of(state, job, node.name) is guests.Tenure.BORROWED
+        if is_bound_elsewhere or is_barred or not _is_within_quota(state, job, replica, held, milli):
             dropped.append(placement)
             continue
         assignment = gates.awaiting_files(state, job, _assignment(placement, job, replica, state))
+        assignment = guests.as_placed(state, job, assignment)
         is_alone = job.spec.kind == "batch" and job.spec.nodes is None
         if is_alone and assignment.devices and state.feature_level >= _OWN_PORT_LEVEL:
             assignment = replace(assignment, master_port=free_master_port(state, held.ports[node.id]))

@@ -7,9 +7,9 @@ A committed plan stops instances in two ways. `preempt` applies its plain preemp
 that may no longer be stopped. `stopped_for` applies a `Clear`, whose victims are stopped all or none.
 
 A preemptible job's instance may be *preempted* if it has a lower priority, or has *borrowed* room that is reserved for
-the waiting job (`may_preempt` has the full rule). Only a replica above an autoscaled service's minimum *yields*. It is
-*spare* if it is only kept warm. For example, llm has two replicas and a minimum of one. When llm.1 yields to train, llm
-is scaled to one replica, and train *claims* the GPU, so that no other job gets it.
+the waiting job, or is a guest of that job's team (`may_stop` has the full rule). Only a replica above an autoscaled
+service's minimum *yields*. It is *spare* if it is only kept warm. For example, llm has two replicas and a minimum of
+one. When llm.1 yields to train, llm is scaled to one replica, and train *claims* the GPU, so that no other job gets it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.reasons.queue import PREEMPTED
 from gpulayer.model.reasons.services import YIELDED
 from gpulayer.model.scheduling.autoscaling import Autoscaling, Decision
-from gpulayer.model.scheduling.pool import is_settled, may_preempt, may_yield, preempted_together, start_seconds
+from gpulayer.model.scheduling.guests import may_stop, reclaims
+from gpulayer.model.scheduling.pool import is_settled, may_yield, preempted_together, start_seconds
 from gpulayer.model.scheduling.quota import held_by_owner, is_exempt, limits_of, milli_of, stopping_by_owner
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
@@ -60,7 +61,8 @@ def preempt(
         if job.scaling.spare and is_settled(replica) and job.id != other.id:
             state, more = _yielded(state, instance, other.id, "warm", "because it was only kept warm")
         elif _is_preemptible(before, instance, by=other):
-            state, more = preempted(state, instance, other.id, _why_preempted(other, job))
+            text = _why_reclaimed(before, other, instance) or _why_preempted(other, job)
+            state, more = preempted(state, instance, other.id, text)
         else:
             continue
         events += more
@@ -91,7 +93,9 @@ def stopped_for(state: ClusterState, job: Job, clear: Clear) -> Applied:
             return rejected(state, "refused", f"instance {attempt} is not running")
         victim, replica, instance = found
         is_outranked = victim.scaling.spare or victim.spec.priority <= job.spec.priority
-        if is_outranked and may_yield(victim, replica, during_updates=_has_reservations(state)):
+        if text := _why_reclaimed(state, job, instance):
+            after, more = preempted(after, instance, job.id, text)
+        elif is_outranked and may_yield(victim, replica, during_updates=_has_reservations(state)):
             after = _extend_drain(after, instance, job, clear)
             after, more = _yielded(after, instance, job.id, clear.cause, why)
         elif _is_preemptible(state, instance, by=job, has_requests=has_requests):
@@ -126,7 +130,7 @@ def _is_preemptible(before: ClusterState, instance: Assignment, *, by: Job, has_
     """A gang stops whole, so it is enough that one rank has borrowed. `before` has none of its ranks stopped yet."""
     victim = before.jobs[instance.replica.job]
     together = preempted_together(victim, instance) if _has_reservations(before) else (instance,)
-    return any(may_preempt(by, victim, each, has_requests=has_requests) for each in together)
+    return any(may_stop(before, by, victim, each, has_requests=has_requests) for each in together)
 
 
 def _has_reservations(state: ClusterState) -> bool:
@@ -183,6 +187,16 @@ def with_gangs_stopped(state: ClusterState, victims: Iterable[JobId]) -> Cluster
 
 def displacing(job: Job, name: str) -> Job:
     return replace(job, displaced=(*(each for each in job.displaced if each != name), name)[-VICTIMS_KEPT:])
+
+
+def _why_reclaimed(before: ClusterState, by: Job, instance: Assignment) -> str:
+    """Say for whom a guest is stopped, or return an empty string if the instance is no guest of `by`'s teams."""
+    victim = before.jobs[instance.replica.job]
+    for rank in preempted_together(victim, instance):
+        if reclaims(before, by, victim, rank):
+            host = node_name(before, rank.node)
+            return f"preempted by {by.name} of {by.owner}, whose team {rank.guest_of} owns {host}"
+    return ""
 
 
 def _why_preempted(by: Job, victim: Job) -> str:

@@ -6,11 +6,12 @@ from collections.abc import Collection, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
+from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.commands import RemoveTeam, SetTeam
 from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.ids import NAME_PATTERN, NodeId
-from gpulayer.model.scheduling.guests import Tenure, hosts_of, tenure_of, tenure_of_owner
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.scheduling.guests import Tenure, hosting_teams, hosts_of, tenure_of, tenure_of_owner
 from gpulayer.model.scheduling.team import HOSTS_MAX, MEMBERS_MAX, TEAMS_MAX, Team, TeamHost
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import counted
@@ -115,3 +116,11 @@ def _used_nodes(job: Job) -> Iterator[NodeId]:
             yield replica.last_node
         if replica.directory is not None:
             yield replica.directory.node
+
+
+def obstacle_to_update(state: ClusterState, job: Job, spec: JobSpec) -> Rejected | None:
+    """A guest stays preemptible while it runs."""
+    if spec.preemptible or not (teams := hosting_teams(state, job)):
+        return None
+    message = f"{job.name} runs on a host of the team {teams[0]}, and must stay preemptible there"
+    return Rejected(code="refused", message=message, hint="cancel it, and submit it again without --preemptible")

@@ -54,6 +54,7 @@ from gpulayer.core.cluster.jobs.submission import admitted
 from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.core.cluster.nodes.eviction import judged
 from gpulayer.core.cluster.scheduling.claims import inheriting
+from gpulayer.core.cluster.scheduling.teams import obstacle_to_update
 from gpulayer.core.cluster.services import rollbacks
 from gpulayer.core.cluster.services.scaling import changeable, resized
 from gpulayer.core.cluster.weights.missing_updates import after_rollback
@@ -146,7 +147,7 @@ def _refuse_update(state: ClusterState, job: Job, spec: JobSpec, command: Update
         message = f"{job.name} is stateful, and the new specification would leave its files behind"
         hint = f"add stateful = true to it, or first run gpulayer job update {job.name} --unset stateful"
         return rejected(state, "refused", message, hint)
-    if (conflict := exposure_conflict(state, job.id, spec)) is not None:
+    if (conflict := exposure_conflict(state, job.id, spec) or obstacle_to_update(state, job, spec)) is not None:
         return Applied(state=state, result=conflict)
     return None
 

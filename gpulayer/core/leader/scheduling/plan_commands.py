@@ -128,7 +128,7 @@ def _is_plain(clearing: Clearing) -> bool:
         first = release.instances[0]
         if release.how == "yields":
             return release.is_spare and is_settled(release.job.replica(first.replica.index))
-        return release.how == "preempted" and may_preempt(need.job, release.job, first)
+        return release.how == "preempted" and (release.is_guest or may_preempt(need.job, release.job, first))
 
     has_demand = need.urgency in (Urgency.REQUESTS, Urgency.FIRST_START)
     return bool(clearing.places) and not has_demand and all(map(is_plain, clearing.releases))

@@ -32,6 +32,7 @@ from gpulayer.core.placement.view import View
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.replica import ReplicaStatus
 from gpulayer.model.nodes.node import Node
+from gpulayer.model.scheduling.team import Team, TeamHost
 from gpulayer.model.shared_map import differences
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import NEVER, Duration, Instant
@@ -71,6 +72,8 @@ class _Inputs(Struct, frozen=True):
     closed_nodes: Mapping[NodeId, str] = {}
     quotas: Mapping[str, int] = {}
     limits: Mapping[str, Mapping[str, float]] = {}
+    teams: Mapping[str, Team] = {}
+    team_hosts: Mapping[str, TeamHost] = {}
 
 
 class Planning:
@@ -265,7 +268,14 @@ class Planning:
             return _Inputs(queue=None, free={}, nodes={})
         state = self._state
         return _Inputs(
-            index.queue.digest(), dict(index.free), state.nodes, self.closed_nodes(), state.quotas, state.policy.limits
+            index.queue.digest(),
+            dict(index.free),
+            state.nodes,
+            self.closed_nodes(),
+            state.quotas,
+            state.policy.limits,
+            state.teams,
+            state.team_hosts,
         )
 
 
