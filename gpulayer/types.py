@@ -203,6 +203,7 @@ from gpulayer.wire.api.responses.people import (
 )
 from gpulayer.wire.api.responses.reported_results import EarlierJobJson, ResultRowJson
 from gpulayer.wire.api.responses.specification import CheckSpecification, Specification
+from gpulayer.wire.api.responses.teams import TeamChangeJson, TeamGpusJson, TeamJson, TeamsJson, TeamWorkJson
 from gpulayer.wire.api.responses.usage import GpuSeries, JobSeriesJson, NodeSeriesJson, UsageGap, UsageJson, UsageRow
 from gpulayer.wire.backup import BackupJson
 from gpulayer.wire.backup_archive import BackupPiece, BackupSummary
@@ -389,6 +390,11 @@ __all__ = [
     "TargetGroup",
     "TaskIndicesJson",
     "TasksJson",
+    "TeamChangeJson",
+    "TeamGpusJson",
+    "TeamJson",
+    "TeamWorkJson",
+    "TeamsJson",
     "TokenCounts",
     "TokenRow",
     "TokenUsageJson",

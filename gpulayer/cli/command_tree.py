@@ -130,6 +130,14 @@ GROUPS = {
             "link-person": ("people:cluster_link_person", "Give a person an existing owner's name."),
         },
     ),
+    "team": (
+        "Give groups of people their own hosts.",
+        {
+            "list": ("teams:team_list", "List the teams with their hosts, GPUs and members."),
+            "set": ("teams:team_set", "Create a team, or replace its members or hosts."),
+            "remove": ("teams:team_remove", "Remove a team, and make its hosts common."),
+        },
+    ),
     "quota": (
         "Limit the GPUs of each owner.",
         {

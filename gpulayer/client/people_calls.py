@@ -22,6 +22,7 @@ if TYPE_CHECKING:
         SignInSettingsJson,
         SignInStartJson,
     )
+    from gpulayer.wire.api.responses.teams import TeamChangeJson, TeamsJson
 
 _SETTINGS_PATH = "/v1/cluster/sign-in"
 
@@ -134,6 +135,27 @@ def restore_person(self: object, name: str) -> Call[None]:
 def link_person(self: object, name: str, owner: str) -> Call[PersonJson]:
     """Give a person the name of an existing owner, and so that owner's jobs, secrets, keys and Unix account."""
     return post(f"{_person_path(name)}/link", {"owner": owner})
+
+
+def teams(self: object) -> Call[TeamsJson]:
+    """Return the `teams`, each with its `members`, `nodes` and `gpus`, and the `common_nodes`."""
+    return get("/v1/teams")
+
+
+def set_team(
+    self: object, name: str, *, members: str | Iterable[str] | None = None, nodes: str | Iterable[str] | None = None
+) -> Call[TeamChangeJson]:
+    """Create a team, or replace the lists that are given. The result has who has `joined` and `left`, and `notes`.
+
+    A member is a person's name or "token:ID", and "team:NAME" stands for a team's present members. A host of another
+    team passes to this one.
+    """
+    return post(f"/v1/teams/{segment(name, 'team')}", {"members": _listed(members), "nodes": _listed(nodes)})
+
+
+def remove_team(self: object, name: str) -> Call[TeamChangeJson]:
+    """Remove a team, and make its hosts common. Raises NotFound."""
+    return Call(method="DELETE", path=f"/v1/teams/{segment(name, 'team')}", read=document)
 
 
 # The next three are for `gpulayer login`, and need no token.

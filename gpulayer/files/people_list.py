@@ -1,7 +1,8 @@
 """Read the people that an admin names: `alice`, `alice,bob`, or `@class.txt` for a file with one person on each line.
 
 A line has a name, and then `same` if the cluster or a node already knows that very person. The file may come from a
-spreadsheet, so it may have a header, quotes, and empty rows and columns.
+spreadsheet, so it may have a header, quotes, and empty rows and columns. In place of a name, `team:NAME` stands for a
+team's members, which the caller has to look up.
 """
 
 from __future__ import annotations
@@ -11,13 +12,17 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from gpulayer.files.text import read_text
-from gpulayer.model.access.owners import USER_PATTERN
+from gpulayer.model.access.owners import OWNER_PATTERN, USER_PATTERN
 from gpulayer.model.access.people import CLASS_MAX
+from gpulayer.model.access.team_names import is_team
 from gpulayer.model.errors import InvalidRequest
 
 SAME = "same"
 PROBLEMS_SHOWN_MAX = 10
-_HEADERS = ("name", "names", "user", "users", "username", "login", "person", "people", "student", "students")
+_HEADERS = (
+    *("name", "names", "user", "users", "username", "login"),
+    *("person", "people", "student", "students", "member", "members"),
+)
 _SEPARATORS = re.compile(r"[\s,;]+")
 _HINT = f"give one name on each line, such as alice or `alice {SAME}`; begin any other line with #"
 
@@ -27,6 +32,7 @@ class Listed(NamedTuple):
     is_same: bool = False
     place: str = ""
     """Such as `class.txt, line 3`. Empty for a name on the command line."""
+    is_from_team: bool = False
 
     def problem(self, text: str) -> str:
         return f"{self.place}: {text}" if self.place else text
@@ -34,10 +40,10 @@ class Listed(NamedTuple):
 
 def is_class(arguments: Sequence[str]) -> bool:
     """Return whether the arguments are more than one plain name. No name has a comma, or begins with @."""
-    return len(arguments) != 1 or arguments[0].startswith("@") or "," in arguments[0]
+    return len(arguments) != 1 or arguments[0].startswith("@") or "," in arguments[0] or is_team(arguments[0])
 
 
-def people_in(arguments: Sequence[str]) -> list[Listed]:
+def people_in(arguments: Sequence[str], *, takes_tokens: bool = False) -> list[Listed]:
     """Return each person once. Raises InvalidRequest with every line that is wrong."""
     listed: list[Listed] = []
     problems: list[str] = []
@@ -47,7 +53,7 @@ def people_in(arguments: Sequence[str]) -> list[Listed]:
             listed += _rows(read_text(path, "the list of people"), path, problems)
         else:
             listed += [Listed(name.strip()) for name in argument.split(",") if name.strip()]
-    problems += _problems_of_names(listed)
+    problems += _problems_of_names(listed, OWNER_PATTERN if takes_tokens else USER_PATTERN)
     if problems:
         raise InvalidRequest(nothing_changed(problems), hint=_HINT)
     if not 0 < len(listed) <= CLASS_MAX:
@@ -82,10 +88,10 @@ def _rows(text: str, path: str, problems: list[str]) -> Iterator[Listed]:
             problems.append(row.problem(f"it has several words or columns, but only `{SAME}` may follow the name"))
 
 
-def _problems_of_names(listed: Sequence[Listed]) -> Iterator[str]:
+def _problems_of_names(listed: Sequence[Listed], pattern: re.Pattern[str]) -> Iterator[str]:
     seen: set[str] = set()
     for person in listed:
-        if not USER_PATTERN.fullmatch(person.name):
+        if not pattern.fullmatch(person.name) and not is_team(person.name):
             yield person.problem(f"{person.name!r:.24} is not a name of ASCII letters, digits and _.@-")
         elif person.name.lower() in seen:
             yield person.problem(f"{person.name} is listed twice")

@@ -61,6 +61,7 @@ from gpulayer.core.cluster.description.set_members import (
     without_removed,
 )
 from gpulayer.core.views.earlier_services import notes_on_earlier_files, notes_on_removal
+from gpulayer.core.views.team_changes import notes_on_team, notes_on_work, staying_work, stranded_work
 from gpulayer.model.errors import GpulayerError, NotFound, PermissionDenied, Refused
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
@@ -158,7 +159,7 @@ async def apply(request: Request, body: ApplyBody) -> AppliedJson:
         await _wait_for_routes(request, done)
     return {
         "set": body.set,
-        "changes": _changes_json(node, done, members, steps, is_done=not body.dry_run),
+        "changes": _changes_json(node, state, done, members, steps, is_done=not body.dry_run),
         "unchanged": len(wanted) - len({each.wanted.path for each in found}),
         "leftovers": [] if body.prune else [each.path for each in leftovers],
         "remaining": len(due) - len(done),
@@ -196,16 +197,35 @@ def _paused_by_hand(state: ClusterState, described: Iterable[Wanted]) -> list[st
 
 
 def _changes_json(
-    node: NodeFacade, done: Iterable[Change], members: Membership, steps: Sequence[Step], *, is_done: bool
+    node: NodeFacade,
+    before: ClusterState,
+    done: Sequence[Change],
+    members: Membership,
+    steps: Sequence[Step],
+    *,
+    is_done: bool,
 ) -> list[ChangeJson]:
     given_room = {id for each in steps for id in each.room.takers}
+    of_teams = _notes_on_teams(before, done)
     documents = []
     for change in done:
         document = _change_json(node, change, members.strangers, is_done=is_done)
         if change.wanted.id in given_room:
             document["warning"] = None  # it was computed with the pruned services in the way
+        document["notes"] += of_teams.get(change.wanted.path, ())
         documents.append(document)
     return documents
+
+
+def _notes_on_teams(before: ClusterState, done: Sequence[Change]) -> dict[str, list[str]]:
+    """Return the notes by path. They judge all changes together, since a later one may give a job a host again."""
+    teams = [each.wanted for each in done if each.wanted.kind == "teams"]
+    if not teams:
+        return {}
+    after = done[-1].state
+    notes = {each.path: list(notes_on_team(before, after, each.id)) for each in teams}
+    notes[teams[-1].path] += notes_on_work(after, staying_work(before, after), stranded_work(before, after))
+    return notes
 
 
 def _check_size(state: ClusterState, set_name: str, count: int) -> None:

@@ -10,6 +10,7 @@ from starlette.requests import Request
 
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
+from gpulayer.core.cluster.commands import SetTeam
 from gpulayer.core.cluster.description.description import Change, Kind, Value, is_paused, value_of
 from gpulayer.model.access.principal import submitter_of
 from gpulayer.model.jobs.job import JobSpec
@@ -55,7 +56,7 @@ async def export(request: Request) -> DescriptionJson:
     if caller.role == "admin":
         found["policy"] = (policy := value_of(state, "policy", "")) and _json_of(policy)
         names = {"limits": state.policy.limits, "quotas": state.quotas, "notifications": state.destinations}
-        for section, known in (*names.items(), ("routes", state.routes)):
+        for section, known in (*names.items(), ("routes", state.routes), ("teams", state.teams)):
             ids = sorted(set(known) - {EVERYONE})
             found[section] = {id: _json_of(value_of(state, cast(Kind, section), id)) for id in ids}
     return cast(DescriptionJson, found)
@@ -83,6 +84,8 @@ def _json_of(value: Value | None) -> Any:
             return {
                 key: each for key, each in to_builtins(value).items() if each and key not in ("name", "events")
             } | events
+        case SetTeam():
+            return {"members": list(value.members or ()), "nodes": list(value.nodes or ())}
         case ModelRoute():
             return route_to_json(value)
         case int():

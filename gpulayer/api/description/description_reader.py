@@ -23,13 +23,16 @@ from starlette.requests import Request
 from gpulayer.api.access.user_jobs import check_options, for_user, with_model_rights
 from gpulayer.api.gateway.model_routes import checked_route
 from gpulayer.api.http.access import not_own
+from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.jobs.schedules import timed
 from gpulayer.api.jobs.submission import new_job_id
 from gpulayer.api.scheduling.explain import resolved
 from gpulayer.api.weights.weight_sets import pinned_reference
 from gpulayer.core.cluster.applied import namesake_of
+from gpulayer.core.cluster.commands import SetTeam
 from gpulayer.core.cluster.description.description import Wanted
+from gpulayer.core.cluster.description.teams import with_whole_teams
 from gpulayer.core.cluster.gateway.exposure import check_relayed_port
 from gpulayer.core.cluster.jobs.schedules import schedule_named
 from gpulayer.core.placement.gpu_models import with_gpu_models
@@ -48,6 +51,7 @@ from gpulayer.wire.api.description import (
     DescribedDestination,
     DescribedSchedule,
     DescribedService,
+    DescribedTeam,
     RouteRequestBody,
     Whose,
     checked_label,
@@ -125,7 +129,7 @@ class DescriptionReader:
                         raise InvalidRequest(f"{first} has the same name", hint="rename or remove one of them")
                 found.append(wanted)
                 await trio.lowlevel.checkpoint()
-        return self._with_quotas_apart(found)
+        return self._with_quotas_apart(with_whole_teams(self.state, found))
 
     def _with_quotas_apart(self, found: list[Wanted]) -> list[Wanted]:
         """Turn each `max_gpus` of `limits.OWNER` into `quotas.OWNER`, so that both are the same object of a set."""
@@ -161,6 +165,12 @@ class DescriptionReader:
             case "quotas":
                 gpus = Fields({"max_gpus": entry}, ("max_gpus",)).number("max_gpus", 0, QUOTA_GPUS_MAX)
                 return Wanted("quotas", label, label, round(gpus * MILLI))
+            case "teams":
+                team = from_document(DescribedTeam, entry)
+                command = SetTeam(name=label, members=team.members, nodes=team.nodes)
+                # An older node could not even read the set's record, which is committed first.
+                require_level(self._node, command, self.state.feature_level)
+                return Wanted("teams", label, label, command)
             case "notifications":
                 body = from_document(DescribedDestination, entry)
                 old = self.state.destinations.get(label)

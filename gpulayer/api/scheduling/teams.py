@@ -8,20 +8,31 @@ from starlette.requests import Request
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ClusterView, node_of, view_of
 from gpulayer.core.cluster.commands import RemoveTeam, SetTeam
+from gpulayer.core.views.resolve import resolve_node
+from gpulayer.core.views.team_changes import (
+    Work,
+    change_of,
+    limit_commands,
+    notes_on_team,
+    notes_on_work,
+    staying_work,
+    stranded_work,
+)
 from gpulayer.core.views.teams import gpus_milli_of
+from gpulayer.model.access.team_names import notes_on_teams, people_meant_by
 from gpulayer.model.scheduling.guests import hosts_of
-from gpulayer.model.scheduling.team import HOSTS_MAX, MEMBERS_MAX, Team
+from gpulayer.model.scheduling.team import HOSTS_MAX, MEMBERS_MAX, TEAM_PREFIX, Team
 from gpulayer.model.units import share
-from gpulayer.wire.api.responses.teams import TeamChangeJson, TeamJson, TeamsJson
+from gpulayer.wire.api.responses.teams import TeamChangeJson, TeamJson, TeamsJson, TeamWorkJson
 from gpulayer.wire.api.schema import doc
 
+_WORK_MAX = 1000
 
-class TeamBody(Struct, frozen=True):
+
+class TeamRequestBody(Struct, frozen=True):
     members: Annotated[
         Annotated[tuple[str, ...], Meta(min_length=0, max_length=MEMBERS_MAX)] | None,
-        doc(
-            "All its members: names, token:ID, or team:NAME for a team's present members. Default: unchanged."
-        ),
+        doc("All its members: names, token:ID, or team:NAME for a team's present members. Default: unchanged."),
     ] = None
     nodes: Annotated[
         Annotated[tuple[str, ...], Meta(min_length=0, max_length=HOSTS_MAX)] | None,
@@ -40,9 +51,27 @@ async def teams(request: Request) -> TeamsJson:
 
 
 @operation("POST", "/v1/teams/{team}", role="admin", errors=(404, 409, 507))
-async def set_team(request: Request, body: TeamBody) -> TeamChangeJson:
+async def set_team(request: Request, body: TeamRequestBody) -> TeamChangeJson:
     """Create a team, or replace its lists. This stops nothing, and changes nobody's access."""
-    return await _change(request, SetTeam(name=request.path_params["team"], members=body.members, nodes=body.nodes))
+    view = view_of(request)
+    present = {name: team.members for name, team in view.state.teams.items()}
+    members = nodes = None
+    if body.members is not None:
+        members = tuple(
+            sorted({each for name in dict.fromkeys(body.members) for each in people_meant_by(name, present)})
+        )
+    if body.nodes is not None:
+        nodes = tuple(_host_named(view, name) for name in body.nodes)
+    changed = await _change(request, SetTeam(name=request.path_params["team"], members=members, nodes=nodes))
+    # `--members team:vision,carol` is the way to add one member, and needs no warning.
+    own = TEAM_PREFIX + request.path_params["team"]
+    changed["notes"] += notes_on_teams(sorted(set(body.members or ()) - {own}), present)
+    return changed
+
+
+def _host_named(view: ClusterView, name: str) -> str:
+    """A team's host that has left the cluster can stay in a list. Any other name has to be a node's."""
+    return name if name in view.state.team_hosts else view.node_names[resolve_node(view.node_names, name)]
 
 
 @operation("DELETE", "/v1/teams/{team}", role="admin", errors=(404, 409, 507))
@@ -52,12 +81,31 @@ async def remove_team(request: Request) -> TeamChangeJson:
 
 
 async def _change(request: Request, command: SetTeam | RemoveTeam) -> TeamChangeJson:
-    cluster = node_of(request).cluster
-    were = cluster.state.teams.get(command.name, Team()).members
-    await cluster.propose(command)
-    team = _document(view_of(request), command.name)
-    are = set(team["members"])
-    return {"team": team, "joined": sorted(are - were), "left": sorted(were - are), "notes": []}
+    before = view_of(request).state
+    await node_of(request).cluster.propose(command)
+    view = view_of(request)
+    after = view.state
+    change = change_of(before, after, command.name)
+    staying = staying_work(before, after)
+    stranded = stranded_work(before, after)
+    return {
+        "team": _document(view, command.name),
+        "joined": change.joined,
+        "left": change.left,
+        "gained_nodes": {host: earlier or None for host, earlier in change.gained.items()},
+        "released_nodes": change.released,
+        "staying": _work_json(staying),
+        "stranded": _work_json(stranded),
+        "limit_commands": list(limit_commands(before, after, command.name)),
+        "notes": [*notes_on_team(before, after, command.name), *notes_on_work(after, staying, stranded)],
+    }
+
+
+def _work_json(work: list[Work]) -> list[TeamWorkJson]:
+    return [
+        {"kind": each.kind, "id": each.id, "name": each.name, "owner": each.owner, "nodes": list(each.nodes)}
+        for each in work[:_WORK_MAX]
+    ]
 
 
 def _document(view: ClusterView, name: str) -> TeamJson:

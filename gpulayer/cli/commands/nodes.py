@@ -67,11 +67,12 @@ def node_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
     if json:
         print_json(found)
         return
-    print_table(
-        (*NODE_HEADERS, "VERSION"),
-        [Row((*node_cells(node), _version_cell(node)), troubles(node)) for node in found],
-        names=("NODE", "ADDRESS"),
-    )
+    team_header = ["TEAM"] if any(node.get("team") for node in found) else []
+    rows = []
+    for node in found:
+        team_cell = [node["team"] or "-"] if team_header else []
+        rows.append(Row((*node_cells(node), _version_cell(node), *team_cell), troubles(node)))
+    print_table((*NODE_HEADERS, "VERSION", *team_header), rows, names=("NODE", "ADDRESS"))
 
 
 def _version_cell(node: NodeFields) -> str:
@@ -97,6 +98,7 @@ def node_status(node: NodeName, /, *, json: Json = False, connection: Connection
         voter="yes" if found["voter"] else None,
         version=found["gpulayer_version"],
         supported_level=found.get("supported_level"),
+        team=found.get("team"),
     )
     for trouble in [*troubles(found), *found["warnings"]]:
         print_wrapped(trouble, indent="  ")

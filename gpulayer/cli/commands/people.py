@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 _Name: TypeAlias = Annotated[str, Parameter(help="The person's name, as gpulayer cluster people shows it.")]
 _Names: TypeAlias = Annotated[
-    str, Parameter(help="A name from gpulayer cluster people, several as alice,bob, or @FILE with one on each line.")
+    str, Parameter(help="A name from gpulayer cluster people, or several as alice,bob, team:NAME or @FILE.")
 ]
 _Result = TypeVar("_Result")
 

@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
-from gpulayer.cli.access.classes import existing_people
+from gpulayer.cli.access.classes import existing_owners
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import Json
@@ -135,7 +135,7 @@ def policy_set(
     outside_budget
         Tokens per UTC month at the routes' URLs. Once they are spent, the cluster's own models still answer.
     owner
-        Set the limits of this user only. For several, give alice,bob or @FILE, with one name on each line.
+        Set the limits of this user only. For several, give alice,bob, team:NAME, or @FILE with one name on each line.
     gateway_only
         Close models and private services to direct connections, so that a key is the only way to them.
         --gateway-only=false opens them again.
@@ -183,7 +183,7 @@ def policy_set(
         limit_memory=limit_memory,
     )
     is_for_class = owner is not None and is_class([owner])
-    for each in existing_people(client, [owner]) if owner and is_for_class else [owner]:
+    for each in existing_owners(client, owner) if owner and is_for_class else [owner]:
         changed = set_for(owner=each)
     if gateway_only or close_exposed:
         changed = _wait_for_filters(client, changed)

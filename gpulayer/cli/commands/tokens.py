@@ -103,8 +103,8 @@ def token_create(
         The person who holds the token, and owns its jobs and secrets. Required for a user or a consumer. A key's
         tokens are counted for this person, who by default is you.
     same_person
-        --user also takes several users or consumers, as alice,bob or as @FILE with one name on each line. None gets a
-        token if a name is already in use, unless this option says that it is the same person. Repeatable.
+        --user also takes several users or consumers, as alice,bob, team:NAME, or @FILE with one name on each line. None
+        gets a token if a name is already in use, unless this option says that it is the same person. Repeatable.
     max_gpus
         Set the quota of that owner: the most GPUs that their jobs may hold together.
     gpu_hours

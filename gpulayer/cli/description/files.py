@@ -18,7 +18,7 @@ from gpulayer.model.jobs.check import OPTIONS as CHECK_OPTIONS
 from gpulayer.model.state.applied_set import MEMBERS_MAX
 from gpulayer.wire.api.fields import BODY_BYTES_MAX, nearest
 
-SECTIONS = ("limits", "quotas", "notifications", "services", "models", "schedules", "routes")
+SECTIONS = ("limits", "quotas", "teams", "notifications", "services", "models", "schedules", "routes")
 FILES_MAX = 5000
 WHOSE = ("owner", "user")
 _SETTINGS = ("set", *WHOSE)

@@ -92,6 +92,7 @@ def schema() -> Json:
         "user": _text("The set's owner, under whose account its new jobs also run."),
         "policy": _table(access | durations | limits),
         "quotas": {"type": "object", "additionalProperties": {"type": "number", "minimum": 0}},
+        "teams": _named("teams"),
         **{key: _named(key) for key in ("limits", "notifications", "services", "models", "schedules", "routes")},
     }
     return {
@@ -101,6 +102,7 @@ def schema() -> Json:
         "definitions": {
             "keys": {"properties": keys},
             "limits": _table(limits),
+            "teams": _table({"members": _TEXTS, "nodes": _TEXTS}),
             "notifications": _table(destination),
             "services": _table(job),
             "models": _table(job | model, "source"),

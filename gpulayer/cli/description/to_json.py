@@ -107,6 +107,8 @@ class Converter:
                 return access | settings | {KEY_OF_OPTION[key]: limit_of(key, text) for key, text in texts.items()}
             case "quotas":
                 return _plain(entry.value)
+            case "teams":
+                return {key: _listed(_plain(each)) for key, each in _known(entry.value, ("members", "nodes")).items()}
             case "notifications":
                 return {
                     key.replace("-", "_"): _plain(each) for key, each in _known(entry.value, OF_DESTINATIONS).items()

@@ -17,7 +17,7 @@ COMMON = ("run", "serve", "chat", "submit", "up", "status", "job", "ui")
 MORE = {
     "Run work": ("notebook", "sbatch", "schedule", "secret", "model", "route"),
     "Observe": ("top", "events", "usage", "resources", "notification"),
-    "Control access": ("login", "logout", "whoami", "token", "quota", "policy"),
+    "Control access": ("login", "logout", "whoami", "token", "team", "quota", "policy"),
     "Manage hosts": ("systemd", "doctor", "node", "leave", "audit", "cluster"),
     "Use files": ("apply", "export"),
     "Get started": ("demo", "completion"),

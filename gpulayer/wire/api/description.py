@@ -15,6 +15,7 @@ from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.secret import SECRET_NAME_PATTERN
 from gpulayer.model.scheduling.owner_limits import LIFTED, LIMITS
+from gpulayer.model.scheduling.team import HOSTS_MAX, MEMBERS_MAX
 from gpulayer.model.serving.model_route import TARGETS_MAX, WEIGHT_MAX, ModelRoute
 from gpulayer.model.serving.url_target import (
     CA_BYTES_MAX,
@@ -32,7 +33,7 @@ from gpulayer.wire.api.limits import ModelName
 from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.schema import doc
 
-SECTIONS = ("limits", "quotas", "notifications", "services", "schedules", "routes")
+SECTIONS = ("limits", "quotas", "teams", "notifications", "services", "schedules", "routes")
 """The parts of a description that have named objects, in the order in which they are applied."""
 LABEL = re.compile(r"[!-~]{1,256}")
 SetName: TypeAlias = Annotated[
@@ -81,6 +82,13 @@ class DescribedService(Struct, frozen=True):
     """For a model: a digest of what the user wrote."""
     derived: Annotated[tuple[_Text, ...], Meta(min_length=0, max_length=200)] = ()
     """From a client that has planned the model again: the keys that stay as they are while `declaration` does."""
+
+
+class DescribedTeam(Struct, frozen=True):
+    """None keeps a list."""
+
+    members: Annotated[tuple[_Text, ...], Meta(min_length=0, max_length=MEMBERS_MAX)] | None = None
+    nodes: Annotated[tuple[_Text, ...], Meta(min_length=0, max_length=HOSTS_MAX)] | None = None
 
 
 class DestinationRequestBody(Struct, frozen=True):

@@ -30,6 +30,7 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.schedule import Schedule
 from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.scheduling.autoscaling import within_range
+from gpulayer.model.scheduling.guests import hosts_of
 from gpulayer.model.scheduling.owner_limits import EVERYONE, LIMITS
 from gpulayer.model.scheduling.policy import ClusterPolicy
 from gpulayer.model.serving.model_route import ModelRoute
@@ -37,8 +38,10 @@ from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.features import level_of
 from gpulayer.model.state.notification import Destination
 
-Kind: TypeAlias = Literal["policy", "limits", "quotas", "notifications", "services", "schedules", "routes"]
-Value: TypeAlias = ClusterPolicy | Mapping[str, float] | int | Destination | JobSpec | Schedule | ModelRoute
+Kind: TypeAlias = Literal["policy", "limits", "quotas", "teams", "notifications", "services", "schedules", "routes"]
+Value: TypeAlias = (
+    ClusterPolicy | Mapping[str, float] | int | cmd.SetTeam | Destination | JobSpec | Schedule | ModelRoute
+)
 
 _OF_ONE_RUN = ("secret_pins", "after", "after_any", "inputs")
 
@@ -95,6 +98,12 @@ def value_of(state: ClusterState, kind: Kind, id: str) -> Value | None:
             return state.policy.limits.get(id)
         case "quotas":
             return state.quotas.get(id)
+        case "teams":
+            if id not in state.teams:
+                return None
+            return cmd.SetTeam(
+                name=id, members=tuple(sorted(state.teams[id].members)), nodes=tuple(hosts_of(state, id))
+            )
         case "notifications":
             return state.destinations.get(id)
         case "services":
@@ -287,6 +296,10 @@ def _commands(state: ClusterState, wanted: Wanted) -> list[cmd.Command]:
             return [_limits(state, id, value if isinstance(value, Mapping) else {})]
         case "quotas", int() | None:
             return [cmd.SetQuota(owner=id, gpus_milli=value)]
+        case _, cmd.SetTeam():
+            return [value]
+        case "teams", None:
+            return [cmd.RemoveTeam(name=id)]
         case _, Destination():
             return [cmd.SetDestination(destination=value)]
         case "notifications", None:

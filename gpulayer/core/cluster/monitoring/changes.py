@@ -17,8 +17,10 @@ from gpulayer.model.access.people import CLIENT_SECRET_OWNER
 from gpulayer.model.ids import JobId, TokenId
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.scheduling.guests import hosts_of, team_of_host
 from gpulayer.model.scheduling.owner_limits import EVERYONE, LIMITS
 from gpulayer.model.scheduling.quota import limits_set_for
+from gpulayer.model.scheduling.team import Team
 from gpulayer.model.state.cluster import ClusterState, Token
 from gpulayer.model.state.event import CHANGES, HOLDER, TOPIC, Event
 
@@ -33,6 +35,7 @@ _TOPICS = {
     "join_token": "credentials",
     "sign_in": "access",
     "person": "access",
+    "team": "access",
     "policy": "limits",
     "quota": "limits",
     "route": "routes",
@@ -83,12 +86,27 @@ def _of_settings(before: ClusterState, after: ClusterState, command: cmd.Command
             lines.append("client secret: changed")
     elif event.kind == "route.set" and not old:
         lines = []  # the text describes a new route
+    elif event.kind in ("team.set", "team.removed"):
+        lines = _of_team(before, after, dict(event.data)["team"])
     token = _token(after, command, event) or _token(before, command, event)
     return {
         TOPIC: _TOPICS.get(event.kind.partition(".")[0], ""),
         CHANGES: _joined(lines),
         HOLDER: "" if token is None else token.holder,
     }
+
+
+def _of_team(before: ClusterState, after: ClusterState, team: str) -> list[str]:
+    """Name only what differs, because a team can have thousands of members. A host that changes hands comes first."""
+    hosts = sorted({*hosts_of(before, team), *hosts_of(after, team)})
+    owners = ((host, team_of_host(before, host), team_of_host(after, host)) for host in hosts)
+    lines = [_line(f"team of {host}", old, new) for host, old, new in owners if old != new]
+    were = before.teams.get(team, Team()).members
+    are = after.teams.get(team, Team()).members
+    for label, names in (("left", were - are), ("joined", are - were)):
+        if names:
+            lines.append(f"{label}: {', '.join(sorted(names))}")
+    return lines
 
 
 def _settings(state: ClusterState, command: cmd.Command, event: Event) -> _Settings:

@@ -96,6 +96,7 @@ class DescriptionJson(TypedDict):
     policy: dict[str, Any] | None
     limits: dict[str, Any]
     quotas: dict[str, Any]
+    teams: dict[str, Any]
     notifications: dict[str, Any]
     services: dict[str, Any]
     schedules: dict[str, Any]

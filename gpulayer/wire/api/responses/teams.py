@@ -1,6 +1,6 @@
 """The responses about teams."""
 
-from typing import Annotated, TypedDict
+from typing import Annotated, Literal, TypedDict
 
 from gpulayer.wire.api.schema import Share, doc
 
@@ -25,8 +25,21 @@ class TeamsJson(TypedDict):
     common_nodes: Annotated[list[str], doc("The nodes that no team owns.")]
 
 
+class TeamWorkJson(TypedDict):
+    kind: Literal["batch", "service", "schedule"]
+    id: Annotated[str, doc("A job's id, or OWNER/NAME for a schedule.")]
+    name: str
+    owner: str
+    nodes: Annotated[list[str], doc("The hosts on which it stays.")]
+
+
 class TeamChangeJson(TypedDict):
     team: Annotated[TeamJson, doc("The team after the change. A removed team has empty lists.")]
     joined: list[str]
     left: list[str]
-    notes: Annotated[list[str], doc("What else follows from the change, as sentences.")]
+    gained_nodes: Annotated[dict[str, str | None], doc("Its new hosts, each with its earlier team or null.")]
+    released_nodes: Annotated[list[str], doc("Its hosts that have become common.")]
+    staying: Annotated[list[TeamWorkJson], doc("Up to 1000 jobs on hosts that have just closed to their owners.")]
+    stranded: Annotated[list[TeamWorkJson], doc("Up to 1000 jobs and schedules that are left without a host.")]
+    limit_commands: Annotated[list[str], doc("The commands that give the newcomers their teammates' limits.")]
+    notes: Annotated[list[str], doc("All but `joined` and `left` as sentences, with further warnings.")]
