@@ -36,3 +36,9 @@ def test_the_usual_forms_mean_the_same(tmp_path, text):
 def test_a_wrong_line_is_named(tmp_path, text, problem):
     with pytest.raises(InvalidRequest, match=problem):
         read(tmp_path, text)
+
+
+def test_a_token_is_accepted_only_where_it_can_be_an_owner():
+    assert [each.name for each in people_in(["token:ci,team:vision"], takes_tokens=True)] == ["token:ci", "team:vision"]
+    with pytest.raises(InvalidRequest, match="'token:ci' is not a name"):
+        people_in(["token:ci,team:vision"])

@@ -54,6 +54,7 @@ EXPECTED = {
     **dict.fromkeys(("status", "resources", "nodes", "node", "node_series", "drained", "overview"), Row(CLUSTER)),
     **dict.fromkeys(("cluster", "events", "usage", "quotas", "whoami", "metrics", "prometheus_targets"), Row(CLUSTER)),
     "openapi": Row(CLUSTER),
+    "teams": Row(CLUSTER),
     "reported_results": Row(CLUSTER),
     "first_end": Row(CLUSTER, body={"jobs": ["j-none"]}),
     "replica_metrics": Row(READERS, 404),
@@ -144,6 +145,8 @@ EXPECTED = {
     "link_person": Row(ADMINS, 404, {"owner": "dave"}),
     "set_quota": change(ADMINS, 200, {"max_gpus": 2}),
     "remove_quota": change(ADMINS, 204, before="set_quota"),
+    "set_team": change(ADMINS, 200, {"members": ["erin"]}),
+    "remove_team": change(ADMINS, 200, before="set_team"),
     "cordon": change(ADMINS, 200, before="uncordon"),
     "uncordon": change(ADMINS, 200, before="cordon"),
     "block": change(ADMINS, 200),
@@ -202,7 +205,7 @@ def test_each_role_gets_the_expected_answer(daemon, names, operation):
     for caller in CALLERS:
         role = "" if caller == "nobody" else caller
         values = {"node": node, "owner": "dave", "secret": "KEY", "token_id": "t-0", "job": "none", "digest": DIGEST}
-        values |= {"key": "0" * 32, "schedule": "none", "destination": "ops", "person": "none"}
+        values |= {"key": "0" * 32, "schedule": "none", "destination": "ops", "person": "none", "team": "vision"}
         if operation.id == "store_bundle":
             values["digest"] = "0" * 64
         if "{job}" in operation.path or operation.id == "prune":
@@ -287,6 +290,7 @@ DESCRIBED = {
     "policy": (ADMINS, [{"max_priority": most} for most in (98, 99)]),
     "limits": (ADMINS, [{"erin": {"max_priority": most}} for most in (98, 99)]),
     "quotas": (ADMINS, [{"erin": gpus} for gpus in (1, 2)]),
+    "teams": (ADMINS, [{"speech": {"members": [name]}} for name in ("erin", "finn")]),
     "notifications": (ADMINS, [{"hook": WEBHOOK | {"webhook": f"http://127.0.0.1:1/{at}"}} for at in (1, 2)]),
     "routes": (ADMINS, [{"alias": {"targets": [{"name": "routed", "weight": weight}]}} for weight in (1, 2)]),
     # These name their owner, so only an admin can create them. The role submit may change every job.

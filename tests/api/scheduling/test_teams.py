@@ -1,5 +1,6 @@
 """The teams' operations, and what a change reports."""
 
+from gpulayer.core.cluster.commands import RemoveNode
 from tests.api.lab import Lab
 
 
@@ -147,3 +148,11 @@ def test_a_removal_names_her_teams_although_she_has_never_signed_in():
     lab.ada.post("/v1/teams/vision", {"members": ["alice", "carol"]})
     assert "carol has left 1 team: vision" in lab.ada.delete("/v1/people/carol")["notes"]
     assert lab.state.teams["vision"].members == {"alice"}
+
+
+def test_a_host_that_has_left_stays_listed():
+    lab = Lab()
+    lab.ada.post("/v1/teams/vision", {"nodes": ["gpu2"]})
+    lab.do(RemoveNode(node=lab.nodes["gpu2"].id))
+    (team,) = lab.bob.get("/v1/teams")["teams"]
+    assert (team["nodes"], team["absent_nodes"], team["gpus"]["total"]) == (["gpu2"], ["gpu2"], 0)
