@@ -8,6 +8,11 @@ export const monthAt = (utc) => new Date(utc * 1000).toISOString().slice(0, 7);
 export const startOf = (month) => Date.parse(`${month}-01T00:00:00Z`) / 1000;
 export const monthName = (month) => NAME.format(startOf(month) * 1000);
 
+/** A period is { first, last }, and includes both months. */
+export const endOf = ({ last }) => startOf(monthAfter(last));
+export const periodName = ({ first, last }) =>
+  first === last ? monthName(first) : `${monthName(first)} to ${monthName(last)}`;
+
 /** Return the month that is `count` months later, or earlier if `count` is negative. */
 export function monthAfter(month, count = 1) {
   const day = new Date(startOf(month) * 1000);

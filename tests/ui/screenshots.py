@@ -68,7 +68,7 @@ VIEWS = {
     "yara": {"home": "", "notebook": "/notebook", "results": "/results"},
     "dave": {"home": ""},
     "admin": ADMIN_VIEWS,
-    "professor": {"home": "", "usage": f"/usage?month={LAST_MONTH}"},
+    "professor": {"home": "", "usage": f"/usage?month={LAST_MONTH}", "teams": f"/usage?by=team&month={LAST_MONTH}"},
     "visitor": {"playground": "/models/playground", "keys": "/models/keys", "tokens": "/models/usage"},
 }
 ANSWER = """## Reading a file

@@ -7,7 +7,8 @@ import { h } from "../dom.js";
 import { nowUtc } from "../live.js";
 import { EVERYONE, GPUS, GPU_HOURS, MONTHLY_TOKENS, appliesTo, limitsSetFor } from "./budgets.js";
 import { newClassLogins } from "./class_logins.js";
-import { checkNames, classPreview, namesIn, newNamesIn, obstacleOf } from "./class_preview.js";
+import { checkNames, classPreview, namesIn, namesToAdd, newNamesIn, obstacleOf } from "./class_preview.js";
+import { checkRoster, rosterPreview, saveTeam, teamField } from "./class_team.js";
 import { checkField } from "./key_form.js";
 import { areValid, blockedJobsNotice, defaultText, limitField, limitsBody, textOf } from "./limit_fields.js";
 import { changeEach, failureText, peopleCount, summaryOf } from "./people_outcome.js";
@@ -27,7 +28,7 @@ function listField(values) {
   const oninput = (event) => {
     values.list = event.target.value;
     values.lines = isTooLong(values) ? [] : readClassList(values.list);
-    values.check = null;
+    Object.assign(values, { check: null, roster: null, endsAccess: false });
   };
   const props = { rows: 5, placeholder: "alice\nbob", spellcheck: "false", autocapitalize: "none", autofocus: true };
   return [
@@ -47,12 +48,18 @@ function accountsField(values) {
   ];
 }
 
-function describe(values, owners, policy) {
+function describe(values, owners, policy, teams) {
   const defaults = limitsSetFor(policy, EVERYONE);
   const obstacle = isTooLong(values) ? "This text is too long for a class list." : obstacleOf(values);
   return [
     listField(values),
-    h("div.stack", classPreview(values, owners), obstacle && h("div.notice.warn", { role: "status" }, obstacle)),
+    teams && teamField(values, teams),
+    h(
+      "div.stack",
+      classPreview(values, owners),
+      obstacle && h("div.notice.warn", { role: "status" }, obstacle),
+      rosterPreview(values),
+    ),
     h("div.fields", roleField(values), lastDayField(values, "Last day of their logins")),
     h(
       "div.fields",
@@ -60,13 +67,13 @@ function describe(values, owners, policy) {
         limitField(values, limit, { placeholder: defaultText(defaults[limit.key]) }),
       ),
     ),
-    blockedJobsNotice(namesIn(values.lines), values),
+    blockedJobsNotice(namesToAdd(values), values),
     offersAccounts(values, policy) && accountsField(values),
   ];
 }
 
 async function addPeople(values, showProgress) {
-  const names = namesIn(values.lines);
+  const names = namesToAdd(values);
   const token = {
     role: values.role,
     lasts_seconds: values.day ? Math.floor(endOfDay(values.day) - nowUtc()) : undefined,
@@ -88,21 +95,37 @@ async function addPeople(values, showProgress) {
   const { results, failures } = await changeEach(names, add, showProgress);
   const summary = summaryOf("Added", results.length, names.length, failures);
   const lacking = batch.withoutLimits.length;
-  batch.failures = failures;
-  batch.summary = lacking ? `${summary}. The limits of ${peopleCount(lacking)} could not be set` : summary;
+  // The team comes last, so that its notes know the newcomers' limits.
+  const team = values.roster && (await saveTeam(values, namesIn(values.lines), showProgress));
+  const summaries = [
+    names.length > 0 && summary,
+    lacking > 0 && `The limits of ${peopleCount(lacking)} could not be set`,
+    ...(team?.summaries ?? []),
+  ];
+  batch.failures = [...failures, ...(team?.failures ?? [])];
+  batch.notes = team?.notes ?? [];
+  batch.summary = summaries.filter(Boolean).join(". ");
   announce(batch.summary);
 }
 
-/** `owners()` returns the rows of /v1/people. */
-export function addClass(owners, policy, done) {
+function confirmationOf(values) {
+  if (!values.check) return "Check the names";
+  const isUpdate = values.roster && !values.roster.isNew;
+  return isUpdate ? `Update ${values.team}` : `Add ${peopleCount(namesIn(values.lines).length)}`;
+}
+
+/** `owners()` returns the rows of /v1/people, and `teams()` those of /v1/teams, or null if there can be no teams. */
+export function addClass(owners, teams, policy, done) {
   async function run(values, showProgress) {
     // The fields can change while the requests are under way.
     const asked = { ...values };
     // The names are also checked just before they are added, because the preview may be old.
     const check = await checkNames(namesIn(asked.lines), showProgress);
-    if (values.list !== asked.list) return false;
-    values.check = check;
-    const wasPreviewed = asked.check !== null;
+    const roster = asked.team ? await checkRoster(asked.team, namesIn(asked.lines)) : null;
+    if (values.list !== asked.list || values.team !== asked.team) return false;
+    Object.assign(values, { check, roster });
+    // If the team has changed meanwhile, the admin has not seen who drops out.
+    const wasPreviewed = asked.check !== null && JSON.stringify(roster) === JSON.stringify(asked.roster);
     if (!wasPreviewed || obstacleOf(values)) return false;
     if (asked.createsAccounts && offersAccounts(asked, policy)) {
       await request("POST", "/v1/policy", { body: { create_accounts: true } });
@@ -119,11 +142,20 @@ export function addClass(owners, policy, done) {
     text: "Paste one login name on each line. If people have Unix accounts on the nodes, use those names.",
     isWide: true,
     form: {
-      values: () => ({ list: "", lines: [], check: null, confirmed: new Set(), role: "user", day: usualLastDay([]) }),
-      describe: (values) => describe(values, owners(), policy),
+      values: () => ({
+        list: "",
+        lines: [],
+        check: null,
+        confirmed: new Set(),
+        team: "",
+        roster: null,
+        role: "user",
+        day: usualLastDay([]),
+      }),
+      describe: (values) => describe(values, owners(), policy, teams()),
       isReady: (values) =>
         namesIn(values.lines).length > 0 && !obstacleOf(values) && areValid(givenLimits(values), values),
-      confirmation: (values) => (values.check ? `Add ${peopleCount(namesIn(values.lines).length)}` : "Check the names"),
+      confirmation: confirmationOf,
     },
     run,
   };

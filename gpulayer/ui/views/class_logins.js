@@ -74,7 +74,7 @@ function batchCard(batch) {
     remarkList("Failed", "bad", batch.failures),
     remarkList("Added, but setting their limits failed", "bad", batch.withoutLimits),
     batch.logins.length > 0 && tokens(batch),
-    remarkList("Notes", "warn", batch.logins.flatMap(notesOf)),
+    remarkList("Notes", "warn", [...(batch.notes ?? []), ...batch.logins.flatMap(notesOf)]),
   );
 }
 

@@ -8,6 +8,7 @@ import { CLASS_MAX } from "../class_list.js";
 import { h } from "../dom.js";
 import { counted, number, sentence } from "../format.js";
 import { badge, muted } from "../widgets.js";
+import { teamProblem } from "./class_team.js";
 import { peopleCount } from "./people_outcome.js";
 
 // So many of the longest names fit into the query.
@@ -36,7 +37,13 @@ export async function checkNames(names, showProgress) {
 
 const problemOf = (line, { check }) => line.problem ?? check?.unusable.get(line.name);
 const isKnown = (line, { check }) => check?.inherits.get(line.name)?.length > 0;
-const isUnconfirmed = (line, values) => isKnown(line, values) && !line.isSame && !values.confirmed.has(line.name);
+const isMember = (line, { roster }) => roster?.members.includes(line.name);
+const keepsLogin = (line, { roster }) => roster?.withLogin.includes(line.name);
+const needsTick = (line, values) => isKnown(line, values) && !isMember(line, values);
+const isUnconfirmed = (line, values) => needsTick(line, values) && !line.isSame && !values.confirmed.has(line.name);
+
+/** Return the names that get a login and the limits. An updated list leaves the present members as they are. */
+export const namesToAdd = (values) => namesIn(values.lines.filter((line) => !keepsLogin(line, values)));
 
 /** Return the checked names that neither the cluster nor a node knows, and that therefore have no Unix account. */
 export function newNamesIn(values) {
@@ -47,6 +54,7 @@ export function newNamesIn(values) {
 /** Return why nobody can be added yet, or null. */
 export function obstacleOf(values) {
   const { lines } = values;
+  if (teamProblem(values)) return teamProblem(values);
   if (lines.filter((line) => !line.isHeader).length > CLASS_MAX)
     return `A list can have at most ${peopleCount(CLASS_MAX)}.`;
   const wrong = lines.filter((line) => problemOf(line, values)).length;
@@ -88,7 +96,11 @@ function verdictOf(line, values, existingByLowerCase) {
   if (line.isHeader) return muted("Skipped as a column title.");
   const problem = problemOf(line, values);
   if (problem) return h("span.problem", sentence(problem));
-  if (isKnown(line, values)) return samePersonField(line, values);
+  const isLockedOut = values.roster?.lockedOut.includes(line.name);
+  if (isLockedOut) return [badge("member", "warn"), muted("Stays locked out, until you extend or restore them.")];
+  if (keepsLogin(line, values)) return [badge("member"), muted("Keeps their login and limits.")];
+  if (isMember(line, values)) return [badge("member"), muted("Has no login, and gets one and the limits below.")];
+  if (needsTick(line, values)) return samePersonField(line, values);
   const caution = cautionOf(line.name, existingByLowerCase);
   return [values.check && badge("new", caution ? "warn" : "good"), muted(caution)];
 }
@@ -98,7 +110,7 @@ export function classPreview(values, owners) {
   if (!values.lines.length) return null;
   const existingByLowerCase = new Map(owners.map(({ name }) => [name.toLowerCase(), name]));
   // The lines that need the admin come first, so that none hides at the end of a long list.
-  const needsAdmin = (line) => Boolean(problemOf(line, values)) || isKnown(line, values);
+  const needsAdmin = (line) => Boolean(problemOf(line, values)) || needsTick(line, values);
   const lines = values.lines.toSorted((a, b) => needsAdmin(b) - needsAdmin(a)).slice(0, CLASS_MAX + 1);
   const item = (line) =>
     h(

@@ -18,8 +18,9 @@ export function gpuMap(nodes) {
   const owners = (node) => gpusOf(node).flatMap(ownersOf).join();
   const box = (node) =>
     nodeBox(node, isDense, live.overview.gpu_use.get(node.id), idleness(node), owners(node), param("q"));
+  const hasTeams = nodes.some((node) => node.team);
   const gpus = Math.min(8, Math.max(2, ...nodes.map((node) => gpusOf(node).length)));
-  return [h("div.map", { class: isDense && "dense", vars: { gpus } }, nodes.map(box)), legend(isDense)];
+  return [h("div.map", { class: isDense && "dense", vars: { gpus } }, nodes.map(box)), legend(isDense, hasTeams)];
 }
 
 // The arguments after `isDense` are the other inputs of the description, which invalidate the cached one.
@@ -36,6 +37,7 @@ const nodeBox = memoized((node, isDense) => {
       states.map((state) => badge(state)),
       h("span.model", { title: models }, models),
     ),
+    node.team && h("div.team", { title: `The team ${node.team} owns this host` }, `team ${node.team}`),
     gpus.length
       ? h(
           "div.gpus",
@@ -52,7 +54,8 @@ const ownersOf = (gpu) => [...new Set(gpu.held_by.map(ownerOf).filter(Boolean))]
 function holderText(holder) {
   const owner = ownerOf(holder) ? ` of ${ownerOf(holder)}` : "";
   const share = holder.share < 1 ? ` (share ${holder.share})` : "";
-  return `${holder.name}.${holder.replica}${owner}${share}`;
+  const guest = holder.guest_of ? `, a guest of ${holder.guest_of}` : "";
+  return `${holder.name}.${holder.replica}${owner}${share}${guest}`;
 }
 
 function tile(node, gpu, isDense) {
@@ -62,8 +65,11 @@ function tile(node, gpu, isDense) {
   const waiting = [...new Set(reservedFor(gpu).map((each) => each.name))];
   const state = stateOf(node, gpu);
   const owners = ownersOf(gpu);
+  const guests = gpu.held_by.filter((holder) => holder.guest_of);
   const isFound = searchMatcher()(
     node.name,
+    node.team,
+    guests.length ? "guest" : null,
     gpu.model,
     state,
     ...names,
@@ -87,7 +93,7 @@ function tile(node, gpu, isDense) {
     state === "reserved" ? waiting.length === 1 && reservedFor(gpu)[0] : names.length === 1 && gpu.held_by[0];
   const props = {
     href: onlyJob ? pageUrl("jobs", onlyJob.job) : pageUrl("nodes", node.name),
-    class: [state, idleSeconds && "idle", !isFound && "dimmed"].filter(Boolean).join(" "),
+    class: [state, idleSeconds && "idle", guests.length && "guest", !isFound && "dimmed"].filter(Boolean).join(" "),
     title: description,
     "aria-label": isDense && description,
     // The node's link leads to the same facts, without hundreds of tab stops.
@@ -97,6 +103,7 @@ function tile(node, gpu, isDense) {
   if (isDense) return h("a.gpu", props);
   const flag =
     state === "reserved" ? `for ${waiting.join(", ")}` : idleSeconds > 0 && `idle for ${duration(idleSeconds)}`;
+  const guestLabel = guests.length < gpu.held_by.length ? `${counted(guests.length, "guest")} · ` : "guest · ";
   const bar = (label, fraction, text) =>
     h(
       "span.bar",
@@ -112,7 +119,7 @@ function tile(node, gpu, isDense) {
       h("span.holder", names[0] ?? (state === "foreign" ? "other process" : state)),
       names.length > 1 && `+${names.length - 1}`,
     ),
-    h("span.owner", owners.join(", ")),
+    h("span.owner", guests.length > 0 && h("b", guestLabel), owners.join(", ")),
     flag ? h("span.bar.flag", flag) : bar("use", (use.percent ?? 0) / 100, percent(use.percent)),
     bar(
       "mem",
@@ -142,13 +149,14 @@ function fillOf(gpu) {
   return stripes.length ? `linear-gradient(90deg, ${stripes.join()}, transparent ${end}%)` : null;
 }
 
-function legend(isDense) {
+function legend(isDense, hasTeams) {
   const entry = (state, text) =>
     h("span", h("span.gpu", { class: state, vars: { job: "var(--job-0)", use: "60%" } }), text);
   return h(
     "div.legend.dense",
     entry("held", isDense ? "held; the height is its use" : "held"),
     entry("held idle", "held but idle"),
+    hasTeams && entry("held guest", "held by a guest"),
     entry("reserved", "reserved"),
     entry("free", "free"),
     entry("foreign", "other process"),

@@ -8,6 +8,7 @@ import { pageUrl } from "../router.js";
 import { card, loaded, nameLink, pager, table } from "../widgets.js";
 import { addClass } from "./class_form.js";
 import { classLoginCards } from "./class_logins.js";
+import { TEAMS_LEVEL } from "./class_team.js";
 import { editDefaultLimits } from "./limits_form.js";
 import { newLoginCard } from "./new_login.js";
 import { outcomeCard } from "./people_outcome.js";
@@ -45,6 +46,7 @@ function notices(owners) {
 export function peopleView(signal) {
   const people = poll(signal, "/v1/people", POLL_SECONDS);
   const policy = poll(signal, "/v1/policy", POLL_SECONDS);
+  const teams = poll(signal, "/v1/teams", POLL_SECONDS);
   const cluster = poll(signal, "/v1/cluster", SLOW_POLL_SECONDS);
   const describeTable = peopleTable(done, showOutcome);
   const notebookPaging = pager(50);
@@ -71,9 +73,10 @@ export function peopleView(signal) {
 
   function list({ owners }) {
     if (!owners) return h("p.empty", "This table needs a leader of release 0.5.0 or later.");
+    const isOutdated = people.isOutdated || policy.isOutdated;
     return [
       h("div", notices(owners)),
-      loaded(policy, (found) => describeTable(owners, found, people.isOutdated || policy.isOutdated)),
+      loaded(policy, (found) => describeTable(owners, teams.data?.teams, found, isOutdated)),
       notebooksCard(owners, notebookPaging, done),
     ];
   }
@@ -81,10 +84,12 @@ export function peopleView(signal) {
   return () => {
     people.refreshOn(changeCount);
     policy.refreshOn(changeCount);
+    teams.refreshOn(changeCount);
     const owners = () => people.data?.owners ?? [];
+    const possibleTeams = () => (cluster.data?.feature_level >= TEAMS_LEVEL ? teams.data?.teams : null);
     const actions = [
       addPerson(owners, showLogin),
-      policy.data && addClass(owners, policy.data, done),
+      policy.data && addClass(owners, possibleTeams, policy.data, done),
       policy.data && editDefaultLimits(policy.data, done),
     ];
     return [

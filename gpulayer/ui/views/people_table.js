@@ -2,7 +2,7 @@
 
 import { actionButton } from "../dialog.js";
 import { h, memoized } from "../dom.js";
-import { NONE, date, gpuCount, localDay, number } from "../format.js";
+import { NONE, counted, date, gpuCount, localDay, number } from "../format.js";
 import { nowUtc } from "../live.js";
 import { actionMenu } from "../menu.js";
 import { pageUrl, param, setParam } from "../router.js";
@@ -31,13 +31,14 @@ const FILTERS = [
   { id: "inactive", label: "No access", matches: (row) => row.removed || (row.state ?? "active") !== "active" },
 ];
 
-function nameOf({ name, email, state }) {
+function nameOf({ name, email, state, teams }) {
   // A token without a user is an owner but no person, and a leader before 0.7.0 describes no single person.
   const hasPage = state && !name.startsWith("token:");
   return [
     hasPage ? nameLink(pageUrl("people", name), name) : h("span.name", name),
     name === session.caller.name && muted(" (you)"),
     email && h("div.hint", email),
+    teams.length > 0 && h("div.hint", `in ${teams.join(", ")}`),
   ];
 }
 
@@ -98,10 +99,13 @@ const columnsWith = (budgets) => [
 ];
 
 // The page is redrawn each second, so the work for all rows is repeated only when its inputs change.
-const tableOf = memoized((owners, policy) => {
+const tableOf = memoized((owners, policy, teams = []) => {
+  const memberships = teams.flatMap(({ name, members }) => members.map((member) => ({ member, name })));
+  const byMember = Map.groupBy(memberships, (each) => each.member);
   const rows = owners.map((person) => {
     const spending = new Map(BUDGETS.map((budget) => [budget, spendingOf(person, budget, policy)]));
-    return { ...person, spending, hasSpent: [...spending.values()].some((each) => each?.isSpent) };
+    const teams = (byMember.get(person.name) ?? []).map((each) => each.name);
+    return { ...person, teams, spending, hasSpent: [...spending.values()].some((each) => each?.isSpent) };
   });
   const budgets = BUDGETS.filter((budget) => isWorthShowing(budget, owners, policy));
   return { rows: sorted(rows, { column: NAME }), columns: columnsWith(budgets) };
@@ -110,12 +114,14 @@ const tableOf = memoized((owners, policy) => {
 /** Apply the URL's query, which the caller passes so that a change renews the result. */
 const listingOf = memoized(({ rows, columns }) => {
   const matches = searchMatcher();
-  const found = rows.filter((row) => matches(row.name, row.email, row.role, row.state));
+  const team = param("team");
+  const inTeam = team ? rows.filter((row) => row.teams.includes(team)) : rows;
+  const found = inTeam.filter((row) => matches(row.name, row.email, row.role, row.state));
   const filter = FILTERS.find((each) => each.id === param("show")) ?? FILTERS[0];
   const order = orderOf(columns);
   const shown = sorted(found.filter(filter.matches), order);
   const counts = new Map(FILTERS.map((each) => [each, found.filter(each.matches).length]));
-  return { shown, shownNames: new Set(shown.map((row) => row.name)), filter, order, counts };
+  return { shown, shownNames: new Set(shown.map((row) => row.name)), inTeam, filter, order, counts };
 });
 
 function filterButtons({ filter: current, counts }) {
@@ -144,6 +150,26 @@ export function peopleTable(done, showOutcome) {
     };
     const after = (input) => (input.indeterminate = count > 0 && !isAll);
     return h("label", h("input", { type: "checkbox", "aria-label": label, checked: isAll, onchange, after }));
+  }
+
+  function teamFilter(teams, { inTeam }) {
+    const chosen = param("team");
+    // A link may name a team that no longer exists, and the filter must still show why the table is empty.
+    const names = new Set([...teams.map((team) => team.name), chosen].filter(Boolean));
+    if (!names.size) return null;
+    const options = ["", ...names].map((value) => h("option", { key: value, value }, value || "All teams"));
+    const onchange = (event) => setParam("team", event.target.value);
+    const onclick = () => {
+      selection.clear();
+      for (const { name } of inTeam) selection.add(name);
+    };
+    const members = teams.find((team) => team.name === chosen)?.members ?? [];
+    const unlistedCount = members.length - inTeam.length;
+    return [
+      h("select", { "aria-label": "Team", value: chosen, onchange }, options),
+      chosen && h("button", { type: "button", disabled: !inTeam.length, onclick }, "Select the team"),
+      unlistedCount > 0 && muted(`Not listed: ${counted(unlistedCount, "member")} without a login yet`),
+    ];
   }
 
   function tableRow(row, columns, order, policy) {
@@ -197,13 +223,18 @@ export function peopleTable(done, showOutcome) {
     );
   }
 
-  return (owners, policy, isOutdated) => {
-    const all = tableOf(owners, policy);
+  return (owners, teams, policy, isOutdated) => {
+    const all = tableOf(owners, policy, teams);
     const listing = listingOf(all, location.search);
     return h(
       "section.card.people",
       { key: "people", "aria-label": "People" },
-      h("div.toolbar", searchField("Search by name, email or role"), filterButtons(listing)),
+      h(
+        "div.toolbar",
+        searchField("Search by name, email or role"),
+        teamFilter(teams ?? [], listing),
+        filterButtons(listing),
+      ),
       table(all.columns, listing, policy),
       selectionBar(all.rows, listing, policy, isOutdated),
     );
