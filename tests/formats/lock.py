@@ -25,6 +25,7 @@ RELEASED_LEVEL = 7
 RELEASED_DIGEST = "fa7d1d900c61adb4117d3115fef13fbc9b8bdbfe849ae5aacdee8e6de72f3cd9"
 _PART = r"(?:\\.?[^./\\x00-\\x1f]|\\.\\.[^/\\x00-\\x1f])[^/\\x00-\\x1f]{0,127}"
 _PATH = rf"(?:\\.|(?:\\./)?{_PART}(?:/{_PART}){{0,15}})/?"
+_DIMENSION = "(?:job|name|owner|team|node|model)"
 _TASK_OR_PATH = rf'string pattern="^[a-z0-9-]{{1,63}}(?:\\.[0-9]{{1,6}}|:{_PATH})?$"'
 _WEIGHTS = (
     r'"^(?:hf://(datasets/[A-Za-z0-9_][A-Za-z0-9_.-]{0,95}/[A-Za-z0-9_][A-Za-z0-9_.-]{0,95})(?:@(refs/(?:pr|conver'
@@ -49,6 +50,7 @@ RELAXED = {
     "api: Service.after<items>": _TASK_OR_PATH,
     "api: Service.nodes": "integer|null maximum=500 minimum=1",
     "api: POST /v1/jobs/{job}/rerun 201 application/json schema": "RerunJob",  # it named the request's schema
+    "api: GET /v1/usage query by": f'string default="job,node" pattern="^{_DIMENSION}(?:,{_DIMENSION})*$"',
     "api: Batch.weights<items>": f"string maxLength=2048 pattern={_WEIGHTS}",
     "api: Service.weights<items>": f"string maxLength=2048 pattern={_WEIGHTS}",
     "api: Pull.reference": f"string required maxLength=2048 pattern={_WEIGHTS}",
