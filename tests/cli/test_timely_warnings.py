@@ -3,6 +3,7 @@
 import shlex
 import subprocess
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -27,7 +28,7 @@ from tests.integration.daemon import GPULAYER, wait_for
     ],
 )
 def test_a_surprising_option_gets_one_note(options, expected):
-    notes = list(option_notes(gl.batch(["true"], **options).spec))
+    notes = list(option_notes(gl.batch(["true"], **options).spec, SimpleNamespace(nodes=list)))
     assert [expected in text for text in notes] == ([True] if expected else [])
 
 
@@ -118,3 +119,10 @@ def test_detect_warns_of_an_apu_whose_memory_counts_twice(tmp_path, version, con
     done = subprocess.run(command, env=clean_environment() | driver.env(), capture_output=True, text=True, check=True)
     driver.remove_locks()
     assert ("resources.memory" in done.stderr) == warns
+
+
+@pytest.mark.parametrize("team", [None, "vision"])
+def test_the_default_priority_makes_preemptible_pointless_only_without_teams(team):
+    client = SimpleNamespace(nodes=lambda: [{"team": team}])
+    notes = option_notes(gl.batch(["true"], preemptible=True).spec, client)
+    assert any("only jobs with --priority" in text for text in notes) == (team is None)

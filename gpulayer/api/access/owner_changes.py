@@ -28,8 +28,9 @@ from gpulayer.api.monitoring.series import parsed_peer_body
 from gpulayer.api.weights.weight_sets import pinned_reference
 from gpulayer.core.cluster.access.owner_changes import obstacle_to_giving, roles_for_jobs
 from gpulayer.core.cluster.commands import GiveJob, GiveResults
-from gpulayer.core.placement.allowed_nodes import is_allowed
+from gpulayer.core.placement.allowed_nodes import is_allowed, refusal_of
 from gpulayer.core.placement.fit import suits
+from gpulayer.core.placement.refusal import OwnedByTeam
 from gpulayer.core.serving.notebooks import is_notebook
 from gpulayer.core.views.needed_files import SANDBOX_PATH, paths_of
 from gpulayer.core.views.resolve import resolve_job
@@ -188,6 +189,10 @@ async def _require_nodes(request: Request, job: Job, spec: JobSpec, owner: str) 
     if problems and (hosts or len(problems) == len(asked)):
         name, problem = min(problems.items())
         hint = f"fix that on {name}, where gpulayer doctor checks the accounts, or choose another owner"
+        host = next(each for each in state.nodes.values() if each.name == name)
+        if isinstance(refusal := refusal_of(state, spec, owner, host), OwnedByTeam):
+            problem = f"the team {refusal.team} owns it"
+            hint = f"first run gpulayer team set {refusal.team} --members team:{refusal.team},{owner}"
         raise Refused(f"{job.name} could not run as {owner} on {name}: {problem}", hint=hint)
 
 

@@ -10,6 +10,7 @@ from gpulayer.api.metrics.exposition import Exposition, Labels
 from gpulayer.api.metrics.job_census import JobCensus
 from gpulayer.core.metrics.leader_counts import COMMIT_BOUNDS_SECONDS, QUEUE_BOUNDS_SECONDS
 from gpulayer.core.metrics.service_counts import OTHER
+from gpulayer.core.views.guest_queue import without_guests
 from gpulayer.core.views.problems import lost_service_problems
 from gpulayer.model.scheduling.pool import expected_wait_seconds
 
@@ -66,10 +67,11 @@ def _write_members(out: Exposition, current: ClusterView) -> None:
 
 
 def _write_queue(out: Exposition, node: NodeFacade) -> None:
-    since = node.metrics.leader_counts.queued_since_utc.values()
+    since = node.metrics.leader_counts.queued_since_utc
     now_utc = node.cluster.time_utc()
     out.gauge("queue_jobs", "Jobs that wait for resources and have no replica placed.", len(since))
-    oldest = max(0.0, now_utc - min(since, default=now_utc))
+    counted = without_guests(node.cluster.state, since)
+    oldest = max(0.0, now_utc - min((since[id] for id in counted), default=now_utc))
     out.gauge("queue_oldest_wait_seconds", "The longest time that one of the queued jobs has waited.", oldest)
 
 

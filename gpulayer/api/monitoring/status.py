@@ -68,7 +68,12 @@ async def status(request: Request) -> StatusJson:
 @operation("GET", "/v1/resources", role="read", users="all", served_by="any_node")
 async def resources(request: Request) -> ResourcesJson:
     """Show the total and idle capacity, by GPU model and by node."""
-    return resources_to_json((await _capacity_view(request)).usage)
+    current = await _capacity_view(request)
+    document = resources_to_json(current.usage)
+    for each in document["nodes"]:
+        if team := current.team_of(each["name"]):
+            each["team"] = team
+    return document
 
 
 async def _capacity_view(request: Request) -> ClusterView:

@@ -44,6 +44,7 @@ from gpulayer.model.errors import InvalidRequest, NotFound, Refused
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.limits import REPLICAS_MAX, TOGETHER_MAX
+from gpulayer.model.scheduling.guests import Tenure, guest_of, other_teams_hosts, team_of_host, tenure_of
 from gpulayer.model.scheduling.pool import first_instance
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.replicas import Replica
@@ -267,10 +268,14 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
             "reason": reason_to_json(replica.reason, job.spec),
             "node": replica.node or None,
             "devices": devices_to_json(replica.devices),
-            "why": [*_why(replica, explained.get(replica.index)), *history_of(job, job.replica(replica.index))],
+            "why": [
+                *_why(replica, explained.get(replica.index)),
+                *_whose_host(current.state, job, job.replica(replica.index)),
+                *history_of(job, job.replica(replica.index)),
+            ],
             "refusals": _refusals(explained[replica.index].verdicts) if replica.index in explained else [],
             "history": history.get(replica.index, []),
-            "choice": _choice(job.replica(replica.index), current.node_names),
+            "choice": _choice(current.state, job, job.replica(replica.index), current.node_names),
             "then": then.get(replica.index),
         }
         for replica in chosen
@@ -329,13 +334,30 @@ def _score_and_fitting_nodes(explained: ReplicaExplained) -> Iterable[str]:
         yield f"fits on {names}"
 
 
-def _choice(replica: Replica, names: Mapping[NodeId, str]) -> NodeChoice | None:
+def _whose_host(state: ClusterState, job: Job, replica: Replica) -> Iterable[str]:
+    if replica.assignment is None:
+        return
+    host = state.nodes[replica.assignment.node].name
+    if team := guest_of(state, job, replica.assignment):
+        yield f"it is a guest of the team {team}, so any job of a member stops it"
+    elif tenure_of(state, job, host) is Tenure.OWN:
+        team = team_of_host(state, host)
+        yield f"{host} belongs to its team {team}, and such a host comes before a better score elsewhere"
+
+
+def _choice(state: ClusterState, job: Job, replica: Replica, names: Mapping[NodeId, str]) -> NodeChoice | None:
     """Return the scores that the leader compared when it placed the current attempt."""
     if not replica.weighed or replica.assignment is None or replica.assignment.attempt != replica.attempts:
         return None
     score, next_best = read(replica.weighed)
     others: list[Alternative] = [{"node": names.get(node, node), "price": milli / MILLI} for node, milli in next_best]
-    return {"price": score.loss_milli / MILLI, "text": describe_score(score), "next_best": others}
+    choice: NodeChoice = {"price": score.loss_milli / MILLI, "text": describe_score(score), "next_best": others}
+    tenure = tenure_of(state, job, names[replica.assignment.node])
+    if tenure is Tenure.OWN:
+        choice["among"] = "its teams' hosts"
+    elif tenure is Tenure.COMMON and job.spec.preemptible and other_teams_hosts(state, job.owner):
+        choice["among"] = "the hosts that it need not borrow"
+    return choice
 
 
 def _refusals(verdicts: Iterable[Verdict]) -> list[NodeRefusal]:

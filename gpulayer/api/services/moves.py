@@ -13,14 +13,16 @@ from gpulayer.api.services.move_space import require_disk_space
 from gpulayer.core.cluster.commands import RestartWithFiles
 from gpulayer.core.cluster.instances import node_name
 from gpulayer.core.placement.fit import Choice, fit, left_of, without_weights
-from gpulayer.core.placement.refusal import is_permanent
+from gpulayer.core.placement.refusal import OwnedByTeam, is_permanent
 from gpulayer.core.placement.refusal_text import explain
+from gpulayer.core.placement.waiting_reason import team_hint
 from gpulayer.core.views.resolve import check_replica, resolve_job, resolve_node
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.limits import REPLICAS_MAX
 from gpulayer.model.jobs.name_lists import NODE_NAME_PATTERN
+from gpulayer.model.scheduling.guests import Tenure, team_of_host, tenure_of
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.hosts import required_directory, required_node
 from gpulayer.model.state.replicas import Replica
@@ -103,6 +105,10 @@ def _require_suitable(state: ClusterState, job: Job, replica: Replica, target: N
     if not job.spec.may_run_on(node.name):
         hint = f"change them with gpulayer job update {job.name}, which also moves the files"
         raise Refused(f"the options of {job.name} do not allow the node {node.name}", hint=hint)
+    if tenure_of(state, job, node.name) is Tenure.BORROWED:
+        team = team_of_host(state, node.name)
+        hint = team_hint([OwnedByTeam(node=node.name, team=team)])
+        raise Refused(f"{job.name} cannot run on {node.name}, which the team {team} owns", hint=hint)
     if node.lost_at_utc is not None:
         raise Refused(f"{node.name} is down", hint="see gpulayer node list")
     for other in () if job.spec.shares_nodes else job.wanted:

@@ -64,6 +64,7 @@ from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.access_options import kept_access
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.requirements import Requirements
+from gpulayer.model.scheduling.guests import other_teams_hosts
 from gpulayer.model.serving.model_names import parse_model_name
 from gpulayer.model.serving.plan_record import (
     engine_of,
@@ -327,8 +328,10 @@ def _job_name(source: ModelSource) -> str:
 
 @operation("GET", "/v1/model-suggestions", role="submit", users="all", agents=True)
 async def suggest_models(request: Request) -> ModelSuggestionsJson:
-    """List well-known models that fit this cluster's nodes when those are free. The hub is not asked."""
-    nodes = list(node_of(request).cluster.state.nodes.values())
+    """List well-known models that fit the caller's nodes when those are free. The hub is not asked."""
+    state = node_of(request).cluster.state
+    barred = other_teams_hosts(state, caller_of_request(request).name)
+    nodes = [node for node in state.nodes.values() if node.name not in barred]
     given = for_user(job_with_options({}), caller_of_request(request).user)
     return {
         "models": [

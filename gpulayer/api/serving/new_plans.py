@@ -22,7 +22,8 @@ from gpulayer.api.serving.model_services import (
 )
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.serving.families import families_of
-from gpulayer.core.serving.plan import ModelOrder, ModelPlan, plan_for, with_adapter_first
+from gpulayer.core.serving.plan import ModelOrder, ModelPlan, with_adapter_first
+from gpulayer.core.serving.team_hosts import plan_for_owner
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.nodes.disk import DiskUse
 from gpulayer.model.scheduling.pool import measured_start
@@ -80,7 +81,11 @@ async def new_plan(
         disks=_disks_by_node(node),
         has_earlier_worked=earlier is not None and _has_worked(own_models(state, caller), earlier.name),
     )
-    plan = with_adapter_first(plan_for(order, list(state.nodes.values())), adapters)
+    # Its host may have been given away while a model waited for its training. That must not fail the model.
+    is_placeholder = any(
+        job.owner == caller.name and job.serving.is_placeholder for job in state.live_jobs_named(given.name)
+    )
+    plan = with_adapter_first(plan_for_owner(state, caller.name, order, may_wait=is_placeholder), adapters)
     return {
         "model": plan.model,
         "engine": plan.engine,

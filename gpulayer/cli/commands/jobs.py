@@ -305,7 +305,8 @@ def _print_explanation(replica: ExplainedReplica, job_reason: ReasonJson | None,
         print_line(f"  {why}")
     if choice := replica["choice"]:
         others = ", ".join(f"{other['node']} (score {other['price']:g})" for other in choice["next_best"])
-        beside = f"next best: {others}" if others else "no other node fitted"
+        among = f" among {choice['among']}" if "among" in choice else ""
+        beside = f"next best{among}: {others}" if others else f"no other node fitted{among}"
         print_line(f"  chosen with {choice['text']}; {beside}")
     if is_about_then and replica["then"] is None:
         print_line("  the log no longer has the verdicts from the time of placement")

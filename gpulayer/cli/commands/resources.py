@@ -372,6 +372,7 @@ def resources_list(
 _FIT_KEYS = {
     *(key for key, flag in FLAGS.items() if flag.option.part == "requirements" or flag.option.group == "nodes"),
     "priority",
+    "preemptible",
 }
 add_job_options(resources_list, only=_FIT_KEYS)
 
@@ -474,4 +475,6 @@ def _node_row(node: NodeCapacity) -> Row:
     notes = [f"volumes: {', '.join(node['volumes'])}"] if node["volumes"] else []
     if reserved := node.get("gpus_reserved"):  # absent before 0.4.0
         notes.append(f"{counted(reserved, 'GPU')} reserved for waiting jobs")
+    if team := node.get("team"):
+        notes.append(f"owned by the team {team}; others can start only --preemptible work")
     return Row(cells, [*notes, *(f"not detected: {reason}" for reason in reasons)])

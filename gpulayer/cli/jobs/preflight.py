@@ -15,6 +15,7 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
+from gpulayer.cli.jobs.team_hosts import has_team_hosts
 from gpulayer.cli.render import note
 from gpulayer.client.address import UnixSocket
 from gpulayer.client.bundle_source import BundleSource, script_in
@@ -64,7 +65,7 @@ def warn_before_submit(request: JobRequest, client: Client) -> None:
             notes[-1] += "; or, on a node, use `gpulayer run`, which has this shell's directory and variables"
     if not spec.interactive and has_waiting_input():
         notes.append("standard input is not passed to the job; use sh -c '…', or a file that the node can read")
-    notes += option_notes(spec)
+    notes += option_notes(spec, client)
     notes += _checkpoint_without_copy(spec, client)
     notes += _notes_on_state(spec)
     if IS_WINDOWS:
@@ -83,15 +84,15 @@ def _notes_on_state(spec: JobSpec) -> Iterator[str]:
         yield STATEFUL_CONTAINER
 
 
-def run_notes(spec: JobSpec) -> Iterator[str]:
+def run_notes(spec: JobSpec, client: Client) -> Iterator[str]:
     """Yield the notes of `submit` that also hold for a job with this shell's files and variables."""
     yield from map(str, command_lint.at_run(spec))
     yield from islice(_files_not_in_workdir(spec, spec.workdir or os.curdir), 1)
-    yield from option_notes(spec)
+    yield from option_notes(spec, client)
 
 
-def option_notes(spec: JobSpec) -> Iterator[str]:
-    yield from _ineffective_options(spec)
+def option_notes(spec: JobSpec, client: Client) -> Iterator[str]:
+    yield from _ineffective_options(spec, client)
     yield from _side_effects(spec)
     yield from comma_notes(spec.models, dict(spec.requirements.labels))
     yield from _slurm_directives(spec)
@@ -117,12 +118,12 @@ def comma_notes(models: Iterable[str], labels: Mapping[str, str | None]) -> Iter
             yield f"the label {key} has the value {value!r}; for several labels, repeat --label"
 
 
-def _ineffective_options(spec: JobSpec) -> Iterator[str]:
+def _ineffective_options(spec: JobSpec, client: Client) -> Iterator[str]:
     try:
         metrics_path_of(spec)
     except InvalidRequest as error:
         yield f"Prometheus will not discover this job: {error.message}; {error.hint}"
-    if spec.preemptible and spec.priority == OPTIONS["priority"].default:
+    if spec.preemptible and spec.priority == OPTIONS["priority"].default and not _may_be_guest(client):
         yield (
             f"only jobs with --priority above {spec.priority}, and services with waiting requests, preempt this job; "
             "--priority 0 yields to all others"
@@ -137,6 +138,13 @@ def _ineffective_options(spec: JobSpec) -> Iterator[str]:
     for flag, count in (("--parallelism", spec.parallelism), ("--max-failures", spec.max_failures)):
         if count and spec.completions and count > spec.completions:
             yield f"{flag} {count} is never reached, because it exceeds --completions {spec.completions}"
+
+
+def _may_be_guest(client: Client) -> bool:
+    """A team's members stop a guest at any priority."""
+    with suppress(GpulayerError):  # the submit reports it
+        return has_team_hosts(client.nodes())
+    return False
 
 
 def _side_effects(spec: JobSpec) -> Iterator[str]:

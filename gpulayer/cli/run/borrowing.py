@@ -16,6 +16,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
+from gpulayer.cli.jobs.team_hosts import other_teams_hosts
 from gpulayer.cli.render import note, note_hint
 from gpulayer.cli.run.pipelines import explain_pipe
 from gpulayer.cli.run.relay import handling
@@ -81,10 +82,16 @@ def _is_in_the_way(client: Client, parent: JobStatusJson, spec: JobSpec, nodes: 
             held_milli[replica["node"], device["uuid"]] += round(device["share"] * MILLI)
     share_milli = min(MILLI, spec.requirements.gpus_milli)
     usable = usable_names(nodes)
+    listed = client.nodes()
+    barred = set() if spec.preemptible else other_teams_hosts(client, listed)
+    parents_hosts = {host for host, _ in held_milli}
     fits_without_parent = False
-    for node in client.nodes():
+    for node in listed:
         uuids = [each["uuid"] for each in node["devices"] if each["kind"] != "cpu"]
         if node["name"] not in usable or len(uuids) < _gpu_count(spec):
+            continue
+        if node["name"] in barred:
+            fits_without_parent |= node["name"] in parents_hosts  # a guest can still lend its own GPU
             continue
         if sum(held_milli[node["name"], uuid] + share_milli <= MILLI for uuid in uuids) >= _gpu_count(spec):
             return False

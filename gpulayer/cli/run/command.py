@@ -190,7 +190,7 @@ def _run(
             wants_any_gpu = False
     spec = wanted.request.spec
     noted = _with_forced_gpus(wanted)
-    for text in (*gpu_notes(noted, nodes, wants_any_gpu=wants_any_gpu), *run_notes(noted)):
+    for text in (*gpu_notes(noted, nodes, wants_any_gpu=wants_any_gpu), *run_notes(noted, client)):
         note(f"note: {text}")
     if dry_run:
         return print_dry_run(origin.dry_run(transport_of(client), wanted, nodes), json=json)

@@ -30,6 +30,8 @@ class Node(NamedTuple):
     """The model of each GPU."""
     aliases: Sequence[str] = ()
     """What a job's variables and squeue call it."""
+    is_barred: bool = False
+    """Another team owns it, and the job is not preemptible."""
 
     def count_of(self, patterns: Sequence[str]) -> int:
         """Return how many of its GPUs match, or all without patterns."""

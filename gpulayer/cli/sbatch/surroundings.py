@@ -7,6 +7,7 @@ from collections.abc import Callable
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from gpulayer.cli.jobs.team_hosts import other_teams_hosts
 from gpulayer.cli.sbatch.nodes import Cluster, Node
 from gpulayer.cli.sbatch.options import Options
 from gpulayer.cli.sbatch.translation import Surroundings, needs_cluster
@@ -55,22 +56,25 @@ class Directory:
         return path if path.startswith("../") else self._exclusions.part_of(path)
 
 
-def surroundings(options: Options, bundle: str, connect: Callable[[], Client] | None) -> Surroundings:
+def surroundings(
+    options: Options, bundle: str, connect: Callable[[], Client] | None, *, may_borrow: bool = False
+) -> Surroundings:
     """Gather them for a job. Without `connect`, the cluster stays unknown."""
     is_shared = "chdir" in options
     files = Directory(options["chdir"].value if is_shared else bundle, is_shared=is_shared)
-    cluster = _ask_cluster(connect()) if connect and needs_cluster(options) else None
+    cluster = _ask_cluster(connect(), may_borrow=may_borrow) if connect and needs_cluster(options) else None
     return Surroundings(os.environ, datetime.now(), files, cluster, is_linux=IS_LINUX)
 
 
-def _ask_cluster(client: Client) -> Cluster:
+def _ask_cluster(client: Client, *, may_borrow: bool) -> Cluster:
     found = client.nodes()
+    barred = set() if may_borrow else other_teams_hosts(client, found)
     nodes = []
     for each in found:
         # A job on one node calls it localhost.
         aliases = [each["address"], *(["localhost"] if each["name"] == os.environ.get("GPULAYER_NODE") else [])]
         models = [device["model"] for device in each["devices"]]
-        nodes.append(Node(each["name"], each["labels"], each["cpus"], models, aliases))
+        nodes.append(Node(each["name"], each["labels"], each["cpus"], models, aliases, each["name"] in barred))
     # A node that has not reported yet has no level, and one of the first release has no such key.
     levels = [each.get("supported_level", 0) for each in found]
     return Cluster(nodes, all(level is None or level >= _EXCLUSIVE_JOBS_LEVEL for level in levels))

@@ -129,7 +129,7 @@ def _placement(options: Options, cluster: Cluster | None) -> tuple[Shape, dict[s
     """Return the job's shape, the options of `submit` that place it, and notes."""
     least = least_shape(options)
     selection = select(options, least.nodes, least.gpus.number > 0, cluster)
-    shape = fitted_shape(options, selection.eligible)
+    shape = fitted_shape(options, [node for node in selection.eligible if not node.is_barred])
     if shape.nodes > least.nodes:
         selection = select(options, shape.nodes, shape.gpus.number > 0, cluster)
     if shape.nodes > 1 and "array" in options:

@@ -12,7 +12,7 @@ For example, the order names Qwen/Qwen3-8B, and the nodes have GPUs of 24 GiB:
 
 If the order updates an `earlier` job, the plan begins with the build that has worked for that job.
 
-api/serving/new_plans.py calls `plan_for` for `gpulayer serve`. A *declared* engine is one that the user has defined,
+team_hosts.py calls `plan_for` for `gpulayer serve`. A *declared* engine is one that the user has defined,
 and it gets no fallback. The *last resort* is a build for the CPU, which is tried if conda-forge's GPU builds fail.
 """
 
@@ -110,6 +110,8 @@ class ModelPlan(NamedTuple):
     explanation: list[str]
     notes: list[str]
     size: Size
+    node: str
+    """One that has the hardware."""
     builds: Builds | None
     """Without its digest and its other builds, which depend on the user's options."""
     others: Sequence[PlannedBuild]
@@ -189,6 +191,7 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
             *notes_on_address(arguments),
         ],
         size=chosen.size,
+        node=chosen.node,
         builds=builds if may_fall_back else None,
         others=replacements if may_fall_back else [],
     )

@@ -20,6 +20,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.requirements import Requirements
 from gpulayer.model.nodes.node import Node
+from gpulayer.model.scheduling.guests import tenure_of
 from gpulayer.model.serving.plan_record import VARIABLE, Builds, engine_of
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.trees.weights import key_of
@@ -60,7 +61,8 @@ def probe_for(state: ClusterState, job: Job, builds: Builds, free: Mapping[NodeI
     ready = [node for node in ready if _can_probe(node, engine, needs)]
     if not ready:
         return None
-    node = min(ready, key=lambda each: (key_of(builds.environment) not in each.capabilities.weights, each.name))
+    ready.sort(key=lambda each: (key_of(builds.environment) not in each.capabilities.weights, each.name))
+    node = min(ready, key=lambda each: tenure_of(state, job, each.name))
     spec = _spec_of(job.spec, builds, engine, node)
     if any(each.outcome and each.outcome.result == "succeeded" for each in probes_like(state, spec, job.owner)):
         return None

@@ -32,6 +32,7 @@ from gpulayer.core.placement.score import Score
 from gpulayer.core.weights.protection import protected_uploads
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.scheduling.guests import Tenure, tenure_of
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.trees.weights import key_of
 
@@ -157,7 +158,8 @@ class Wants:
 
         def merit(node: NodeId) -> tuple[object, ...]:
             score = index.answer(needs, node)
-            return self._distance(job, node), score if isinstance(score, Score) else (), self._state.nodes[node].name
+            name = self._state.nodes[node].name
+            return self._tenure(job, node), self._distance(job, node), score if isinstance(score, Score) else (), name
 
         for node in sorted(lacking.intersection(self._capable_nodes(job)), key=merit):
             if count <= 0:
@@ -195,6 +197,12 @@ class Wants:
             weights = job.spec.requirements.weights
             nodes = [
                 node for node in self._capable_nodes(job) if not any((each, node) in self._failed for each in weights)
+            ]
+            # Another team's host keeps a copy that it has, but gets none in advance.
+            nodes = [
+                node
+                for node in nodes
+                if self._tenure(job, node) is not Tenure.BORROWED or not self._distance(job, node)
             ]
             self._want(job, self._best(job, nodes, count), is_required=False)
 
@@ -234,7 +242,14 @@ class Wants:
     def _best(self, job: Job, nodes: Iterable[NodeId], count: int, references: Sequence[str] = ()) -> list[NodeId]:
         """Prefer the nodes that are closest to having the weights. Ties differ by model, which spreads the bytes."""
         first = (references or job.spec.requirements.weights)[0]
-        return sorted(nodes, key=lambda node: (self._distance(job, node, references), key_of(first + node)))[:count]
+
+        def merit(node: NodeId) -> tuple[int, Tenure, str]:
+            return self._distance(job, node, references), self._tenure(job, node), key_of(first + node)
+
+        return sorted(nodes, key=merit)[:count]
+
+    def _tenure(self, job: Job, node: NodeId) -> Tenure:
+        return tenure_of(self._state, job, self._state.nodes[node].name)
 
     def _distance(self, job: Job, node: NodeId, references: Sequence[str] = ()) -> int:
         """Return how far a node is from having the weights: 1 for each set that is under way, 2 for each other one."""

@@ -669,7 +669,8 @@ class JobFields(Struct, frozen=True, kw_only=True):
         bool,
         option(
             "flag",
-            "Stop and return to the queue when a job of higher priority needs the resources.",
+            "Stop and return to the queue when a job of higher priority needs the resources. "
+            "Also borrow other teams' idle hosts, where any job of a member stops it.",
             group="queue",
             in_place=True,
             jobs_may_set=True,

@@ -64,6 +64,12 @@ def tenure_of(state: ClusterState, job: Job, host: str) -> Tenure:
     return tenure_of_owner(state, job.owner, host, job.kept_hosts)
 
 
+def other_teams_hosts(state: ClusterState, owner: str, kept: Collection[str] = ()) -> list[str]:
+    """Return the names of the cluster's nodes on which an owner would be a guest."""
+    names = (node.name for node in state.nodes.values())
+    return sorted(name for name in names if tenure_of_owner(state, owner, name, kept) is Tenure.BORROWED)
+
+
 def kept_hosts_of(state: ClusterState, spec: JobSpec, owner: str) -> tuple[str, ...]:
     """Return `Job.kept_hosts` of the service that a specification updates, if any."""
     services = state.live_jobs_named(spec.name) if spec.kind == "service" else ()

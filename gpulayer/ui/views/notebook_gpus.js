@@ -40,7 +40,8 @@ function typedCount(edited) {
  * `notebook` is the response of /v1/notebook. `edited` keeps the fields that the user has changed.
  */
 export function gpuChoice(notebook, edited, hasHours) {
-  const gpusByNode = live.nodes.filter(isUp).map(gpusOf);
+  const nodes = live.nodes.filter((node) => !notebook.barred_nodes?.includes(node.name));
+  const gpusByNode = nodes.filter(isUp).map(gpusOf);
   const devices = gpusByNode.flat();
   const gpus = edited.gpus ?? (notebook.id ? notebook.gpus : Math.min(hasHours ? 1 : 0, devices.length));
   const presentModel = notebook.gpu_model.join(", ");
@@ -49,7 +50,7 @@ export function gpuChoice(notebook, edited, hasHours) {
   if (model !== presentModel) body.gpu_model = model ? [model] : [];
 
   // A notebook runs on one node.
-  const most = Math.max(0, ...live.nodes.map((node) => gpusOf(node).length));
+  const most = Math.max(0, ...nodes.map((node) => gpusOf(node).length));
   const countField = edited.isTyped ? typedCount(edited) : listedCount(edited, gpus, [notebook.gpus, gpus], most);
 
   const models = new Set([presentModel, ...devices.map((gpu) => gpu.model)].filter(Boolean));
@@ -64,10 +65,11 @@ export function gpuChoice(notebook, edited, hasHours) {
   // The present model may be a pattern, which only the scheduler can match.
   const fitting = (node) => node.filter((gpu) => !model || gpu.model === model || model === presentModel);
   const hasRoom = (node) => fitting(node).filter((gpu) => gpu.share_free >= Math.min(1, gpus)).length >= gpus;
+  const where = notebook.barred_nodes ? "outside other teams' hosts" : "in the cluster";
   const fields = h(
     "div.notebook-gpus",
     h("div.fields", h("label.field", "GPUs", countField), hasModelChoice && h("label.field", "GPU model", modelField)),
-    hint(`Free GPUs in the cluster: ${free.length} of ${devices.length}.`),
+    hint(`Free GPUs ${where}: ${free.length} of ${devices.length}.`),
   );
   return {
     gpus,

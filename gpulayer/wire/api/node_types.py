@@ -220,6 +220,7 @@ class NodeCapacity(NodeFacts):
     gpus: Count
     gpus_idle: Count
     gpus_reserved: Count
+    team: NotRequired[Annotated[str, doc("The team that owns it. Absent if it is common.")]]
 
 
 class ResourcesJson(TypedDict):

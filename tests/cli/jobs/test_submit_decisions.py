@@ -51,7 +51,7 @@ def show_submit(shown, options, *, title=None, url=None, token=None, response=No
         return {"name": "nightly", "next_utc": IN_2099}
 
     found = {"fits": True, "replicas": [], "summary": "it fits"}
-    responses = {"submit_document": submit_document, "schedule": schedule, "dry_run": found}
+    responses = {"submit_document": submit_document, "schedule": schedule, "dry_run": found, "nodes": []}
     client = shown.handle({"is_local": is_local}, quiet=list(responses), **responses)
     connection = SimpleNamespace(url=url, token=token, client=lambda: client, finds_a_daemon=lambda: True)
     with shown.case(title or str(options)):

@@ -3,10 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.commands import SetTeam
 from gpulayer.core.replica import lifecycle
 from gpulayer.core.replica.messages import FoundAttempt, HostStopping, LimitSave, StopRun, Withdrawn
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.shim.pre_stop import URGENT_REASONS
+from tests.core.cluster.states import batch
+from tests.core.placement.shared_cluster import Shared
 from tests.core.replica.story import CANCELLED, Story, found_run, order, service
 
 DAY = 86400.0
@@ -89,3 +92,18 @@ def test_a_shutdown_does_not_limit_a_save(is_stopping):
     story.observe(HostStopping())
     assert story.asked(LimitSave) == []
     assert story.observe(HostStopping()) == []
+
+
+def test_a_guest_that_ignores_the_stop_signal_is_killed_at_its_limit():
+    cluster = Shared(1)
+    cluster.do(SetTeam(name="vision", members=("ann",), nodes=("n1",)))
+    cluster.start("bob", batch("guest", gpus=1, preemptible=True, stop_grace_seconds=DAY))
+    cluster.start("ann", batch("train", gpus=1))
+    (guest,) = cluster.of("bob")
+    story = running()
+    story.observe(Withdrawn(reason=guest.withdrawn, grace_seconds_max=guest.grace_seconds_max))
+    assert [signal for signal, _ in stops(story)] == ["TERM"]
+    story.wait(899)
+    assert stops(story) == []
+    story.wait(1)
+    assert stops(story) == [("KILL", 0.0)]

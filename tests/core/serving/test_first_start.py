@@ -11,6 +11,7 @@ from gpulayer.core.serving.builds import Build
 from gpulayer.core.serving.cpu_builds import slow_build
 from gpulayer.core.serving.engines import BUILT_IN
 from gpulayer.core.serving.probe import probe_for
+from gpulayer.model.scheduling.team import Team, TeamHost
 from gpulayer.model.serving.fallback import BuildFault, builds_in, digest_of, fallback_for, other_build
 from gpulayer.model.serving.model_facts import ModelFacts
 from gpulayer.model.serving.plan_record import VARIABLE, Builds, OtherBuild, PlanRecord
@@ -188,3 +189,12 @@ def test_the_portable_backend_is_only_for_vllm_on_cuda_and_suits_the_model():
 )
 def test_a_build_is_slow_only_if_it_lists_less_than_the_cpu_has(line, flags, is_slow):
     assert (slow_build([line], flags) is not None) == is_slow
+
+
+@pytest.mark.parametrize(("hosts", "preemptible", "chosen"), [("a", False, None), ("a", True, "a"), ("ab", True, "b")])
+def test_a_probe_borrows_a_teams_host_only_as_its_model_would(hosts, preemptible, chosen):
+    spec = replace(planned(), preemptible=preemptible)
+    owned = {"teams": {"vision": Team()}, "team_hosts": {"a": TeamHost(team="vision", since_utc=0)}}
+    cluster = state(*map(host, hosts), **owned)
+    found = probe_for(cluster, job(spec), builds_in(spec), {id: left_of(each) for id, each in cluster.nodes.items()})
+    assert (found and found.node.name) == chosen

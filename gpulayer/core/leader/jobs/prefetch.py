@@ -18,6 +18,7 @@ from gpulayer.core.placement.fit import suits, without_weights
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.inputs import WantedInputs
 from gpulayer.model.jobs.replica import Saved
+from gpulayer.model.scheduling.guests import tenure_of
 from gpulayer.model.state.cluster import ClusterState, Job
 
 JOBS_MAX = 8
@@ -48,7 +49,8 @@ def prefetches(
     for job in jobs:
         promised = checkpoints.promised_nodes(job)
         nodes = list(_suitable(state, job, closed))
-        nodes.sort(key=lambda node: (node not in promised, (job.id, node) not in earlier, -ending[node], node))
+        nodes.sort(key=lambda node: ((job.id, node) not in earlier, -ending[node], node))
+        nodes.sort(key=lambda node: (node not in promised, tenure_of(state, job, state.nodes[node].name)))
         if len(promised) >= job.queueing.unplaced:
             nodes = [node for node in nodes if node in promised]
         for node, prefetch in _of_job(state, job, nodes):

@@ -35,6 +35,7 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.nodes.record import Load
 from gpulayer.model.scheduling.autoscaling import Measurements, keep_seconds
+from gpulayer.model.scheduling.guests import Tenure, tenure_of
 from gpulayer.model.scheduling.pool import has_weights, jobs_in_the_way, lacks_room
 from gpulayer.model.serving.stand_in import StandIn, cpu_sizes_of, stand_in_spec
 from gpulayer.model.shared_map import differences
@@ -125,7 +126,8 @@ class StandIns:
         return any(job.spec.kind == "batch" and job.tasks is None for job in jobs_in_the_way(state, model))
 
     def _start(self, state: ClusterState, model: Job) -> StartStandIn | None:
-        nodes = sorted(self._able_nodes(state, model.spec), key=lambda node: (-self._threads_on(node), node.name))
+        nodes = sorted(self._able_nodes(state, model), key=lambda node: (-self._threads_on(node), node.name))
+        nodes.sort(key=lambda node: tenure_of(state, model, node.name))
         if not nodes and not model.scaling.is_waking:
             return None  # its weights are still on their way
         id = job_id(sha256(f"{model.id} {state.index}".encode()).digest())
@@ -142,11 +144,13 @@ class StandIns:
         problem = f"no node with its weights has {sizes[-1].memory_mib / 1024:.1f} GiB of memory to spare"
         return replace(command, problem=problem)
 
-    def _able_nodes(self, state: ClusterState, model: JobSpec) -> Iterator[Node]:
+    def _able_nodes(self, state: ClusterState, model: Job) -> Iterator[Node]:
         closed = self._planning.closed_nodes()
         for node in state.nodes.values():
             is_open = node.id in self._loads and not (closed.get(node.id) or node.closed)
-            if is_open and model.may_run_on(node.name) and has_weights(node, model):
+            # Every stand-in is preemptible, but it borrows a host only if its model would.
+            is_barred = not model.spec.preemptible and tenure_of(state, model, node.name) is Tenure.BORROWED
+            if is_open and not is_barred and model.spec.may_run_on(node.name) and has_weights(node, model.spec):
                 yield node
 
     def _threads_on(self, node: Node) -> int:

@@ -1,6 +1,6 @@
 """The responses that explain placement: `job explain`, a dry run and what fits."""
 
-from typing import Annotated, TypedDict
+from typing import Annotated, NotRequired, TypedDict
 
 from gpulayer.model.jobs.replica_state import ReplicaState
 from gpulayer.wire.api.jobs import HeldDevice, JobState, Named, ReasonJson
@@ -43,6 +43,7 @@ class NodeChoice(TypedDict):
     price: Annotated[float, doc("The placement score: its cost to other jobs, in GPUs. Lower is better.")]
     text: str
     next_best: list[Alternative]
+    among: NotRequired[Annotated[str, doc("The hosts that it tried first, if teams own some.")]]
 
 
 class ExplainedReplica(PastPlacement):

@@ -23,6 +23,9 @@ class NotebookJson(TypedDict):
     gpu_model: list[str]
     earlier: Annotated[EarlierNotebookJson | None, doc("An ended notebook of the caller, whose files can be loaded.")]
     notes: list[str]
+    barred_nodes: NotRequired[
+        Annotated[list[str], doc("Other teams' hosts, on which it cannot start. Absent if none.")]
+    ]
     move: NotRequired[Annotated[NotebookMoveJson | None, doc("Set while it waits for its node, and fits on another.")]]
 
 

@@ -11,6 +11,7 @@ from gpulayer.core.leader.nodes.node_reports import NodeReported
 from gpulayer.core.leader.serving.stand_ins import POLL_SECONDS, StandIns
 from gpulayer.model.nodes.record import Load
 from gpulayer.model.scheduling.autoscaling import Autoscaling, Decision
+from gpulayer.model.scheduling.team import Team, TeamHost
 from gpulayer.model.serving.stand_in import StandIn, cpu_sizes_of, stand_in_spec
 from gpulayer.model.units import NEVER
 from tests.core.cluster.states import batch, service, succeeded
@@ -189,3 +190,13 @@ def test_it_finishes_its_requests_unless_it_has_a_problem(is_problem, code):
     command = EndStandIn(model="j-chat", job="j-cpu", is_problem=is_problem)
     (instance,) = end_stand_in(state(node("a"), aged(0), on_cpu()), command).state.instances()
     assert instance.withdrawn.code == code
+
+
+@pytest.mark.parametrize(
+    ("hosts", "preemptible", "chosen"), [("a", False, None), ("a", True, "a"), ("ab", False, "b"), ("ab", True, "b")]
+)
+def test_it_borrows_a_teams_host_last_and_only_for_a_preemptible_model(hosts, preemptible, chosen):
+    owned = {"teams": {"vision": Team()}, "team_hosts": {"a": TeamHost(team="vision", since_utc=0)}}
+    cluster = state(*map(node, hosts), chat(spec=replace(served(), preemptible=preemptible)), **owned)
+    (command,) = leader_of(cluster).due(cluster, 0)
+    assert (command.spec and command.spec.node) == chosen
