@@ -123,6 +123,7 @@ def test_detect_warns_of_an_apu_whose_memory_counts_twice(tmp_path, version, con
 
 @pytest.mark.parametrize("team", [None, "vision"])
 def test_the_default_priority_makes_preemptible_pointless_only_without_teams(team):
-    client = SimpleNamespace(nodes=lambda: [{"team": team}])
+    fits = {"nodes": [{"refusal": {"node": "gpu1", "code": "owned_by_team"}}]}
+    client = SimpleNamespace(nodes=lambda: [{"team": team}], fits=lambda request: fits)
     notes = option_notes(gl.batch(["true"], preemptible=True).spec, client)
     assert any("only jobs with --priority" in text for text in notes) == (team is None)

@@ -131,12 +131,8 @@ def submit(arguments: Sequence[str], connection: Connection, manner: Manner) -> 
     url = flags.get("url", connection.url)
     token = flags.get("token", connection.token)
     connect = cache(Connection(url, token, flags.get("data-dir", connection.data_dir)).client)
-    around = surroundings(
-        options,
-        own.get("bundle", "."),
-        None if "dry-run" in flags else connect,
-        may_borrow=bool(own.get("preemptible")),
-    )
+    if_connected = None if "dry-run" in flags else connect
+    around = surroundings(options, own.get("bundle", "."), if_connected, may_borrow=bool(own.get("preemptible")))
     keys, translation_notes = translate(options, script, own, around._replace(exports_all=manner.exports_all))
     if manner.is_shared and "chdir" in options:
         keys["env"].append(f"GL_SBATCH_SUBMIT_DIR={os.getcwd()}")

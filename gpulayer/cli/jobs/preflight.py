@@ -15,7 +15,7 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from gpulayer.cli.jobs.team_hosts import has_team_hosts
+from gpulayer.cli.jobs.team_hosts import other_teams_hosts
 from gpulayer.cli.render import note
 from gpulayer.client.address import UnixSocket
 from gpulayer.client.bundle_source import BundleSource, script_in
@@ -123,7 +123,7 @@ def _ineffective_options(spec: JobSpec, client: Client) -> Iterator[str]:
         metrics_path_of(spec)
     except InvalidRequest as error:
         yield f"Prometheus will not discover this job: {error.message}; {error.hint}"
-    if spec.preemptible and spec.priority == OPTIONS["priority"].default and not _may_be_guest(client):
+    if spec.preemptible and spec.priority == OPTIONS["priority"].default and not other_teams_hosts(client):
         yield (
             f"only jobs with --priority above {spec.priority}, and services with waiting requests, preempt this job; "
             "--priority 0 yields to all others"
@@ -138,13 +138,6 @@ def _ineffective_options(spec: JobSpec, client: Client) -> Iterator[str]:
     for flag, count in (("--parallelism", spec.parallelism), ("--max-failures", spec.max_failures)):
         if count and spec.completions and count > spec.completions:
             yield f"{flag} {count} is never reached, because it exceeds --completions {spec.completions}"
-
-
-def _may_be_guest(client: Client) -> bool:
-    """A team's members stop a guest at any priority."""
-    with suppress(GpulayerError):  # the submit reports it
-        return has_team_hosts(client.nodes())
-    return False
 
 
 def _side_effects(spec: JobSpec) -> Iterator[str]:

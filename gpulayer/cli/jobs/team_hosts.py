@@ -1,8 +1,7 @@
-"""Ask the cluster which hosts belong to teams, for the commands that size a job or give advice themselves."""
+"""Ask the cluster which hosts belong to other teams, for the commands that size a job or give advice themselves."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -11,17 +10,12 @@ from gpulayer.model.errors import GpulayerError
 
 if TYPE_CHECKING:
     from gpulayer.client.sync import Client
-    from gpulayer.wire.api.node_types import NodeJson
 
 
-def has_team_hosts(nodes: Iterable[NodeJson]) -> bool:
-    return any(node.get("team") for node in nodes)  # absent before 0.9.0
-
-
-def other_teams_hosts(client: Client, nodes: Iterable[NodeJson]) -> set[str]:
+def other_teams_hosts(client: Client) -> set[str]:
     """Return the hosts that take only preemptible jobs of the caller."""
-    if has_team_hosts(nodes):
-        with suppress(GpulayerError):  # a job's own socket may not ask
+    with suppress(GpulayerError):  # a job's own socket may not ask, and the submit reports any other error
+        if any(node.get("team") for node in client.nodes()):  # absent before 0.9.0
             refusals = (node["refusal"] for node in client.fits(batch(["true"]))["nodes"])
             return {each["node"] for each in refusals if each and each["code"] == "owned_by_team"}
     return set()

@@ -82,11 +82,10 @@ def _is_in_the_way(client: Client, parent: JobStatusJson, spec: JobSpec, nodes: 
             held_milli[replica["node"], device["uuid"]] += round(device["share"] * MILLI)
     share_milli = min(MILLI, spec.requirements.gpus_milli)
     usable = usable_names(nodes)
-    listed = client.nodes()
-    barred = set() if spec.preemptible else other_teams_hosts(client, listed)
+    barred = set() if spec.preemptible else other_teams_hosts(client)
     parents_hosts = {host for host, _ in held_milli}
     fits_without_parent = False
-    for node in listed:
+    for node in client.nodes():
         uuids = [each["uuid"] for each in node["devices"] if each["kind"] != "cpu"]
         if node["name"] not in usable or len(uuids) < _gpu_count(spec):
             continue

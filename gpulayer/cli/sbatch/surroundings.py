@@ -68,7 +68,7 @@ def surroundings(
 
 def _ask_cluster(client: Client, *, may_borrow: bool) -> Cluster:
     found = client.nodes()
-    barred = set() if may_borrow else other_teams_hosts(client, found)
+    barred = set() if may_borrow else other_teams_hosts(client)
     nodes = []
     for each in found:
         # A job on one node calls it localhost.

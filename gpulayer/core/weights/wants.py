@@ -199,11 +199,8 @@ class Wants:
                 node for node in self._capable_nodes(job) if not any((each, node) in self._failed for each in weights)
             ]
             # Another team's host keeps a copy that it has, but gets none in advance.
-            nodes = [
-                node
-                for node in nodes
-                if self._tenure(job, node) is not Tenure.BORROWED or not self._distance(job, node)
-            ]
+            borrowed = {node for node in nodes if self._tenure(job, node) is Tenure.BORROWED}
+            nodes = [node for node in nodes if node not in borrowed or not self._distance(job, node)]
             self._want(job, self._best(job, nodes, count), is_required=False)
 
     def _capable_nodes(self, job: Job) -> list[NodeId]:
