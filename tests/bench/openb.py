@@ -115,7 +115,7 @@ def replay(arriving: Iterable[Task], all_milli: int, place: Callable[[Task], boo
 # gpulayer's planner
 
 
-def ours(there: list[Host], known: list[Task]) -> Callable[[Task], bool]:
+def ours(there: list[Host], known: list[Task], note: Callable[[object], None] = id) -> Callable[[Task], bool]:
     """Return a placer that builds states as apply would: each job is submitted, planned, then placed or withdrawn."""
     index = 10_000 if known else 0
     ended = Outcome(result="succeeded", reason=Reason(code="exit_zero"))
@@ -139,6 +139,7 @@ def ours(there: list[Host], known: list[Task]) -> Callable[[Task], bool]:
         if not made.placements:
             return False
         (placed,) = made.placements
+        note((placed.job, placed.node, placed.devices))
         needs = job.spec.requirements
         assignment = Assignment(
             replica=ReplicaId(job.id, 0),

@@ -51,6 +51,8 @@ class Claims:
         self._rooms: dict[JobId, list[Room]] = {}
         self.lapsed: list[tuple[JobId, Claim]] = []
         """The claims whose room has gone to other work. They must not come back to life when that work ends."""
+        self.deferred: list[tuple[Job, Claim]] = []
+        """The guests' claims, which keep no room from a member (lending.py)."""
         self.nodes: dict[NodeId, dict[JobId, None]] = {}
         """The jobs that have claimed room on each node at some time during the plan."""
 
@@ -66,23 +68,25 @@ class Claims:
         for job in jobs:
             self._owners.claim(job, len(self.of(job)))
             self.release(job)
-            self._hold_or_lapse(job, (each for each in job.claims if each.node in nodes))
+            for claim in (each for each in job.claims if each.node in nodes and self._is_usable(job, each.node)):
+                self._hold_or_defer(job, claim)
 
-    def hold_borrowed(self) -> None:
-        """Hold the guests' claims, which count only in a plan's second round (lending.py)."""
-        for job in self.claimants():
-            self._hold_or_lapse(job, self.borrowed(job))
+    def hold_deferred(self) -> None:
+        """Hold the guests' claims, once the second round has begun."""
+        deferred, self.deferred = self.deferred, []
+        for job, claim in deferred:
+            self._owners.claim(job, -1)
+            self._hold_or_defer(job, claim)
 
-    def borrowed(self, job: Job) -> list[Claim]:
-        nodes = self._index.state.nodes
-        return [each for each in job.claims if each.node in nodes and self._lending.borrows(job, each.node)]
-
-    def _hold_or_lapse(self, job: Job, claims: Iterable[Claim]) -> None:
-        for claim in (each for each in claims if self._is_usable(job, each.node)):
-            if (room := self._room(job, claim.node, claim.devices)) is not None:
-                self.add(job, room)
-            else:
-                self.lapsed.append((job.id, claim))
+    def _hold_or_defer(self, job: Job, claim: Claim) -> None:
+        if self._lending.bars(job, claim.node):
+            # It keeps its part of its owner's limits. The work that was stopped for it would otherwise take that again.
+            self._owners.claim(job, 1)
+            self.deferred.append((job, claim))
+        elif (room := self._room(job, claim.node, claim.devices)) is not None:
+            self.add(job, room)
+        else:
+            self.lapsed.append((job.id, claim))
 
     def claimants(self) -> list[Job]:
         return sorted(self._index.queue.claimants.values(), key=lambda job: (job.claims[0].since_utc, job.id))
@@ -134,7 +138,7 @@ class Claims:
 
     def _is_usable(self, job: Job, node: NodeId) -> bool:
         state = self._index.state
-        if node in self._closed or self._lending.bars(job, node):
+        if node in self._closed:
             return False
         # A replica that is moving is bound to its new node, but needs the old one if the copy fails.
         is_way_back = job.spec.stateful and any(

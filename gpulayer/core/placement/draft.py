@@ -325,7 +325,7 @@ class Draft:
             if job.spec.preemptible:
                 self._allow_another_turn(job, placed)
         self.lending.is_open = True
-        self.claims.hold_borrowed()
+        self.claims.hold_deferred()
         self.why.forget()
 
     def _allow_another_turn(self, job: Job, placed: Mapping[ReplicaKey, NodeId]) -> None:
@@ -343,7 +343,7 @@ class Draft:
     def _awaits_lending(self, job: Job) -> bool:
         """Return whether ranks that start together have claimed borrowed hosts and others, and so keep both."""
         is_a_set = job.spec.nodes is not None or job.starts_together
-        return is_a_set and not self.lending.is_open and bool(self.claims.of(job) and self.claims.borrowed(job))
+        return is_a_set and bool(self.claims.of(job)) and any(each.id == job.id for each, _ in self.claims.deferred)
 
     def result_of(self, job: Job) -> Result | None:
         return self._results.get(job.id)

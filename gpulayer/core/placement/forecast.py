@@ -103,6 +103,8 @@ def _of_reserved(draft: Draft, need: Need, releases: Releases, unknown: Outlook)
     found = replace(unknown, is_reserved=True, nodes=nodes, in_the_way=in_the_way, behind=behind)
     if place is None and not going:
         return found  # its claimed room is free, so something else holds it up
+    if any(draft.lending.borrows(job, node) for node in nodes):
+        return found  # a member may still take the room
     at_utc = _expected_start_utc(draft, job, going)
     if at_utc == UNKNOWN:
         return found

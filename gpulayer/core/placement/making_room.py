@@ -214,11 +214,11 @@ class RoomMaker:
         return self._rooms >= ROOMS_MAX or (bool(self.clearings) and self._site.visits.total() >= VISITS_MAX)
 
     def _lent_places(self, need: Need, finder: Finder, most: int) -> list[Place]:
-        promised_utc = self.promises.start_by_utc(need.job)
-        found = finder.at_home().instead_of_guests(most)
-        in_time = [
-            each for each in found if not breaks_promise(each.releases, need.job.id, self._now_utc, promised_utc)
-        ]
+        def keeps_promise(place: Place) -> bool:
+            return not breaks_promise(place.releases, need.job.id, self._now_utc, self.promises.start_by_utc(need.job))
+
+        # A later place may count on the releases of an earlier one.
+        in_time = list(takewhile(keeps_promise, finder.at_home().instead_of_guests(most)))
         return in_time if any(release.is_guest for place in in_time for release in place.releases) else []
 
     def hasten(self, need: Need) -> bool:

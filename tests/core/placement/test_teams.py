@@ -175,6 +175,16 @@ def test_a_guest_holds_back_no_room_by_a_reservation_or_a_claim():
     assert (lab.held, len(lab.stops)) == ({"ann": 1, "amy": 1}, 1)
 
 
+def test_a_guest_that_has_stopped_its_owners_other_work_keeps_that_part_of_the_quota():
+    lab = Lab(2, 1)
+    lab.limit(bob=2)
+    lab.start("bob", array("low", preemptible=True, priority=0))
+    lab.start("bob", batch("large", gpus=2, **GUEST))
+    assert lab.outlook("large").start == "unknown"
+    lab.settle()
+    assert (lab.where("large"), len(lab.stops)) == (["n1"], 2)
+
+
 def test_a_guest_borrows_the_idle_part_of_a_members_reservation():
     lab = Lab(2)
     lab.start("amy", batch("timed", gpus=1, timeout_seconds=3600))

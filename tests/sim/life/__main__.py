@@ -23,12 +23,13 @@ def main():
     parser.add_argument(
         "--infer-reservations", action="store_true", help="for a planner that does not replicate its reservations"
     )
+    parser.add_argument("--teams", action="store_true", help="let teams own some of the hosts")
     given = parser.parse_args()
     first, last = given.seeds or (given.seed, given.seed)
     seeds = range(first, last + 1)
     by_property, by_check, exercised, failed = Counter(), Counter(), Counter(), 0
     for seed in seeds:
-        world, oracle = live(seed, infers_reservations=given.infer_reservations)
+        world, oracle = live(seed, infers_reservations=given.infer_reservations, has_teams=given.teams)
         breaches = [each for each in oracle.breaches if given.check in each.check]
         for breach in breaches:
             print(f"seed {seed}: {summary(breach) if given.seeds else trace(world, breach)}", flush=True)

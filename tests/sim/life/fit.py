@@ -36,8 +36,30 @@ def has_room(node, needs, copies, devices=None):
     return not needs.gpus_milli or max(free) >= needs.gpus_milli
 
 
+def tenure(state, job, node_id):
+    name = state.nodes[node_id].name
+    if (host := state.team_hosts.get(name)) is None:
+        return "common"
+    if job.owner in state.teams[host.team].members:
+        return "own"
+    return "common" if name in job.kept_hosts else "borrowed"
+
+
+def is_guest_of(state, job, other, copy):
+    """Return whether an instance of `other` has started as a guest on a host of the job's team, and still is one."""
+    host = state.team_hosts.get(state.nodes[copy.node].name) if copy.guest_of else None
+    is_guest = host is not None and host.team == copy.guest_of and tenure(state, other, copy.node) == "borrowed"
+    return is_guest and tenure(state, job, copy.node) == "own"
+
+
+def is_shielded(state, job, other, copy):
+    return (tenure(state, job, copy.node), tenure(state, other, copy.node)) == ("borrowed", "own")
+
+
 def may_use(state, job, node):
     spec = job.spec
+    if not spec.preemptible and tenure(state, job, node.id) == "borrowed":
+        return False
     is_larger = len(node.capabilities.accelerators) * WHOLE > spec.requirements.gpus_milli
     if spec.requirements.exclusive and job.owner in state.quotas and is_larger:
         return False

@@ -46,7 +46,7 @@ from tests.sim.life.releases import (
 from tests.sim.life.story import REQUEST_SECONDS_MAX, START_SECONDS_MAX
 from tests.sim.pool import EPOCH_UTC
 
-PROPERTIES = ("no waste", "progress", "priority", "no churn", "truth")
+PROPERTIES = ("no waste", "progress", "priority", "no churn", "truth", "teams")
 
 # The constants of the rule, repeated here so that a change to the planner's own does not go unnoticed.
 OVERDUE_SECONDS = 300.0
@@ -77,6 +77,7 @@ EXCUSING = (
     commands.UpdateJob,
     commands.SetQuota,
     commands.SetOwnerLimits,
+    commands.SetTeam,
 )
 
 
@@ -360,9 +361,8 @@ class Oracle:
             self._breach("no churn", "useless stop", job, now, f"{victim.name} was stopped, but it still does not fit")
         # The gateway holds requests only while no replica is ready.
         held_since = self._world.held_since(victim.id)
-        was_started_for_requests = held_since is not None and held_since <= stopped.placed_at_utc - EPOCH_UTC
         is_last = _instance_count(victim) == 0
-        if was_started_for_requests and is_last and not outranks(job, victim):
+        if self._was_started_for_requests(victim, stopped) and is_last and not outranks(job, victim):
             text = f"it stopped {victim.name} before that had served the requests for which it was started"
             self._breach("no churn", "stopped before serving", job, held_since, text)
         if (reverse_at := self._stops.get((victim.id, job.id))) is not None:
@@ -372,6 +372,10 @@ class Oracle:
                 text = f"it stopped {victim.name}, which had stopped it and has not yet served its waiting requests"
                 self._breach("no churn", "mutual stops", job, reverse_at, text)
         self._stops[job.id, victim.id] = now
+
+    def _was_started_for_requests(self, victim, stopped):
+        held_since = self._world.held_since(victim.id)
+        return held_since is not None and held_since <= stopped.placed_at_utc - EPOCH_UTC
 
     # --- at every poll ---
 

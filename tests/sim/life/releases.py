@@ -96,6 +96,11 @@ class Scene:
             job.id: [each for node in sorted(rooms.nodes) for each in rooms.binding(job, node)] for job in self.needs
         }
 
+    @cached_property
+    def nodes_with_kept_room(self):
+        of_models = _PLANNER.draft(self.state, {}).reservations.model_rooms.nodes
+        return of_models | {room.node for job in self.state.live_jobs() for room in kept_rooms(job) or ()}
+
     def left_for_models(self, job):
         """Return the room that a need must leave. The planner may choose where; test_model_room.py checks how much."""
         found = []
@@ -140,6 +145,8 @@ class Scene:
 
     def _fits(self, job, copies, horizon, rooms):
         if horizon <= Horizon.SURE:
+            # Nothing is promised to a guest.
+            job = replace(job, spec=replace(job.spec, preemptible=False)) if self.state.team_hosts else job
             # A model that runs in its own room does not count twice.
             running = {(copy.replica.job, copy.node, copy.devices) for copy in copies}
             kept = [
@@ -166,6 +173,10 @@ class Scene:
         fixed, choices = [], []
         for job in self._running:
             copies = [copy for each in job.replicas for copy in each.instances if not is_stopping(job, copy)]
+            guests = [copy for copy in copies if fit.is_guest_of(self.state, need, job, copy)]
+            copies = [copy for copy in copies if copy not in guests]
+            if job.spec.kind == "service" and job.spec.preemptible and horizon >= Horizon.ALLOWED:
+                copies = [copy for copy in copies if not (outranks(need, job) or copy.borrowed_from == need.id)]
             if job.spec.kind == "batch":
                 fixed += (copy for copy in copies if not _batch_releases(job, copy, need, horizon))
                 continue

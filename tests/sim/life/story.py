@@ -4,7 +4,7 @@ from random import Random
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.commands import SetOwnerLimits, SetQuota, StopJob, UncordonNode, UpdateJob
+from gpulayer.core.cluster.commands import SetOwnerLimits, SetQuota, SetTeam, StopJob, UncordonNode, UpdateJob
 from tests.core.cluster.states import CANCELLED, GIB, batch, service
 from tests.sim.life.world import EventfulWorld
 from tests.sim.pool import model
@@ -19,16 +19,18 @@ SHAPES = ((4,), (8,), (2, 2), (4, 4), (4, 4), (2, 4), (8, 4), (8, 8), (2, 2, 2),
 class Story:
     """Puts a whole life on the timeline of `world`. `on_leader_change` is called at each election."""
 
-    def __init__(self, seed):
+    def __init__(self, seed, *, has_teams=False):
         self._random = random = Random(seed)
         # A source of its own, so that the other half of the lives stay as they were when their seeds found a bug.
         self._restricting = Random(f"restrictions {seed}") if seed % 2 == 0 else None
+        self._lending = Random(f"teams {seed}") if has_teams else None
         self._sizes = random.choice(SHAPES)
         self.world = EventfulWorld(*self._sizes, stop_seconds=random.choice((1.0, 2.0, 9.0)), checks=False)
         self.on_leader_change = lambda: None
         # In some lives all work is equal, so that no priority excuses a wait.
         self._priorities = random.choice(((50,), (50,) * 6 + (10, 90), (10, 50, 50, 90)))
         self._services, self._batches = [], []
+        self._add_teams()
         self._add_limits()
         self._add_permanent_services()
         for number in range(random.randint(2, 5)):
@@ -83,6 +85,17 @@ class Story:
             spec = replace(spec, singleton="one")
         return spec
 
+    def _submit(self, spec, seconds, owner):
+        """With teams, more batch jobs are preemptible, and some services run only as guests."""
+        state, random = self.world.state, self._lending
+        foreign = sorted(name for name, host in state.team_hosts.items() if owner not in state.teams[host.team].members)
+        if foreign and spec.kind == "batch" and random.random() < 0.5:
+            grace = 10 if spec.timeout_seconds else random.choice((10, 3600))
+            spec = replace(spec, preemptible=True, stop_grace_seconds=grace)
+        elif foreign and spec.kind == "service" and random.random() < 0.4:
+            spec = replace(spec, preemptible=True, on_nodes=tuple(foreign))
+        self.world.submit(spec, seconds, owner)
+
     def _owner(self):
         return self._random.choice(OWNERS)
 
@@ -115,7 +128,7 @@ class Story:
     def _submit_service(self, spec, latest):
         self._services.append(spec.name)
         start_seconds = self._random.uniform(3, START_SECONDS_MAX)
-        return self._at(0, latest, self.world.submit, self._restricted(spec), start_seconds, self._owner())
+        return self._at(0, latest, self._submit, self._restricted(spec), start_seconds, self._owner())
 
     def _add_traffic(self, name, submitted_at, kind):
         random, at = self._random, submitted_at + 1
@@ -180,13 +193,24 @@ class Story:
 
     def _submit_batch(self, spec, seconds, earliest, latest):
         self._batches.append(spec.name)
-        self._at(earliest, latest, self.world.submit, self._restricted(spec), seconds, self._owner())
+        self._at(earliest, latest, self._submit, self._restricted(spec), seconds, self._owner())
 
     def _add_schedule(self):
         spec = batch("nightly", **self._needs(1, 2, 4), **self._batch_options(100))
         self.world.schedule(spec, 100, self._owner(), minutes=self._random.choice((10, 15)))
 
     # --- commands and faults ---
+
+    def _add_teams(self):
+        """Give some hosts away at the start, and sometimes again in the middle of the life."""
+        if (random := self._lending) is None:
+            return
+        for at in (0, random.uniform(0.2, 0.8) * LIFE_SECONDS)[: random.choice((1, 1, 2))]:
+            hosts = {f"n{n + 1}": random.choice(("vision", "vision", "speech", "")) for n in range(len(self._sizes))}
+            for team in ("vision", "speech"):
+                members = tuple(random.sample(OWNERS, random.choice((1, 1, 2))))
+                nodes = tuple(name for name, owner in hosts.items() if owner == team)
+                self.world.after(at, self.world.do, SetTeam(name=team, members=members, nodes=nodes))
 
     def _add_limits(self):
         random, gpus = self._random, sum(self._sizes)

@@ -20,7 +20,7 @@ from gpulayer.model.units import counted
 def set_team(state: ClusterState, command: SetTeam) -> Applied:
     name = command.name
     if problem := _problem(state, command):
-        return rejected(state, "invalid_request", problem)
+        return rejected(state, "invalid_request", problem, "see gpulayer team set --help")
     team = state.teams.get(name, Team())
     if command.members is not None:
         team = replace(team, members=frozenset(command.members))
