@@ -113,7 +113,9 @@ def report(label, runs, days):
     done = sum(size * row[0].seconds for size, row in zip(gpus, rows, strict=True) if row[2] <= days * DAY) / HOUR
     lost = sum(size * row[3] for size, row in zip(gpus, rows, strict=True)) / HOUR
     idle = f"{sum(run.wasteful_polls for run in runs)} of {sum(run.polls for run in runs)}"
-    print(f"  {label:9} finished {done:6.0f} GPU-hours, lost {lost:4.0f}; a guest waited beside idle GPUs in {idle} polls")
+    print(
+        f"  {label:9} finished {done:6.0f} GPU-hours, lost {lost:4.0f}; a guest waited beside idle GPUs in {idle} polls"
+    )
     for team in TEAMS:
         own = [row for row in rows if row[0].team == team]
         waits = [row[1] / HOUR for row in own]

@@ -14,6 +14,7 @@ from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.reasons.queue import NEVER_FITS, QUOTA
 from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.scheduling.guests import other_teams_hosts
 from gpulayer.model.scheduling.quota import Limited, command_to_allow, limits_of
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import MILLI, format_gpus
@@ -136,8 +137,10 @@ def _never_fit_together(state: ClusterState, job: Job, models: list[Job]) -> Rea
         return None
     sizes = sorted((sum(left_of(node).gpu_milli.values()) for node in nodes), reverse=True)
     shown = " + ".join(map(format_gpus, sizes[:NODES_SHOWN])) + (" + …" if sizes[NODES_SHOWN:] else "")
+    barred = len(other_teams_hosts(state, job.owner))
+    of_teams = f"; other teams own {barred} of those nodes" if barred and not job.spec.preemptible else ""
     return NEVER_FITS.reason(
-        f"{_listed([job, *models], 'gpus_milli')}; they never fit together on nodes with {shown} GPUs",
+        f"{_listed([job, *models], 'gpus_milli')}; they never fit together on nodes with {shown} GPUs{of_teams}",
         hint="request fewer GPUs, serve smaller models, or add a node",
     )
 

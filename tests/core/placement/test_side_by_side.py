@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.jobs.dependencies import pending_for
 from gpulayer.core.placement.side_by_side import Arrangement, obstacle_to_use
 from gpulayer.model.jobs.used_models import ModelPin
+from gpulayer.model.scheduling.team import Team, TeamHost
 from gpulayer.model.state.stored_job import PastRevision, Rollout
 from tests.core.cluster.states import gpu
 from tests.core.sketch import ENDED, model, node, state, user
@@ -78,6 +79,13 @@ def test_a_refusal_names_the_sizes():
         "they never fit together on nodes with 2 + 1 GPUs"
     )
     assert obstacle_to_use(state(*nodes(*[1] * 9), model(gpus=2)), EVAL).text.endswith("1 + … GPUs")
+
+
+def test_a_refusal_says_that_other_teams_own_nodes():
+    cluster = state(*nodes(1, 8), model())
+    owned = replace(cluster, teams={"vision": Team()}, team_hosts={"b": TeamHost(team="vision", since_utc=0.0)})
+    assert obstacle_to_use(cluster, EVAL) is None
+    assert obstacle_to_use(owned, EVAL).text.endswith("with 8 + 1 GPUs; other teams own 1 of those nodes")
 
 
 @pytest.mark.parametrize(

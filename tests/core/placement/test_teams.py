@@ -316,6 +316,21 @@ def test_a_members_request_wakes_her_model_in_place_of_a_guests_busy_one():
     assert world.running() == ["own"]
 
 
+def test_a_members_sweep_leaves_the_guest_that_runs_in_the_room_of_her_model():
+    world = World(2)
+    world.do(cmd.SetTeam(name="vision", members=("ann",), nodes=("n1",)))
+    world.submit(model("llm", gpus=0.5, scale_down_after_seconds=60), 5, "ann")
+    world.run(20)
+    world.request("llm")
+    world.run(300)
+    world.submit(array("guest", gpus=0.5, **GUEST), 5000, "bob")
+    world.run(20)
+    world.submit(array("own", gpus=0.5), 5000, "ann")
+    world.run(120)
+    assert sorted(world.running()) == ["guest", "own", "own", "own"]
+    assert sum(event.kind == "replica.preempted" for event in world.events) == 3
+
+
 def test_the_advice_to_add_preemptible_starts_the_waiting_job():
     world = World(4)
     world.do(cmd.SetTeam(name="vision", members=("ann",), nodes=("n1",)))

@@ -318,9 +318,10 @@ class Oracle:
     def _can_be_stopped(self, other, copy, job):
         """Return whether the job, or a need that it queues behind, may stop an instance at once."""
         is_loan = copy.borrowed_from in {job.id, *(each.replica.job for each in self._kept_ahead(job))}
-        if other.spec.kind == "batch":
-            return other.spec.preemptible and (is_loan or outranks(job, other))
-        return other.size > minimum(other) and (is_loan or other.spec.priority < job.spec.priority)
+        if other.spec.preemptible and (is_loan or outranks(job, other)):
+            return True
+        is_surplus = other.spec.kind == "service" and other.size > minimum(other)
+        return is_surplus and (is_loan or other.spec.priority < job.spec.priority)
 
     def _ends_in_time(self, other, job):
         limit, start_by_utc = other.spec.timeout_seconds, job.reservation.start_by_utc

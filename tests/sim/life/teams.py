@@ -13,6 +13,7 @@ from gpulayer.core.cluster.commands import CommitPlan
 from tests.sim.life import fit
 from tests.sim.life.oracle import REACTION_SECONDS, Oracle
 from tests.sim.life.releases import is_stopping, kept_rooms
+from tests.sim.life.story import REQUEST_SECONDS_MAX
 from tests.sim.pool import EPOCH_UTC
 
 GUEST_STOP_SECONDS = 900.0
@@ -22,6 +23,10 @@ class TeamOracle(Oracle):
     def _on_entry(self, before, command, events):
         earlier = self._scene
         super()._on_entry(before, command, events)
+        stopped = (before.jobs[each.job] for each in events if each.kind == "replica.preempted")
+        if any(job.spec.kind == "service" for job in stopped):  # "never" counted on its staying
+            for wait in self._waits.values():
+                wait.never_at = None
         if not isinstance(command, CommitPlan):
             return
         state = self._world.state
@@ -50,7 +55,9 @@ class TeamOracle(Oracle):
         if tenure == "borrowed":
             stop_seconds = copy.grace_seconds_max or job.spec.stop_seconds
             if not (job.spec.preemptible and copy.guest_of and stop_seconds <= GUEST_STOP_SECONDS):
-                self._breach("teams", "firm guest", job, now, "it has started as a guest that cannot be stopped in time")
+                self._breach(
+                    "teams", "firm guest", job, now, "it has started as a guest that cannot be stopped in time"
+                )
         has_a_reason = before.jobs[job.id].claims or job.spec.nodes or job.replica(copy.replica.index).attempts > 1
         better = {"own": (), "common": ("own",), "borrowed": ("own", "common")}[tenure]
         if not has_a_reason and (free := self._free_hosts(job, better)):
@@ -68,7 +75,9 @@ class TeamOracle(Oracle):
         state, now = self._world.state, self._world.now
         ranks = victim.peers(stopped)
         if all(fit.is_shielded(before, job, victim, rank) for rank in ranks):
-            self._breach("teams", "guest stops member", job, now, f"it has stopped {victim.name} on that one's own host")
+            self._breach(
+                "teams", "guest stops member", job, now, f"it has stopped {victim.name} on that one's own host"
+            )
         if not any(fit.is_guest_of(before, job, victim, rank) for rank in ranks):
             return
         self.exercised["teams: a member stopped a guest"] += 1
@@ -82,6 +91,9 @@ class TeamOracle(Oracle):
         is_single = job.at_once == 1 and len(job.queueing.waiting_replicas()) == 1
         if is_single and fit.fits(state, job, state.instances()) and (free := self._free_hosts(job, ("own", "common"))):
             self._breach("teams", "needless stop", job, now, f"it has stopped {victim.name}, but {free[0]} is free")
+
+    def _can_be_stopped(self, other, copy, job):
+        return fit.is_guest_of(self._scene.state, job, other, copy) or super()._can_be_stopped(other, copy, job)
 
     def _was_started_for_requests(self, victim, stopped):
         """A guest need not get to serve."""
@@ -101,7 +113,9 @@ class TeamOracle(Oracle):
     def _check_waste(self, job, wait):
         super()._check_waste(job, wait)
         scene, state = self._scene, self._scene.state
-        others = [copy for copy in scene.instances if not fit.is_guest_of(state, job, state.jobs[copy.replica.job], copy)]
+        others = [
+            copy for copy in scene.instances if not fit.is_guest_of(state, job, state.jobs[copy.replica.job], copy)
+        ]
         kept = [
             other.assignment_on(room.node, room.devices)
             for other in state.live_jobs()
@@ -112,6 +126,6 @@ class TeamOracle(Oracle):
         own = [node for node in with_room if fit.tenure(state, job, node.id) == "own"]
         is_unlimited = not fit.limits(state, job.owner)
         would_run = len(own) >= job.at_once and is_unlimited and self._may_stop_others(job) and not job.scaling.spare
-        bound = self._world.stop_seconds + REACTION_SECONDS
+        bound = REQUEST_SECONDS_MAX + self._world.stop_seconds + REACTION_SECONDS
         if self._has_lasted(wait, "member waits", would_run, bound):
             self._breach("teams", "member waits", job, wait.lasting["member waits"], "only guests are in its way")

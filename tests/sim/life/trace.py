@@ -22,6 +22,8 @@ def trace(world, breach):
     lines += shown if len(shown) <= EVENTS_MAX else [*shown[:half], "    ...", *shown[-half:]]
     for node in state.nodes.values():
         marks = [*node.marks, *(["lost"] if node.lost_at_utc is not None else [])]
+        if (host := state.team_hosts.get(node.name)) is not None:
+            marks.append(f"of {host.team} ({', '.join(sorted(state.teams[host.team].members))})")
         lines.append(f"  {node.name}, {len(node.capabilities.accelerators)} GPUs {' '.join(marks)}")
         lines += (f"    {_instance(state, copy)}" for copy in state.assignments(node.id))
     lines.append("  jobs:")
@@ -40,6 +42,8 @@ def _instance(state, copy):
     words.append(f"since {copy.placed_at_utc - EPOCH_UTC:.0f}")
     if copy.withdrawn is not None:
         words.append(f"stopping ({copy.withdrawn.code})")
+    if copy.guest_of:
+        words.append("guest")
     if copy.leaving:
         words.append("leaving")
     if copy.borrowed_from is not None:

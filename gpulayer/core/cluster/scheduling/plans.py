@@ -13,7 +13,7 @@ will be free later.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Container, Iterable, Mapping
+from collections.abc import Collection, Container, Mapping
 from dataclasses import dataclass, field
 from functools import reduce
 
@@ -45,7 +45,7 @@ from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
 from gpulayer.model.state.hosts import required_node
 from gpulayer.model.state.replicas import Replica
-from gpulayer.model.state.stored_job import without_claims
+from gpulayer.model.state.stored_job import Claim, without_claims
 from gpulayer.model.units import MILLI, format_gpus
 
 _OWN_PORT_LEVEL = level_of("Assignment.master_port")
@@ -105,9 +105,9 @@ def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
     if broken:
         return _commit_without(state, command, broken)
     for id, replicas in changed.items():
-        nodes = (each.node for each in command.placements if each.job == id and each not in dropped)
+        placed = [each for each in command.placements if each.job == id and each not in dropped]
         job = with_inherited_warnings(state, state.jobs[id], replicas)
-        state = with_job(state, _as_placed(state, job, replicas, nodes))
+        state = with_job(state, _as_placed(state, job, replicas, placed))
     for placement in (each for each in command.placements if each.displaces and each not in dropped):
         state, announced = making_room.displace(state, state.jobs[placement.job], placement.displaces)
         events += announced
@@ -176,18 +176,35 @@ def _commit_without(state: ClusterState, command: cmd.CommitPlan, broken: Contai
     return replace(made, result=Accepted(dropped=made.result.dropped + gone))
 
 
-def _as_placed(state: ClusterState, job: Job, replicas: Mapping[int, Replica], nodes: Iterable[NodeId]) -> Job:
+def _as_placed(state: ClusterState, job: Job, replicas: Mapping[int, Replica], placed: list[cmd.Placement]) -> Job:
     """Return the job with these replicas, and without the claims and the reservation that they have used."""
     if uids.gets_created_account(state, job):
         job = replace(job, gets_created_account=True)
     job = _with_replicas(job, replicas)
     if job.claims:
-        job = trimmed(replace(job, claims=without_claims(job.claims, nodes)))
+        job = trimmed(replace(job, claims=_unused_claims(state, job, placed)))
     if state.feature_level >= _RESERVATIONS_LEVEL:
         job = replace(job, reservation=None, turn_at_utc=state.time_utc)
     for first in sorted(replicas)[:: job.spec.nodes] if job.spec.nodes else ():
         job = with_rendezvous(state, job, first)
     return job
+
+
+def _unused_claims(state: ClusterState, job: Job, placed: list[cmd.Placement]) -> tuple[Claim, ...]:
+    """On a team's host, a placement uses up the claim on its own devices, and not just the first on its node.
+
+    A claim that remained on a taken device would hide which room is still awaited. That room could then be kept for a
+    model, and a guest would have been stopped for nothing.
+    """
+    claims = list(job.claims)
+    nodes = []
+    for each in placed:
+        same = [claim for claim in claims if (claim.node, claim.devices) == (each.node, each.devices)]
+        if same and state.nodes[each.node].name in state.team_hosts:
+            claims.remove(same[0])
+        else:
+            nodes.append(each.node)
+    return without_claims(claims, nodes)
 
 
 def _make_room(state: ClusterState, command: cmd.CommitPlan, held: _Held) -> tuple[ClusterState, list[Event]]:
