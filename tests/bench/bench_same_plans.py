@@ -26,11 +26,11 @@ def place_all(name):
     print(hashlib.sha256(repr(placements).encode()).hexdigest()[:12], len(placements), seconds)
 
 
-def compare(rounds):
+def compare(lists, rounds):
     from tests.bench import beside  # it needs modules that the release lacks
 
     with beside.sources(None) as sources:
-        for name in openb.LISTS:
+        for name in lists:
             runs = {source.label: [] for source in sources}
             for source in sources * rounds:
                 env = os.environ | {"PYTHONPATH": f"{source.directory}:{beside.ROOT}"}
@@ -38,12 +38,16 @@ def compare(rounds):
                 runs[source.label].append(subprocess.check_output(command, env=env, text=True).split())
             for label, rows in runs.items():
                 seconds = statistics.median(float(row[2]) for row in rows)
-                print(f"{name:12} {label:6} {rows[0][1]} placements, digest {rows[0][0]}, {seconds:.2f} s", flush=True)
+                least = min(float(row[2]) for row in rows)
+                digest, count, _ = rows[0]
+                times = f"median {seconds:.2f} s, least {least:.2f} s"
+                print(f"{name:12} {label:6} {count} placements, digest {digest}, {times}", flush=True)
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--lists", nargs="+", choices=list(openb.LISTS), default=list(openb.LISTS))
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--one", help=argparse.SUPPRESS)
     given = parser.parse_args()
-    place_all(given.one) if given.one else compare(given.rounds)
+    place_all(given.one) if given.one else compare(given.lists, given.rounds)

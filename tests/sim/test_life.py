@@ -19,6 +19,14 @@ SITUATIONS = {
     "truth: an expected start was met",
     "truth: never was said",
 }
+TEAM_SITUATIONS = {
+    "teams: a member stopped a guest",
+    "teams: that guest had a higher priority",
+    "teams: work started on a host that is own",
+    "teams: work started on a host that is common",
+    "teams: work started on a host that is borrowed",
+}
+TEAM_SEED = 11
 
 
 def test_the_five_properties_hold_while_traffic_flows():
@@ -33,6 +41,22 @@ def test_the_five_properties_hold_while_traffic_flows():
 def test_a_random_life(seed):
     world, oracle = live(seed)
     assert not oracle.breaches, f"python -m tests.sim.life --seed {seed}\n{trace(world, oracle.breaches[0])}"
+
+
+def test_the_rules_of_teams_hold_while_traffic_flows():
+    world, oracle = live(TEAM_SEED, has_teams=True)
+    assert not oracle.breaches, (
+        f"python -m tests.sim.life --teams --seed {TEAM_SEED}\n{trace(world, oracle.breaches[0])}"
+    )
+    assert {name for name in TEAM_SITUATIONS if not oracle.exercised[name]} == set()
+
+
+@pytest.mark.randomized
+@pytest.mark.full
+@pytest.mark.parametrize("seed", suite.simulator_seeds(gate=1, full=24))
+def test_a_random_life_with_teams(seed):
+    world, oracle = live(seed, has_teams=True)
+    assert not oracle.breaches, f"python -m tests.sim.life --teams --seed {seed}\n{trace(world, oracle.breaches[0])}"
 
 
 @pytest.mark.full

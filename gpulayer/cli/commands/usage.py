@@ -31,8 +31,7 @@ _GAP_REASONS = {"expired": "have expired", "not_recorded": "are missing"}
 @Help(
     examples={
         "Show the GPU-hours of the last 7 days.": "gpulayer usage",
-        "Export a month by owner.": "gpulayer usage --since 30d --by owner --csv",
-        "Show what each team has used, lent and borrowed.": "gpulayer usage --by team",
+        "Export a month of each team's use and loans.": "gpulayer usage --since 30d --by team --csv",
         "Show the tokens of each key.": "gpulayer usage --tokens --by key",
     }
 )
