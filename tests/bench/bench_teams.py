@@ -84,11 +84,16 @@ class Run:
         state = self._world.state
         claimed = [job.assignment_on(each.node, each.devices) for job in state.live_jobs() for each in job.claims]
         waiting = [job for job in state.live_jobs() if job.spec.preemptible and job.queueing.waiting_replicas()]
-        kinds = {job.spec.requirements.gpus_milli: job for job in waiting if not job.claims}
+        kinds = {job.spec.requirements.gpus_milli: job for job in waiting if not self._awaits_a_stop(job)}
         held = [*state.instances(), *claimed]
         self.wasteful_polls += any(fit.fits(state, job, held) for job in kinds.values())
         self.polls += bool(waiting)
         self._world.after(POLL_SECONDS, self._poll)
+
+    def _awaits_a_stop(self, job):
+        """Return whether room is being freed for a job. It then takes that, and does not borrow."""
+        start_by_utc = None if job.reservation is None else job.reservation.start_by_utc
+        return bool(job.claims) or (start_by_utc or math.inf) <= self._world.now_utc + 2 * STOP_SECONDS
 
     def rows(self):
         """Yield each job with its wait, its end, and the seconds for which it has held GPUs in vain."""
