@@ -19,10 +19,7 @@ from gpulayer.model.errors import InvalidRequest
 
 SAME = "same"
 PROBLEMS_SHOWN_MAX = 10
-_HEADERS = (
-    *("name", "names", "user", "users", "username", "login"),
-    *("person", "people", "student", "students", "member", "members"),
-)
+_HEADERS = ("name", "names", "user", "users", "username", "login", "person", "people", "student", "students")
 _SEPARATORS = re.compile(r"[\s,;]+")
 _HINT = f"give one name on each line, such as alice or `alice {SAME}`; begin any other line with #"
 

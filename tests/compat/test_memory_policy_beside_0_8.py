@@ -20,4 +20,6 @@ def test_the_policy_is_refused_and_the_older_node_is_named(release, tmp_path):
         refused = hosts[1].cli("policy", "set", "--limit-memory", "--gateway-only")
         assert refused.returncode != 0
         assert hosts[2].name in refused.stderr
+        (tmp_path / "lab.toml").write_text("[policy]\nlimit-memory = true\ngateway-only = true\n")
+        assert hosts[2].name in hosts[1].cli("apply", str(tmp_path / "lab.toml")).stderr
         assert not hosts[1].client().policy()["gateway_only"]

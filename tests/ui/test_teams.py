@@ -201,3 +201,14 @@ def test_the_map_names_the_hosts_team_and_its_guests_and_usage_adds_up_over_mont
     texts = started.value.path().read_text(), printed
     downloaded, expected = (list(csv.reader(text.splitlines(), quoting=csv.QUOTE_NONNUMERIC)) for text in texts)
     assert downloaded == expected
+
+
+def test_membership_alone_gives_no_login_to_a_removed_person_or_to_a_unix_account(daemon, page):
+    add(daemon, "gone")
+    daemon.call("DELETE", "/v1/people/gone")
+    set_team(daemon, "old", members=["gone", "nobody"])
+    sign_in(page, daemon, "admin", "/people", user="eve")
+    dialog = check_class(page, "old", "gone", "nobody")
+    expect(dialog.get_by_role("checkbox", name="is the same person")).to_have_count(2)
+    expect(button(dialog, "Update old")).to_be_disabled()
+    daemon.call("DELETE", "/v1/teams/old")

@@ -35,7 +35,7 @@ from gpulayer.model.access.standing import record_of, signed_in_person, standing
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NAME_PATTERN, TokenId
 from gpulayer.model.reasons.commands import CANCELLED
-from gpulayer.model.scheduling.guests import teams_of
+from gpulayer.model.scheduling.guests import hosts_of, teams_of
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.units import counted, format_time
 from gpulayer.runtime.host.logind import LINGER_DIRECTORY
@@ -168,13 +168,16 @@ async def remove_person(request: Request, query: _RemovalQuery) -> RemovedPerson
         await _require_person(node, name)
     left_by_admin = _tokens_since_admin(cluster.state, name)
     is_complete = cluster.state.feature_level >= LEVEL
-    is_only_for_jobs = query.cancel_jobs and standing_of(cluster.state, name).is_removed
+    is_only_for_jobs = query.cancel_jobs and standing_of(cluster.state, name).is_removed and not teams
     if not is_only_for_jobs:
         await cluster.propose(cmd.RemovePerson(name=name, is_complete=is_complete))
     cancelled = await _cancel_own_jobs(node, name, caller_of_request(request).name) if query.cancel_jobs else 0
     status = await _status_after_change(request, name)
     if teams:
         status["notes"].append(f"{name} has left {counted(len(teams), 'team')}: {', '.join(teams)}")
+    for team in teams:
+        if hosts_of(cluster.state, team) and not cluster.state.teams[team].members:
+            status["notes"].append(f"{team} has no members left; to make its hosts common: gpulayer team remove {team}")
     if some := ", ".join(left_by_admin[:5]):
         status["notes"].append(
             f"{name} was an admin, and may have created tokens that stay valid, such as {some}; "

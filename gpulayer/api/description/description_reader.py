@@ -30,7 +30,7 @@ from gpulayer.api.jobs.submission import new_job_id
 from gpulayer.api.scheduling.explain import resolved
 from gpulayer.api.weights.weight_sets import pinned_reference
 from gpulayer.core.cluster.applied import namesake_of
-from gpulayer.core.cluster.commands import SetTeam
+from gpulayer.core.cluster.commands import SetLimitMemory, SetTeam
 from gpulayer.core.cluster.description.description import Wanted
 from gpulayer.core.cluster.description.teams import with_whole_teams
 from gpulayer.core.cluster.gateway.exposure import check_relayed_port
@@ -118,6 +118,8 @@ class DescriptionReader:
         if fields.given("policy"):
             with at_path("policy"):
                 found.append(_policy(fields.mapping("policy"), self._node.cluster.state.policy))
+                if fields.mapping("policy").get("limit_memory"):  # refuse before the rest of the policy is committed
+                    require_level(self._node, SetLimitMemory(is_on=True), self.state.feature_level)
         paths: dict[tuple[str, str], str] = {}
         for section in filter(fields.given, SECTIONS):
             for label, entry in fields.mapping(section).items():

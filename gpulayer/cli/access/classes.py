@@ -109,6 +109,8 @@ def new_people(client: Client, argument: str, same: Sequence[str]) -> list[str]:
         silent.update(checked["silent_nodes"])
     if problems:
         hint = f"give a new person another name; for the same person, write `NAME {SAME}` or add --same-person NAME"
+        if any(each.is_from_team for each in listed):
+            hint += ", which also takes team:NAME"
         raise Refused(nothing_changed(problems), hint=hint)
     if silent:
         note(f"note: the names were not checked against the Unix accounts of {', '.join(sorted(silent)):.200}")

@@ -28,6 +28,7 @@ _TEXT_CHARS_MAX = 2 * BODY_BYTES_MAX
 _OBJECT_HEADER = re.compile(rf"^\[(?:{'|'.join(SECTIONS)})\.[\w-]+\]", re.MULTILINE)
 # One of these keys shows that a table is ours, and not a part of some program's configuration.
 _OWN_KEYS = frozenset(("command", "image", "source", "targets"))
+_TEAM_KEYS = frozenset(("members", "nodes"))
 
 
 class DescribedObject(NamedTuple):
@@ -202,7 +203,9 @@ def _descriptions(names: Iterable[str]) -> Iterator[tuple[str, object]]:
                 break
             entries = list(_entries_of(name, parse_toml(name, text)))
             tables = (each.value for each in entries if each.keys[0] in ("services", "models", "schedules", "routes"))
-            if entries and not any(_OWN_KEYS.isdisjoint(each) for each in tables):
+            teams = (each.value for each in entries if each.keys[0] == "teams")
+            has_foreign_team = not all(_TEAM_KEYS.issuperset(each) for each in teams)
+            if entries and not has_foreign_team and not any(_OWN_KEYS.isdisjoint(each) for each in tables):
                 yield name, next((each.value for each in entries if each.path == "set"), None)
 
 

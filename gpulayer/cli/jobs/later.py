@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
@@ -10,10 +11,14 @@ from gpulayer.cli.connection import Connection
 from gpulayer.cli.jobs.job_options import request_from_keys
 from gpulayer.cli.jobs.preflight import warn_before_submit
 from gpulayer.cli.jobs.project_defaults import with_project_defaults
-from gpulayer.cli.render import note, print_json, print_line
+from gpulayer.cli.jobs.team_hosts import other_teams_hosts
+from gpulayer.cli.render import note, note_hint, print_json, print_line
 from gpulayer.cli.transfers.upload_progress import UploadPrinter
+from gpulayer.client.requests import JobRequest
+from gpulayer.client.sync import Client
 from gpulayer.client.times import utc_of
-from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.errors import GpulayerError, InvalidRequest
+from gpulayer.model.reasons.queue import NEVER_FITS
 
 
 def shown_time(at_utc: float, timezone: str | None) -> str:
@@ -59,4 +64,14 @@ def submit_later(
     else:
         print_line(made["name"])
         note(f"the first run is at {shown_time(made['next_utc'] or 0, zone)}; see gpulayer schedule list")
+    _warn_without_a_host(client, request)
     return 0
+
+
+def _warn_without_a_host(client: Client, request: JobRequest) -> None:
+    """Otherwise the user would learn only from the first run that other teams own every host that suits it."""
+    with suppress(GpulayerError):  # the schedule has been created
+        warning = client.dry_run(request).get("warning") if other_teams_hosts(client) else None
+        if warning and warning["code"] == NEVER_FITS.code:
+            note(f"warning: {warning['text']}")
+            note_hint(warning["hint"])

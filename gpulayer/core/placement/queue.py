@@ -219,7 +219,8 @@ class Queue:
 def _has_victims(job: Job) -> bool:
     has_files = bool(job.spec.inputs) or job.spec.checkpoint is not None
     instances = (instance for replica in job.replicas for instance in replica.instances)
-    return job.spec.preemptible or (has_files and any(each.awaits_files for each in instances))
+    # A guest can be stopped even if a rollback has taken --preemptible from its job.
+    return job.spec.preemptible or any(each.guest_of or (has_files and each.awaits_files) for each in instances)
 
 
 def _has_surplus(job: Job) -> bool:

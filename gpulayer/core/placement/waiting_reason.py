@@ -115,7 +115,7 @@ def _hint_to_borrow(refusals: Sequence[OwnedByTeam]) -> str:
     teams = _teams(with_room, "and")
     milli = sum(each.idle_milli or 0 for each in with_room)
     if not milli:
-        return f"a host of {teams} has room; add --preemptible to borrow it"
+        return f"a host of {_teams(with_room, 'or')} has room; add --preemptible to borrow it"
     if milli <= MILLI:
         return f"{format_gpus(milli)} GPU of {teams} is idle; add --preemptible to borrow it"
     return f"{format_gpus(milli)} GPUs of {teams} are idle; add --preemptible to borrow them"

@@ -147,7 +147,7 @@ def _needs_a_host(job: Job) -> bool:
 def notes_on_work(after: ClusterState, staying: list[Work], stranded: list[Work]) -> Iterator[str]:
     for kind, work, noun, sentence in (
         ("batch", staying, "batch job", "of non-members may finish there, but a retry or a task follows the new rules"),
-        ("service", staying, "service", "of non-members may stay, and may also wake, restart and update there"),
+        ("service", staying, "service", "of non-members may stay, and may also wake, restart, update and grow there"),
         ("batch", stranded, "batch job", "can no longer start on any host, and will wait"),
         ("service", stranded, "service", "can no longer start on any host, and will wait"),
         ("schedule", stranded, "schedule", "can no longer start a job on any host"),

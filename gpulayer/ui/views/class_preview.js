@@ -39,7 +39,9 @@ const problemOf = (line, { check }) => line.problem ?? check?.unusable.get(line.
 const isKnown = (line, { check }) => check?.inherits.get(line.name)?.length > 0;
 const isMember = (line, { roster }) => roster?.members.includes(line.name);
 const keepsLogin = (line, { roster }) => roster?.withLogin.includes(line.name);
-const needsTick = (line, values) => isKnown(line, values) && !isMember(line, values);
+// `team set` checks no names, so membership alone does not show that a known name is the same person.
+const wasAdmitted = (line, { roster }) => roster?.admitted.includes(line.name);
+const needsTick = (line, values) => isKnown(line, values) && !wasAdmitted(line, values);
 const isUnconfirmed = (line, values) => needsTick(line, values) && !line.isSame && !values.confirmed.has(line.name);
 
 /** Return the names that get a login and the limits. An updated list leaves the present members as they are. */
@@ -96,11 +98,11 @@ function verdictOf(line, values, existingByLowerCase) {
   if (line.isHeader) return muted("Skipped as a column title.");
   const problem = problemOf(line, values);
   if (problem) return h("span.problem", sentence(problem));
+  if (needsTick(line, values)) return samePersonField(line, values);
   const isLockedOut = values.roster?.lockedOut.includes(line.name);
   if (isLockedOut) return [badge("member", "warn"), muted("Stays locked out, until you extend or restore them.")];
   if (keepsLogin(line, values)) return [badge("member"), muted("Keeps their login and limits.")];
   if (isMember(line, values)) return [badge("member"), muted("Has no login, and gets one and the limits below.")];
-  if (needsTick(line, values)) return samePersonField(line, values);
   const caution = cautionOf(line.name, existingByLowerCase);
   return [values.check && badge("new", caution ? "warn" : "good"), muted(caution)];
 }

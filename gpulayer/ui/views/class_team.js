@@ -34,6 +34,9 @@ function hasLogin(person) {
   return !hasLostIt && person.ways_in.some((way) => way === "token" || way === "sign-in");
 }
 
+/** Return whether somebody has let this person in, and has not removed them since. Their login may have expired. */
+const wasAdmitted = (person) => !person.removed && (person.ways_in.length > 0 || person.state !== "active");
+
 /** Return why the access of somebody who has dropped out is left alone, or null. */
 function whySpared(name, person, otherTeams) {
   const others = otherTeams.filter((team) => team.members.includes(name)).map((team) => team.name);
@@ -57,6 +60,7 @@ export async function checkRoster(name, names) {
     isNew: !team,
     members,
     tokens,
+    admitted: members.filter((each) => people.has(each) && wasAdmitted(people.get(each))),
     withLogin: members.filter((each) => people.has(each) && hasLogin(people.get(each))),
     lockedOut: members.filter((each) => ["suspended", "ended"].includes(people.get(each)?.state)),
     dropped: dropped.map((each) => ({ name: each, whySpared: whySpared(each, people.get(each), otherTeams) })),

@@ -66,7 +66,8 @@ def test_only_other_descriptions_of_the_same_set_count_as_unread(write):
     beside = {"a.toml": WEB, "b.toml": WEB, "empty.toml": "", "broken.toml": "?", "foreign.toml": foreign}
     below = {"sub/c.toml": WEB, "sub/c.txt": WEB, ".git/d.toml": WEB, "own/e.toml": 'set = "lab"'}
     others = {"other/f.toml": WEB, "other/set.toml": 'set = "other"', "venv/pyvenv.cfg": "", "venv/g.toml": WEB}
-    write("lab", beside | below | others)
+    leagues = {"league.toml": '[teams.red]\ncolor = "red"', "scores.toml": "[teams]\nred = 1"}
+    write("lab", beside | below | others | leagues)
     assert read_entries("lab/a.toml").unread == ["lab/b.toml"]
     assert descriptions_below("lab", "lab") == ["lab/own/e.toml", "lab/sub/c.toml"]
     assert descriptions_below("lab/a.toml", "lab") == ["lab/own/e.toml", "lab/sub/c.toml"]

@@ -392,3 +392,15 @@ def test_what_fits_counts_a_teams_host_only_for_those_who_could_start_there():
     room = Explainer(Planner()).room
     assert room(lab.state, replace(new, spec=array("new", preemptible=True)), {}) == {"n1": 2}
     assert room(lab.state, replace(new, spec=array("new")), {})["n1"].team == "vision"
+
+
+def test_a_member_stops_a_guest_whose_service_is_no_longer_preemptible():
+    """A failed update is rolled back without asking, and may leave the guest running."""
+    lab = Lab(1)
+    lab.start("bob", service("web", gpus=1, preemptible=True))
+    job = lab.job("j-web")
+    rolled_back = replace(job, spec=replace(job.spec, preemptible=False))
+    lab.state = replace(lab.state, jobs=lab.state.job_table.with_jobs([rolled_back]))
+    lab.submit("ann", batch("train", gpus=1, priority=0))
+    lab.settle()
+    assert (lab.where("train"), lab.where("web")) == (["n1"], [])

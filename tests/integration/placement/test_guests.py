@@ -94,6 +94,14 @@ def test_a_run_without_a_host_is_told_why_and_the_advice_works(daemon, project):
     assert "only jobs with --priority" not in errors
 
 
+def test_a_schedule_without_a_host_is_told_why(daemon):
+    daemon.call("POST", "/v1/teams/speech", {"nodes": ["n2", "n3"]})
+    made = daemon.cli("submit", "--name", "yearly", "--cron", "0 0 1 6 *", "--gpus", "1", "--", "true")
+    assert made.returncode == 0
+    assert "add --preemptible" in made.stderr
+    assert daemon.cli("schedule", "remove", "yearly").returncode == 0
+
+
 @pytest.mark.full
 def test_an_admin_in_no_team_tests_every_host(daemon):
     found = daemon.cli("doctor", "--gpus", "--all", "--no-containers")

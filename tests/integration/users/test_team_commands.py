@@ -47,7 +47,7 @@ def test_a_class_gets_a_host_limits_and_newcomers(hosts, tmp_path):
     assert "TEAM" not in run(node, "node list")
     Colleague(node, "alice", "user")
     roster = tmp_path / "class.csv"
-    roster.write_bytes(b"\xef\xbb\xbfMembers\r\nalice\r\nbob\r\n")
+    roster.write_bytes(b"\xef\xbb\xbfName\r\nalice\r\nbob\r\n")
 
     assert "joined: alice, bob\n" in run(node, f"team set class --members @{roster} --nodes {first}")
     assert f"common hosts: {second}\n" in run(hosts[2], "team list")
@@ -80,6 +80,16 @@ def test_a_list_is_emptied_only_by_the_word_none(hosts, tmp_path):
     changed = json.loads(run(node, "team set vision --members none --nodes none --json"))
     assert (changed["left"], len(changed["released_nodes"])) == (["erin"], 1)
     assert "has no members" in run(node, "cluster suspend-person team:vision", code=5)
+
+
+def test_a_removal_also_ends_a_later_membership_and_names_a_team_that_is_left_empty(hosts):
+    node, admin = hosts[1], hosts[1].client()
+    Colleague(node, "fay", "user")
+    run(node, "cluster remove-person fay")
+    admin.set_team("alone", members=["fay"], nodes=admin.nodes()[0]["name"])
+    printed = run(node, "cluster remove-person fay --cancel-jobs")
+    advice = printed.partition("to make its hosts common: gpulayer ")[2].splitlines()[0]
+    assert "now common" in run(node, advice)
 
 
 def test_the_commands_for_people_take_a_team_and_name_whom_they_skip(hosts):

@@ -123,4 +123,5 @@ def obstacle_to_update(state: ClusterState, job: Job, spec: JobSpec) -> Rejected
     if spec.preemptible or not (teams := hosting_teams(state, job)):
         return None
     message = f"{job.name} runs on a host of the team {teams[0]}, and must stay preemptible there"
-    return Rejected(code="refused", message=message, hint="cancel it, and submit it again without --preemptible")
+    hint = "if gpulayer team list shows a common host or your own, cancel it and submit it again without --preemptible"
+    return Rejected(code="refused", message=message, hint=hint)
