@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from gpulayer.client.run_code import in_snapshot
 from gpulayer.model.jobs.origin import Origin
+from gpulayer.model.jobs.replica import Exit
 from gpulayer.runtime.process.end.ended import Ended
 from gpulayer.runtime.process.task_directory import thin_task_directory
 from tests.core.cluster.states import batch
@@ -41,7 +42,7 @@ def test_only_a_finished_trial_loses_weights_that_the_project_still_has(tmp_path
         started_at_utc=0.0,
         ended_at_utc=1.0,
         has_succeeded=obstacle != "failed",
-        left_names=("python",) if obstacle == "background" else (),
+        exit=Exit(run=1, left_names=("python",) if obstacle == "background" else ()),
     )
     trio.run(thin_task_directory, ended)
     assert (snapshot / "base.pt").exists() == (obstacle is not None)

@@ -6,7 +6,7 @@ from gpulayer.model.state.job_views import queueing, results, revisions, scaling
 # `Job` itself has the methods for these.
 IDENTITY = ("id", "name", "number", "submitted_at_utc", "submitted_at_index")
 PROGRESS = ("replicas", "tasks", "stopping", "outcome", "ended_at_utc", "skipped_attempts", "outlasts_outages")
-ACCESS = ("owner", "agent", "declared_access", "closes_by_access", "gets_created_account")
+ACCESS = ("owner", "agent", "declared_access", "closes_by_access", "gets_created_account", "is_under_memory_policy")
 
 
 def test_each_field_of_a_job_belongs_to_one_subject():

@@ -28,6 +28,7 @@ FIELDS = (
     "begin_utc",
     "is_on_hold",
     "is_held_for_owner",
+    "kept_hosts",
     "spent_budget",
     "claims",
     "reservation",
