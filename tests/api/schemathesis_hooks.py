@@ -104,6 +104,8 @@ def filter_failure(
         return False  # only the description says that `workdir` needs those two
     if isinstance(failure, RejectedPositiveData) and b"has several replicas" in response.content:
         return False  # whether `replica` may be omitted depends on the job
+    if isinstance(failure, RejectedPositiveData) and b"is not an array" in response.content:
+        return False  # whether `task` may be given depends on the job
     is_submit = case.operation.label == "POST /v1/jobs"
     if isinstance(failure, RejectedPositiveData) and is_submit and not isinstance(case.body, dict):
         return False  # the schema requires an object, but the generator labels a scalar as valid

@@ -1,6 +1,6 @@
 """List, set and remove teams. Everybody may list them, just as everybody sees who owns a job and who has a limit."""
 
-from typing import Annotated
+from typing import Annotated, TypeAlias
 
 from msgspec import Meta, Struct
 from starlette.requests import Request
@@ -19,23 +19,30 @@ from gpulayer.core.views.team_changes import (
     stranded_work,
 )
 from gpulayer.core.views.teams import gpus_milli_of
+from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.access.team_names import notes_on_teams, people_meant_by
+from gpulayer.model.ids import NAME_PATTERN
+from gpulayer.model.jobs.name_lists import NODE_NAME_PATTERN
 from gpulayer.model.scheduling.guests import hosts_of
 from gpulayer.model.scheduling.team import HOSTS_MAX, MEMBERS_MAX, TEAM_PREFIX, Team
 from gpulayer.model.units import share
+from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.responses.teams import TeamChangeJson, TeamJson, TeamsJson, TeamWorkJson
 from gpulayer.wire.api.schema import doc
 
 _WORK_MAX = 1000
+_Member: TypeAlias = Annotated[str, Meta(pattern=f"^(?:{OWNER_PATTERN.pattern}|{TEAM_PREFIX}{NAME_PATTERN.pattern})$")]
+_Host: TypeAlias = Annotated[str, Meta(pattern=f"^{NODE_NAME_PATTERN}$")]
 
 
 class TeamRequestBody(Struct, frozen=True):
     members: Annotated[
-        Annotated[tuple[str, ...], Meta(min_length=0, max_length=MEMBERS_MAX)] | None,
+        Annotated[tuple[_Member, ...], Meta(min_length=0, max_length=MEMBERS_MAX)] | None,
         doc("All its members: names, token:ID, or team:NAME for a team's present members. Default: unchanged."),
+        hint("use a person's name, token:ID or team:NAME"),
     ] = None
     nodes: Annotated[
-        Annotated[tuple[str, ...], Meta(min_length=0, max_length=HOSTS_MAX)] | None,
+        Annotated[tuple[_Host, ...], Meta(min_length=0, max_length=HOSTS_MAX)] | None,
         doc("The names of all its hosts. A host of another team passes to this one. Default: unchanged."),
     ] = None
 
