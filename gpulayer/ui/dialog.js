@@ -17,6 +17,32 @@ let result = null;
 export function openAction(action) {
   const value = action.form?.values() ?? action.field?.value;
   pending = { key: ++dialogCount, action, value, error: null, isSent: false };
+  if (action.preview) loadPreview(pending);
+}
+
+/**
+ * An action's `preview` shows what it would affect. `load()` asks the API once, when the dialog opens, and
+ * `describe(response, value)` draws the response. A failure is shown, but does not prevent the action.
+ */
+async function loadPreview(attempt) {
+  try {
+    attempt.preview = { response: await attempt.action.preview.load() };
+  } catch (error) {
+    attempt.preview = { error };
+  }
+  redraw();
+}
+
+function previewOf({ action, preview, value }) {
+  if (!preview) return h("p.muted", "Checking what this affects…");
+  if (preview.error) return h("p.notice.warn", `What this affects is not known: ${preview.error.message}`);
+  return action.preview.describe(preview.response, value);
+}
+
+/** A part of a preview: a sentence, and the things to which it applies. Without any, it is left out. */
+export function affectedList(text, items) {
+  const lines = items.map((item) => h("li", item));
+  return lines.length > 0 && [h("p", text), h("ul.affected.scrolls", { tabindex: 0, "aria-label": text }, lines)];
 }
 
 /** An action's `isAllowed` makes its `role` unnecessary, and `isDangerous` makes its button red. */
@@ -100,7 +126,8 @@ function dialog(attempt) {
   const style = action.isDestructive?.(value) ? "danger" : "primary";
   const isRunning = attempt.isSent && Boolean(action.run);
   const oncancel = (event) => isRunning && event.preventDefault();
-  const isReady = action.form?.isReady?.(value) ?? true;
+  const awaitsPreview = action.preview && !attempt.preview;
+  const isReady = !awaitsPreview && (action.form?.isReady?.(value) ?? true);
   const confirmation = action.form?.confirmation?.(value) ?? action.confirmation ?? action.label;
   return h(
     "dialog",
@@ -117,6 +144,7 @@ function dialog(attempt) {
       { onsubmit },
       h("h2", { id: "action-title" }, action.title),
       isDone ? attempt.notes.map((text) => h("p.notice", text)) : h("p", action.text),
+      action.preview && !isDone && h("div.effects", { "aria-live": "polite" }, previewOf(attempt)),
       label && h("label.field", label, h("input", { ...field, type: "number", value, autofocus: true, oninput })),
       action.form?.describe(value),
       action.command && equivalentCommand(commandLine(["gpulayer", ...action.command(value)])),
