@@ -7,7 +7,7 @@ from starlette.requests import Request
 from gpulayer.api.access.agent_tokens import agent_json
 from gpulayer.api.http.access import may_hold_keys
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import PEER_REQUEST, caller_of_request, node_of
+from gpulayer.api.http.request_context import caller_of_request, entry_node_of, node_of
 from gpulayer.core.cluster.scheduling.gpu_budgets import low_budget, used_hours
 from gpulayer.core.gateway.catalog import model_routes_of, routes_of, services_of
 from gpulayer.core.gateway.limits import Budget, tightest_budget
@@ -37,11 +37,8 @@ async def allowance(request: Request) -> AllowanceJson:
     limits = state.policy.use_limits(caller.name)
     spent = state.token_ledger.spent_by_owner.get(caller.name, Spent())
     budget = tightest_budget(limits, spent, day)
-    gateways = serving_nodes(table)
+    gateways = serving_nodes(table, entry_node_of(request))
     services = services_of(state)
-    # The caller can reach the node that it has asked, which may have forwarded the request to this one.
-    asked = request.scope["client"][0] if PEER_REQUEST in request.scope else node.node_id
-    gateways.sort(key=lambda each: each.id != asked)
     rules = KeyRules(owner=caller.name, is_own_only=caller.role != "admin")
     key = GatewayKey(digest="", rules=rules, stays_inside=state.policy.stays_inside(caller.name))
     ready = {route.service.job for route in routes_of(Catalog(services=services), table) if route.targets}

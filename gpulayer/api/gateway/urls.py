@@ -10,7 +10,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.access import principal_in
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import ClusterView, caller_of_request, views_of
+from gpulayer.api.http.request_context import ClusterView, caller_of_request, entry_node_of, node_of, views_of
 from gpulayer.api.services.endpoints import ask_leader_about
 from gpulayer.core.views.addresses import gateway_of, http_url, serving_nodes, tcp_address
 from gpulayer.core.views.open_replicas import is_port_known, port_warning
@@ -62,7 +62,7 @@ async def job_url(request: Request, query: _Query) -> UrlJson:
             f"{service.name} is exposed only over TCP, which cannot address one replica",
             hint=f"omit the replica, or see gpulayer job endpoints {service.name}",
         )
-    nodes = await listening_gateways(current.node, GATEWAY_START_SECONDS if query.wait else 0.0)
+    nodes = await listening_gateways(request, GATEWAY_START_SECONDS if query.wait else 0.0)
     first = service.addresses(nodes[0], query.replica, by_domain=True)
     document: UrlJson = {
         "id": service.id,
@@ -133,15 +133,18 @@ def _from_catalog(node: NodeFacade, text: str, cause: Unreachable) -> _Service:
     )
 
 
-async def listening_gateways(node: NodeFacade, wait_seconds: float) -> list[NodeView]:
+async def listening_gateways(request: Request, wait_seconds: float) -> list[NodeView]:
     """Return the nodes whose gateway listens, after waiting for this node's to listen or fail. Raises Refused."""
+    node = node_of(request)
+    entry = entry_node_of(request)
     with trio.move_on_after(wait_seconds):
         while True:
-            seen, own = node.changes.version, gateway_of(node.peers.table().nodes[node.node_id])
-            if own.url or (own.problems and (len(node.peers.table().nodes) == 1 or serving_nodes(node.peers.table()))):
+            seen, table = node.changes.version, node.peers.table()
+            own = gateway_of(table.nodes[node.node_id])
+            if own.url or (own.problems and (len(table.nodes) == 1 or serving_nodes(table, entry))):
                 break
             await node.changes.wait(seen)
-    if serving := serving_nodes(node.peers.table()):
+    if serving := serving_nodes(node.peers.table(), entry):
         return serving
     problems = "; ".join(gateway_of(node.peers.table().nodes[node.node_id]).problems)
     raise Refused(

@@ -289,6 +289,11 @@ def node_of(request: Request) -> NodeFacade:
     return views_of(request).node
 
 
+def entry_node_of(request: Request) -> NodeId:
+    """Return the node that the caller has asked, which may have forwarded the request to this one."""
+    return NodeId(request.scope["client"][0]) if PEER_REQUEST in request.scope else node_of(request).node_id
+
+
 def view_of(request: Request) -> ClusterView:
     return views_of(request).now()
 

@@ -54,7 +54,7 @@ async def status(request: Request) -> StatusJson:
         "leader": node.lifecycle.leader_name or None,
         "version": __version__,
         "node": node.node_name,
-        "gateway_url": next((gateway_of(each).url for each in serving_nodes(current.table)), None),
+        "gateway_url": next((gateway_of(each).url for each in serving_nodes(current.table, node.node_id)), None),
         "uptime_seconds": round(current.now_utc - node.started_at_utc, 3),
         "nodes_by_state": nodes_by_state(usage),
         "away": away_to_json(usage),

@@ -97,7 +97,7 @@ async def notebook_link(request: Request) -> Response:
     job = _required_notebook(request)
     seed = node.cluster.secret(job.owner, notebooks.SECRET, dict(job.spec.secret_pins)[notebooks.SECRET])
     assert seed is not None  # a live job's version is retained
-    gateway = gateway_of((await listening_gateways(node, GATEWAY_START_SECONDS))[0])
+    gateway = gateway_of((await listening_gateways(request, GATEWAY_START_SECONDS))[0])
 
     wanted = TokenRequestBody(
         role="invoke", label=notebooks.KEY_LABEL, job=job.name, lasts_seconds=notebooks.LINK_SECONDS

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.node_view import NodeView, Table
 from gpulayer.model.serving.gateway import GatewayFacts
 
@@ -13,10 +14,19 @@ def gateway_of(node: NodeView) -> GatewayFacts:
     return (node.facts.gateway if node.facts is not None else None) or GatewayFacts()
 
 
-def serving_nodes(table: Table) -> list[NodeView]:
-    """Return the nodes whose gateway listens: the table's own node first, then the others by health and name."""
+def serving_nodes(table: Table, entry: NodeId) -> list[NodeView]:
+    """Return the nodes whose gateway listens, the best one for a caller's link first.
+
+    `entry` is the node through which the caller has reached the cluster. It comes first, because she may be unable to
+    reach any other. Drained nodes come last, because their hosts are about to go down.
+    """
+
+    def rank(node: NodeView) -> tuple[bool, bool, bool, int, str]:
+        is_drained = "draining" in node.marks
+        return node.id != entry, is_drained, not node.is_self, _SERVING_STATES.index(node.state), node.name
+
     serving = (node for node in table.nodes.values() if node.state in _SERVING_STATES and gateway_of(node).url)
-    return sorted(serving, key=lambda node: (not node.is_self, _SERVING_STATES.index(node.state), node.name))
+    return sorted(serving, key=rank)
 
 
 def http_url(gateway: GatewayFacts, name: str, replica: int | None = None, *, by_domain: bool = False) -> str:
