@@ -42,6 +42,9 @@ h1 { font-size: 22px; line-height: 1.25 }
 <p>JupyterLab appears here in a moment.</p></main>
 <script>
 const headers = { Authorization: `token ${location.hash.slice(1)}` };
+// See HOME_SCRIPT.
+const home = new URLSearchParams(location.search).get("home");
+if (/^https?:[/][/]/.test(home)) localStorage.setItem(`gpulayer.home.${location.hash.slice(1, 17)}`, home);
 history.replaceState(null, "", location.pathname);
 const fail = () => {
   document.querySelector("h1").textContent = "This link does not work";
@@ -56,13 +59,16 @@ NOTICE_SCRIPT = """<script>
   const PARKED =
     "Its kernels have ended, including any running cell. To start it again, run `gpulayer notebook`, " +
     "or open it in gpulayer's web UI. Keep this tab open if it has unsaved changes: it reconnects.";
+  const SIGNED_OUT =
+    "gpulayer: This browser is signed out of the notebook.\\nIf it is yours, open it from gpulayer's web UI " +
+    "in another tab. Keep this tab open if it has unsaved changes: it reconnects.";
   const base = JSON.parse(document.getElementById("jupyter-config-data").textContent).baseUrl;
   const notice = document.createElement("div");
   notice.id = "gpulayer-notice";
   notice.setAttribute("role", "alert");
   notice.style.cssText =
     "position: fixed; inset: auto 0 0; z-index: 20000; padding: 1em 2em; font: 15px/1.4 system-ui; " +
-    "color: #000; background: #ffe9a8; white-space: pre-line";
+    "color: #000; background: #ffe9a8; white-space: pre-line; visibility: visible";
 
   function closeNetworkAdvice() {
     for (const dialog of notice.isConnected ? document.querySelectorAll(".jp-Dialog") : []) {
@@ -73,10 +79,16 @@ NOTICE_SCRIPT = """<script>
 
   async function explain(response) {
     if (!response.url.startsWith(`${location.origin}${base}api/`)) return;
+    if (response.ok) document.body.style.visibility = "";
     if (response.ok) return notice.remove();
     const { code, message, hint } = await response.clone().json();
     if (!code || !message) return; // Jupyter's own errors have no code
     notice.textContent = `gpulayer: ${message}.\\n${code === "service_parked" ? PARKED : hint}`;
+    if (response.status === 401) {
+      // The next person at this computer must not read what the tab still shows.
+      document.body.style.visibility = "hidden";
+      notice.textContent = `${SIGNED_OUT}\\nThe gateway says: ${message}.`;
+    }
     document.body.append(notice);
   }
 
@@ -87,6 +99,9 @@ NOTICE_SCRIPT = """<script>
     await explain(response).catch(() => {}); // a body that is not JSON is not the gateway's
     return response;
   };
+  // JupyterLab asks nothing while its tab is hidden.
+  const ask = () => fetch(`${base}api/me`, { cache: "no-store" }).catch(() => {});
+  for (const event of ["focus", "visibilitychange", "pageshow"]) addEventListener(event, ask);
 })();
 </script>"""
 # JupyterLab only says that a kernel has died. The page cannot know why, so this names a possible cause.
@@ -96,6 +111,20 @@ new MutationObserver(() => {
     if (/appears to have died/.test(body.textContent) && !body.textContent.includes("/dev/shm")) body.append(ADVICE);
   }
 }).observe(document.body, { childList: true });
+</script>"""
+# The way back to the web UI, at the address where this browser is signed in, or else at one that the gateway knows.
+# The entry page stores that address under the start of the link's token, so a stranger's link cannot replace it.
+HOME_SCRIPT = """<script>
+(() => {
+  const link = document.createElement("a");
+  link.textContent = "gpulayer home";
+  link.title = "Stop this notebook, or sign out, in gpulayer's web UI";
+  link.href = localStorage.getItem("gpulayer.home.TOKEN_START") ?? "/.gpulayer/home";
+  link.style.cssText =
+    "position: fixed; top: 0; right: 12px; z-index: 100; font: 13px/27px system-ui; " +
+    "color: var(--jp-ui-font-color1); text-decoration: underline";
+  document.body.append(link);
+})();
 </script>"""
 PIP = '#!/bin/sh\nexec "$(dirname "$0")/python" -m pip "$@"\n'
 
@@ -137,14 +166,15 @@ def memory_script(env: dict[str, str]) -> str:
     return MEMORY_SCRIPT.replace("ADVICE", json.dumps(advice))
 
 
-def prepare_page(server: Path, env: dict[str, str]) -> list[str]:
-    """Copy JupyterLab's page with NOTICE_SCRIPT added, and return the options that make the server use the copy."""
+def prepare_page(server: Path, env: dict[str, str], token: str) -> list[str]:
+    """Copy JupyterLab's page with our scripts added, and return the options that make the server use the copy."""
     application = Path(env.get("JUPYTERLAB_DIR") or f"{sys.prefix}/share/jupyter/lab")
     try:
         page = (application / "static/index.html").read_text()
     except OSError:
         return []  # JupyterLab reports that itself
-    write(server / "templates/index.html", page.replace("</body>", f"{NOTICE_SCRIPT}{memory_script(env)}</body>"))
+    scripts = NOTICE_SCRIPT + HOME_SCRIPT.replace("TOKEN_START", token[:16]) + memory_script(env)
+    write(server / "templates/index.html", page.replace("</body>", f"{scripts}</body>"))
     return [f"--LabApp.templates_dir={server}/templates"]
 
 
@@ -198,7 +228,7 @@ def main() -> None:
         # JupyterLab cannot show or empty the trash, so a deleted file would keep its disk space. It asks first.
         "--FileContentsManager.delete_to_trash=False",
         "--FileContentsManager.always_delete_dir=True",
-        *prepare_page(server, env),
+        *prepare_page(server, env, token),
     ]
     # With -I, a file such as random.py in the working directory does not replace a module of the server.
     os.execve(sys.executable, [sys.executable, "-I", "-m", "jupyterlab", *options], env)
