@@ -304,7 +304,7 @@ def unblock(self: object, name: str, *, gpu: str | None = None) -> Call[NodeCare
 
 
 def drain(self: object, name: str, *, deadline_seconds: float | None = None) -> Call[NodeCareJson]:
-    """Move the node's services elsewhere, starting each new instance before stopping the old one.
+    """Move or stop the node's replicas. The result's `effects` say what happens to each.
 
     After `deadline_seconds`, the remaining replicas are stopped and queued. Without a deadline they stay.
     """

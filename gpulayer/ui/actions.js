@@ -1,6 +1,8 @@
 // The changes that a user can make to a job or a node. Each is confirmed in the dialog of dialog.js.
 
-import { jobPath, nodePath } from "./api.js";
+import { jobPath, nodePath, request } from "./api.js";
+import { affectedList } from "./dialog.js";
+import { h } from "./dom.js";
 import { counted } from "./format.js";
 import { pageUrl } from "./router.js";
 import { isOwn } from "./session.js";
@@ -233,14 +235,29 @@ export const uncordon = (node) => ({
   result: () => `Uncordoned ${node.name}`,
 });
 
+const STOPPING = { stays_down: "Stops and stays down:", restarts: "Stops, and starts again elsewhere:" };
+const RUNNING = { stays: "Has nowhere to go now:", moves: "Moves:", finishes: "Finishes here:" };
+const AT_DEADLINE = "At the deadline, what still runs here is stopped and queued. A batch job then starts over.";
+
+function drainEffects({ effects, stops_at_utc: earlierDeadline }, minutes) {
+  if (!effects) return h("p.notice.warn", "The leader's release cannot say what this affects.");
+  if (!effects.length) return h("p", "Nothing runs here.");
+  const lineOf = ({ name, replica, text }) => [h("strong", `${name}.${replica}`), ` ${text}`];
+  const listOf = ([kind, title]) => affectedList(title, effects.filter((each) => each.effect === kind).map(lineOf));
+  const hasDeadline = Boolean(minutes || earlierDeadline);
+  return [
+    Object.entries({ ...STOPPING, ...RUNNING }).map(listOf),
+    hasDeadline && effects.some((each) => each.effect in RUNNING) && h("p.notice.warn", AT_DEADLINE),
+  ];
+}
+
 export const drain = (node) => ({
   label: "Drain",
   isDangerous: true,
   role: "admin",
   title: `Drain ${node.name}?`,
-  text:
-    "Each service replica is ready elsewhere before it stops here, and batch jobs run to their end. " +
-    "At the deadline the remaining replicas are stopped and queued; a batch job then starts over.",
+  text: "Nothing new starts on this node until you uncordon it.",
+  preview: { load: () => request("GET", nodePath(node.id, "/drain?effects=1")), describe: drainEffects },
   field: { label: "Deadline in minutes (optional)", value: "", min: 0 },
   isDestructive: () => true,
   command: (value) => ["node", "drain", node.name, ...(value ? ["--deadline", `${+value}m`] : [])],

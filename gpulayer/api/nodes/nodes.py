@@ -31,6 +31,7 @@ from gpulayer.core.cluster.checkpoints import checkpoints
 from gpulayer.core.cluster.commands import BlockNode, CordonNode, DrainNode, RemoveNode, UnblockNode, UncordonNode
 from gpulayer.core.cluster.nodes.outages import has_default_times
 from gpulayer.core.leader.nodes.node_loss import loss_commands, recorded_outcomes
+from gpulayer.core.views.drain_effects import drain_effects
 from gpulayer.core.views.resolve import resolve_gpu, resolve_node, resolve_replica
 from gpulayer.model.access.principal import Principal
 from gpulayer.model.errors import Refused
@@ -46,7 +47,13 @@ from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import DURATION_MAX, counted
 from gpulayer.wire.api.jobs import reason_to_json
 from gpulayer.wire.api.nodes import blocks_to_json
-from gpulayer.wire.api.responses.cluster import NodeCareJson, RemainingReplica, RemovedJson, StartedServicesJson
+from gpulayer.wire.api.responses.cluster import (
+    DrainEffectJson,
+    NodeCareJson,
+    RemainingReplica,
+    RemovedJson,
+    StartedServicesJson,
+)
 from gpulayer.wire.api.schema import doc
 
 # How long a removal waits for another node to take over the vote.
@@ -74,6 +81,10 @@ class DrainBody(Struct, frozen=True):
         Annotated[float, Meta(ge=0, le=DURATION_MAX)] | None,
         doc("When to stop the replicas that cannot move. Default: an earlier deadline, or never."),
     ] = None
+
+
+class _DrainQuery(Struct, frozen=True):
+    effects: Annotated[bool, doc("Also say what a drain would do now. This changes nothing.")] = False
 
 
 class RemovalBody(Struct, frozen=True):
@@ -155,18 +166,31 @@ async def unblock(request: Request, body: UnblockBody) -> NodeCareJson:
 
 @operation("POST", "/v1/nodes/{node}/drain", role="admin", status=202, errors=(404, 507))
 async def drain(request: Request, body: DrainBody) -> NodeCareJson:
-    """Cordon a node and move its services, starting each elsewhere before stopping it."""
+    """Cordon a node and move or stop its replicas. The response says which."""
     node, named = _resolve(request)
     by_utc = node.cluster.time_utc() + body.deadline_seconds if body.deadline_seconds is not None else None
+    effects = _effects_json(node, named)
     await node.cluster.propose(DrainNode(node=named, by_utc=by_utc))
-    return _maintenance_json(view_of(request), named)
+    return {**_maintenance_json(view_of(request), named), "effects": effects}
 
 
 @operation("GET", "/v1/nodes/{node}/drain", role="read", users="all", errors=(404,))
-async def drained(request: Request) -> NodeCareJson:
+async def drained(request: Request, query: _DrainQuery) -> NodeCareJson:
     """Show the replicas that remain on a node, and what they wait for."""
-    _, named = _resolve(request)
-    return _maintenance_json(view_of(request), named)
+    node, named = _resolve(request)
+    document = _maintenance_json(view_of(request), named)
+    if query.effects:
+        document["effects"] = _effects_json(node, named)
+    return document
+
+
+def _effects_json(node: NodeFacade, named: NodeId) -> list[DrainEffectJson]:
+    return [
+        {"job": job.id, "name": job.name, "replica": replica, "effect": effect, "text": text}
+        for job, replica, effect, text in drain_effects(
+            node.cluster.state, named, node.planner, node.closed_nodes.now()
+        )
+    ]
 
 
 @operation("POST", "/v1/nodes/{node}/remove", role="admin", errors=(404, 409, 507))

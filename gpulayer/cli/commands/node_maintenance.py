@@ -161,9 +161,9 @@ def node_drain(
 ) -> None:
     """Move all replicas off a node, and keep it empty until gpulayer node uncordon.
 
-    Each service replica is ready elsewhere before it is stopped here. A batch job with a checkpoint moves, and any
-    other runs to its end. A replica that fits nowhere else stays, and the output shows what it waits for. A stateful
-    replica stops, and starts here again after the uncordon.
+    A notebook or another stateful service stops at once, and stays down until the uncordon. Most other services keep
+    running until a replacement is ready. A batch job with a checkpoint moves, and any other runs to its end. The
+    output says what happens to each replica.
 
     Parameters
     ----------
@@ -176,8 +176,13 @@ def node_drain(
     client = connection.client()
     seconds = parse_duration(deadline, "deadline") if deadline is not None else None
     state = client.drain(node, deadline_seconds=seconds)
+    effects = state.get("effects", [])  # absent before 0.9.0
+    for each in effects:
+        # The others are listed as remaining.
+        if each["effect"] in ("stays_down", "restarts") and not json:
+            note(f"{each['name']}.{each['replica']} {each['text']}")
     if wait:
-        state = _wait_until_empty(client, state)
+        state = {**_wait_until_empty(client, state), "effects": effects}
     if json:
         print_json(state)
     elif state["left"]:

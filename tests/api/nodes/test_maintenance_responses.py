@@ -25,6 +25,44 @@ def test_a_drain_lists_what_remains_on_the_node_and_what_it_waits_for(snapshot):
     assert lab.transcript == snapshot
 
 
+def test_a_drain_does_what_its_preview_has_said():
+    lab = Lab()
+    lab.ada.post("/v1/nodes/gpu1/cordon")
+    lab.bob.post("/v1/notebook")
+    lab.settle()
+    lab.bob.post("/v1/jobs/notebook-bob/scale", {"replicas": 0})
+    lab.alice.post("/v1/notebook")
+    for name in ("big1", "big2"):
+        lab.serve(lab.sam, name, gpus=1)
+    lab.serve(lab.sam, "lease", stop_after_seconds=60)
+    lab.serve(lab.sam, "pinned", stop_after_seconds=60, node="gpu2")
+    lab.run(lab.sam, "saver", checkpoint="state")
+    lab.run(lab.sam, "train")
+    lab.ada.post("/v1/nodes/gpu1/uncordon")
+    lab.run(lab.sam, "elsewhere", gpus=1, node="gpu1")
+
+    before = lab.state
+    effects = lab.ada.get("/v1/nodes/gpu2/drain?effects=1")["effects"]
+    assert lab.state is before
+    assert {each["name"]: each["effect"] for each in effects} == {
+        "big1": "moves",
+        "big2": "stays",  # big1 takes the last free GPU
+        "lease": "restarts",
+        "notebook-alice": "stays_down",
+        "notebook-bob": "stays_down",
+        "pinned": "stays_down",
+        "saver": "restarts",
+        "train": "finishes",
+    }
+
+    assert lab.ada.post("/v1/nodes/gpu2/drain")["effects"] == effects
+    lab.settle()
+    hosts = {"stays_down": [], "restarts": ["gpu1"], "moves": ["gpu1", "gpu2"], "stays": ["gpu2"], "finishes": ["gpu2"]}
+    for each in effects:
+        instances = [instance for replica in lab.job(each["job"]).replicas for instance in replica.instances]
+        assert sorted(lab.state.nodes[instance.node].name for instance in instances) == hosts[each["effect"]], each
+
+
 def test_a_block_names_a_node_a_gpu_or_the_replica_that_had_trouble(snapshot):
     lab = Lab()
     lab.ran(lab.alice, "train", node="gpu2", exit_code=3)

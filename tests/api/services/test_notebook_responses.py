@@ -77,3 +77,21 @@ def test_a_link_comes_with_notes_on_the_gateway_the_account_and_the_end_date(sna
     lab.bob.get("/v1/notebook", only=("notes",))
     lab.sam.get("/v1/notebook", only=("notes",))
     assert lab.transcript == snapshot
+
+
+def test_a_link_prefers_the_node_that_was_asked_and_avoids_other_drained_ones():
+    lab = Lab(3)
+    lab.alice.post("/v1/notebook")
+    lab.settle()
+
+    def host_of_link(asked):
+        return lab.alice.at(asked).post("/v1/notebook/link")["link"].split("/")[2]
+
+    assert host_of_link("gpu3") == "10.0.0.3:7780"
+    lab.nodes["gpu3"].gateway_facts = GatewayFacts()
+    assert host_of_link("gpu3") == "10.0.0.1:7780"  # the leader
+    lab.ada.post("/v1/nodes/gpu1/drain")
+    assert host_of_link("gpu3") == "10.0.0.2:7780"
+    assert host_of_link("gpu1") == "10.0.0.1:7780"
+    lab.nodes["gpu2"].gateway_facts = GatewayFacts()
+    assert host_of_link("gpu3") == "10.0.0.1:7780"

@@ -64,6 +64,12 @@ def test_a_drain_says_why_each_replica_remains(shell):
     shell.run("node drain gpu2", {"POST /nodes/gpu2/drain": care(*left)})
     shell.run("node drain gpu2 --deadline 1h", {"POST /nodes/gpu2/drain": care(left[-1], stops_at_utc=NOW + HOUR)})
     kept = {"name": "db", "replica": 0, "state": "kept", "node": "gpu2", "copy_command": "gpulayer job cp db.0:. db"}
+    effects = [
+        {"name": "db", "replica": 0, "effect": "stays_down", "text": "stops now, and stays down"},
+        {"name": "train", "replica": 0, "effect": "finishes", "text": "runs to its end"},
+    ]
+    shell.script = {"POST /nodes/gpu2/drain": care(left[-1], effects=effects), "GET /nodes/n-2/drain": care()}
+    shell.run_with_json("node drain gpu2 --wait")
     shell.run_with_json("node drain gpu2 --deadline 0s", {"POST /nodes/gpu2/drain": care(directories=[kept])})
     shell.assert_transcript()
 

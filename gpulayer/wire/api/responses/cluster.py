@@ -126,6 +126,17 @@ class RemainingReplica(TypedDict):
     waits_for: ReasonJson | None
 
 
+class DrainEffectJson(TypedDict):
+    job: str
+    name: str
+    replica: Count
+    effect: Annotated[
+        Literal["stays_down", "restarts", "stays", "moves", "finishes"],
+        doc("The first two stop at once. The others keep running, at most until a deadline."),
+    ]
+    text: str
+
+
 class NodeCareJson(Named):
     gpu: Annotated[str | None, doc("The UUID of the GPU that the request named, or null for the whole node.")]
     marks: Marks
@@ -137,6 +148,9 @@ class NodeCareJson(Named):
     ]
     results: NotRequired[
         Annotated[list[Named], doc("In a drain: up to 100 ended jobs with results there, kept and recent ones first.")]
+    ]
+    effects: NotRequired[
+        Annotated[list[DrainEffectJson], doc("When a drain begins, or on request: what it does to each replica.")]
     ]
 
 
