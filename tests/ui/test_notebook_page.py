@@ -2,11 +2,16 @@
 
 import re
 import shutil
+from contextlib import closing
 
+import pytest
 from playwright.sync_api import expect
 
+import gpulayer
 from tests.fakes.jupyterlab import stand_in_index
 from tests.integration.conftest import TWO_GPUS
+from tests.integration.notebook_cluster import NotebookCluster
+from tests.ui.axe import serious_findings
 from tests.ui.browser import DESKTOP, address_of, sign_in
 from tests.ui.steps import act, follow, region
 
@@ -58,7 +63,7 @@ def test_a_student_waits_for_her_notebook_stops_it_and_resumes_it_with_one_click
 
         follow(page, "Overview")
         expect(region(page, "Your notebook")).to_contain_text("Starts it with 2 GPUs")
-        region(page, "Your notebook").get_by_role("button").click()
+        region(page, "Your notebook").get_by_role("button", name="Open notebook").click()
         page.wait_for_url(ENTRY_PAGE)
     assert len(node.replica(NAME)["devices"]) == 2
 
@@ -79,3 +84,32 @@ def test_a_notebook_whose_files_are_gone_starts_empty_only_by_its_button(browser
         expect(region(page, "Status")).to_contain_text("Its files are missing")
         act(page, "Start empty", f"gpulayer job move {NAME} --empty", within=page.locator("main form"))
         assert_plain(page, "Running on n1")
+
+
+@pytest.mark.full
+def test_a_drain_names_the_notebook_that_it_stops_and_her_main_button_moves_it(browser, tmp_path):
+    with closing(NotebookCluster(tmp_path)) as cluster, browser.new_context(viewport=DESKTOP) as context:
+        page, admin = context.new_page(), context.new_page()
+
+        def ann(node):
+            return gpulayer.connect(node.url, token=sign_in(page, node, "submit", user="ann")["token"])
+
+        node, name = cluster.start(ann)
+        node.call("POST", "/v1/nodes/n2/uncordon", {})
+        sign_in(admin, node, "admin", "/nodes/n1")
+        admin.get_by_role("button", name="Drain").click()
+        dialog = admin.get_by_role("dialog")
+        expect(dialog.get_by_role("list", name="Stops and stays down")).to_contain_text(f"{name}.0 stops now")
+        assert serious_findings(admin) == []
+        dialog.get_by_role("button", name="Drain").click()
+
+        for path in ("", "/notebook"):
+            page.goto(address_of(node) + path)
+            buttons = page.locator(".notebook-actions")
+            expect(buttons.locator(".primary")).to_have_text("Move to n2 and open")
+            expect(buttons.get_by_role("button", name="Stop")).to_be_visible()
+            expect(page.get_by_text("cannot start")).to_have_count(0)
+            assert serious_findings(page) == []
+        buttons.locator(".primary").click()
+        page.wait_for_url(ENTRY_PAGE)
+        assert node.replica(name)["node"] == "n2"

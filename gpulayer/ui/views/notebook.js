@@ -11,6 +11,7 @@ import { folded, hint } from "../widgets.js";
 import { gpuBudgetNotice, pollAllowance } from "./allowance.js";
 import { earlierCard } from "./earlier_notebook.js";
 import { gpuChoice } from "./notebook_gpus.js";
+import { moveButton, moveNotice } from "./notebook_move.js";
 import { NotebookOpener, POLL_SECONDS, notebookError } from "./notebook_opener.js";
 import { gpusText, isStopped, notebookState, plainState } from "./notebook_state.js";
 
@@ -23,16 +24,6 @@ function noteBox(note, name) {
   const plain = fact.replace(name, "your notebook").replace(" is parked ", " is stopped ");
   const text = `${plain.charAt(0).toUpperCase()}${plain.slice(1)}.`;
   return h("div.notice.warn", text, fact !== note && folded("Details", hint(note)));
-}
-
-function moveOffer({ node, text }, job, onclick) {
-  const loss = job.ready > 0 ? "Running cells end, and you" : "You";
-  return h(
-    "div.notice.busy.notebook-move",
-    h("p", `It could start on ${node} now. A move takes your files along. ${loss} must install your packages again.`),
-    folded("Details", hint(text)),
-    h("button", { type: "button", onclick }, `Move to ${node}`),
-  );
 }
 
 /** Return the main button's label, and the sentence that says what it does. */
@@ -49,6 +40,8 @@ function mainAction(job, choice, isAwaited) {
   const isDue = job.state === "running";
   return ["Open notebook", isDue ? "Opens JupyterLab in this tab." : "Opens JupyterLab in this tab when it is ready."];
 }
+
+const waitLabel = (isWaiting) => (isWaiting ? "Waiting…" : "Wait");
 
 const links = (job) =>
   h(
@@ -79,7 +72,6 @@ export function notebookView(signal) {
       waitsForFiles && actionButton(startEmpty(job)),
       lacksBudget && h("button", { type: "button", onclick: openWithoutGpus }, "Open without GPUs"),
       isStillRunning && h("button", { type: "button", onclick: () => opener.enter() }, "Open with the present GPUs"),
-      job && !isStopped(job) && actionButton(stopNotebook(job)),
     ];
   }
 
@@ -90,16 +82,15 @@ export function notebookView(signal) {
     };
     const [label, effect] = mainAction(job, choice, opener.awaited !== null);
     const isBusy = opener.isSent || (opener.awaited !== null && !choice.isChanged);
-    const state = job ? notebookState(job) : plainState(notebook.id ? "Loading…" : "Not started yet");
+    const canMove = Boolean(job && notebook.move && !isStopped(job));
+    // A move would end the kernels of a notebook that runs, so it is then only the second choice.
+    const isMoveMain = canMove && !job.ready && !choice.isChanged;
+    const openProps = { key: "open", type: "submit", class: !isMoveMain && "primary", "aria-busy": isBusy && "true" };
+    const state = job ? notebookState(job, canMove) : plainState(notebook.id ? "Loading…" : "Not started yet");
     return h(
       "form.card",
       { onsubmit },
-      h(
-        "section",
-        { "aria-label": "Status" },
-        state,
-        job && notebook.move && moveOffer(notebook.move, job, () => opener.move(notebook)),
-      ),
+      h("section", { "aria-label": "Status" }, state, canMove && moveNotice(notebook, job)),
       notebook.notes.map((note) => noteBox(note, notebook.name)),
       choice.fields,
       (!job || isStopped(job)) && choice.mayWait && h("div.notice.warn", FULL_CLUSTER),
@@ -107,10 +98,13 @@ export function notebookView(signal) {
       notebookError(opener.error ?? own.error),
       h(
         "div.notebook-actions",
-        h("button.primary", { type: "submit", "aria-busy": isBusy && "true" }, label),
+        isMoveMain && moveButton(notebook, opener, true),
+        h("button", openProps, isMoveMain ? waitLabel(isBusy) : label),
+        job && !isStopped(job) && actionButton(stopNotebook(job)),
+        canMove && !isMoveMain && moveButton(notebook, opener, false),
         otherButtons(job),
       ),
-      hint(effect),
+      hint(isMoveMain ? "If you wait instead, it starts on its own host once that is possible." : effect),
     );
   }
 

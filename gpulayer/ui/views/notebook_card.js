@@ -1,16 +1,33 @@
-// One's own notebook on the home page: its state, and one button that opens it.
+// One's own notebook on the home page: its state, and the buttons that open and stop it.
 
+import { stopNotebook } from "../actions.js";
+import { poll } from "../api.js";
+import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
 import { knowsJobs, live } from "../live.js";
 import { pageUrl } from "../router.js";
 import { hasRole } from "../session.js";
 import { card, hint } from "../widgets.js";
-import { NotebookOpener, notebookError } from "./notebook_opener.js";
+import { moveButton, moveNotice } from "./notebook_move.js";
+import { NotebookOpener, POLL_SECONDS, notebookError } from "./notebook_opener.js";
 import { gpusText, isOwnNotebook, isStopped, notebookState, plainState } from "./notebook_state.js";
 
 /** Return a function that describes the card. It polls only while the notebook waits or is being opened. */
 export function notebookCard(signal) {
   const opener = new NotebookOpener(signal);
+  let waiting = null;
+
+  /** Return the response of /v1/notebook if the notebook waits and could move. */
+  function movable(job) {
+    if (job.state !== "waiting") {
+      waiting?.stop.abort();
+      waiting = null;
+    } else if (!waiting) {
+      const stop = new AbortController();
+      waiting = { stop, own: poll(AbortSignal.any([signal, stop.signal]), "/v1/notebook", POLL_SECONDS) };
+    }
+    return waiting?.own.data?.move ? waiting.own.data : null;
+  }
 
   /** Return the button's label, the sentence that says what it does, and its handler. */
   function actionFor(job) {
@@ -26,16 +43,19 @@ export function notebookCard(signal) {
 
   function content(job) {
     const [label, effect, onclick] = actionFor(job);
-    const mayMove = job.state === "waiting" && Boolean(opener.awaited?.move);
+    const toMove = movable(job);
     const isBusy = opener.isSent || !onclick;
     return [
-      notebookState(job),
-      mayMove && h("p", "To start sooner, see under Settings whether it can move to another host."),
+      notebookState(job, Boolean(toMove)),
+      toMove && moveNotice(toMove, job),
       notebookError(opener.error),
-      hint(effect),
+      !toMove && hint(effect),
       h(
         "div.notebook-actions",
-        h("button.primary", { onclick, "aria-busy": isBusy && "true" }, label),
+        toMove
+          ? moveButton(toMove, opener, true)
+          : h("button.primary", { onclick, "aria-busy": isBusy && "true" }, label),
+        !isStopped(job) && actionButton(stopNotebook(job)),
         h("a", { href: pageUrl("notebook") }, "Settings"),
       ),
     ];

@@ -48,7 +48,7 @@ export const hostOf = (job) => replicaOf(job)?.node ?? job.node;
 const headlineOf = (why) => why.headline || why.text || codeText(why.code);
 
 /** Return the state's `tone` and `title`, perhaps a `note`, and the reason `why` if it has more to say. */
-function stateOf(job) {
+function stateOf(job, canMove) {
   const replica = replicaOf(job);
   const why = replica?.successor?.reason ?? replica?.reason ?? job.reason;
   const running = hostOf(job) ? `Running on ${hostOf(job)}` : "Running";
@@ -82,7 +82,7 @@ function stateOf(job) {
   }
   if (isLoading) return { tone: "busy", title: "Starting JupyterLab" };
   const title = why.code === "gpu_hours_spent" ? "Waiting, because the GPU-hours are spent" : headlineOf(why);
-  return { tone: "warn", title, note: queueNote(job), why };
+  return { tone: "warn", title, note: !canMove && queueNote(job), why };
 }
 
 function queueNote({ outlook, expected_start_utc: expectedUtc }) {
@@ -99,8 +99,8 @@ function queueNote({ outlook, expected_start_utc: expectedUtc }) {
 export const plainState = (title, tone) => h("p.notebook-title", { class: tone }, title);
 
 /** The state as a line with a coloured dot. The scheduler's own words are one click away. */
-export function notebookState(job) {
-  const { tone, title, note, why, output } = stateOf(job);
+export function notebookState(job, canMove = false) {
+  const { tone, title, note, why, output } = stateOf(job, canMove);
   const isOwn = job.owner === session.caller?.name;
   const worded = (text) => (isOwn || typeof text !== "string" ? text : text.replace("your files", "its files"));
   return h(
