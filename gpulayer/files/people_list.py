@@ -3,6 +3,8 @@
 A line has a name, and then `same` if the cluster or a node already knows that very person. The file may come from a
 spreadsheet, so it may have a header, quotes, and empty rows and columns. In place of a name, `team:NAME` stands for a
 team's members, which the caller has to look up.
+
+ui/class_list.js reads a pasted list by the same rules. tests/files/class_lists.py holds both to one table.
 """
 
 from __future__ import annotations
@@ -19,8 +21,10 @@ from gpulayer.model.errors import InvalidRequest
 
 SAME = "same"
 PROBLEMS_SHOWN_MAX = 10
-_HEADERS = ("name", "names", "user", "users", "username", "login", "person", "people", "student", "students")
-_SEPARATORS = re.compile(r"[\s,;]+")
+_HEADER = re.compile(r"names?|users?|username|login|person|people|students?|e-?mail", re.IGNORECASE)
+_SEPARATORS = re.compile(r"[\s\ufeff,;]+")
+# A # inside a word starts no comment, or `ann#2` would become `ann`.
+_COMMENT = re.compile(r'(^|[\s\ufeff,;])"?#.*')
 _HINT = f"give one name on each line, such as alice or `alice {SAME}`; begin any other line with #"
 
 
@@ -67,11 +71,11 @@ def nothing_changed(problems: Sequence[str]) -> str:
 def _rows(text: str, path: str, problems: list[str]) -> Iterator[Listed]:
     is_first = True
     for number, line in enumerate(text.removesuffix("\x1a").split("\n"), 1):
-        cells = [cell.strip("\"'") for cell in _SEPARATORS.split(line.partition("#")[0])]
+        cells = [cell.strip("\"'") for cell in _SEPARATORS.split(_COMMENT.sub("", line))]
         cells = [cell for cell in cells if cell]
         if not cells or cells == ["sep="]:  # Excel's declaration of the separator
             continue
-        is_header = is_first and cells[0].lower() in _HEADERS
+        is_header = is_first and _HEADER.fullmatch(cells[0])
         is_first = False
         if is_header:
             continue
@@ -79,6 +83,8 @@ def _rows(text: str, path: str, problems: list[str]) -> Iterator[Listed]:
         row = Listed(name, is_same=bool(rest), place=f"{path}, line {number}")
         if name.lower() == SAME:
             problems.append(row.problem(f"the name is missing before `{SAME}`"))
+        elif name.startswith("gpl_"):  # the names are checked in a URL, where a secret must not be
+            problems.append(row.problem("this is a token, not a name"))
         elif [word.lower() for word in rest] in ([], [SAME]):
             yield row
         else:  # the line is not quoted, because the file may be a list of tokens

@@ -8,7 +8,7 @@ const NAME = /^[A-Za-z_][A-Za-z0-9_.@-]{0,63}$/;
 const HEADER = /^(names?|users?|username|login|person|people|students?|e-?mail)$/i;
 const SEPARATORS = /[\s,;]+/;
 // A # inside a word starts no comment, or `ann#2` would become `ann`.
-const COMMENT = /(^|[\s,;]|^\s*")#.*/;
+const COMMENT = /(^|[\s,;])"?#.*/s;
 
 function cellsOf(line) {
   const cells = line.replace(COMMENT, "").split(SEPARATORS);

@@ -4,6 +4,7 @@ import pytest
 
 from gpulayer.files.people_list import people_in
 from gpulayer.model.errors import InvalidRequest
+from tests.files.class_lists import CLASS_LISTS
 
 
 def read(tmp_path, text):
@@ -11,16 +12,14 @@ def read(tmp_path, text):
     return [(each.name, each.is_same) for each in people_in([f"@{tmp_path}/class"])]
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        "alice\nbob same",
-        "# term\n\n alice  # new\nbob\tSAME\n",
-        '\ufeffsep=;\r\nName;Known\r\n"alice";\r\n;\r\n"bob";"same"\r\n',
-    ],
-)
-def test_the_usual_forms_mean_the_same(tmp_path, text):
-    assert read(tmp_path, text) == [("alice", False), ("bob", True)]
+@pytest.mark.parametrize(("text", "expected"), CLASS_LISTS.items())
+def test_the_command_reads_a_class_list_as_the_page_does(tmp_path, text, expected):
+    if expected is not None:
+        assert read(tmp_path, text) == expected
+        return
+    with pytest.raises(InvalidRequest) as refusal:
+        read(tmp_path, text)
+    assert "secret" not in refusal.value.message
 
 
 @pytest.mark.parametrize(
