@@ -8,10 +8,10 @@ import pytest
 from playwright.sync_api import expect
 
 import gpulayer as gl
-from gpulayer.files.people_list import people_in
-from gpulayer.model.errors import InvalidRequest
+from tests.files.class_lists import CLASS_LISTS
 from tests.integration.conftest import ONE_GPU
 from tests.integration.daemon import Daemon
+from tests.ui.axe import serious_findings
 from tests.ui.browser import PHONE, address_of, sign_in
 from tests.ui.steps import MARKUP, choose, follow, region, row_of
 
@@ -184,22 +184,52 @@ def test_a_pasted_class_is_checked_first_and_its_tokens_survive_a_partial_failur
     expect(logins).to_be_hidden()
 
 
-LISTS = [
-    "\ufeffStudent;\r\nann;\r\n;\r\nbob;same\r\n",
-    "sep=;\n# autumn term\n'ann' # left early\n\tBob\tSAME\n\x1a",
-    "ann\nname\nann.lee@example.org\n",
-    *("ann,bob", "ann\nANN", "same", "ann same same", "Ann <ann@example.org>", "1234", "zoë", "a" * 65, "an\u200bn"),
-]
-
-
-def test_the_page_reads_a_class_list_as_the_command_does(daemon, page, tmp_path):
+def test_the_page_reads_a_class_list_as_the_command_does(daemon, page):
     page.goto(address_of(daemon))
-    for text in LISTS:
-        (tmp_path / "class.txt").write_bytes(text.encode())
-        try:
-            expected = [(each.name, each.is_same) for each in people_in([f"@{tmp_path}/class.txt"])]
-        except InvalidRequest:
-            expected = None
+    for text, expected in CLASS_LISTS.items():
         lines = page.evaluate("async (text) => (await import('/ui/static/class_list.js')).readClassList(text)", text)
         people = [(line["name"], line["isSame"]) for line in lines if "name" in line]
         assert (None if any("problem" in line for line in lines) else people) == expected, text
+
+
+def test_the_last_day_ends_only_the_newcomers_and_a_removal_lists_what_it_affects(daemon, page):
+    add(daemon, "term-tutor", days=3650)
+    add(daemon, "term-guest")
+    guests_end = daemon.client().set_end_date("term-guest", "+2d")["end_date_utc"]
+    sign_in(page, daemon, "admin", "/people?q=term-", user="eve")
+    button(page, "Add a class").click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("Class list").fill("Email\nterm-ann\nterm-tutor same\nterm-guest same\nterm-bob")
+    year = date.today().year + 1
+    dialog.get_by_label("Last day").fill(f"{year}-06-30")
+    button(dialog, "Check the names").click()
+    expect(dialog).to_contain_text("term-tutor (no end date), term-guest (")
+    assert serious_findings(page) == []
+    button(dialog, "Add 4 people").click()
+    expect(row_of(page, "term-bob")).to_contain_text(f"until 30 Jun {year}")
+    ann, tutor, guest = (daemon.client().person(f"term-{name}") for name in ("ann", "tutor", "guest"))
+    assert ann["end_date_utc"] == ann["logins"][0]["expires_at_utc"]
+    assert (tutor["end_date_utc"], guest["end_date_utc"]) == (None, guests_end)
+
+    token = daemon.call("POST", "/v1/tokens", {"role": "submit", "user": "term-ann"})["token"]
+    client = gl.connect(daemon.url, token=token)
+    train = client.submit(gl.batch(["sleep", "600"], name="train", gpus=1))
+    daemon.wait_job(train.id, lambda status: status["state"] == "running")
+    client.submit_document(gl.batch(["true"], name="queued", gpus=1))
+    client.schedule(gl.batch(["true"], name="nightly"), "@yearly")
+    choose(row_of(page, "term-ann"), "End date")
+    expect(dialog.get_by_label("These schedules skip")).to_have_text("nightly")
+    button(dialog, "Close").click()
+    for name in ("term-ann", "term-bob"):
+        page.get_by_label(f"Select {name}").check()
+    button(page.get_by_role("group", name="Selection"), "Remove").click()
+    expect(dialog.get_by_label("These jobs are held")).to_have_text("term-ann: queued")
+    expect(dialog.get_by_label("These jobs go on")).to_have_text("term-ann: train")
+    expect(dialog.get_by_label("These tokens end").get_by_role("listitem")).to_have_count(2)
+    expect(dialog).not_to_contain_text("notebook")
+    assert serious_findings(page) == []
+    button(dialog, "Remove").click()
+    expect(dialog).to_be_hidden()
+    follow(page, "Overview")
+    expect(region(page, "Problems")).to_contain_text("train holds 1 GPU, but term-ann was removed")
+    assert serious_findings(page) == []

@@ -10,7 +10,6 @@ root or the daemon's own account. In `tokens_today` and similar fields, a token 
 """
 
 import math
-import os
 import time
 from collections.abc import Iterable
 from typing import Annotated
@@ -22,12 +21,13 @@ from gpulayer.api.access.left_notebooks import has_no_access, left_notebooks
 from gpulayer.api.access.local_accounts import accounts_by_node
 from gpulayer.api.access.name_checks import with_checks
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.local_callers import admin_name
+from gpulayer.api.http.local_callers import is_local_admin
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
 from gpulayer.api.scheduling.quotas import quota_of
 from gpulayer.core.cluster.access.person_access import serves_others
 from gpulayer.core.cluster.scheduling.gpu_budgets import used_hours
+from gpulayer.core.views.departures import departure_of
 from gpulayer.core.views.notebook_ends import notes_on_departed, notes_on_end_date
 from gpulayer.core.views.people import LocalAccounts, PersonView, people_of
 from gpulayer.model.access.calendar import day_of, spent_in
@@ -97,10 +97,6 @@ def no_such_person(name: str) -> NotFound:
     return NotFound(f"there is no person {shown(name)}", hint="gpulayer cluster people shows the names")
 
 
-def is_local_admin(name: str) -> bool:
-    return name in ("root", admin_name(os.geteuid()))
-
-
 async def status_json(node: NodeFacade, name: str, accounts: dict[str, LocalAccounts]) -> PersonStatusJson:
     state = node.cluster.state
     if (view := people_of(state, accounts).get(name)) is None:
@@ -114,7 +110,7 @@ async def status_json(node: NodeFacade, name: str, accounts: dict[str, LocalAcco
         )
     if notebook := (await left_notebooks(node, [listed])).get(name):
         listed["notebook"] = notebook
-    return {**listed, "belongings": _belongings(state, name, view)}
+    return {**listed, "belongings": _belongings(state, name, view), "departure": departure_of(state, name)}
 
 
 def sign_in_json(name: str, view: PersonView) -> PersonJson:

@@ -19,15 +19,17 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from gpulayer.api.access.local_accounts import accounts_by_node
-from gpulayer.api.access.people import NAMES_MAX, is_local_admin, name_in, no_such_person, sign_in_json, status_json
+from gpulayer.api.access.people import NAMES_MAX, name_in, no_such_person, sign_in_json, status_json
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.gateway.gateway_sync import wait_for_gateways
+from gpulayer.api.http.local_callers import is_local_admin
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.jobs.owner_jobs import JOBS_PER_ENTRY
 from gpulayer.api.scheduling.usage import Time
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.access.person_access import LEVEL, serves_others
+from gpulayer.core.views.departures import departure_of
 from gpulayer.core.views.notebook_ends import notes_on_new_end_date
 from gpulayer.core.views.people import people_of
 from gpulayer.model.access.logins import expiry_of, logins_by_name, usual_login
@@ -167,6 +169,7 @@ async def remove_person(request: Request, query: _RemovalQuery) -> RemovedPerson
     if not teams:  # a member need not have signed in
         await _require_person(node, name)
     left_by_admin = _tokens_since_admin(cluster.state, name)
+    departure = departure_of(cluster.state, name)
     is_complete = cluster.state.feature_level >= LEVEL
     is_only_for_jobs = query.cancel_jobs and standing_of(cluster.state, name).is_removed and not teams
     if not is_only_for_jobs:
@@ -196,6 +199,7 @@ async def remove_person(request: Request, query: _RemovalQuery) -> RemovedPerson
         "secrets": len(cluster.state.secrets.get(name, {})),
         "cancelled_jobs": cancelled,
         "belongings": status["belongings"],
+        "departure": departure,
         "notes": status["notes"],
     }
     if "notebook" in status:

@@ -25,6 +25,7 @@ from starlette.responses import Response
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import Caller
+from gpulayer.api.http.local_callers import is_local_admin
 from gpulayer.api.http.outlooks import Outlooks
 from gpulayer.api.http.problems import JSON
 from gpulayer.api.jobs.replica_owner import ReplicaOwners
@@ -35,6 +36,7 @@ from gpulayer.core.placement.capacity import NodeUsage, capacities_of
 from gpulayer.core.placement.explainer import Explainer
 from gpulayer.core.placement.refusal_text import KEEPS_ROOM
 from gpulayer.core.placement.what_if import WhatIf
+from gpulayer.core.views.departures import unattended_gpu_problems
 from gpulayer.core.views.job_status import job_view, with_hints_for_user
 from gpulayer.core.views.outlook import as_never_starting
 from gpulayer.core.views.problems import (
@@ -132,6 +134,7 @@ class ClusterView:
             found += lost_service_problems(self.state, self.now_utc)
             found += restore_problems(self.state)
             found += port_problems(self.state, self.table)
+            found += unattended_gpu_problems(self.state, self.now_utc, is_local_admin)
         return sorted(found, key=lambda problem: problem.severity != "error")
 
     def view(

@@ -11,7 +11,7 @@ For example, `gpulayer job prune train --free` takes these steps:
 3. The leader commits that the others are forgotten. Only then are the nodes asked to delete the files.
 
 A job is *kept* after `gpulayer job keep`. A stateful service is *protected* for 30 days after its end, unless a request
-with `free` gives its id.
+with `free` gives its id, or gives as `owner` a person who was removed.
 """
 
 from collections.abc import Container, Mapping, Sequence
@@ -36,6 +36,7 @@ from gpulayer.core.views.shared_files import shared_files, tasks_to_leave
 from gpulayer.core.views.snapshots import live_models_by_trainer, snapshots_in_use
 from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.access.principal import Precedence
+from gpulayer.model.access.standing import standing_of
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId
 from gpulayer.model.jobs.snapshot_paths import divided_snapshot, run_directory
@@ -97,7 +98,7 @@ async def prune(request: Request, body: PruneBody) -> PrunedJson:
     """Remove ended jobs from the cluster's state. Their logs and files can no longer be requested.
 
     A user removes only their own. Kept jobs stay, and so do those whose files a live job needs. A stateful service
-    stays for 30 days after its end, unless `jobs` has its id and `free` is set.
+    stays for 30 days after its end, unless `free` is set, and `jobs` has its id or `owner` was removed.
     """
     node = node_of(request)
     earlier = await pruned_earlier(node) if body.free else []
@@ -185,12 +186,14 @@ def _removable(
     """Return the jobs that may go, and those that stay for another job. Raises Refused for some that are named."""
     needed = needed_files(state)
     shared = shared_files(state, jobs) if body.free else {}
+    # A removed person cannot undo a cancel, which is what the protection is for.
+    is_for_removed = body.owner is not None and standing_of(state, body.owner).is_removed
     removable = []
     staying: list[StayingJobJson] = []
     for job in jobs:
         by_cause = {need.cause: need.by for need in needed.get(job.id, ())}
         # A name stands for every ended job of that name, so only an id shows that these very files are meant.
-        is_meant = body.free and job.id in (body.jobs or ())
+        is_meant = body.free and (is_for_removed or job.id in (body.jobs or ()))
         stays_protected = by_cause.pop("protected", None) is not None and not is_meant
         other = by_cause.get("weights") or next(iter(by_cause.values()), None) or shared.get(job.id)
         if other is None and not stays_protected:

@@ -10,6 +10,7 @@ from gpulayer.cli.render import Row, ago, note, print_line, print_table
 from gpulayer.model.units import counted, format_bytes
 
 if TYPE_CHECKING:
+    from gpulayer.model.access.people import Departure
     from gpulayer.wire.api.responses.people import (
         BelongingsJson,
         ExtendedPersonJson,
@@ -150,7 +151,13 @@ def note_extension(person: ExtendedPersonJson) -> None:
 
 def note_removal(removed: RemovedPersonJson) -> None:
     name = removed["name"]
-    note(f"removed {name}, with their tokens, keys and schedules")
+    if (ended := removed.get("departure")) is None:  # from a leader of an earlier release
+        note(f"removed {name}, with their tokens, keys and schedules")
+    else:
+        credentials = f"{counted(len(ended['tokens']), 'token')} and {counted(len(ended['keys']), 'key')}"
+        note(f"removed {name}, with {credentials}")
+        if ended["schedules"]:
+            note(f"deleted schedules: {_some(ended['schedules'])}")
     if cancelled := removed.get("cancelled_jobs"):
         note(f"cancelled {counted(cancelled, 'job')}")
     if "belongings" in removed:
@@ -161,6 +168,24 @@ def note_removal(removed: RemovedPersonJson) -> None:
     for line in notebook_lines(removed.get("notebook")):
         note(line)
     note_all(removed.get("notes", ()))
+
+
+def note_removed_class(people: list[RemovedPersonJson]) -> None:
+    """Name the commands that clean up after them all. They spell out the names, because the people have left teams."""
+    names = ",".join(each["name"] for each in people)
+    belongings = [each["belongings"] for each in people if "belongings" in each]
+    if any(each["job_count"] for each in belongings):
+        note(f"to cancel the live jobs of them all: gpulayer cluster remove-person {names} --cancel-jobs")
+    if any(each["ended_job_count"] for each in belongings):
+        note(f"to delete the files of all their ended jobs: gpulayer job prune --free --owner {names}")
+
+
+def note_coming_departure(things: Departure) -> None:
+    effects = ("to be parked", "to be held", "to go on", "to skip their runs")
+    lists = (things["parked"], things["held"], things["continuing"], things["schedules"])
+    for effect, names in zip(effects, lists, strict=True):
+        if names:
+            note(f"  {effect} then: {_some(names)}")
 
 
 def note_all(notes: Iterable[str]) -> None:

@@ -9,10 +9,12 @@ command deletes snapshots itself (client/pruned_runs.py), and a `Removal` is the
 """
 
 # No `from __future__ import annotations`: add_job_options needs the evaluated signature.
+import time
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
+from gpulayer.cli.access.classes import existing_owners
 from gpulayer.cli.commands.job_control import wait_limit
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
@@ -28,7 +30,8 @@ from gpulayer.client import cluster_calls, job_calls
 from gpulayer.client.internal import send
 from gpulayer.client.pruned_runs import Removal, Report, prune_call, snapshots_of
 from gpulayer.client.sync import Client, Job
-from gpulayer.model.errors import InvalidRequest, escaped
+from gpulayer.files.people_list import is_class
+from gpulayer.model.errors import InvalidRequest, WaitTimeout, escaped
 from gpulayer.model.jobs.code import changed_text
 from gpulayer.model.jobs.declarations import RERUN_OPTIONS
 from gpulayer.model.jobs.name_patterns import is_pattern
@@ -40,6 +43,7 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.responses.specification import Specification
 
 STAYING_SHOWN_MAX = 10
+STOPPING_SECONDS_MAX = 60.0
 
 
 @Help(
@@ -215,12 +219,13 @@ def job_prune(
     older_than
         Only the jobs that ended at least this long ago, such as 2d.
     owner
-        Only the jobs of this owner.
+        Only the jobs of this owner, or of several as alice,bob, team:NAME or @FILE.
     free
         Also delete their files, and those of jobs that were pruned earlier. Takes only your own jobs, unless you give
         ids or --owner. That includes their snapshots, with the outputs in them. A --workdir and files that a live job
-        needs stay. For 30 days after its end, a stateful service is deleted only by its id. So are a snapshot's edited
-        source files, what was written there after the job's end, and the code of a live model.
+        needs stay. For 30 days after its end, a stateful service is deleted only by its id, or with --owner if its
+        owner was removed. A snapshot's edited source files, what was written there after the job's end, and the code
+        of a live model are deleted only by the id.
     dry_run
         List the jobs without removing them. With --free, also list each snapshot with its size.
     """
@@ -232,16 +237,62 @@ def job_prune(
             raise InvalidRequest("a job name is empty", hint="give its name or id; see gpulayer job list --all")
     seconds = 0.0 if older_than is None else parse_duration(older_than, "older-than")
     client = connection.client()
-    body = cluster_calls.prune_body(
-        job or None, state=state, older_than=seconds, owner=owner, dry_run=dry_run, free=free
-    )
-    report = send(client, prune_call(body, lambda report: report))
+    owners: Sequence[str | None] = [owner]
+    if owner is not None and is_class([owner]):
+        if job:
+            raise InvalidRequest("names of jobs cannot be combined with several owners", hint="use the jobs' ids")
+        owners = existing_owners(client, owner)
+    frees_everything = free and not (job or state or seconds)
+    deadline = time.monotonic() + STOPPING_SECONDS_MAX
+    removed: list[PrunedJobJson] = []
+    has_left_files = False
+    for each in owners:
+        if each is not None and frees_everything and not dry_run:
+            has_left_files |= not _await_cancelled(client, each, deadline)
+        body = cluster_calls.prune_body(
+            job or None, state=state, older_than=seconds, owner=each, dry_run=dry_run, free=free
+        )
+        report = send(client, prune_call(body, lambda report: report))
+        _print_report(report, free=free, dry_run=dry_run, json=json)
+        if each is not None and frees_everything:
+            _note_unselected(client, each, report)
+        removed += report.removed
+        has_left_files |= any(removal.obstacle for removal in report.removals.values())
+    if json:
+        print_json(removed)
+    has_left_files |= any(map(_may_have_files, removed))
+    return 1 if free and not dry_run and has_left_files else 0
+
+
+def _await_cancelled(client: Client, owner: str, deadline: float) -> bool:
+    """Return whether the owner's stopping jobs have ended. `remove-person --cancel-jobs` does not wait for them."""
+    try:
+        for each in client.jobs(owner=owner):
+            if each["state"] == "stopping":
+                note(f"waiting for {each['name']} to stop")
+                Job(client, each["id"], each["name"]).wait(max(0.0, deadline - time.monotonic()))
+    except WaitTimeout:
+        note_hint(f"a job of {owner} is still stopping; repeat the command once it has ended")
+        return False
+    return True
+
+
+def _note_unselected(client: Client, owner: str, report: Report) -> None:
+    """Explain the files of an owner that no pruning deletes."""
+    jobs = client.jobs("all", owner=owner)
+    if live := [each["name"] for each in jobs if each["ended_at_utc"] is None]:
+        note(f"live jobs of {owner} keep their files until you cancel them: {changed_text(live)}")
+    if kept := [f"{each['name']} ({each['id']})" for each in jobs if each["results"]["kept"]]:
+        note(f"kept results of {owner} stay until gpulayer job keep ID --release: {changed_text(kept)}")
+    if not (jobs or report.removed):
+        note(f"{owner} has no ended job, and no node has reported files of an earlier one")
+
+
+def _print_report(report: Report, *, free: bool, dry_run: bool, json: bool) -> None:
     removed = report.removed
     removals = report.removals
     _note_staying(report.staying, dry_run=dry_run)
-    if json:
-        print_json(removed)
-    else:
+    if not json:
         for each in removed:
             print_line(f"{each['id']} {each['name']}")
         note(f"{'would remove' if dry_run else 'removed'} {counted(len(removed), 'ended job')}{_owners_of(removed)}")
@@ -253,8 +304,6 @@ def job_prune(
         _note_spared(report, dry_run=dry_run)
     elif snapshots := snapshots_of(removed):
         note(f"without --free, this keeps {_counted_snapshots(snapshots)}")
-    has_left_files = any(each.obstacle for each in removals.values()) or any(map(_may_have_files, removed))
-    return 1 if free and not dry_run and has_left_files else 0
 
 
 def _note_staying(jobs: "list[StayingJobJson]", *, dry_run: bool) -> None:

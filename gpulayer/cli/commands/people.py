@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
 from typing import TYPE_CHECKING, Annotated, TypeAlias, TypeVar
 
 from gpulayer.cli.access.classes import change_people
@@ -19,8 +18,10 @@ from gpulayer.cli.access.people_report import (
     belonging_lines,
     local_time,
     note_all,
+    note_coming_departure,
     note_extension,
     note_removal,
+    note_removed_class,
     print_people,
     print_person,
 )
@@ -36,7 +37,7 @@ from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound
 from gpulayer.model.units import parse_duration
 
 if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.people import PersonStatusJson
+    from gpulayer.wire.api.responses.people import PersonStatusJson, RemovedPersonJson
 
 _Name: TypeAlias = Annotated[str, Parameter(help="The person's name, as gpulayer cluster people shows it.")]
 _Names: TypeAlias = Annotated[
@@ -148,6 +149,8 @@ def _note_end_date(person: PersonStatusJson) -> None:
     name = person["name"]
     end_utc = person["end_date_utc"]
     note(f"{name} has no end date" if end_utc is None else f"the access of {name} ends at {local_time(end_utc)}")
+    if end_utc is not None and "departure" in person:
+        note_coming_departure(person["departure"])
     note_all(person["notes"])
 
 
@@ -188,8 +191,17 @@ def cluster_remove_person(
         Also cancel their jobs, except shared and public services. It works after the removal too.
     """
     client = connection.client()
-    remove = partial(client.remove_person, cancel_jobs=cancel_jobs)
-    _change(client, name, remove, note_removal, json=json, locks_out=True)
+    removed: list[RemovedPersonJson] = []
+
+    def remove(each: str) -> RemovedPersonJson:
+        removed.append(client.remove_person(each, cancel_jobs=cancel_jobs))
+        return removed[-1]
+
+    try:
+        _change(client, name, remove, note_removal, json=json, locks_out=True)
+    finally:  # one person's refusal does not undo the other removals
+        if len(removed) > 1 and not json:
+            note_removed_class(removed)
 
 
 @Help(examples={"Admit that person again.": "gpulayer cluster restore-person alice"})

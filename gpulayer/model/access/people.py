@@ -5,7 +5,7 @@ See docs/operate/users.md and docs/operate/sign-in.md.
 
 from __future__ import annotations
 
-from typing import Literal, TypeAlias
+from typing import Literal, TypeAlias, TypedDict
 
 from msgspec import Struct
 
@@ -68,6 +68,17 @@ class Person(Struct, frozen=True, kw_only=True):
     def is_barred(self) -> bool:
         """Whether their queued jobs and their schedules are held."""
         return self.is_suspended or self.has_ended
+
+
+class Departure(TypedDict):
+    """The names of a person's things, by what a removal or an end date does to them. Tokens and keys have ids."""
+
+    parked: list[str]
+    held: list[str]
+    continuing: list[str]
+    tokens: list[str]
+    keys: list[str]
+    schedules: list[str]
 
 
 class Rule(Struct, frozen=True, kw_only=True):

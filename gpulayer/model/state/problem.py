@@ -9,6 +9,7 @@ from msgspec import Struct
 from gpulayer.model.state.cluster import Job
 
 Severity: TypeAlias = Literal["error", "warning"]
+OWNER_LOCKED_OUT = "owner_locked_out"
 
 
 class Problem(Struct, frozen=True, kw_only=True):

@@ -12,11 +12,13 @@ import { checkRoster, rosterPreview, saveTeam, teamField } from "./class_team.js
 import { checkField } from "./key_form.js";
 import { areValid, blockedJobsNotice, defaultText, limitField, limitsBody, textOf } from "./limit_fields.js";
 import { changeEach, failureText, peopleCount, summaryOf } from "./people_outcome.js";
-import { endOfDay, lastDayField, roleField, usualLastDay } from "./person_actions.js";
+import { endOfDay, lastDayField, personPath, roleField, usualLastDay } from "./person_actions.js";
 
 // A browser would silently cut a longer paste at `maxlength`, perhaps within a name, so the form refuses it instead.
 const LIST_LENGTH_MAX = 200_000;
 const NAMES_SHOWN_MAX = 5;
+// A token's lifetime counts from the request's arrival, so a delay could move its expiry past midnight.
+const DELAY_SECONDS_MAX = 30;
 
 const offeredLimits = (values) => [GPUS, GPU_HOURS, MONTHLY_TOKENS].filter((limit) => appliesTo(limit, values));
 const givenLimits = (values) => offeredLimits(values).filter((limit) => textOf(values, limit));
@@ -60,7 +62,8 @@ function describe(values, owners, policy, teams) {
       obstacle && h("div.notice.warn", { role: "status" }, obstacle),
       rosterPreview(values),
     ),
-    h("div.fields", roleField(values), lastDayField(values, "Last day of their logins")),
+    h("div.fields", roleField(values), lastDayField(values, "Last day")),
+    values.day && h("div.hint", "After this day the new people are locked out, and their notebooks free their GPUs."),
     h(
       "div.fields",
       offeredLimits(values).map((limit) =>
@@ -73,23 +76,22 @@ function describe(values, owners, policy, teams) {
 }
 
 async function addPeople(values, showProgress) {
+  const { role, day, check } = values;
   const names = namesToAdd(values);
-  const token = {
-    role: values.role,
-    lasts_seconds: values.day ? Math.floor(endOfDay(values.day) - nowUtc()) : undefined,
-  };
   const limits = limitsBody(givenLimits(values), values);
   const batch = newClassLogins();
 
   async function add(name) {
+    const lasts = day ? Math.floor(endOfDay(day) - DELAY_SECONDS_MAX - nowUtc()) : undefined;
+    const login = await request("POST", "/v1/tokens", { body: { role, user: name, lasts_seconds: lasts } });
     // The token is kept before the next request can fail.
-    batch.logins.push(await request("POST", "/v1/tokens", { body: { ...token, user: name } }));
-    if (!Object.keys(limits).length) return;
-    try {
-      await request("POST", "/v1/policy", { body: { owner: name, limits } });
-    } catch (error) {
-      batch.withoutLimits.push({ name, text: failureText(error) });
+    batch.logins.push(login);
+    const post = (path, body, failures) =>
+      request("POST", path, { body }).catch((error) => failures.push({ name, text: failureText(error) }));
+    if (day && !check.established.has(name)) {
+      await post(`${personPath(name)}/end-date`, { end_date_utc: login.expires_at_utc }, batch.withoutEnd);
     }
+    if (Object.keys(limits).length) await post("/v1/policy", { owner: name, limits }, batch.withoutLimits);
   }
 
   const { results, failures } = await changeEach(names, add, showProgress);
@@ -100,6 +102,7 @@ async function addPeople(values, showProgress) {
   const summaries = [
     names.length > 0 && summary,
     lacking > 0 && `The limits of ${peopleCount(lacking)} could not be set`,
+    batch.withoutEnd.length > 0 && `The end date of ${peopleCount(batch.withoutEnd.length)} could not be set`,
     ...(team?.summaries ?? []),
   ];
   batch.failures = [...failures, ...(team?.failures ?? [])];
@@ -130,7 +133,7 @@ export function addClass(owners, teams, policy, done) {
     if (asked.createsAccounts && offersAccounts(asked, policy)) {
       await request("POST", "/v1/policy", { body: { create_accounts: true } });
     }
-    await addPeople(asked, showProgress);
+    await addPeople({ ...asked, check }, showProgress);
     done();
     return true;
   }

@@ -16,7 +16,8 @@ let batchCount = 0;
 
 /** Return a record that the caller fills. It has a `summary` once every person has been tried. */
 export function newClassLogins() {
-  const batch = { key: ++batchCount, admin: session.caller.name, logins: [], failures: [], withoutLimits: [] };
+  const lists = { logins: [], failures: [], withoutLimits: [], withoutEnd: [] };
+  const batch = { key: ++batchCount, admin: session.caller.name, ...lists };
   batches.add(batch);
   return batch;
 }
@@ -73,6 +74,7 @@ function batchCard(batch) {
     h("p", { after: reveal }, h("b", batch.summary ? `${batch.summary}.` : "Adding people…")),
     remarkList("Failed", "bad", batch.failures),
     remarkList("Added, but setting their limits failed", "bad", batch.withoutLimits),
+    remarkList("Added, but setting their end date failed", "bad", batch.withoutEnd),
     batch.logins.length > 0 && tokens(batch),
     remarkList("Notes", "warn", [...(batch.notes ?? []), ...batch.logins.flatMap(notesOf)]),
   );

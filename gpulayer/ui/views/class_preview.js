@@ -6,7 +6,7 @@
 import { ApiError, request } from "../api.js";
 import { CLASS_MAX } from "../class_list.js";
 import { h } from "../dom.js";
-import { counted, number, sentence } from "../format.js";
+import { counted, localDay, number, sentence } from "../format.js";
 import { badge, muted } from "../widgets.js";
 import { teamProblem } from "./class_team.js";
 import { peopleCount } from "./people_outcome.js";
@@ -19,7 +19,7 @@ export const namesIn = (lines) => lines.filter((line) => line.name).map((line) =
 
 /** Ask what the cluster and its nodes already have under each name. */
 export async function checkNames(names, showProgress) {
-  const check = { inherits: new Map(), unusable: new Map(), silentNodes: new Set() };
+  const check = { inherits: new Map(), unusable: new Map(), silentNodes: new Set(), established: new Map() };
   for (let start = 0; start < names.length; start += NAMES_PER_REQUEST) {
     showProgress(`Checked ${number(start)} of ${number(names.length)}`);
     const query = new URLSearchParams({ check: names.slice(start, start + NAMES_PER_REQUEST).join(",") });
@@ -31,6 +31,9 @@ export async function checkNames(names, showProgress) {
     for (const [name, things] of Object.entries(found.inherits)) check.inherits.set(name, things);
     for (const [name, problem] of Object.entries(found.unusable)) check.unusable.set(name, problem);
     for (const node of found.silent_nodes) check.silentNodes.add(node);
+    // A class's last day must not end the access that a tutor, say, already has.
+    const established = found.owners.filter((each) => each.end_date_utc !== null || each.ways_in.length > 0);
+    check.established = new Map(established.map((each) => [each.name, each]));
   }
   return check;
 }
@@ -51,6 +54,16 @@ export const namesToAdd = (values) => namesIn(values.lines.filter((line) => !kee
 export function newNamesIn(values) {
   if (!values.check) return [];
   return namesIn(values.lines.filter((line) => !problemOf(line, values) && !isKnown(line, values)));
+}
+
+/** Name the people who get a login, but not the class's last day as their end date. */
+function ownEndsNotice(values) {
+  const people = namesToAdd(values).flatMap((name) => values.check?.established.get(name) ?? []);
+  function textOf({ name, state, end_date_utc: end }) {
+    if (state === "ended") return `${name} (locked out since ${localDay(end)}, until you extend them)`;
+    return `${name} (${end ? localDay(end) : "no end date"})`;
+  }
+  return people.length > 0 && h("div.notice", `Keeping their own end date: ${people.map(textOf).join(", ")}.`);
 }
 
 /** Return why nobody can be added yet, or null. */
@@ -126,5 +139,6 @@ export function classPreview(values, owners) {
   return [
     h("ul.preview.scrolls", { tabindex: 0, "aria-label": "Preview" }, lines.map(item)),
     silent && h("div.notice.warn", `The names were not checked against the Unix accounts of ${silent}.`),
+    ownEndsNotice(values),
   ];
 }

@@ -8,7 +8,7 @@ import { nowUtc } from "../live.js";
 import { session } from "../session.js";
 import { checkField } from "./key_form.js";
 import { changeEach, failureText, peopleCount, summaryOf } from "./people_outcome.js";
-import { personPath } from "./person_actions.js";
+import { departureLists, loadDepartures, personPath } from "./person_actions.js";
 
 export const TEAMS_LEVEL = 8;
 const TEAM_NAME = /^[a-z0-9-]{1,63}$/;
@@ -56,7 +56,7 @@ export async function checkRoster(name, names) {
   // A class list cannot name a token, so its absence says nothing.
   const tokens = members.filter((each) => each.startsWith("token:"));
   const dropped = members.filter((each) => !names.includes(each) && !tokens.includes(each));
-  return {
+  const roster = {
     isNew: !team,
     members,
     tokens,
@@ -65,6 +65,7 @@ export async function checkRoster(name, names) {
     lockedOut: members.filter((each) => ["suspended", "ended"].includes(people.get(each)?.state)),
     dropped: dropped.map((each) => ({ name: each, whySpared: whySpared(each, people.get(each), otherTeams) })),
   };
+  return { ...roster, departures: await loadDepartures(namesToEnd(roster)) };
 }
 
 const namesToEnd = ({ dropped }) => dropped.filter((each) => !each.whySpared).map((each) => each.name);
@@ -87,6 +88,7 @@ export function rosterPreview(values) {
     ending.length > 0 && [
       checkField(values, "endsAccess", `End the access of ${ending.join(", ")} now`),
       h("div.hint", "This sets their end date. Their files stay, and Extend lets them in again."),
+      values.endsAccess && h("div.effects", departureLists(roster.departures)),
     ],
   ];
 }

@@ -1,5 +1,7 @@
 // The changes that an admin can make to a person's access. Each takes a row of /v1/people.
 
+import { request } from "../api.js";
+import { affectedList } from "../dialog.js";
 import { h } from "../dom.js";
 import { counted, date } from "../format.js";
 import { nowUtc } from "../live.js";
@@ -140,14 +142,55 @@ const DAY = new Intl.DateTimeFormat("sv");
 /** Return the local day of a time as a date field wants it, which is also how Sweden writes it. */
 export const dayOf = (utc) => DAY.format(utc * 1000);
 
+// The headings for the lists of core/views/departures.py.
+const AT_END_DATE = {
+  parked: "These notebooks are stopped. Their kernels end, and their files stay:",
+  held: "These jobs are held, and do not start:",
+  continuing: "These jobs go on, and keep any GPUs. No further task or retry of a batch job starts:",
+  schedules: "These schedules skip their runs:",
+  tokens: "These tokens are refused:",
+  keys: "These keys are refused:",
+};
+const AT_REMOVAL = {
+  ...AT_END_DATE,
+  schedules: "These schedules are deleted:",
+  tokens: "These tokens end permanently:",
+  keys: "These keys end permanently:",
+};
+
+/** Return these people's `name` and `departure`. */
+export async function loadDepartures(names) {
+  const found = [];
+  for (const name of names) {
+    const { departure } = await request("GET", personPath(name));
+    if (!departure) throw new Error("the leader runs an earlier release");
+    found.push({ name, departure });
+  }
+  return found;
+}
+
+export function departureLists(people, headings = AT_END_DATE) {
+  const lineOf = (name, things) => (people.length > 1 ? `${name}: ` : "") + things.join(", ");
+  return Object.entries(headings).map(([kind, heading]) => {
+    const affected = people.filter(({ departure }) => departure[kind].length > 0);
+    const lines = affected.map(({ name, departure }) => lineOf(name, departure[kind]));
+    return affectedList(heading, lines);
+  });
+}
+
+export const END_DATE_TEXT = "After this day they are locked out. It extends no login. Any lists are as of today.";
+export const departurePreview = (names, headings) => ({
+  load: () => loadDepartures(names),
+  describe: (people, values) => !values?.isEndless && departureLists(people, headings),
+});
+
 export const setEndDate = ({ name, end_date_utc: end }, done) => ({
   label: "End date",
   confirmation: "Save",
   role: "admin",
   title: `End date of ${name}`,
-  text:
-    "After this day they are treated as suspended, and a notebook with GPUs is stopped. It extends no login. " +
-    "Leave it empty for no end date.",
+  text: `${END_DATE_TEXT} Leave the day empty for no end date.`,
+  preview: departurePreview([name]),
   form: {
     values: () => ({ day: end ? dayOf(end) : "" }),
     describe: (values) => lastDayField(values, "Last day"),
@@ -186,15 +229,13 @@ export const restore = ({ name, removed }, done) => ({
   done,
 });
 
-export const remove = ({ name, live_jobs: jobCount }, done) => ({
+export const remove = ({ name }, done) => ({
   label: "Remove",
   isDangerous: true,
   role: "admin",
   title: name === session.caller.name ? "Remove yourself?" : `Remove ${name}?`,
-  text:
-    "They are locked out, and their tokens, keys and schedules end permanently. Their jobs, files and secrets stay. " +
-    "A notebook with GPUs is stopped." +
-    (jobCount > 0 ? ` They have ${counted(jobCount, "live job")}, which you can cancel afterwards.` : ""),
+  text: "They are locked out. Their files and secrets stay, and you can cancel their jobs afterwards.",
+  preview: departurePreview(name.split(","), AT_REMOVAL), // a selection gives several names, as for the command
   isDestructive: () => true,
   command: () => ["cluster", "remove-person", name],
   method: "DELETE",

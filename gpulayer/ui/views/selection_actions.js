@@ -63,7 +63,8 @@ function endDate(people) {
   const dayIn = (values) => ({ day: values.isEndless ? "" : values.day });
   return {
     title: `End date of ${peopleCount(people.length)}`,
-    text: "After this day they are treated as suspended, and a notebook with GPUs is stopped. It extends no login.",
+    text: change.END_DATE_TEXT,
+    preview: change.departurePreview(namesOf(people)),
     confirmation: "Save",
     // An untouched field must not remove everybody's end date, so that takes a tick.
     form: {
@@ -88,10 +89,10 @@ function repeated(actionFor, verb) {
   return (people) => {
     // What a restore does depends on whether the person was removed.
     const texts = new Set(people.map(({ name, removed }) => actionFor({ name, removed }).text));
-    const { label, isDestructive, command } = actionFor({ name: namesOf(people).join(",") });
+    const { label, isDestructive, command, preview } = actionFor({ name: namesOf(people).join(",") });
     const title = `${label} ${peopleCount(people.length)}?`;
     const text = texts.size > 1 ? RESTORE_BOTH : [...texts][0];
-    return { title, text, isDestructive, command, verb, requestFor: actionFor };
+    return { title, text, isDestructive, command, preview, verb, requestFor: actionFor };
   };
 }
 

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import Annotated, Literal, TypedDict
 
 from gpulayer.model.reasons.services import OPEN_PORT
-from gpulayer.model.state.problem import Problem
+from gpulayer.model.state.problem import OWNER_LOCKED_OUT, Problem
 from gpulayer.wire.api.schema import doc
 
 
@@ -37,6 +37,8 @@ def problems_for_user(problems: Iterable[CurrentProblemJson], user: str) -> list
     """Replace the hints that a caller with the role `user` cannot follow, or may not read."""
     # Nobody is shown the way around another owner's keys.
     shown = (problem for problem in problems if problem["code"] != OPEN_PORT.code or problem["user"] == user)
+    # That a classmate is suspended is no user's business.
+    shown = (problem for problem in shown if problem["code"] != OWNER_LOCKED_OUT)
     return [{**problem, "hint": _hint_for_user(problem, user)} for problem in shown]
 
 

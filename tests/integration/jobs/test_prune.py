@@ -45,6 +45,32 @@ def test_prune_names_owners_and_files_and_free_deletes_only_my_own(daemon, tmp_p
     assert not has_files(daemon, bobs_earlier)
 
 
+def test_the_command_that_a_removal_prints_frees_the_files_of_that_class_only(daemon):
+    def workplace(owner):
+        slow_to_stop = ["sh", "-c", "echo thesis > model; trap 'sleep 2; exit' TERM; sleep 600 & wait"]
+        job = colleague(daemon, owner).submit(gl.service(slow_to_stop, name=f"work-{owner}", stateful=True))
+        wait_for(lambda: has_files(daemon, job))
+        return job
+
+    anns, bobs, cys = map(workplace, ("ann", "bob", "cy"))
+    kept = result(colleague(daemon, "ann"), "paper", 0)
+    kept.keep()
+    cys.cancel()
+    daemon.cli("cluster", "remove-person", "ann")
+    assert "work-ann" in daemon.cli("job", "prune", "--free", "--owner", "ann").stderr
+    assert "anne has no ended job" in daemon.cli("job", "prune", "--free", "--owner", "anne").stderr
+
+    (daemon.home / "class.txt").write_text("Email\nann\nbob\n")
+    removal = daemon.cli("cluster", "remove-person", "@class.txt", "--cancel-jobs")
+    done = daemon.cli(*removal.stderr.rpartition("gpulayer ")[2].split())
+
+    assert (done.returncode, done.stdout) == (0, f"{anns.id} work-ann\n{bobs.id} work-bob\n"), done.stderr
+    assert "paper" in done.stderr
+    assert "stays until" in daemon.cli("job", "prune", "--free", "--owner", "cy").stderr
+    assert daemon.cli_json("job", "prune", "--free", "--owner", "@class.txt") == []
+    assert [has_files(daemon, job) for job in (anns, bobs, cys, kept)] == [False, False, True, True]
+
+
 @pytest.mark.full
 def test_free_spares_what_another_job_needs(daemon):
     client = daemon.client()

@@ -126,6 +126,20 @@ def test_a_key_that_an_admin_has_suspended_stays_so_until_an_admin_restores_it(h
     assert erin.cli("token", "list").stdout.count("last used") == 2
 
 
+@pytest.mark.full
+def test_the_gpu_of_an_expired_login_is_a_problem_until_an_extension(hosts):
+    login = hosts[1].client().create_token("submit", user="gina", lasts_seconds=4)
+    job = gl.connect(hosts[2].url, token=login["token"]).submit(gl.batch(["sleep", "600"], name="thesis", gpus=1))
+    wait_for(lambda: "thesis holds 1 GPU, but gina has only an expired login" in run(hosts[2], "status"))
+
+    run(hosts[1], "cluster", "extend-person", "gina", "--for", "1d", "--login", login["id"])
+
+    wait_for(lambda: "thesis holds" not in run(hosts[2], "status"))
+    assert "to go on then: thesis" in run(hosts[1], "cluster", "end-date", "gina", "+1d")
+    assert "removed gina, with 1 token and 0 keys" in run(hosts[1], "cluster", "remove-person", "gina", "--cancel-jobs")
+    hosts[1].wait_ended(job.id)
+
+
 def test_a_mistyped_name_and_the_daemons_account_are_refused(hosts):
     admin = hosts[2].client()
     for change in (admin.suspend_person, admin.remove_person, lambda name: admin.set_end_date(name, "+1d")):

@@ -199,12 +199,12 @@ def _with_held(state: ClusterState, jobs: Iterable[Job]) -> ClusterState:
     held = [
         replace(job, is_on_hold=True, is_held_for_owner=True, claims=(), reservation=None)
         for job in jobs
-        if _waits_for_owner(job) and job.queueing.hold == "none"
+        if waits_for_owner(job) and job.queueing.hold == "none"
     ]
     return replace(state, jobs=state.job_table.with_jobs(held))
 
 
-def _waits_for_owner(job: Job) -> bool:
+def waits_for_owner(job: Job) -> bool:
     """A running batch job is included for its further tasks and retries. A service that has started is kept running."""
     if not job.is_live or job.stopping is not None:
         return False

@@ -5,7 +5,7 @@ she had run `job keep`. The protection is a record of its own, so it never count
 
 It ends earlier only by an entry in the log:
 
-- She releases the job, or deletes it by its id (api/jobs/pruning.py).
+- She releases the job, or deletes it by its id. After her removal, her name suffices (api/jobs/pruning.py).
 - Its files do not fit into what is left of her --max-kept on a node (core/disk/results.py).
 - She has more than KEPT_JOBS_MAX such services, and it is the oldest.
 """

@@ -2,7 +2,7 @@
 
 from typing import Annotated, Literal, NotRequired, TypedDict
 
-from gpulayer.model.access.people import PersonRole
+from gpulayer.model.access.people import Departure, PersonRole
 from gpulayer.wire.api.schema import Count, Share, Utc, doc
 
 
@@ -119,6 +119,7 @@ class BelongingsJson(TypedDict):
 
 class PersonStatusJson(ListedOwner):
     belongings: BelongingsJson
+    departure: NotRequired[Annotated[Departure, doc("What a removal or their end date would affect now.")]]
 
 
 class ExtendedPersonJson(PersonStatusJson):
@@ -145,5 +146,6 @@ class RemovedPersonJson(TypedDict):
     secrets: Annotated[Count, doc("Their secrets, which are kept.")]
     cancelled_jobs: NotRequired[Count]
     belongings: NotRequired[BelongingsJson]
+    departure: NotRequired[Annotated[Departure, doc("From just before the removal, and before any cancellation.")]]
     notebook: NotRequired[Annotated[LeftNotebookJson, _LEFT_NOTEBOOK]]
     notes: NotRequired[list[str]]
