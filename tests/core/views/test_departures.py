@@ -5,13 +5,28 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.views.departures import departure_of, unattended_gpu_problems
+from gpulayer.model.access.keys import KeyRules
 from gpulayer.model.access.people import Person
+from gpulayer.model.jobs.secret import Sealed
 from gpulayer.model.serving.notebooks import SECRET, SECRET_REFERENCE
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from gpulayer.wire.api.current_problems import problem_to_json, problems_for_user
-from tests.core.cluster.access.test_people import SEALED
-from tests.core.cluster.access.test_person_access import DAY, REMOVE, SUSPEND, end_date, held, key, login
 from tests.core.cluster.states import Cluster, admit, batch, gpu, service, submit
+
+DAY = 86400.0
+SEALED = Sealed(key_id="cluster", nonce=bytes(12), ciphertext=b"seed")
+KEY = cmd.CreateToken(token="editor", role="invoke", digest="editor", rules=KeyRules(owner="ann"))
+SUSPEND = cmd.SuspendPerson(name="ann")
+REMOVE = cmd.RemovePerson(name="ann", is_complete=True)
+
+
+def login(id, days, role="user", user="ann"):
+    return cmd.CreateToken(token=id, role=role, digest=id, user=user, expires_at_utc=days * DAY)
+
+
+def end_date(days):
+    return cmd.SetEndDate(name="ann", end_date_utc=days * DAY)
+
 
 EXPIRED = login("old", 1)
 
@@ -33,7 +48,7 @@ def problems(cluster):
     ("owner", "commands", "is_listed"),
     [
         ("ann", [EXPIRED], True),
-        ("ann", [EXPIRED, key("editor", None)], True),
+        ("ann", [EXPIRED, KEY], True),
         ("ann", [login("new", 9), SUSPEND], True),
         ("ann", [login("new", 9), end_date(1)], True),
         ("ann", [login("new", 9), REMOVE], True),
@@ -62,11 +77,11 @@ def test_an_expired_login_is_no_problem_beside_another_way_in(other_way):
     assert problems(cluster) == []
 
 
-@pytest.mark.parametrize("command", [REMOVE, cmd.SetEndDate(name="ann", end_date_utc=0.0)])
+@pytest.mark.parametrize("command", [REMOVE, end_date(0)])
 def test_a_departure_does_what_its_preview_has_listed(command):
     notebook = replace(service("notebook-ann", gpus=1), secrets=(SECRET_REFERENCE,))
     cluster = lab(notebook, batch("train", gpus=1), batch("queued", gpus=1), service("web"))
-    cluster.do(login("main", 9), key("editor", 9), login("other", 9, user="bob"))
+    cluster.do(login("main", 9), KEY, login("other", 9, user="bob"))
     preview = departure_of(cluster.state, "ann")
     assert preview == {
         "parked": ["notebook-ann"],
@@ -78,5 +93,6 @@ def test_a_departure_does_what_its_preview_has_listed(command):
     }
     cluster.do(command)
     assert [job.name for job in cluster.state.live_jobs() if job.is_parked] == preview["parked"]
-    assert held(cluster) == ["queued", "train"]  # the latter for its retries
+    held = sorted(job.name for job in cluster.state.live_jobs() if job.is_on_hold)
+    assert held == ["queued", "train"]  # the latter for its retries
     assert [each.job.name for each in problems(cluster)] == ["train"]
