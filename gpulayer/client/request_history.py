@@ -285,7 +285,10 @@ HISTORY = """
 0.8.0 POST /v1/runs origin.code.snapshot.left_out origin.code.snapshot.left_out_count origin.named_snapshots
 0.8.0 POST /v1/tokens/*/extend gpu_hours lasts_seconds
 0.9.0 DELETE /v1/teams/*
+0.9.0 GET /v1/jobs/*/give
+0.9.0 GET /v1/nodes/*/drain ?effects
 0.9.0 GET /v1/teams
+0.9.0 POST /v1/jobs/*/copy-from from_job path replica
 0.9.0 POST /v1/jobs/*/keep task
 0.9.0 POST /v1/policy limit_memory
 0.9.0 POST /v1/prune spared

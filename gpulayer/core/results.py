@@ -53,6 +53,8 @@ class CollectionPlan(Struct, frozen=True, kw_only=True):
     """Newest first."""
     unsuccessful: ranges.Ranges
     """The tasks that have succeeded in no run."""
+    user: str | None = None
+    """Set if only the sandboxes of this user may be read."""
 
 
 class Kept(Struct, frozen=True, array_like=True):

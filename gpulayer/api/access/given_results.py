@@ -1,12 +1,17 @@
 """Give the results of an ended job, or a notebook, to another owner, in these steps:
 
 1. Check what can be checked. A refusal here changes nothing.
-2. End a notebook, and revoke its links.
+2. End a notebook, and revoke its links. Have a stateful service's nodes hold back the personal files.
 3. Commit the new owner (core/cluster/access/given_results.py).
-4. Have the nodes give the sandboxes to his account. Repeating the request repeats this step.
+4. Have all nodes hold those files back, and give the rest to his account. Repeating the request repeats this step.
+
+Until step 4, a node refuses to read the sandbox for a user (`is_of_another`).
 """
 
+from collections.abc import Iterable
 from contextlib import suppress
+from pathlib import Path
+from typing import Literal
 
 import msgspec
 import trio
@@ -17,7 +22,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.request_context import caller_of_request, node_of, views_of
 from gpulayer.api.jobs.replica_owner import LOCAL_PREFIX
 from gpulayer.api.transfers.retention_requests import obstacles_to_keep
-from gpulayer.core.cluster.access.given_results import as_given, obstacle_to_giving_results
+from gpulayer.core.cluster.access.given_results import as_given, is_personal, obstacle_to_giving_results
 from gpulayer.core.cluster.access.uids import offer_for
 from gpulayer.core.cluster.commands import GiveResults, RevokeToken, StopJob
 from gpulayer.core.disk.pruning import may_have_run_on
@@ -30,25 +35,42 @@ from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.starts import NO_ACCOUNT
 from gpulayer.model.state.cluster import ClusterState, Job
-from gpulayer.model.state.features import level_of
+from gpulayer.model.state.features import LEVEL_OF_0_9, level_of
 from gpulayer.runtime.process.account_lookup import NoAccount
-from gpulayer.runtime.process.sandbox.given_sandboxes import give_to_account
+from gpulayer.runtime.process.sandbox.given_sandboxes import Division, divide, give_to_account
+from gpulayer.runtime.process.sandbox.sandbox_account import is_of_another
+from gpulayer.wire.api.responses.job_actions import GivenFilesJson
 
 SANDBOXES_PATH = LOCAL_PREFIX + "give-sandboxes"
-# Both together stay below a client's wait for a response.
+NAMES_MAX = 100
+# Together they stay below a client's wait for a response.
 END_SECONDS_MAX = 15.0
+AHEAD_SECONDS_MAX = 3.0
 SANDBOXES_SECONDS_MAX = 10.0
 
 
 class SandboxesWanted(Struct, frozen=True, kw_only=True):
     job: JobId
-    user: str
+    step: Literal["list", "hold_back", "give"] = "give"
+    user: str | None = None
+    """Only for `give`. Release 0.8.0 ignores `step`, but refuses a request without a user."""
     offer: AccountOffer | None = None
+
+
+class SandboxesResult(Struct, frozen=True, kw_only=True):
+    problem: str = ""
+    files: Division = msgspec.field(default_factory=Division)
 
 
 def require_givable(state: ClusterState, job: Job, owner: str) -> None:
     if (obstacle := obstacle_to_giving_results(state, job, owner)) is not None:
         raise Refused(obstacle.message, hint=obstacle.hint)
+    if job.gets_created_account and state.feature_level < LEVEL_OF_0_9:
+        message = f"the directory of {job.name} may be a $HOME, and a node before 0.9.0 would give its .ssh away too"
+        raise Refused(message, hint="upgrade every node, or copy the files with gpulayer job cp")
+    if job.gets_created_account and is_personal((job.spec.checkpoint or "").removeprefix("./").partition("/")[0]):
+        message = f"the checkpoint of {job.name} is hidden in its $HOME, and its spare copies cannot be held back"
+        raise Refused(message, hint="copy the files with gpulayer job cp")
     for need in needed_files(state).get(job.id, ()):
         if need.cause in ("input", "weights", "resume"):
             message = f"job {need.by} needs the files of {job.name}, and could no longer read them"
@@ -72,6 +94,8 @@ async def commit(request: Request, job: Job, command: GiveResults) -> None:
             f"raise the limit with gpulayer policy set --max-kept, and run gpulayer job give {job.id} {command.owner}"
         )
         raise Refused(f"{ended}{command.owner} cannot keep the files of {job.name}: {obstacles[0]}", hint=hint)
+    if job.spec.stateful and node.cluster.state.feature_level >= LEVEL_OF_0_9:
+        await _hold_back_ahead(request, job)
     await node.cluster.propose(command)
 
 
@@ -91,58 +115,104 @@ async def _ended(request: Request, notebook: Job, owner: str) -> Job:
     raise Refused(f"{notebook.name} is still stopping, and has not been given yet", hint=hint, code="job_stopping")
 
 
-async def give_sandboxes(request: Request, id: JobId) -> Reason | None:
-    """Return a warning if the new owner cannot read all of the job's files yet."""
-    node = node_of(request)
-    state = node.cluster.state
+async def _hold_back_ahead(request: Request, job: Job) -> None:
+    """`job rerun --resume` copies a service's directory as root, so the new owner must never find her files in it."""
+    state = node_of(request).cluster.state
+    wanted = SandboxesWanted(job=job.id, step="hold_back")
+    _, problems = await _ask_nodes(request, known_holders(state, job), wanted, AHEAD_SECONDS_MAX)
+    if problems:
+        name, problem = min(problems.items())
+        message = f"{job.name} has ended, but was not given: cannot hold back its hidden files on {name}: {problem}"
+        raise Refused(message, hint="repeat the command once that node works")
+
+
+async def preview(request: Request, job: Job) -> GivenFilesJson:
+    state = node_of(request).cluster.state
+    holders = [each for each in state.nodes if may_have_run_on(job, each)]
+    files, _ = await _ask_nodes(request, holders, SandboxesWanted(job=job.id, step="list"), AHEAD_SECONDS_MAX)
+    return files
+
+
+async def give_sandboxes(request: Request, id: JobId) -> tuple[GivenFilesJson | None, Reason | None]:
+    """Return what the nodes have given, and a warning if one of them has not finished."""
+    state = node_of(request).cluster.state
     job = state.jobs[id]
     user = job.spec.requirements.user
-    if user is None:  # the other roles may enter any sandbox, as its present account
-        return None
+    if user is None and state.feature_level < LEVEL_OF_0_9:  # those nodes only change accounts
+        return None, None
     if not job.results.is_kept or state.feature_level < level_of("GiveResults"):  # it cannot have just been given
-        return None
+        return None, None
+    holders = [each for each in state.nodes if may_have_run_on(job, each)]
     wanted = SandboxesWanted(job=job.id, user=user, offer=offer_for(state, job))
-    problems: dict[str, str] = {}
-
-    async def ask(holder: NodeId) -> None:
-        problem = f"it needs more than {SANDBOXES_SECONDS_MAX:g}s, and goes on"
-        try:
-            if holder == node.node_id:
-                with trio.move_on_after(SANDBOXES_SECONDS_MAX):
-                    problem = await give_own_sandboxes(node, wanted)
-            else:
-                owners = views_of(request).owners
-                answer = await owners.ask(holder, SANDBOXES_PATH, msgspec.to_builtins(wanted), SANDBOXES_SECONDS_MAX)
-                problem = str(answer["problem"])
-        except GpulayerError as error:
-            problem = error.message
-        if problem:
-            problems[state.nodes[holder].name] = problem
-
-    async with trio.open_nursery() as nursery:
-        for each in state.nodes:
-            if may_have_run_on(job, each):
-                nursery.start_soon(ask, each)
+    files, problems = await _ask_nodes(request, holders, wanted, SANDBOXES_SECONDS_MAX)
     if not problems:
-        return None
+        return files, None
     name, problem = min(problems.items())
     text = f"{job.owner} cannot yet read the files that {job.name} may have on {name}: {problem}"
-    return NO_ACCOUNT.reason(text, hint=f"later, repeat gpulayer job give {job.id} {job.owner}")
+    if user is None:  # the other roles may enter any sandbox, as its present account
+        text = f"the hidden files that {job.name} may have on {name} are not held back yet: {problem}"
+    return files, NO_ACCOUNT.reason(text, hint=f"later, repeat gpulayer job give {job.id} {job.owner}")
 
 
-async def give_own_sandboxes(node: NodeFacade, wanted: SandboxesWanted) -> str:
-    """Return why this node's sandboxes of the job could not be given, or an empty string."""
+async def _ask_nodes(
+    request: Request, holders: Iterable[NodeId], wanted: SandboxesWanted, seconds: float
+) -> tuple[GivenFilesJson, dict[str, str]]:
+    """Return the files of all these nodes, and the problems by the node's name."""
+    node = node_of(request)
+    found = Division()
+    problems: dict[str, str] = {}
+
+    async def ask(holder: NodeId, name: str) -> None:
+        result = SandboxesResult(problem=f"it needs more than {seconds:g}s, and goes on")
+        try:
+            if holder == node.node_id:
+                with trio.move_on_after(seconds):
+                    result = await give_own_sandboxes(node, wanted)
+            else:
+                answer = await views_of(request).owners.ask(
+                    holder, SANDBOXES_PATH, msgspec.to_builtins(wanted), seconds
+                )
+                result = msgspec.convert(answer, SandboxesResult)
+        except GpulayerError as error:
+            result = SandboxesResult(problem=error.message)
+        if result.problem:
+            problems[name] = result.problem
+        found.given |= result.files.given
+        found.held_back |= result.files.held_back
+        found.places |= {f"{name}:{path}" for path in result.files.places}
+
+    async with trio.open_nursery() as nursery:
+        for each in holders:
+            nursery.start_soon(ask, each, node.cluster.state.nodes[each].name)
+    files: GivenFilesJson = {
+        "given": sorted(found.given)[:NAMES_MAX],
+        "held_back": sorted(found.held_back)[:NAMES_MAX],
+        "held_back_in": sorted(found.places)[:NAMES_MAX],
+        "complete": max(len(found.given), len(found.held_back)) <= NAMES_MAX,
+        "unknown_on": sorted(problems),
+    }
+    return files, problems
+
+
+async def give_own_sandboxes(node: NodeFacade, wanted: SandboxesWanted) -> SandboxesResult:
     supervisor = node.replicas.supervisor
     sandboxes = supervisor.sandboxes
     attempts = await trio.to_thread.run_sync(sandboxes.attempts_of, {wanted.job}, abandon_on_cancel=True)
     if not attempts:
-        return ""
+        return SandboxesResult()
 
+    paths = [sandboxes.path(each) for each in attempts]
     try:
-        account = await supervisor.accounts.resolve(wanted.user, wanted.offer)
-        assert account is not None  # a user's job never runs as the daemon
-        paths = [sandboxes.path(each) for each in attempts]
-        await trio.to_thread.run_sync(give_to_account, paths, wanted.user, account, abandon_on_cancel=True)
+        files = await trio.to_thread.run_sync(_divide, paths, wanted, abandon_on_cancel=True)
+        if wanted.user is not None:
+            account = await supervisor.accounts.resolve(wanted.user, wanted.offer)
+            assert account is not None  # a user's job never runs as the daemon
+            await trio.to_thread.run_sync(give_to_account, paths, wanted.user, account, abandon_on_cancel=True)
     except (NoAccount, OSError, ValueError, RecursionError) as error:
-        return str(error)
-    return ""
+        return SandboxesResult(problem=str(error))
+    return SandboxesResult(files=files)
+
+
+def _divide(sandboxes: list[Path], wanted: SandboxesWanted) -> Division:
+    own = {each for each in sandboxes if wanted.step == "give" and not is_of_another(each, wanted.user)}
+    return divide(sandboxes, own, moves=wanted.step != "list")

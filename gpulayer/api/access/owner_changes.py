@@ -10,17 +10,18 @@ A job's *owner* is the name under which it is recorded. Its *user* (`Requirement
 owner's own for the role user, and None for the account that the roles admin and submit share.
 """
 
+import msgspec
 import trio
 from msgspec import Struct
 from starlette.requests import Request
 
 from gpulayer.api.access import given_results
 from gpulayer.api.access.local_accounts import accounts_by_node
-from gpulayer.api.access.people import is_local_admin
 from gpulayer.api.access.secrets import require_secrets
 from gpulayer.api.access.user_jobs import for_user
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.feature_gate import require_level
+from gpulayer.api.http.local_callers import is_local_admin
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of, views_of
 from gpulayer.api.jobs.replica_owner import LOCAL_PREFIX
@@ -43,7 +44,7 @@ from gpulayer.runtime.process.account_lookup import NoAccount
 from gpulayer.runtime.process.new_accounts import missing_tool
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.jobs import reason_to_json
-from gpulayer.wire.api.responses.job_actions import UpdatedJson
+from gpulayer.wire.api.responses.job_actions import GivenFilesJson, UpdatedJson
 from gpulayer.wire.api.updates import GiveBody
 
 ACCOUNT_PATH = LOCAL_PREFIX + "account"
@@ -87,6 +88,13 @@ async def give(request: Request, body: GiveBody) -> UpdatedJson:
     }
 
 
+@operation("GET", "/v1/jobs/{job}/give", role="admin", errors=(404,))
+async def files_to_give(request: Request) -> GivenFilesJson:
+    """List the files that giving an ended job or a notebook would hand over, and those that it would hold back."""
+    job = resolve_job(node_of(request).cluster.state, request.path_params["job"])
+    return await given_results.preview(request, job)
+
+
 async def _give_results(request: Request, job: Job, body: GiveBody) -> UpdatedJson:
     node = node_of(request)
     changes_owner = body.owner != job.owner
@@ -96,14 +104,18 @@ async def _give_results(request: Request, job: Job, body: GiveBody) -> UpdatedJs
         require_level(node, command, node.cluster.state.feature_level)
         await _require_accounts(request, job, command)
         await given_results.commit(request, job, command)
-    return {
+    files, warning = await given_results.give_sandboxes(request, job.id)
+    response: UpdatedJson = {
         "id": job.id,
         "name": job.name,
         "revision": job.revision,
         "was": job.revision,
         "changed": ["owner"] if changes_owner else [],
-        "warning": reason_to_json(await given_results.give_sandboxes(request, job.id)),
+        "warning": reason_to_json(warning),
     }
+    if files is not None:
+        response["files"] = files
+    return response
 
 
 async def _require_accounts(request: Request, job: Job, command: GiveResults) -> None:
@@ -229,9 +241,9 @@ async def _require_hub_access(node: NodeFacade, spec: JobSpec, owner: str) -> No
 
 @operation("POST", given_results.SANDBOXES_PATH, role="peer", served_by="any_node", raw_body="internal")
 async def peer_give_sandboxes(request: Request) -> Json:
-    """Give an ended job's sandboxes on this node to its new owner's account. Return why that has failed, or ""."""
+    """List an ended job's sandboxes on this node, or give them to its new owner's account."""
     wanted = parsed_peer_body(request, _SandboxesRequest).of
-    return {"problem": await given_results.give_own_sandboxes(node_of(request), wanted)}
+    return dict(msgspec.to_builtins(await given_results.give_own_sandboxes(node_of(request), wanted)))
 
 
 @operation("POST", ACCOUNT_PATH, role="peer", served_by="any_node", raw_body="internal")

@@ -44,6 +44,7 @@ from gpulayer.model.jobs.batch import COMPLETIONS_MAX
 from gpulayer.model.jobs.declarations import RERUN_OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.limits import COMMAND_BYTES_MAX, PATH_BYTES_MAX
+from gpulayer.model.serving.notebooks import copy_command, is_given_notebook
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import LEVEL_OF_0_9, level_of, release_of
 from gpulayer.model.trees.bundle import Digest
@@ -149,6 +150,9 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
 
 
 def _check_rerun(job: Job, body: RerunBody, *, copies_checkpoint: bool) -> None:
+    if is_given_notebook(job):
+        message = f"{job.name} was given to {job.owner}, and a rerun would take the name of its former owner's notebook"
+        raise Refused(message, hint=f"copy its files: {copy_command(job.id, job.name, job.owner)}")
     if body.is_variant:
         check_variant(job, body.task, failed=body.failed, resume=body.resume)
     if body.workdir is not None and None in (body.command, body.origin, job.spec.origin):

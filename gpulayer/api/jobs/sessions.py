@@ -119,6 +119,10 @@ class DownloadBody(CopyBody, frozen=True):
     ] = ()
 
 
+class CopyFromBody(CopyBody, frozen=True, kw_only=True):
+    from_job: Annotated[str, Meta(min_length=1, max_length=128), doc("An ended job, whose first replica is copied.")]
+
+
 class SaveBody(Struct, frozen=True):
     replica: _Replica = None
     is_held: Annotated[bool, doc("The replica was held for this save. Wait until it has stopped.")] = False
@@ -223,13 +227,14 @@ async def attach_to_streams(request: Request, body: AttemptBody) -> Response:
 @_session("/v1/jobs/{job}/download")
 async def download_files(request: Request, body: DownloadBody) -> Response:
     """Copy a file or directory from a replica, also after it has ended."""
-
-    async def begin(place: _Place) -> _Work[CopyStream]:
-        copy = await _prepare_copy(request, place, "download", body.path, body.exclude)
-        _report_access(request, place, "replica.copied_from", f"copied {body.path[:200]!r} from the replica")
-        return copy
-
+    begin = partial(_begin_download, request, body)
     return await _copy_on_its_node(request, body.replica, begin, attempt=body.attempt, source=body.path)
+
+
+async def _begin_download(request: Request, body: DownloadBody, place: _Place) -> _Work[CopyStream]:
+    copy = await _prepare_copy(request, place, "download", body.path, body.exclude)
+    _report_access(request, place, "replica.copied_from", f"copied {body.path[:200]!r} from the replica")
+    return copy
 
 
 @_session("/v1/jobs/{job}/files")
@@ -250,13 +255,26 @@ async def list_files(request: Request, body: CopyBody) -> Response:
 @_session("/v1/jobs/{job}/upload")
 async def upload_files(request: Request, body: CopyBody) -> Response:
     """Copy a file or directory to a replica."""
+    return await _copy_on_its_node(request, body.replica, partial(_begin_upload, request, body))
 
-    async def begin(place: _Place) -> _Work[CopyStream]:
-        copy = await _prepare_copy(request, place, "upload", body.path)
-        _report_access(request, place, "replica.copied_to", f"copied files to {body.path[:200]!r} in the replica")
-        return copy
 
-    return await _copy_on_its_node(request, body.replica, begin)
+async def _begin_upload(request: Request, body: CopyBody, place: _Place) -> _Work[CopyStream]:
+    copy = await _prepare_copy(request, place, "upload", body.path)
+    _report_access(request, place, "replica.copied_to", f"copied files to {body.path[:200]!r} in the replica")
+    return copy
+
+
+@_session("/v1/jobs/{job}/copy-from")
+async def copy_from_job(request: Request, body: CopyFromBody) -> Response:
+    """Copy an ended job's directory to a path in a replica. The nodes do that, and the client sends no input."""
+    place = await _place_of(request, body.replica, None, None, needs_workdir=True)
+    source = await _place_of_source(request, body.from_job, 0)
+    if not _is_here(request, place):
+        head = _relayed(request, place, CHANNEL_HEADER, _source_header(source))
+        return CopyRelayResponse(node_of(request), place.node, head)
+    await _require_own_attempt(request, place)
+    send = await _sender_of(request, source, "download")
+    return CopyResponse(partial(direct_loads.feed, await _begin_upload(request, body, place), send))
 
 
 @_session("/v1/jobs/{job}/save")
@@ -285,11 +303,15 @@ async def stage_archive(request: Request, body: StageBody) -> Response:
     replica = place.attempt.replica
     source = None if body.from_job is None else await _place_of_source(request, body.from_job, replica.index)
     if not _is_here(request, place):
-        of_source = (_SOURCE_HEADER, json.dumps(msgspec.to_builtins(source)))
-        return CopyRelayResponse(node, place.node, _relayed(request, place, CHANNEL_HEADER, of_source))
+        return CopyRelayResponse(node, place.node, _relayed(request, place, CHANNEL_HEADER, _source_header(source)))
+    receive = partial(load_stream.receive, node, replica)
     if source is None:
-        return CopyResponse(partial(load_stream.receive, node, replica))
-    return CopyResponse(partial(direct_loads.stage, node, replica, await _sender_of(request, source)))
+        return CopyResponse(receive)
+    return CopyResponse(partial(direct_loads.feed, receive, await _sender_of(request, source, "save")))
+
+
+def _source_header(source: _Place | None) -> tuple[str, str]:
+    return _SOURCE_HEADER, json.dumps(msgspec.to_builtins(source))
 
 
 async def _place_of_source(request: Request, text: str, index: int) -> _Place:
@@ -308,13 +330,16 @@ async def _place_of_source(request: Request, text: str, index: int) -> _Place:
     return _reachable_for_caller(request, current, place)
 
 
-async def _sender_of(request: Request, source: _Place) -> direct_loads.Sender:
+async def _sender_of(request: Request, source: _Place, session: Literal["save", "download"]) -> direct_loads.Sender:
     node = node_of(request)
     if source.node == node.node_id:
         await _require_own_attempt(request, source)
-        return partial(direct_loads.send_own, await _begin_save(request, SaveBody(), source))
-    path = f"/v1/jobs/{source.attempt.replica.job}/save"
-    head = msgspec.structs.replace(_relayed(request, source), path=path, body=b"{}\n")
+        if session == "save":
+            return partial(direct_loads.send_own, await _begin_save(request, SaveBody(), source))
+        return partial(direct_loads.send_own, await _begin_download(request, DownloadBody("."), source))
+    path = f"/v1/jobs/{source.attempt.replica.job}/{session}"
+    body = b"{}\n" if session == "save" else b'{"path": "."}\n'
+    head = msgspec.structs.replace(_relayed(request, source), path=path, body=body)
     return partial(direct_loads.send_of_peer, node, source.node, head)
 
 

@@ -27,7 +27,7 @@ from gpulayer.model.jobs.job_end import JobEnd
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, Kind, task_frame
 from gpulayer.runtime.checkpoints.work_path import alias_of
 from gpulayer.runtime.process.local_end import local_end
-from gpulayer.runtime.process.sandbox.sandbox_account import account_in, enter_sandbox
+from gpulayer.runtime.process.sandbox.sandbox_account import account_in, enter_sandbox, is_of_another
 
 _output = open(1, "wb", buffering=PAYLOAD_BYTES_MAX, closefd=False)  # noqa: SIM115
 
@@ -44,6 +44,9 @@ def main(request: dict[str, Any]) -> None:
         except (OSError, ValueError):
             problem = "the directory has expired, was removed for lack of room, or --reuse has passed it on"
             _write(task_frame(index, problem=problem, code="expired"))
+            continue
+        if request.get("user") is not None and is_of_another(sandbox, request["user"]):
+            _write(task_frame(index, problem="it belongs to a former owner; ask an admin to repeat gpulayer job give"))
             continue
         end = local_end(ends[job], sandbox) if job in ends else None
         arguments = index, name, workdir or str(sandbox / "work"), alias_of(sandbox), end, request

@@ -1,7 +1,7 @@
-"""Stage an ended job's directory without passing it through the client, which a browser could not do.
+"""Copy an ended job's directory without passing it through the client, which a browser could not do.
 
 This runs on the node that gets the files. It reads the session `save` of the ended job, here or from another node, as
-if that were the input of the session `stage`.
+if that were the input of the session `stage`. In the same way, it feeds the session `download` to `upload`.
 """
 
 from __future__ import annotations
@@ -15,10 +15,9 @@ import trio
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.to_leader import error_in
-from gpulayer.api.sessions import load_stream
 from gpulayer.api.sessions.copy_stream import CopyStream
 from gpulayer.model.errors import Unreachable
-from gpulayer.model.ids import NodeId, ReplicaId
+from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.session import FrameReader, Kind
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.peer.messages import RequestHead
@@ -30,7 +29,7 @@ Sender: TypeAlias = Callable[[trio.MemorySendChannel[bytes]], Awaitable[None]]
 """Sends the frames of a save. It returns only if the archive is complete."""
 
 
-async def stage(node: NodeFacade, replica: ReplicaId, send_archive: Sender, _client: CopyStream) -> Json:
+async def feed(receive: Callable[[CopyStream], Awaitable[Json]], send_archive: Sender, _client: CopyStream) -> Json:
     sender, receiver = trio.open_memory_channel[bytes](BUFFERED_FRAMES_MAX)
 
     async def send_all() -> None:
@@ -42,7 +41,7 @@ async def stage(node: NodeFacade, replica: ReplicaId, send_archive: Sender, _cli
     with receiver:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(send_all)
-            staged = await load_stream.receive(node, replica, CopyStream(_Input(receiver)))
+            staged = await receive(CopyStream(_Input(receiver)))
     return staged
 
 

@@ -72,7 +72,7 @@ async def find_plan(node: NodeFacade, asked: PlanRequest) -> CollectionPlan:
         plan = plan_here(node, asked)
     else:
         plan = msgspec.json.decode(await ask_leader(node, peer_head(PLAN_PATH, asked)), type=CollectionPlan)
-    return await with_spans(node, plan)
+    return await with_spans(node, replace(plan, user=asked.user))
 
 
 async def find_end(node: NodeFacade, job: JobId) -> JobEnd | None:
@@ -138,7 +138,8 @@ async def collect(
     }
     for holder, sources in by_node.items():
         for start in range(0, len(sources), TASKS_PER_STREAM_MAX):
-            await _read(node, holder, sources[start : start + TASKS_PER_STREAM_MAX], path, exclude, ends, sink)
+            some = sources[start : start + TASKS_PER_STREAM_MAX]
+            await _read(node, holder, some, path, exclude, ends, plan.user, sink)
 
 
 async def _list_everywhere(
@@ -176,6 +177,7 @@ async def _read(
     path: str,
     exclude: tuple[str, ...],
     ends: Mapping[str, JobEnd],
+    user: str | None,
     sink: Sink,
 ) -> None:
     """Emit one node's stream. If it breaks, report the tasks that it has not finished."""
@@ -186,7 +188,7 @@ async def _read(
         for each in sources
         if each.workdir and each.workdir != workdirs[each.attempt.replica.job]
     }
-    asked = ReadRequest(path, exclude, [str(each.attempt) for each in sources], workdirs, ends=ends)
+    asked = ReadRequest(path, exclude, [str(each.attempt) for each in sources], workdirs, ends=ends, user=user)
     finished = 0
     is_emitting = False
 

@@ -57,6 +57,8 @@ class ReadRequest(Struct, frozen=True):
     """By attempt or by JOB.INDEX, what the receiver has from an earlier try (files/transfers/held_files.py)."""
     ends: Mapping[str, JobEnd] = {}
     """By job id. Releases before 0.7.0 ignore it."""
+    user: str | None = None
+    """Refuse the sandboxes of anybody else. Releases before 0.9.0 ignore it."""
 
 
 class Sink(NamedTuple):

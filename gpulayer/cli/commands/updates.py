@@ -45,7 +45,7 @@ from gpulayer.model.units import parse_duration
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson
-    from gpulayer.wire.api.responses.job_actions import ListedRevision, UpdatedJson
+    from gpulayer.wire.api.responses.job_actions import GivenFilesJson, ListedRevision, UpdatedJson
     from gpulayer.wire.api.responses.specification import Specification
 
 _OPTIONS = tuple(key for key, flag in FLAGS.items() if flag.option.updatable and key != "env_file")
@@ -401,6 +401,7 @@ def job_give(
     If a new replica fails, the model returns to its former owner and the command exits with 1.
 
     An ended job becomes a kept result of the new owner. So does a notebook, which ends, and whose links are revoked.
+    If its directory was a $HOME, hidden entries such as .ssh are held back. Git's repository is given.
 
     Parameters
     ----------
@@ -431,12 +432,31 @@ def _note_given_results(before: "JobStatusJson", after: "JobStatusJson", given: 
     note(f"{name} is now a kept result of {owner}" if given["changed"] else f"{name} already belongs to {owner}")
     if after["workdir"] and not after["image"]:
         note(f"note: the files in {after['workdir']} are outside its sandbox, and keep their owner")
+    if "files" in given:  # absent before 0.9.0
+        _note_given_files(given["files"])
     if warning := given["warning"]:
         raise Refused(warning["text"], hint=warning["hint"])
+    if after["kind"] == "service" and name.startswith("notebook-"):
+        from gpulayer.model.serving.notebooks import copy_command
+
+        note(f"{owner} can copy the files into a folder of their own notebook, on the job's page or with:")
+        note(f"  {copy_command(id, name, str(owner))}")
+        return
     source = f"'{id}.*:.'" if after.get("tasks") else f"{id}:."
     note(f"{owner} can fetch the files with: gpulayer job cp {source} {name}")
     if after["kind"] == "service":
         note(f"or load them into a notebook or stateful service with: gpulayer job files NAME --load {id}")
+
+
+def _note_given_files(files: "GivenFilesJson") -> None:
+    if files["given"]:
+        note(f"given: {', '.join(files['given'])}")
+    if files["held_back"]:
+        note(f"held back, because the directory was a $HOME: {', '.join(files['held_back'])}")
+        note(f"root finds them in {', '.join(files['held_back_in'])}")
+    if not files["complete"]:
+        note("only the first names are listed")
+    note("note: logs, the values of --env, and a repository's settings in .git/config change hands too")
 
 
 @Help(examples={"List the revisions.": "gpulayer job history web"})

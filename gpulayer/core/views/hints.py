@@ -22,6 +22,7 @@ from gpulayer.model.reasons.files import SANDBOX_FULL
 from gpulayer.model.reasons.health import LISTENS_ELSEWHERE, NOT_LISTENING
 from gpulayer.model.reasons.kind import codes_of
 from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.serving.notebooks import copy_command, is_given_notebook
 from gpulayer.model.state.cluster import Job
 
 # Bounds what one job adds to a list of jobs. A job of an earlier release may have megabytes of labels.
@@ -66,6 +67,8 @@ def _clauses_of_hint(reason: Reason, job: Job) -> Iterator[str]:
     can_resume = has_ended and job.spec.can_resume and reason.code in _RESUMABLE
     if reason.code == CANCELLED.code and job.stopping is not None and not has_ended:
         yield "wait for it to exit, or kill it now with `gpulayer job cancel --force JOB`"
+    elif has_ended and is_given_notebook(job):
+        yield f"to copy its files into your own notebook, run `{copy_command(job.id, job.name, job.owner)}`"
     elif reason.code == CANCELLED.code and has_ended and has_files_to_resume(job):
         yield "`gpulayer job rerun JOB --resume` starts it again with its files"
     elif not (reason.code == CANCELLED.code and can_resume):  # its usual hint would start it from the beginning

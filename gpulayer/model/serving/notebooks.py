@@ -28,6 +28,16 @@ def is_notebook(job: Job) -> bool:
     return SECRET_REFERENCE in job.spec.secrets and job.name == notebook_name(job.owner)
 
 
+def is_given_notebook(job: Job) -> bool:
+    """Return whether the job was the notebook of another owner, whose name it still has."""
+    return SECRET_REFERENCE in job.spec.secrets and job.name.startswith("notebook-") and not is_notebook(job)
+
+
+def copy_command(id: str, name: str, owner: str) -> str:
+    """Return the command that copies a given notebook into a folder of the owner's own."""
+    return f"gpulayer job cp {id}:. from-{name} && gpulayer job cp from-{name} {notebook_name(owner)}:."
+
+
 def live_notebook(state: ClusterState, owner: str) -> Job | None:
     """Return an owner's notebook, unless it has been cancelled."""
     own = (job for job in state.live_jobs_named(notebook_name(owner)) if job.owner == owner)

@@ -9,7 +9,7 @@ import { hasNoLeader, live } from "../live.js";
 import { pageUrl } from "../router.js";
 import { hasRole } from "../session.js";
 import { errorBox, foldedReason, jobBadge, muted, reason, tabs } from "../widgets.js";
-import { giveResults } from "./given_results.js";
+import { copyToNotebook, giveResults, isGivenNotebook } from "./given_results.js";
 import { kindOf } from "./job_cells.js";
 import { eventsTab } from "./job_events.js";
 import { filesTab } from "./job_files.js";
@@ -113,6 +113,7 @@ function actionsOfNotebook(job) {
 
 function actionsOf(job) {
   if (job.ended_at_utc !== null) {
+    if (isGivenNotebook(job)) return [copyToNotebook(job)];
     if (job.origin) return []; // a rerun takes the variables of its caller's shell
     if (job.state === "succeeded") return [rerun(job)];
     const canResume = job.stateful || job.replicas.some((replica) => replica.checkpoint);

@@ -90,6 +90,7 @@ EXPECTED = {
     "stop": change(OWNERS, 202, {"replica": 1, "shrink": True}),
     "update": change(OWNERS, 202, {"changes": {"env": {"A": "1"}}}),
     "rollback": change(OWNERS, 202, {"to": 1}, before="update"),
+    "files_to_give": Row(ADMINS),
     "give": Row(ADMINS, 409, {"owner": "bob"}),  # it is not a model
     "accept_weights": Row(OWNERS, 200, {}),  # no update is missing, so nothing changes
     "rerun": change(OWNERS, 201, before="cancel"),
@@ -100,6 +101,7 @@ EXPECTED = {
     **dict.fromkeys(("load_target", "stage_archive"), Row(OWNERS, 409, {})),
     "load_directory": Row(OWNERS, 409, {"node": "n1", "load": "0" * 16}),
     "save_directory": Row(OWNERS, 409, {}),
+    "copy_from_job": Row(OWNERS, 409, {"path": ".", "from_job": "web"}),
     **dict.fromkeys(("download_files", "list_files", "upload_files"), Row(OWNERS, 409, {"path": "."})),
     "collect_results": Row(OWNERS, 409, {"path": "."}),  # the job is a service
     "exec_in_replica": Row(OWNERS, 409, {"command": ["true"]}),

@@ -159,6 +159,14 @@ def test_giving_a_job_says_how_its_new_owner_gets_the_files(shell):
     shell.run("job give web bob", gives(done, done | {"workdir": "/app", "image": {"reference": "app"}}, failure))
     sweep = done | {"tasks": {"total": 4}}
     shell.run("job give web bob", gives(sweep, sweep, updated("owner")), "an array")
+    files = {
+        "given": [".git", "thesis"],
+        "held_back": [".ssh"],
+        "held_back_in": ["gpu1:/d/held-back"],
+        "complete": False,
+    }
+    notebook = done | {"kind": "service", "name": "notebook-alice"}
+    shell.run("job give web bob", gives(web, notebook, updated("owner") | {"files": files}), "it was her $HOME")
     shell.run("job give web.0 bob")
     shell.assert_transcript()
 

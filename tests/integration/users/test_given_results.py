@@ -1,14 +1,18 @@
 """An admin gives the results and the notebook of a graduate to a colleague, under a root daemon."""
 
 import os
+from contextlib import closing
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+from gpulayer.client.sync_base import open_session
+from gpulayer.client.transfer import Transfer
 from tests.accounts import Accounts, UserOf, open_directory
 from tests.fakes.jupyterlab import stand_in_index
 from tests.integration.commands import run
-from tests.integration.daemon import Daemon
+from tests.integration.daemon import Daemon, wait_for
 
 pytestmark = pytest.mark.root
 
@@ -76,7 +80,7 @@ def test_a_notebook_ends_loses_its_links_and_is_loaded_by_its_new_owner(site):
     assert node.job(id)["state"] == "running"
 
     given = node.cli("job", "give", "notebook-alice", "bob")
-    assert (given.returncode, f"--load {id}" in given.stderr) == (0, True), given.stderr
+    assert given.returncode == 0, given.stderr
     assert (node.job(id)["state"], node.job(id)["results"]["kept"]) == ("cancelled", True)
     assert not [each for each in node.call("GET", "/v1/tokens")["tokens"] if each["job"] == "notebook-alice"]
     assert alice.client().notebook()["earlier"] is None
@@ -84,6 +88,106 @@ def test_a_notebook_ends_loses_its_links_and_is_loaded_by_its_new_owner(site):
     run(bob, "notebook")
     run(bob, "job", "files", "notebook-bob", "--load", id)
     assert bob.cli("job", "exec", "notebook-bob", "--", "cat", "notes").stdout == "thesis\n"
+
+
+HOME_FILES = """
+mkdir -p ~/.ssh ~/.cache/hub ~/.git data; ln -s .ssh/id key; ln -s /etc ~/.outside
+for name in ~/.ssh/id ~/.git-credentials ~/.cache/hub/token; do echo secret > $name; done
+echo thesis | tee notes .git/config .gitignore data/.hidden
+"""
+
+
+def people_without_homes(site, *names):
+    run(site.node, "policy", "set", "--create-accounts")
+    return [UserOf(site.node, name) for name in names]
+
+
+def test_the_hidden_files_of_a_home_are_held_back_and_the_rest_joins_his_own(site):
+    node = site.node
+    dora, emil = people_without_homes(site, "dora", "emil")
+    run(dora, "notebook")
+    run(dora, "job", "exec", "notebook-dora", "--", "sh", "-ec", HOME_FILES)
+    id = node.job("notebook-dora")["id"]
+    listed = node.call("GET", f"/v1/jobs/{id}/give")
+    assert listed["given"] == [".git", ".gitignore", "data", "key", "notes"]
+    assert {".ssh", ".git-credentials", ".cache", ".outside", ".notebook-env"} <= set(listed["held_back"])
+    assert fetched(site, dora, f"{id}:.ssh/id") == "secret\n"
+
+    given = node.cli("job", "give", id, "emil").stderr
+    assert ".git-credentials" in given
+    assert node.cli_json("job", "give", id, "emil")["files"] == listed
+    [place] = listed["held_back_in"]
+    assert Path(place.partition(":")[2], ".ssh/id").read_text() == "secret\n"
+    assert [fetched(site, emil, f"{id}:{path}") for path in (".ssh/id", "key", "../held-back/.ssh/id")] == [None] * 3
+    for options in ([], ["--resume"]):
+        assert "was given to emil" in emil.cli("job", "rerun", id, *options).stderr
+
+    run(emil, "notebook")
+    run(emil, "job", "exec", "notebook-emil", "--", "sh", "-c", "echo mine > notes")
+    for command in given.splitlines()[-1].split("&&"):
+        run(emil, *command.split()[1:])
+    look = "grep -rs secret from-*; cat notes; cd from-notebook-dora; cat notes .git/config data/.hidden"
+    assert run(emil, "job", "exec", "notebook-emil", "--", "sh", "-c", look).split() == ["mine", *["thesis"] * 3]
+
+
+@pytest.mark.full
+def test_a_project_keeps_its_hidden_files_through_an_owner_without_a_home(site):
+    _, gwen = people_without_homes(site, "finn", "gwen")
+    site.alice.run("echo rules > .flake8", name="project")
+    id = site.node.job("project")["id"]
+    for owner in ("finn", "finn", "gwen"):
+        run(site.node, "job", "give", id, owner)
+    assert fetched(site, gwen, f"{id}:.flake8") == "rules\n"
+
+
+@pytest.mark.full
+def test_a_hidden_checkpoint_is_not_given(site):
+    nora, _ = people_without_homes(site, "nora", "otto")
+    nora.run("true", name="hidden", checkpoint=".cache")
+    assert "spare copies" in site.node.cli("job", "give", "hidden", "otto").stderr
+    assert site.node.job("hidden")["owner"] == "nora"
+
+
+@pytest.mark.full
+def test_a_node_that_has_missed_the_hand_over_gives_him_nothing(site):
+    node = site.node
+    hana, ivan = people_without_homes(site, "hana", "ivan")
+    hana.run(HOME_FILES, name="missed")
+    id = node.job("missed")["id"]
+    obstacle = node.data_dir / f"sandboxes/{id}.0.1/held-back"
+    obstacle.touch()
+    assert "repeat gpulayer job give" in node.cli("job", "give", id, "ivan").stderr
+
+    assert fetched(site, ivan, f"{id}:.ssh/id") is None
+    collected = ivan.cli("job", "cp", f"{id}.*:.ssh", str(site.home / "collected"))
+    assert (collected.returncode, "former owner" in collected.stderr) == (1, True), collected.stderr
+    user = ivan.cli("submit", "--after", f"{id}:.ssh", "--", "sh", "-c", "grep -r secret .")
+    assert (user.returncode != 0, "former owner" in user.stderr) == (True, True), user.stderr
+
+    obstacle.unlink()
+    run(node, "job", "give", id, "ivan")
+    assert [fetched(site, ivan, f"{id}:{path}") for path in ("notes", ".ssh/id")] == ["thesis\n", None]
+
+
+@pytest.mark.full
+def test_a_stateful_service_is_given_only_once_its_hidden_files_are_held_back(site):
+    node = site.node
+    jana, karl = people_without_homes(site, "jana", "karl")
+    script = f"test -e notes || {{ {HOME_FILES} }}; ls -A; exec sleep 300"
+    id = jana.submit(["sh", "-c", script], "service", port=False, stateful=True, name="db")
+    wait_for(lambda: ".ssh" in node.output(id))
+    run(jana, "job", "cancel", id)
+    node.wait_ended(id)
+    obstacle = node.data_dir / f"sandboxes/{id}.0.1/held-back"
+    obstacle.touch()
+    assert "was not given" in node.cli("job", "give", id, "karl").stderr
+    assert node.job(id)["owner"] == "jana"
+
+    obstacle.unlink()
+    run(node, "job", "give", id, "karl")
+    resumed = karl.client().job(id).rerun(resume=True).id
+    wait_for(lambda: "notes" in node.output(resumed))
+    assert ".ssh" not in node.output(resumed)
 
 
 @pytest.mark.full
@@ -95,5 +199,24 @@ def test_the_files_on_another_node_are_given_too(site):
         site.alice.run("umask 077; echo far > w", name="far", node="n2")
         run(site.node, "job", "give", "far", "bob")
         assert fetched(site, site.bob, "far:w") == "far\n"
+
+        # The page's copy, which goes from one node to the other, and is relayed by the node that it has asked.
+        lena, mika = people_without_homes(site, "lena", "mika")
+        lena.run(HOME_FILES, name="home", node="n2")
+        assert ".ssh" in site.node.cli_json("job", "give", "home", "mika")["files"]["held_back"]
+        source = site.node.job("home")["id"]
+        for host in ("n1", "n2"):
+            own = mika.submit(["sleep", "300"], "service", port=False, node=host)
+            site.node.wait_replica(own, lambda replica: replica["pid"])
+            with closing(open_session(mika.client(), own, "copy-from", {"path": "hers", "from_job": source})) as copy:
+                while copy.result is None:
+                    Transfer(None).poll(copy)
+            assert run(mika, "job", "exec", own, "--", "ls", "-A", "hers").split() == [
+                ".git",
+                ".gitignore",
+                "data",
+                "key",
+                "notes",
+            ]
     finally:
         other.end()

@@ -18,6 +18,14 @@ from gpulayer.model.access.standing import record_of
 from gpulayer.model.jobs.retention import KEPT_JOBS_MAX
 from gpulayer.model.state.cluster import ClusterState, Job
 
+# The last three are part of a project's commits, so the repository has them anyway.
+_OF_A_REPOSITORY = (".git", ".gitattributes", ".gitignore", ".gitmodules")
+
+
+def is_personal(name: str) -> bool:
+    """Return whether an entry at the top of a `$HOME` stays with its owner, as .ssh and .cache do."""
+    return name.startswith(".") and name not in _OF_A_REPOSITORY
+
 
 def give_results(state: ClusterState, command: GiveResults) -> Applied:
     job = state.jobs.get(command.job)

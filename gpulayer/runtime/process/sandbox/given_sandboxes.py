@@ -4,6 +4,9 @@ Every copy from a sandbox runs as the account in its attempt.json. If that staye
 could read whatever she can, for example through a link to her home.
 
 Nothing outside the sandbox changes: no link is followed, and a file that has another name elsewhere keeps its owner.
+
+If work/ was her `$HOME`, its personal entries first move to held-back/. No job and no copy sees that directory, and it
+is removed with the sandbox.
 """
 
 from __future__ import annotations
@@ -13,14 +16,81 @@ import os
 import secrets
 import shutil
 import stat
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
-from gpulayer.files.atomic import atomic_write
+from msgspec import Struct
+
+from gpulayer.core.cluster.access.given_results import is_personal
+from gpulayer.files.atomic import atomic_write, sync_directory
 from gpulayer.runtime.process.sandbox.sandbox_account import account_in
-from gpulayer.shim.account import Account
+from gpulayer.shim.account import Account, parse_account
+
+HELD_BACK = "held-back"
+
+
+class Division(Struct, kw_only=True):
+    """How a hand-over divides the entries at the top of some sandboxes. The names are printable."""
+
+    given: set[str] = set()
+    held_back: set[str] = set()
+    places: set[str] = set()
+    """The directories that have the entries of `held_back`, or will have them."""
+
+
+def divide(sandboxes: Iterable[Path], own: Container[Path], *, moves: bool) -> Division:
+    """List the entries. With `moves`, also take the personal ones out of work/. Raises OSError or ValueError.
+
+    The sandboxes in `own` already belong to the new owner, so their hidden entries are his.
+    """
+    found = Division()
+    for sandbox in sandboxes:
+        names = _names_in(sandbox / "work")
+        is_home = bool(names) and sandbox not in own and _was_home(_record_of(sandbox))
+        personal = {name for name in names if is_home and is_personal(name)}
+        held_back = personal | _names_in(sandbox / HELD_BACK)
+        found.given.update(map(_printable, names - personal))
+        found.held_back.update(map(_printable, held_back))
+        if held_back:
+            found.places.add(str(sandbox / HELD_BACK))
+        if moves and personal:
+            _hold_back(sandbox, personal)
+    return found
+
+
+def _names_in(directory: Path) -> set[str]:
+    # A link leads to the directory of an earlier attempt, which has its own turn.
+    return set(os.listdir(directory)) if directory.is_dir() and not directory.is_symlink() else set()
+
+
+def _printable(name: str) -> str:
+    return name if name.isprintable() else ascii(name)
+
+
+def _record_of(sandbox: Path) -> dict[str, Any]:
+    return dict(json.loads((sandbox / "attempt.json").read_bytes()))
+
+
+def _was_home(record: dict[str, Any]) -> bool:
+    """Mirrors start/environment.py. A hand-over records the result, because it replaces the account."""
+    account = parse_account(record.get("account"))
+    lacks_home = account is not None and not account.home
+    return bool(record.get("was_home", lacks_home or "image" in record))
+
+
+def _hold_back(sandbox: Path, names: Iterable[str]) -> None:
+    """A rename moves a link and not its target, and no job can replace work/ itself."""
+    (sandbox / HELD_BACK).mkdir(mode=0o700, exist_ok=True)
+    for name in names:
+        target = sandbox / HELD_BACK / name
+        while os.path.lexists(target):  # it is from an earlier owner
+            target = target.with_name(f"{target.name}~")
+        with suppress(FileNotFoundError):  # a concurrent request has moved it
+            (sandbox / "work" / name).rename(target)
+    for directory in (sandbox / HELD_BACK, sandbox / "work", sandbox):
+        sync_directory(directory)
 
 
 def give_to_account(sandboxes: Iterable[Path], user: str, account: Account) -> None:
@@ -37,9 +107,9 @@ def _give_sandbox(sandbox: Path, user: str, account: Account) -> None:
         # A link leads to the directory of an earlier attempt, which has its own turn.
         if former_uid != account.uid and tree.is_dir() and not tree.is_symlink():
             _give_tree(tree, former_uid, account)
-    record = sandbox / "attempt.json"
-    content = {**json.loads(record.read_bytes()), "user": user, "account": account._asdict()}
-    atomic_write(record, json.dumps(content).encode() + b"\n")
+    record = _record_of(sandbox)
+    content = {**record, "user": user, "account": account._asdict(), "was_home": _was_home(record)}
+    atomic_write(sandbox / "attempt.json", json.dumps(content).encode() + b"\n")
 
 
 def _give_tree(tree: Path, former_uid: int, account: Account) -> None:

@@ -33,7 +33,7 @@ def account_in(sandbox: Path) -> Account | None:
         raise ValueError("attempt.json is missing or damaged") from None
 
 
-def is_of_another(sandbox: Path, user: str) -> bool:
+def is_of_another(sandbox: Path, user: str | None) -> bool:
     """Return whether the sandbox is recorded as somebody else's. Without a record, nothing can enter it anyway."""
     try:
         return bool(json.loads((sandbox / "attempt.json").read_bytes()).get("user") != user)

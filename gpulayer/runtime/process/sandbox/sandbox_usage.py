@@ -30,7 +30,7 @@ MEASURED_AGAIN_MAX = 5000
 _WORK = "work"
 _REMOVED = "work.removed"
 # What a job has written. Everything else in a sandbox is small, or has a limit of its own.
-_OF_THE_JOB = (_WORK, _REMOVED, "tmp", "checkpoint.new", "checkpoint.old")
+_OF_THE_JOB = (_WORK, _REMOVED, "tmp", "checkpoint.new", "checkpoint.old", "held-back")
 
 
 class _Measured(NamedTuple):

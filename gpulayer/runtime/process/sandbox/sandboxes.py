@@ -12,6 +12,7 @@
     sockets/       the sockets of a job that may use Slurm's commands (job_socket.py)
     work/          the default working directory; or a link (reused_directories.py, inherited_directories.py)
     tmp/           the temporary directory of a job with an account, which owns this and work/
+    held-back/     a former owner's personal files (given_sandboxes.py)
 
 All functions block, so the supervisor calls them in threads. Directories with other names are left alone.
 """

@@ -130,12 +130,21 @@ class RollbackReportJson(TypedDict):
     notes: Annotated[list[str], doc("The same as sentences, with the commands that change it.")]
 
 
+class GivenFilesJson(TypedDict):
+    given: Annotated[list[str], doc("The entries at the top of the job's directories that change hands.")]
+    held_back: Annotated[list[str], doc("The hidden entries that do not, because the directory was a `$HOME`.")]
+    held_back_in: Annotated[list[str], doc("Where root finds those after the hand-over, as NODE:PATH.")]
+    complete: Annotated[bool, doc("False if the names were cut off after 100.")]
+    unknown_on: Annotated[list[str], doc("The nodes that have not listed their files.")]
+
+
 class UpdatedJson(Named):
     revision: Positive
     was: Annotated[Positive, doc("The revision before this request.")]
     changed: Annotated[list[str], doc("The changed keys. Variables and labels are listed individually: env.MODEL.")]
     warning: ReasonJson | None
     rollback: NotRequired[Annotated[RollbackReportJson, doc("In the response to a rollback.")]]
+    files: NotRequired[Annotated[GivenFilesJson, doc("In the response to giving an ended job or a notebook.")]]
 
 
 class ListedRevision(TypedDict):
