@@ -98,6 +98,12 @@ class Browsers:
             return pages.public_page(spec, target)
         return pages.sign_in_page(spec, target, self._ui_url, is_shared=is_shared)
 
+    def to_web_ui(self) -> Reply:
+        """Return the redirect behind JupyterLab's link to the web UI. Raises Refusal."""
+        if not self._ui_url:
+            raise Refusal(404, "not_found", "this gateway does not know the web UI's address", "ask your admin for it")
+        return Reply(303, b"Location: %b\r\n" % self._ui_url.encode())
+
     def wrong_key_page(self, destination: Destination, target: bytes) -> Reply:
         is_shared = self._is_shared(destination)
         return pages.sign_in_page(destination.service.spec, target, self._ui_url, is_shared=is_shared, has_failed=True)

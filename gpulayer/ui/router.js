@@ -4,6 +4,14 @@ import { redraw } from "./dom.js";
 
 export const pageUrl = (...parts) => ["/ui", ...parts.map(encodeURIComponent)].join("/");
 
+/** Add this web UI's address to a notebook's link. JupyterLab links back to it (notebook_server.py). */
+export function withWayHome(link) {
+  const url = new URL(link);
+  const home = encodeURIComponent(location.origin + pageUrl());
+  url.searchParams.set("next", `${url.searchParams.get("next")}?home=${home}`);
+  return url.href;
+}
+
 /** The parts of the path after /ui. */
 export function pathParts() {
   try {
