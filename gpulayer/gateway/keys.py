@@ -19,7 +19,7 @@ from collections.abc import Iterable, Sequence
 from hashlib import sha256
 
 from gpulayer.core.gateway.key_access import covers, has_changed_owner, may_manage
-from gpulayer.core.gateway.web_origins import CLAIM_PREFIX
+from gpulayer.core.gateway.web_origins import CLAIM_PREFIX, split_key_id
 from gpulayer.gateway.messages import RequestHead
 from gpulayer.gateway.replies import Refusal, shown
 from gpulayer.model.ids import JobId
@@ -47,6 +47,7 @@ class Grant:
 
     __slots__ = (
         "claims",
+        "ended_claims",
         "former_key",
         "in_cookies",
         "is_explicit",
@@ -82,6 +83,8 @@ class Grant:
         """The service at whose --expose-port the request has arrived. That port needs no key."""
         self.claims: Sequence[bytes] = ()
         """The cookies that say to whose services the browser has signed in."""
+        self.ended_claims: Sequence[bytes] = ()
+        """The claims whose keys have expired or were revoked. They do not count."""
         self.page_policy: bytes | None = None
         """The response's header where services have several owners. None stands for a sandbox."""
 
@@ -167,6 +170,7 @@ class Keys:
     def __init__(self, keys: Iterable[GatewayKey] = ()) -> None:
         self.sign_in_url = ""
         self._by_digest = {key.digest: key for key in keys}
+        self._by_id = {key.id: key for key in self._by_digest.values()}
         self._verified: dict[bytes, GatewayKey] = {}
         """The valid keys that were presented, which saves hashing them again."""
 
@@ -195,7 +199,9 @@ class Keys:
         """Check the keys in the gateway's own cookies, and pass on the application's cookies."""
         cookies = [cookie.strip() for cookie in head.fields[b"cookie"].split(b";")]
         key_start = COOKIE + b"="
-        grant.claims = [cookie for cookie in cookies if cookie.startswith(CLAIM_PREFIX)]
+        claims = [split_key_id(cookie) for cookie in cookies if cookie.startswith(CLAIM_PREFIX)]
+        grant.ended_claims = [claim for claim, key_id in claims if key_id and self._has_ended(key_id)]
+        grant.claims = [claim for claim, _ in claims if claim not in grant.ended_claims]
         if others := [cookie for cookie in cookies if not cookie.startswith((key_start, CLAIM_PREFIX))]:
             head.passed += b"Cookie: %b\r\n" % b"; ".join(others)
         if not is_same_origin(head):
@@ -205,6 +211,10 @@ class Keys:
         for secret in secrets[:COOKIES_MAX]:
             self.check(secret, grant)
         grant.in_cookies = [secret for secret in grant.secrets if secret not in in_headers]
+
+    def _has_ended(self, key_id: str) -> bool:
+        key = self._by_id.get(key_id)
+        return key is None or (key.expires_at_utc is not None and key.expires_at_utc <= time.time())
 
     def take_used(self) -> list[GatewayKey]:
         """Return the valid keys that were presented since the last call. This costs a request nothing."""

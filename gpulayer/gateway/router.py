@@ -11,7 +11,7 @@ from gpulayer.core.gateway.balancer import Balancer
 from gpulayer.core.gateway.engine_paths import normal_path
 from gpulayer.core.gateway.key_access import covers
 from gpulayer.core.gateway.url_calls import OPERATIONS
-from gpulayer.core.gateway.web_origins import claim, origin_owner
+from gpulayer.core.gateway.web_origins import claim, origin_owner, with_key_id
 from gpulayer.gateway.browsers import Browsers, wants_page
 from gpulayer.gateway.context import Context
 from gpulayer.gateway.destination import Destination
@@ -35,6 +35,8 @@ _OWN_PATHS = (b"/s/", b"/v1/", b"/healthz", b"/readyz")
 _READ_BELOW_V1 = re.compile(rb"/(?:models|key|realtime)/?|/models/.+")
 # A path on this host. A browser takes //host and /\host for another host.
 _LOCAL_PATH = re.compile(r"/(?![/\\])[!-~]{0,4096}")
+# Keeps a sign-in's response within the 4 KiB that nginx allows a head by default.
+ENDED_CLAIMS_DELETED_MAX = 8
 
 
 class Router:
@@ -99,6 +101,8 @@ class Router:
         if target.startswith(b"/v1/") and not self._suffix:
             return self._openai(head, grant)
         path, _, query = target.partition(b"?")
+        if path == b"/.gpulayer/home":
+            return self.browsers.to_web_ui()
         if path == SIGN_IN_PATH:
             after = parse_qs(query.decode("latin-1")).get("next", [""])[0]
             return self.browsers.sign_in_page(grant, self._signing_in_to(head, after), after.encode())
@@ -134,13 +138,19 @@ class Router:
         headers = b"Location: %b\r\n" % target.encode()
         if self.browsers.is_taken(sent, destination):
             return other_owner_page(spec)
+        key_id = ""
+        # A shared computer would otherwise collect a cookie for each of its users.
+        for ended in sent.ended_claims[:ENDED_CLAIMS_DELETED_MAX]:
+            headers += cookie_header(ended.partition(b"=")[0] + b"=", b"/", is_secure=is_secure, seconds=0)
         if key or not spec.is_public:
             grant = Grant()
             if not self.keys.check(key, grant) or not covers(grant.keys[0], spec):
                 return self.browsers.wrong_key_page(destination, target.encode())
             headers += cookie_header(b"%b=%b" % (COOKIE, key), path, is_secure=is_secure)
+            key_id = grant.keys[0].id
         if destination.prefix:
-            headers += cookie_header(claim(destination.prefix, origin_owner(spec), key), b"/", is_secure=is_secure)
+            cookie = with_key_id(claim(destination.prefix, origin_owner(spec), key), key_id)
+            headers += cookie_header(cookie, b"/", is_secure=is_secure)
         return Reply(303, headers)
 
     def _signing_in_to(self, head: RequestHead, target: str) -> Destination:

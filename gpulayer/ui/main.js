@@ -11,7 +11,8 @@ import { duration, sentence } from "./format.js";
 import { ageSeconds, connect, disconnect, isLate, live } from "./live.js";
 import { revokePlaygroundKey } from "./playground_key.js";
 import { pageUrl, pathParts } from "./router.js";
-import { hasRole, session, signIn, signOut } from "./session.js";
+import { hasRole, hasSignedOutElsewhere, session, signIn, signOut } from "./session.js";
+import { leave } from "./sign_out.js";
 import { errorBox, hint, tabs } from "./widgets.js";
 import { accessNotice } from "./views/access_notice.js";
 import { homeView } from "./views/home.js";
@@ -76,6 +77,11 @@ const startHome = (_, signal) => homeView(signal);
 
 /** Start and stop the requests that the token and the URL call for. Which ones are allowed depends on the role. */
 function synchronize() {
+  const known = session.token && connection?.token === session.token && connection.caller.data;
+  if (known && hasSignedOutElsewhere(known.name)) {
+    revokePlaygroundKey();
+    signOut();
+  }
   if (connection?.token !== session.token) {
     if (connection?.token) endConversation();
     connection?.stop.abort();
@@ -173,7 +179,7 @@ function topBar(isStale) {
       { onclick: switchTheme, "aria-label": "Switch the theme", title: "Switch the theme" },
       h("span.theme"),
     ),
-    h("button.quiet", { onclick: () => (revokePlaygroundKey(), signOut()) }, "Sign out"),
+    h("button.quiet", { onclick: leave }, "Sign out"),
   );
 }
 

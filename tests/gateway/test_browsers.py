@@ -3,6 +3,7 @@
 from urllib.parse import urlencode
 
 import pytest
+from msgspec.structs import replace
 
 from tests.gateway.harness import AUTHORIZED, KEY, key_of, route
 
@@ -40,6 +41,27 @@ def test_a_cookie_counts_only_with_its_own_claim_and_none_of_another_owner(two_o
     for claims in ("", key, sign_in(two_owners, "mine", "gpl_bob")[1], f"{claim}; {sign_in(two_owners, 'demo')[1]}"):
         for sign in ({"User-Agent": "Mozilla/5.0"}, {"Sec-Fetch-Site": "same-origin"}, {"Accept-Language": ""}):
             assert two_owners.get("/s/mine/", sign | {"Cookie": f"{key}; {claims}"}).status == 401
+
+
+@pytest.mark.parametrize("is_revoked", [True, False], ids=["revoked", "expired"])
+def test_the_claim_of_a_key_that_has_ended_keeps_nobody_out_and_is_deleted(gateway, web, is_revoked):
+    services = route("hers", web.port, owner="alice"), route("his", web.port, owner="bob")
+    hers, his = key_of("gpl_alice", owner="alice"), key_of("gpl_bob", owner="bob")
+    gateway.set_routes(*services, keys=[hers, his])
+    _, claim = sign_in(gateway, "hers", "gpl_alice")
+    assert not sign_in(gateway, "his", "gpl_bob", [claim])
+
+    gateway.set_routes(*services, keys=[his] if is_revoked else [his, replace(hers, expires_at_utc=1.0)])
+    deleted, *cookies = sign_in(gateway, "his", "gpl_bob", [claim])
+    assert deleted == "gpulayer_claim_hers="
+    assert not is_sandboxed(gateway.get("/s/his/", BROWSER | {"Cookie": "; ".join([claim, *cookies])}))
+
+
+def test_a_claim_from_before_an_upgrade_still_counts(two_owners):
+    key, claim = sign_in(two_owners, "mine")
+    without_id = claim.partition(":")[0]
+    assert not is_sandboxed(two_owners.get("/s/mine/", BROWSER | {"Cookie": f"{key}; {without_id}"}))
+    assert not sign_in(two_owners, "demo", "", [without_id])
 
 
 def test_operators_count_as_one_owner_but_not_as_a_user(gateway, web):

@@ -59,7 +59,9 @@ def test_a_page_behind_a_proxy_does_not_link_to_a_nodes_own_address(tmp_path):
     try:
         gateway.set_routes(sign_in_url="https://node.test:7450")
         assert b"href" not in gateway.get("/s/gone/", TAB).body
+        assert gateway.get("/.gpulayer/home", TAB).status == 404
         gateway.set_routes(sign_in_url="https://gpu.test")
+        assert gateway.get("/.gpulayer/home", TAB).headers["Location"] == "https://gpu.test/ui"
         assert b'href="https://gpu.test/ui/notebook"' in gateway.get("/s/gone/", TAB).body
     finally:
         gateway.end()

@@ -7,6 +7,7 @@ import socket
 import threading
 from contextlib import ExitStack, closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import urljoin
 
 import pytest
 from playwright.sync_api import expect
@@ -21,7 +22,7 @@ from tests.integration.notebook_cluster import NotebookCluster
 from tests.integration.running import Project
 from tests.own_ports import free_port
 from tests.serving.serve_command import engine_in_wheel
-from tests.ui.browser import DESKTOP, sign_in
+from tests.ui.browser import DESKTOP, address_of, sign_in
 from tests.ui.notebook_steps import ask_for_notebook, run_cell, wait_for_jupyterlab
 from tests.ui.steps import region
 
@@ -146,6 +147,14 @@ def test_one_button_moves_a_notebook_from_its_full_node(tab, stack, tmp_path):
     output = run_cell(tab, f"%pip install --no-index -f {tmp_path} -r requirements-moved-1.txt")
     expect(output).to_contain_text("Successfully installed chatty")
     assert node.replica(name)["node"] == "n2"
+
+    # A link without her token cannot change where the way home leads.
+    tab.goto(urljoin(tab.url, f"/s/{name}/static/open.html?home=http://127.0.0.1:1/#wrong"))
+    wait_for_jupyterlab(tab)
+    home = tab.get_by_role("link", name="gpulayer home")
+    expect(home).to_have_attribute("href", address_of(node))
+    home.click()
+    expect(region(tab, "Your notebook").get_by_role("button", name="Stop")).to_be_visible()
 
 
 @pytest.mark.skipif(shutil.which("jupyter-lab") is None, reason=".ci/run full programs installs JupyterLab")

@@ -113,6 +113,7 @@ async def notebook_link(request: Request) -> Response:
     document: NotebookLinkJson = {
         **_described(request, job, notes),
         "link": notebooks.link_to(gateway, job.name, key["token"], notebooks.jupyter_token(seed, job.id)),
+        "key_id": key["id"],
         "expires_at_utc": key["expires_at_utc"],
     }
     return json_response(document, 201, {"Cache-Control": "no-store"})

@@ -5,6 +5,7 @@ can. Where the services have several owners, that origin belongs to one of them 
 
 - A sign-in sets a claim: a cookie for all paths, which names the service's owner and proves knowledge of the key.
 - A key's cookie counts only with its claim, and only while the browser has no claim of another owner.
+- A claim ends with its key, so that the next person at a shared computer can sign in after a sign-out.
 - A public service has a sign-in without a key. It needs a click, as the page may stay open until a later sign-in.
 - A response is sandboxed, which gives its page an origin of its own, unless the browser has only its owner's claims.
 
@@ -38,9 +39,20 @@ def origin_owner(service: ExposedService) -> str:
 
 
 def claim(prefix: bytes, owner: str, key: bytes) -> bytes:
-    """Return the cookie, as NAME=VALUE, that a sign-in at /s/NAME sets beside the key's."""
+    """Return the cookie, as NAME=VALUE, that a sign-in at /s/NAME sets beside the key's. See also `with_key_id`."""
     tag = _digest(owner.encode())
     return b"%b%b=%b.%b" % (CLAIM_PREFIX, prefix.removeprefix(b"/s/"), tag, _digest(tag + key))
+
+
+def with_key_id(cookie: bytes, key_id: str) -> bytes:
+    """Name a claim's key in it. The key's own cookie is not sent to the paths of other services."""
+    return b"%b:%b" % (cookie, key_id.encode()) if key_id else cookie
+
+
+def split_key_id(cookie: bytes) -> tuple[bytes, str]:
+    """Undo `with_key_id`. The id is empty after a sign-in without a key, or at a gateway of release 0.8.0."""
+    plain, _, key_id = cookie.partition(b":")
+    return plain, key_id.decode("latin-1")
 
 
 def is_claimed_by_another(claims: Sequence[bytes], owner: str) -> bool:

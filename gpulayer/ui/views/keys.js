@@ -7,6 +7,7 @@ import { NONE, date, number, sentence } from "../format.js";
 import { nowUtc } from "../live.js";
 import { param } from "../router.js";
 import { hasRole, session } from "../session.js";
+import { noteTabKey } from "../sign_out.js";
 import { ago, badge, card, errorBox, loaded, meter, pager, searchField, searchMatcher, table } from "../widgets.js";
 import { allowanceCard, pollAllowance } from "./allowance.js";
 import { clientSettings } from "./client_settings.js";
@@ -36,6 +37,7 @@ export function openButton(job, url) {
     if (tab) tab.opener = null;
     try {
       const key = await temporaryKey("web page", job.name, OPEN_SECONDS);
+      noteTabKey(session.caller.name, key.id);
       const { origin, pathname } = new URL(url);
       (tab ?? window).location = `${origin}/.gpulayer/sign-in?next=${encodeURIComponent(pathname)}#${key.token}`;
     } catch (error) {

@@ -4,6 +4,9 @@ import { jobPath, poll, request } from "../api.js";
 import { h, redraw } from "../dom.js";
 import { sentence } from "../format.js";
 import { live } from "../live.js";
+import { withWayHome } from "../router.js";
+import { session } from "../session.js";
+import { noteTabKey } from "../sign_out.js";
 import { folded, hint } from "../widgets.js";
 import { loadEarlier } from "./earlier_notebook.js";
 import { isReady, isStopped } from "./notebook_state.js";
@@ -57,8 +60,10 @@ export class NotebookOpener {
   // This tab goes there, because a browser opens a new one only while it handles a click.
   enter() {
     this.#send(async () => {
-      const { link } = await request("POST", "/v1/notebook/link", { body: {} });
-      if (!this.#signal.aborted) location.assign(link);
+      const owner = session.caller.name;
+      const { link, key_id: id } = await request("POST", "/v1/notebook/link", { body: {} });
+      noteTabKey(owner, id);
+      if (!this.#signal.aborted) location.assign(withWayHome(link));
     });
   }
 

@@ -146,6 +146,11 @@ const withoutToken = () =>
 
 const endOfSession = (error) => ({ message: "Your session has ended. Sign in again.", hint: sentence(error.message) });
 
+function farewell() {
+  const provider = issuer && ` On a shared computer, also sign out at ${new URL(issuer).hostname}.`;
+  return h("div.notice", { role: "status" }, "You have signed out.", provider);
+}
+
 export function signInForm() {
   if (!hasAsked) askForIssuer();
   return h(
@@ -153,6 +158,7 @@ export function signInForm() {
     { onsubmit },
     h("h1.brand", h("img", { src: "/ui/static/icon.svg", alt: "" }), "gpulayer"),
     errorBox(session.hasEnded && session.error ? endOfSession(session.error) : session.error),
+    session.hasLeft && farewell(),
     terminalCode ? codeForTerminal() : waysToSignIn(),
   );
 }

@@ -31,4 +31,5 @@ class NotebookJson(TypedDict):
 
 class NotebookLinkJson(NotebookJson):
     link: Annotated[str, doc("Signs a browser in to the notebook. Treat it like a password.")]
+    key_id: NotRequired[Annotated[str, doc("Revoking this key ends the link.")]]
     expires_at_utc: Utc

@@ -1,0 +1,153 @@
+"""Two students use a lab's computer, one after the other, and the first presses Sign out."""
+
+import re
+from contextlib import ExitStack
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.accounts import Accounts, UserOf, open_directory
+from tests.fakes.jupyterlab import stand_in_index
+from tests.integration.daemon import SECONDS_MAX, Daemon, wait_for
+from tests.ui.axe import serious_findings
+from tests.ui.browser import DESKTOP, address_of, sign_in
+from tests.ui.notebook_steps import ask_for_notebook, run_cell, wait_for_jupyterlab
+
+STAND_INS_ANSWER = re.compile("^[0-9a-f]{64}$")
+OPEN_SOCKET = """async () => {
+  const base = JSON.parse(document.getElementById("jupyter-config-data").textContent).baseUrl;
+  const [kernel] = await (await fetch(`${base}api/kernels`)).json();
+  window.held = new WebSocket(`ws://${location.host}${base}api/kernels/${kernel.id}/channels`);
+  await new Promise((resolve) => (held.onopen = resolve));
+  return kernel.id;
+}"""
+
+
+@pytest.fixture
+def stack(tmp_path):
+    """It closes before `tmp_path` is removed."""
+    with ExitStack() as opened:
+        yield opened
+
+
+def start_node(stack, home, **options):
+    node = Daemon(home, **options)
+    stack.callback(node.end)
+    return node.start()
+
+
+def new_computer(stack, browser):
+    context = stack.enter_context(browser.new_context(viewport=DESKTOP))
+    context.set_default_timeout(SECONDS_MAX * 1000)
+    return context
+
+
+def enter_token(page, node, token):
+    page.goto(address_of(node))
+    page.get_by_label("API token").fill(token)
+    page.keyboard.press("Enter")
+    expect(page.locator(".caller")).to_be_visible()
+
+
+def sign_out(page):
+    expect(page.locator(".caller")).to_be_visible()
+    page.get_by_role("button", name="Sign out").click()
+    expect(page.get_by_text("You have signed out")).to_be_visible()
+
+
+def new_student(node, name):
+    # A user's notebook would need a Unix account, and so root.
+    return node.call("POST", "/v1/tokens", {"role": "submit", "user": name})["token"]
+
+
+def test_signing_out_ends_this_browsers_links_and_signs_out_her_other_tabs(browser, stack, tmp_path):
+    node = start_node(stack, tmp_path / "node", env=stand_in_index(tmp_path))
+    alice = new_student(node, "alice")
+    lab, laptop = new_computer(stack, browser), new_computer(stack, browser)
+    in_lab, on_laptop = lab.new_page(), laptop.new_page()
+    for tab in (in_lab, on_laptop):
+        enter_token(tab, node, alice)
+        ask_for_notebook(tab)
+        expect(tab.locator("body")).to_have_text(STAND_INS_ANSWER)
+    hers, admins = lab.new_page(), lab.new_page()
+    enter_token(hers, node, alice)
+    sign_in(admins, node, "admin", user="root2")
+
+    enter_token(front := lab.new_page(), node, alice)
+    sign_out(front)
+
+    assert not serious_findings(front)
+    assert in_lab.reload().status == 401
+    assert on_laptop.reload().status == 200
+    expect(hers.get_by_label("API token")).to_be_visible()
+    # This tab showed her notebook during the sign-out, and still has her token.
+    in_lab.goto(address_of(node))
+    expect(in_lab.get_by_label("API token")).to_be_visible()
+    expect(admins.get_by_role("button", name="Sign out")).to_be_visible()
+
+    enter_token(in_lab, node, alice)
+    ask_for_notebook(in_lab)
+    expect(in_lab.locator("body")).to_have_text(STAND_INS_ANSWER)
+    enter_token(front, node, alice)
+    front.route("**/v1/tokens/*", lambda route: route.abort())
+    front.get_by_role("button", name="Sign out").click()
+    expect(front.get_by_role("alert")).to_contain_text("may still open in this browser")
+    front.unroute_all()
+    enter_token(front, node, alice)
+    sign_out(front)
+    assert in_lab.reload().status == 401
+
+
+@pytest.mark.full
+@pytest.mark.root
+@pytest.mark.parametrize("domain", ["", "gpu.localhost"], ids=["no domain", "domain"])
+def test_the_next_student_reaches_nothing_of_hers_and_opens_his_own_jupyterlab(browser, stack, domain):
+    home = stack.enter_context(open_directory())
+    accounts = Accounts(home / "accounts")
+    for name in ("alice", "bob"):
+        accounts.add(name)
+    config = f'[gateway]\ndomain = "{domain}"\n' if domain else ""
+    node = start_node(stack, home / "node", command=accounts.command(), config=config)
+    alice, bob = UserOf(node, "alice"), UserOf(node, "bob")
+    bob.client().start_notebook()
+    lab = new_computer(stack, browser)
+
+    def enter(tab, student):
+        enter_token(tab, node, student.token)
+        ask_for_notebook(tab)
+        if not domain:
+            tab.get_by_role("button", name="Open notebook").click(timeout=240_000)
+        wait_for_jupyterlab(tab)
+
+    enter(hers := lab.new_page(), alice)
+    expect(run_cell(hers, "x = 6 * 7\n!echo her-diary | tee diary.txt")).to_contain_text("her-diary")
+    kernel = hers.evaluate(OPEN_SOCKET)
+    base = hers.url.partition("/lab")[0]
+
+    enter(front := lab.new_page(), alice)
+    front.evaluate("(url) => location.assign(url)", f"{base}/files/diary.txt")
+    expect(front.locator("body")).to_contain_text("her-diary")
+    front.goto(address_of(node))
+    sign_out(front)
+
+    hers.wait_for_function("held.readyState === WebSocket.CLOSED")
+    expect(hers.locator("#gpulayer-notice")).to_contain_text("signed out")
+    expect(hers.locator("#main")).to_be_hidden()
+    while front.url != "about:blank":
+        front.go_back(wait_until="commit")
+        expect(front.get_by_text("her-diary").locator("visible=true")).to_have_count(0)
+        expect(front.get_by_role("button", name="Sign out")).to_be_hidden()
+        expect(front.locator("#jp-main-dock-panel")).to_be_hidden()
+
+    enter(front, bob)
+    expect(run_cell(front, "!whoami; ls")).to_contain_text("bob")
+    his_base = front.url.partition("/lab")[0]
+    assert lab.new_page().goto(f"{base}/files/diary.txt").status in (401, 403)
+    front.goto(address_of(node))
+    sign_out(front)
+
+    # She returns. Her old tab reconnects to the same kernel, and his notebook is closed to her.
+    enter(front, alice)
+    wait_for(lambda: hers.evaluate("dispatchEvent(new Event('focus'))") and hers.locator("#main").is_visible())
+    assert hers.evaluate(OPEN_SOCKET) == kernel
+    assert lab.new_page().goto(f"{his_base}/lab").status in (401, 403)
