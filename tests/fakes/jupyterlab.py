@@ -5,13 +5,17 @@ import zipfile
 from gpulayer.core.serving.environments import JUPYTERLAB, packages_of
 from tests.serving.serve_command import offline_index
 
-# It answers every request with the digest of its token.
+# It answers every request with the digest of its token, and holds a WebSocket open.
 SERVER = """
 import hashlib, http.server, os, sys
 options = dict(word.partition("=")[::2] for word in sys.argv)
 
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
+        if self.headers["Upgrade"]:
+            self.wfile.write(b"HTTP/1.1 101 OK\\r\\nConnection: Upgrade\\r\\nUpgrade: websocket\\r\\n\\r\\n")
+            self.rfile.read()
+            return
         self.send_response(200)
         self.end_headers()
         self.wfile.write(hashlib.sha256(open(os.environ["JUPYTER_TOKEN_FILE"], "rb").read()).hexdigest().encode())

@@ -100,7 +100,7 @@ PARKED = ReasonKind(
     headline="Stopped until it is resumed",
     meaning=(
         "A user, an [idle timeout](reference/pool.md#idle-timeout) or the [departure of a notebook's "
-        "owner](operate/users.md#the-notebook-of-a-person-who-has-left) scaled the service to zero."
+        "owner](operate/leaving.md) scaled the service to zero."
     ),
     states=("stopping", "job"),
     hint="resume it with `gpulayer job scale JOB 1`",
