@@ -35,6 +35,7 @@ from gpulayer.core.serving import notebooks
 from gpulayer.core.views.addresses import gateway_of
 from gpulayer.core.views.earlier_services import offered_files
 from gpulayer.core.views.notebook_ends import notes_on_end_date
+from gpulayer.core.views.notebook_move import notes_on_packages
 from gpulayer.model.errors import NotFound, Refused
 from gpulayer.model.scheduling.guests import other_teams_hosts
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -66,7 +67,7 @@ class NotebookRequestBody(Struct, frozen=True):
 async def notebook(request: Request) -> NotebookJson:
     """Show the caller's notebook."""
     job = _own_notebook(request)
-    notes = _notes_on_change(request, job) if job else []
+    notes = _notes_on_change(request, job) + notes_on_packages(job) if job else []
     notes += _notes_on_end_date(request)
     return _described(request, job, notes + await _notes_on_account(request, job))
 
@@ -107,7 +108,7 @@ async def notebook_link(request: Request) -> Response:
         with suppress(NotFound):  # a concurrent request has revoked it
             await node.cluster.propose(RevokeToken(token=surplus))
 
-    notes = _notes_on_end_date(request) + await _notes_on_account(request, job)
+    notes = notes_on_packages(job) + _notes_on_end_date(request) + await _notes_on_account(request, job)
     if gateway.public_url and not gateway.domain:
         notes.append(f"this link goes to a node, because web apps at {gateway.public_url} need gateway.domain")
     document: NotebookLinkJson = {

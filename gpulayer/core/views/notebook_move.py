@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.placement.allowed_nodes import refusal_by_options
 from gpulayer.core.placement.fit import Choice, Free, fit, left_of, without_weights
-from gpulayer.core.serving.notebook_packages import requirements_name
+from gpulayer.core.serving.notebook_packages import ENVIRONMENT, requirements_name
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.nodes.node import Node
@@ -50,6 +50,17 @@ def offer_to_move(state: ClusterState, job: Job, open_nodes: Collection[NodeId])
     if job.replicas[0].assignment is not None:
         text += " Its kernels end."
     return MoveOffer(target.name, text)
+
+
+def notes_on_packages(job: Job) -> list[str]:
+    """Tell the owner of a notebook that has just moved, or was loaded, how she gets her packages back."""
+    replica = job.replicas[0] if job.replicas else None
+    if replica is None or replica.assignment is None or ENVIRONMENT not in replica.assignment.uncopied_files:
+        return []
+    has_moved = bool(replica.left) and replica.left[-1].node != replica.assignment.node
+    # Only a move writes the list.
+    packages = f"-r {requirements_name(replica.left[-1].attempt)}" if has_moved else "NAME"
+    return [f"{job.name} has its files, but not your packages. If you had any, run %pip install {packages} in a cell"]
 
 
 def _waits_for_its_node(job: Job) -> bool:

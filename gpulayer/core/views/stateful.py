@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 from gpulayer.core.cluster.nodes.shutdowns import stateful_wait_seconds
 from gpulayer.core.cluster.services.left_files import restore_command
+from gpulayer.core.serving.notebook_packages import ENVIRONMENT
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.directories import missing_files_texts
 from gpulayer.model.jobs.replica import Assignment
@@ -84,7 +85,9 @@ def warning_of_move(job: Job, replica: Replica, nodes: Mapping[NodeId, Node], la
 
 
 def warning_of_kept_files(job: Job, instance: Assignment) -> Reason | None:
-    if not (texts := missing_files_texts(instance.kept_files, instance.uncopied_files)):
+    # A notebook's packages never move, and only its owner can act on that (`notes_on_packages`).
+    uncopied = [path for path in instance.uncopied_files if path != ENVIRONMENT]
+    if not (texts := missing_files_texts(instance.kept_files, uncopied)):
         return None
     name = f"{job.name}.{instance.replica.index}"
     hint = f"a load cannot bring them back; a move leaves them in the directory that `gpulayer job files {name}` lists"

@@ -29,6 +29,8 @@ def test_the_printed_command_moves_a_waiting_notebook_and_lists_its_packages(tmp
 
         assert node.cli("job", "move", name, "n2").returncode == 0
         assert node.client().notebook()["move"] is None
+        assert node.job(name)["warning"] is None or node.job(name)["warning"]["code"] != "files_kept"
+        assert any("%pip install -r requirements-moved-1.txt" in each for each in node.client().notebook()["notes"])
         files = node.cli("job", "exec", name, "--", "cat", "notes", "requirements-moved-1.txt").stdout.splitlines()
         assert [line for line in files if not line.startswith("#")] == ["work", "tidy_data==1.2"]
         assert any(line.startswith("# mine==0.1") for line in files)
