@@ -11,7 +11,7 @@ from tests.fakes.jupyterlab import stand_in_index
 from tests.integration.daemon import SECONDS_MAX, Daemon, wait_for
 from tests.ui.axe import serious_findings
 from tests.ui.browser import DESKTOP, address_of, sign_in
-from tests.ui.notebook_steps import ask_for_notebook, run_cell, wait_for_jupyterlab
+from tests.ui.notebook_steps import INSTALL_SECONDS, ask_for_notebook, run_cell, wait_for_jupyterlab
 
 STAND_INS_ANSWER = re.compile("^[0-9a-f]{64}$")
 OPEN_SOCKET = """async () => {
@@ -116,13 +116,16 @@ def test_the_next_student_reaches_nothing_of_hers_and_opens_his_own_jupyterlab(b
         enter_token(tab, node, student.token)
         ask_for_notebook(tab)
         if not domain:
-            tab.get_by_role("button", name="Open notebook").click(timeout=240_000)
+            tab.wait_for_url("**/.gpulayer/sign-in*", timeout=INSTALL_SECONDS * 1000)
+            tab.get_by_role("button", name="Open notebook").click()
         wait_for_jupyterlab(tab)
 
     enter(hers := lab.new_page(), alice)
     expect(run_cell(hers, "x = 6 * 7\n!echo her-diary | tee diary.txt")).to_contain_text("her-diary")
     kernel = hers.evaluate(OPEN_SOCKET)
     base = hers.url.partition("/lab")[0]
+    script = hers.locator("script[src*='/static/lab/main.']").evaluate("(element) => element.src")
+    assert "no-store" not in hers.evaluate("async (url) => (await fetch(url)).headers.get('Cache-Control')", script)
 
     enter(front := lab.new_page(), alice)
     front.evaluate("(url) => location.assign(url)", f"{base}/files/diary.txt")

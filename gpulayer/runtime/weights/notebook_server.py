@@ -218,6 +218,8 @@ def main() -> None:
         # On loopback, Jupyter would refuse the gateway's host name.
         "--ServerApp.allow_remote_access=True",
         "--ServerApp.trust_xheaders=True",
+        # After a sign-out, the Back button would show her files from the browser's cache. Scripts are still cached.
+        "--ServerApp.tornado_settings={'headers': {'Cache-Control': 'no-store'}}",
         # Otherwise any account on the host could subscribe to a kernel's code and output.
         "--MappingKernelManager.transport_encryption=auto",
         # A service that exits is only started again.
