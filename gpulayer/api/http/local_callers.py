@@ -27,11 +27,11 @@ def peer_uid(connection: trio.socket.SocketType) -> int:
     return int(_CREDENTIALS.unpack(raw)[1])
 
 
-@cache
 def is_local_admin(name: str) -> bool:
     return name in ("root", admin_name(os.geteuid()))
 
 
+@cache
 def admin_name(uid: int) -> str:
     """Return the owner name of root or of the daemon's own account."""
     return _name_of(uid) or f"uid-{uid}"
