@@ -170,14 +170,26 @@ def note_removal(removed: RemovedPersonJson) -> None:
     note_all(removed.get("notes", ()))
 
 
-def note_removed_class(people: list[RemovedPersonJson]) -> None:
+def note_removed_class(people: list[RemovedPersonJson], earlier_states: Mapping[str, str]) -> None:
     """Name the commands that clean up after them all. They spell out the names, because the people have left teams."""
+    if spared := _outlasting([each["name"] for each in people], earlier_states):
+        note(f"warning: {_some(spared)} still had access, unlike most of this list; the commands below leave them out")
+        note("  if that removal was a mistake, do not prune their files, and run for each of them:")
+        note(f"  gpulayer token create --role user --user {_only(spared)} --for 30d")
+        people = [each for each in people if each["name"] not in spared]
     names = ",".join(each["name"] for each in people)
     belongings = [each["belongings"] for each in people if "belongings" in each]
     if any(each["job_count"] for each in belongings):
         note(f"to cancel the live jobs of them all: gpulayer cluster remove-person {names} --cancel-jobs")
     if any(each["ended_job_count"] for each in belongings):
         note(f"to delete the files of all their ended jobs: gpulayer job prune --free --owner {names}")
+
+
+def _outlasting(names: list[str], states: Mapping[str, str]) -> list[str]:
+    """Return the active people of a class whose term has ended, such as a student with an extension."""
+    ended = [name for name in names if states.get(name) == "ended"]
+    active = [name for name in names if states.get(name) == "active"]
+    return active if len(ended) > len(active) else []
 
 
 def note_coming_departure(things: Departure) -> None:

@@ -192,6 +192,8 @@ def cluster_remove_person(
     """
     client = connection.client()
     removed: list[RemovedPersonJson] = []
+    # A removal erases the end date, so the states are read first.
+    states = {each["name"]: each["state"] for each in client.everyone()} if is_class([name]) and not json else {}
 
     def remove(each: str) -> RemovedPersonJson:
         removed.append(client.remove_person(each, cancel_jobs=cancel_jobs))
@@ -201,7 +203,7 @@ def cluster_remove_person(
         _change(client, name, remove, note_removal, json=json, locks_out=True)
     finally:  # one person's refusal does not undo the other removals
         if len(removed) > 1 and not json:
-            note_removed_class(removed)
+            note_removed_class(removed, states)
 
 
 @Help(examples={"Admit that person again.": "gpulayer cluster restore-person alice"})

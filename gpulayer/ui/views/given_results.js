@@ -36,6 +36,8 @@ export const isGivenNotebook = (job) =>
 async function copyToOwnNotebook(job, folder, showProgress) {
   const { id } = await request("GET", "/v1/notebook");
   if (!id) throw new ApiError(404, { message: "you have no notebook yet", hint: "open it once, and then try again" });
+  const { ready } = await request("GET", jobPath(id));
+  if (!ready) throw new ApiError(409, { message: "your notebook is not running", hint: "open it, and then try again" });
   const { signal } = new AbortController();
   const { entries } = await listFiles(id, 0, ".", signal);
   if (entries.some((entry) => entry.path === folder)) {

@@ -72,6 +72,20 @@ def test_the_command_that_a_removal_prints_frees_the_files_of_that_class_only(da
 
 
 @pytest.mark.full
+@pytest.mark.parametrize(("ended", "pruned"), [("ann,bob", "ann,bob"), ("ann", "ann,bob,cy")])
+def test_the_printed_command_spares_a_student_who_outlasts_most_of_her_class(daemon, ended, pruned):
+    for name in ("ann", "bob", "cy"):
+        result(colleague(daemon, name), "thesis", 0)
+    daemon.cli("cluster", "end-date", "ann,bob,cy", "+30d")
+    daemon.cli("cluster", "end-date", ended, "+2s")
+    wait_for(lambda: all(daemon.client().person(name)["state"] == "ended" for name in ended.split(",")))
+
+    printed = daemon.cli("cluster", "remove-person", "ann,bob,cy", "--cancel-jobs").stderr
+    assert printed.endswith(f"gpulayer job prune --free --owner {pruned}\n")
+    assert ("warning: cy still had access" in printed) == ("cy" not in pruned)
+
+
+@pytest.mark.full
 def test_free_spares_what_another_job_needs(daemon):
     client = daemon.client()
     source, named, entered, kept, unneeded = (result(client, name, 0) for name in "abcde")
