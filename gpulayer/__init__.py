@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from gpulayer.client.balancer import Balancer
     from gpulayer.client.check import Check
     from gpulayer.client.exec_result import ExecResult
-    from gpulayer.client.executor import Executor
     from gpulayer.client.logs import LogLine
     from gpulayer.client.model_calls import ModelRequest, model
     from gpulayer.client.requests import JobRequest, batch, service
@@ -39,6 +38,7 @@ if TYPE_CHECKING:
         Unreachable,
         WaitTimeout,
     )
+    from gpulayer.optional.executor.executor import Executor
     from gpulayer.wire.options.arguments import Retry
 
 _PUBLIC = {
@@ -46,7 +46,7 @@ _PUBLIC = {
     "Check": "gpulayer.client.check",
     "Client": "gpulayer.client.sync",
     "ExecResult": "gpulayer.client.exec_result",
-    "Executor": "gpulayer.client.executor",
+    "Executor": "gpulayer.optional.executor.executor",
     "GpulayerError": "gpulayer.model.errors",
     "InvalidRequest": "gpulayer.model.errors",
     "Job": "gpulayer.client.sync",

@@ -8,8 +8,8 @@ PARTS = {
     "platforms": ("platforms/", "fleet/", "kubernetes/", "laptops/", "integration/node/test_real_systemd.py"),
     "engines": ("serving/", "real_vllm/", "gateway/test_real_counts.py"),
     "programs": (
-        "cli/sbatch/",
-        "client/test_executor.py",
+        "optional/slurm/",
+        "optional/executor/test_executor.py",
         "compat/test_upgrade_from_0_2.py",
         "containers/test_compile_cache.py",
         "hosts/test_batches.py",
@@ -44,7 +44,7 @@ PARTS = {
     "simulations": ("sim/", "core/"),
     "year": ("hosts/test_bad_year.py", "virtual/"),
     "hosts": ("hosts/", "compat/", "against_releases/"),
-    "daemons": ("integration/", "against_shell/"),
+    "daemons": ("integration/", "optional/", "against_shell/"),
     "cases": ("",),
 }
 

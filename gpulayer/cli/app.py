@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from gpulayer import __version__
 from gpulayer.cli import errors, plain_arguments
 from gpulayer.cli.argv import misplaced_gpus_note, with_command_marked, with_globals_last, with_wait_limit
-from gpulayer.cli.command_tree import COMMANDS, GROUPS
+from gpulayer.cli.command_tree import COMMANDS, GROUPS, SLURM_COMMAND, function_at
 from gpulayer.cli.connection import Connection
 from gpulayer.system.host import needs_linux
 
@@ -100,10 +100,8 @@ def _run(arguments: list[str]) -> int:
     if len(arguments) > 1 and arguments[0] == "--slurm-command":  # its arguments follow Slurm's rules, not ours
         if sys.platform != "linux":
             raise needs_linux("a stand-in for a Slurm command")
-        from gpulayer.cli import slurm_commands
-
         Connection.before_first_use = partial(_check_own_daemon, may_start=True)
-        return slurm_commands.run(arguments[1], arguments[2:])
+        return int(function_at(SLURM_COMMAND)(arguments[1], arguments[2:]))
     if arguments == ["--version"]:
         print(__version__)
         return 0

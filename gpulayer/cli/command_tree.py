@@ -6,23 +6,24 @@ from collections.abc import Callable, Sequence
 from importlib import import_module
 from typing import Any
 
-# Command -> (function in gpulayer.cli.commands, summary). help/command_lists.py arranges them.
+# Command -> (function, summary). The function is in gpulayer.cli.commands, unless its place begins with `optional.`.
+# help/command_lists.py arranges them.
 COMMANDS = {
     "up": ("up:up", "Run the daemon on this host."),
     "systemd": ("systemd:systemd", "Install and start the daemon as a systemd unit."),
-    "doctor": ("doctor:doctor", "Check this host or test the GPUs, and show what to fix."),
-    "demo": ("demo:demo", "Run a three-node demo cluster on this host."),
+    "doctor": ("optional.doctor.command:doctor", "Check this host or test the GPUs, and show what to fix."),
+    "demo": ("optional.demo.command:demo", "Run a three-node demo cluster on this host."),
     "status": ("status:status", "Show the cluster on one screen."),
     "ui": ("ui:ui", "Open the cluster's web page in a browser."),
-    "top": ("top:top", "Show nodes, GPUs, jobs and request rates, live."),
+    "top": ("optional.top.command:top", "Show nodes, GPUs, jobs and request rates, live."),
     "serve": ("serve:serve", "Serve a model from a hub or a directory."),
     "chat": ("chat:chat", "Talk to a served model."),
-    "notebook": ("notebook:notebook", "Start or resume your private JupyterLab."),
+    "notebook": ("optional.notebooks.command:notebook", "Start or resume your private JupyterLab."),
     "run": ("run:run", "Run a command as your shell would, once a GPU is free."),
     "submit": ("submit:submit", "Submit a batch job, or with --service a service."),
-    "sbatch": ("sbatch:sbatch", "Submit a Slurm script."),
-    "apply": ("apply:apply", "Make the cluster match TOML files."),
-    "export": ("apply:export", "Print the cluster as a file for apply."),
+    "sbatch": ("optional.slurm.cli.command:sbatch", "Submit a Slurm script."),
+    "apply": ("optional.apply.cli.command:apply", "Make the cluster match TOML files."),
+    "export": ("optional.apply.cli.command:export", "Print the cluster as a file for apply."),
     "events": ("status:events", "Show the cluster's events."),
     "usage": ("usage:usage", "Report GPU-hours, or the models' tokens."),
     "audit": ("audit:audit", "Compare the processes on every host with its assignments."),
@@ -32,6 +33,8 @@ COMMANDS = {
     "leave": ("leave:leave", "Take this node out of the cluster."),
     "completion": ("completion:completion", "Print or install the completion for bash, zsh or fish."),
 }
+# Runs `gpulayer --slurm-command NAME`.
+SLURM_COMMAND = "optional.slurm.cli.slurm_commands:run"
 GROUPS = {
     "job": (
         "List, inspect, enter, update and cancel jobs.",
@@ -226,7 +229,8 @@ _NOT_A_COMMAND = {
 def function_at(where: str) -> Callable[..., Any]:
     """Import the command that the table has at `where`."""
     module, _, name = where.partition(":")
-    function: Callable[..., Any] = getattr(import_module(f"gpulayer.cli.commands.{module}"), name)
+    package = "gpulayer" if module.startswith("optional.") else "gpulayer.cli.commands"
+    function: Callable[..., Any] = getattr(import_module(f"{package}.{module}"), name)
     return function
 
 

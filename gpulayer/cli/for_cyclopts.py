@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Any, get_args, get_origin, get_type_hints
@@ -34,14 +35,14 @@ class _ConnectionOptions(Connection):
 
 def import_path(where: str) -> str:
     """Return the path from which cyclopts imports the command that the command table has at `where`."""
-    return f"{__name__}:{where.replace(':', '__')}"
+    return f"{__name__}:{re.sub('[.:]', '__', where)}"
 
 
 def __getattr__(name: str) -> Callable[..., Any]:
-    module, _, function = name.partition("__")
+    module, _, function = name.rpartition("__")
     if not module or not function:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    command = function_at(f"{module}:{function}")
+    command = function_at(f"{module.replace('__', '.')}:{function}")
 
     def run(*arguments: Any, **options: Any) -> Any:
         return command(*arguments, **options)

@@ -33,8 +33,8 @@ from gpulayer.api.http.application import make_app, make_job_app, make_peer_app
 from gpulayer.api.http.server import BoundSockets, serve, serve_job_socket
 from gpulayer.api.http.to_leader import ask_node
 from gpulayer.api.scheduling.usage_gaps import keep_filling_gaps
-from gpulayer.api.slurm.requeued_files import provide_requeued_files
 from gpulayer.api.transfers.inputs import provide_inputs
+from gpulayer.api.transfers.requeued_files import provide_requeued_files
 from gpulayer.api.transfers.result_streams import serve_results
 from gpulayer.core.consensus.configuration import Config as LogConfig
 from gpulayer.core.consensus.messages import Message, SendSnapshot

@@ -5,9 +5,9 @@ then opens the Raft log and runs daemon.py until it stops. If the host's address
 the process executes itself again. Replicas keep running after a stop, unless `stop_replicas` is set or the host shuts
 down: each has its own parent process, the *shim*.
 
-node/private.py also calls `run_node`, for a *private node*: the temporary one of `submit --target local`, without
-peers. In a `Membership`, `is_voter` means that the Raft log is stored here, and `copies` counts the other nodes that
-have it.
+optional/local/node.py also calls `run_node`, for a *private node*: the temporary one of `submit --target local`,
+without peers. In a `Membership`, `is_voter` means that the Raft log is stored here, and `copies` counts the other nodes
+that have it.
 """
 
 from __future__ import annotations

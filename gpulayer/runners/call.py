@@ -1,6 +1,6 @@
 """Run one task of a gl.Executor: `python call.py VERSION [WORKDIR]`.
 
-client/executor_payload.py writes the files beside this one, and reads the result. The task exits with 1 if a call
+optional/executor/payload.py writes the files beside this one, and reads the result. The task exits with 1 if a call
 raised, so that `retries` applies.
 """
 

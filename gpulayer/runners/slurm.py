@@ -1,6 +1,6 @@
 """Unpack the package slurm_job into a private directory, and have it run the job's script.
 
-This file is the job's command, as `run SCRIPT ARG…`. It travels in a variable (cli/sbatch/payload.py).
+This file is the job's command, as `run SCRIPT ARG…`. It travels in a variable (optional/slurm/cli/payload.py).
 """
 
 from __future__ import annotations

@@ -76,7 +76,7 @@ def is_shell(pid: int) -> bool:
 def is_wrapper(pid: int) -> bool:
     """Return whether a process only starts a job's program, or carries its output."""
     arguments = _arguments(pid)
-    is_slurm_runner = arguments[1:3] == ["-I", "-S"]  # see cli/sbatch/payload.py
+    is_slurm_runner = arguments[1:3] == ["-I", "-S"]  # see optional/slurm/cli/payload.py
     return is_slurm_runner or _name(arguments) in _SHELLS | _LAUNCHERS | _FORWARDERS | _FILTERS
 
 

@@ -24,8 +24,8 @@ WITH_UNTYPED_DICTS = {
     *(f"cli/jobs/{name}" for name in ("check_options", "job_file", "job_options", "later")),
     *(f"cli/commands/{name}" for name in ("doctor", "job_logs", "resources", "sign_in", "systemd", "updates")),
     *(f"client/{name}" for name in ("bundle_notes", "job_calls", "model_calls", "run_again", "weight_upload")),
-    *(f"cli/doctor/{name}" for name in ("gpu_test", "report")),
-    *(f"cli/description/{name}" for name in ("files", "models", "to_json", "to_toml")),
+    *(f"optional/doctor/{name}" for name in ("gpu_test", "report")),
+    *(f"optional/apply/cli/{name}" for name in ("files", "models", "to_json", "to_toml")),
     *(
         "cli/commands/sbatch",
         "cli/plain_arguments",
@@ -34,7 +34,7 @@ WITH_UNTYPED_DICTS = {
         "client/executor",
     ),
     *("cli/run/advice", "cli/run/command", "client/origin", "cli/commands/jobs", "client/ranking"),
-    *(f"cli/sbatch/{name}" for name in ("nodes", "options", "submit_line", "translation")),
+    *(f"optional/slurm/cli/{name}" for name in ("nodes", "options", "submit_line", "translation")),
     *(f"client/{name}" for name in ("bundle_upload", "check", "endpoint_pool", "logs", "requests", "session")),
 }
 SOURCES = {
@@ -63,7 +63,13 @@ def test_every_key_that_is_read_with_get_exists() -> None:
     """
     keys = {key for each in RESULT_TYPES for key in each.__annotations__}
     keys.add("staying")  # of a prune's response, of which a method returns only a part
-    exempt = {"cli/commands/chat", "cli/access/sign_in", "client/logins", "cli/sbatch/checks", "cli/sbatch/mode"}
+    exempt = {
+        "cli/commands/chat",
+        "cli/access/sign_in",
+        "client/logins",
+        "optional/slurm/cli/checks",
+        "optional/slurm/cli/mode",
+    }
     unknown = {
         (name, key)
         for name in (SOURCES.keys() - WITH_UNTYPED_DICTS - exempt) | {"client/endpoint_pool"}

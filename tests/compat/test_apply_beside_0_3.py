@@ -8,9 +8,9 @@ import pytest
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from tests.compat.release import upgrade
 from tests.fakes.hub import FakeHub, chat_model
-from tests.integration.apply.applying import changes, options_of, run, waiting_service, write
 from tests.integration.conftest import ONE_GPU
 from tests.integration.daemon import GPULAYER, wait_for
+from tests.optional.apply.applying import changes, options_of, run, waiting_service, write
 
 pytestmark = [pytest.mark.full, pytest.mark.parametrize("version", ["0.3.0"])]
 

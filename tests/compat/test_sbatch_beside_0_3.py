@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.cli.sbatch.project import Project, output
 from tests.compat.release import upgrade
 from tests.integration.daemon import GPULAYER, wait_for
 from tests.integration.local_cluster import Hosts
+from tests.optional.slurm.project import Project, output
 
 pytestmark = [pytest.mark.parametrize("version", ["0.3.0"]), pytest.mark.full, pytest.mark.production_timing]
 

@@ -4,9 +4,9 @@ import subprocess
 
 import pytest
 
-from tests.cli.sbatch.project import lines
 from tests.containers.python_image import python_files
 from tests.integration.daemon import wait_for
+from tests.optional.slurm.project import lines
 
 pytestmark = pytest.mark.full
 MODULES = "array, base64, fcntl, http.client, json, queue, resource, runpy, shlex, subprocess, tempfile, typing, zlib"

@@ -5,11 +5,11 @@ import re
 
 # These files also run from their source or from a copy, as programs of their own, where the probes do not see them.
 PROGRAMS = {
-    "probes/": ("tests/probes", "tests/integration/devices/test_gpu_doctor.py"),
-    "runners/slurm": ("tests/runners", "tests/cli/sbatch"),
-    "runners/call.py": ("tests/client/test_executor.py",),
+    "probes/": ("tests/probes", "tests/optional/doctor/test_gpu_doctor.py"),
+    "runners/slurm": ("tests/runners", "tests/optional/slurm"),
+    "runners/call.py": ("tests/optional/executor/test_executor.py",),
     "runtime/accelerators/nvml_child.py": ("tests/runtime/accelerators",),
-    "runtime/accelerators/recorder_child.py": ("tests/integration/devices/test_local_report.py",),
+    "runtime/accelerators/recorder_child.py": ("tests/optional/doctor/test_local_report.py",),
     "runtime/weights/conda_child.py": ("tests/serving/test_conda_builds.py",),
     "shim/__main__.py": ("tests/shim",),
 }

@@ -30,6 +30,7 @@ def preload():
 
     from gpulayer.api.http.application import CLIENT_OPERATIONS
     from gpulayer.cli import commands
+    from gpulayer.cli.command_tree import COMMANDS, function_at
     from gpulayer.model.wire_names import wire_fields
     from gpulayer.runtime.pki.x509 import new_authority
 
@@ -37,6 +38,8 @@ def preload():
     ssl.create_default_context(cadata=new_authority("c-1").certificate_pem)
     for module in pkgutil.iter_modules(commands.__path__, "gpulayer.cli.commands."):
         importlib.import_module(module.name)
+    for where, _ in COMMANDS.values():
+        function_at(where)
     for operation in CLIENT_OPERATIONS:
         operation.match("/")
         assert operation.types

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import gpulayer
-from gpulayer.cli.sbatch import slurm_path
+from gpulayer.optional.slurm.cli import slurm_path
 from tests.formats.entry import Entry
 
 PACKAGE = Path(gpulayer.__file__).parent

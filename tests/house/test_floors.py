@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import sys
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
@@ -21,7 +22,7 @@ BELOW: dict[str, frozenset[str]] = {
     "runners": frozenset(),
     "system": frozenset({"model"}),
     "files": frozenset({"model", "system"}),
-    "runtime": frozenset({"model", "system", "core", "wire", "shim", "runners", "files"}),
+    "runtime": frozenset({"model", "system", "core", "wire", "shim", "files"}),
     "api": frozenset({"model", "system", "core", "wire", "files", "runtime"}),
     "gateway": frozenset({"model", "system", "core", "wire", "shim"}),
     "node": frozenset({"model", "system", "core", "wire", "shim", "files", "runtime", "api", "gateway"}),
@@ -30,6 +31,23 @@ BELOW: dict[str, frozenset[str]] = {
         {"model", "system", "files", "core", "wire", "shim", "runners", "runtime", "api", "node", "client"}
     ),
 }
+# The modules of an optional package are on the floor cli, except for these.
+OPTIONAL_FLOORS = {
+    "apply.api.": "api",
+    "apply.core.": "core",
+    "doctor.anonymity.": "core",
+    "executor.": "client",
+    "local.node.": "node",
+    "notebooks.move_offer.": "core",
+    "notebooks.moves.": "api",
+    "notebooks.operations.": "api",
+    "notebooks.rules.": "core",
+    "slurm.api.": "api",
+}
+# The only files of the core that may name an optional package.
+TABLES = {"__init__.py", "api/http/operation_table.py", "cli/command_tree.py", "cli/optional_calls.py"}
+# Programs of earlier releases name these paths. Nothing in the core imports them.
+FORWARDERS = {"cli/slurm_commands.py", "node/private.py"}
 # The one exception: the client-side balancer uses the gateway's rules.
 ROUTING_RULES = "gpulayer.core.gateway."
 # Of core: these stand on top of the machines, which do not know one another; base is under all of them.
@@ -84,9 +102,20 @@ def imports(path: Path) -> Iterator[tuple[int, str, str]]:
                 yield node.lineno, node.module or "", alias.name
 
 
+def dotted(path: Path) -> str:
+    return named(path).removesuffix(".py").replace("/", ".")
+
+
+def modules_on(floor: str) -> list[Path]:
+    return [path for path in modules() if floor_of(dotted(path), "") == floor]
+
+
 def floor_of(module: str, name: str) -> str:
     """`gpulayer.wire.codec` and `from gpulayer import wire` are both of wire; the package itself is of none."""
     parts = module.split(".")
+    if parts[1:2] == ["optional"]:
+        inside = ".".join([*parts[2:], name, ""])
+        return next((floor for start, floor in OPTIONAL_FLOORS.items() if inside.startswith(start)), "cli")
     if len(parts) > 1:
         return parts[1]
     return name if name in BELOW else ""
@@ -96,7 +125,7 @@ def floor_of(module: str, name: str) -> str:
 def test_a_floor_stands_only_on_those_below_it(floor: str) -> None:
     wrong = [
         f"{named(path)}:{line}: {floor} may not import {module}"
-        for path in sorted((PACKAGE / floor).rglob("*.py"))
+        for path in modules_on(floor)
         for line, module, name in imports(path)
         if module.split(".")[0] == "gpulayer" and floor_of(module, name) not in BELOW[floor] | {floor, ""}
         if not (floor == "client" and module.startswith(ROUTING_RULES))
@@ -106,14 +135,38 @@ def test_a_floor_stands_only_on_those_below_it(floor: str) -> None:
 
 def test_every_folder_is_on_a_floor() -> None:
     folders = {path.name for path in PACKAGE.iterdir() if path.is_dir() and path.name != "__pycache__"}
-    assert folders <= {*BELOW, "ui"}  # ui has no Python code
+    assert folders <= {*BELOW, "optional", "ui"}  # ui has no Python code
+
+
+def names_in(path: Path) -> Iterator[str]:
+    """Yield what a file imports, and its strings that name an optional module."""
+    yield from (f"{module}.{name}" for _, module, name in imports(path))
+    yield from (f"gpulayer.{name}" for name in re.findall(r'"(?:gpulayer\.)?(optional\.\w+\.)', path.read_text()))
+
+
+def test_the_core_knows_the_optional_packages_only_through_its_tables() -> None:
+    forwarders = [dotted(PACKAGE / name) for name in FORWARDERS]
+    outside = ("gpulayer.optional.", "gpulayer.runners.", *forwarders)
+    core = [path for path in modules() if not dotted(path).startswith(outside[:2])]
+    knowing = [path for path in core if any(name.startswith(outside) for name in names_in(path))]
+    assert {str(path.relative_to(PACKAGE)) for path in knowing} == TABLES | FORWARDERS
+
+
+def test_no_optional_package_uses_another() -> None:
+    wrong = [
+        f"{named(path)}: {name}"
+        for path in sorted((PACKAGE / "optional").glob("*/**/*.py"))
+        for name in names_in(path)
+        if name.startswith("gpulayer.optional.") and name.split(".")[2] != dotted(path).split(".")[2]
+    ]
+    assert not wrong, "\n".join(wrong)
 
 
 @pytest.mark.parametrize("floor", ["shim", "probes", "runners"])
 def test_what_runs_beside_a_job_needs_only_the_standard_library(floor: str) -> None:
     wrong = [
         f"{named(path)}:{line}: {module}"
-        for path in sorted((PACKAGE / floor).rglob("*.py"))
+        for path in modules_on(floor)
         for line, module, _ in imports(path)
         if module.split(".")[0] not in sys.stdlib_module_names and not module.startswith(f"gpulayer.{floor}")
     ]
@@ -124,13 +177,13 @@ def test_what_runs_beside_a_job_needs_only_the_standard_library(floor: str) -> N
 def test_a_pure_floor_has_no_clock_no_chance_and_no_io(floor: str) -> None:
     wrong = [
         f"{named(path)}:{line}: {module}"
-        for path in sorted((PACKAGE / floor).rglob("*.py"))
+        for path in modules_on(floor)
         for line, module, name in imports(path)
         if module.split(".")[0] in IMPURE and (module, name) not in PURE_ALL_THE_SAME
     ]
     wrong += [
         f"{named(path)}:{node.lineno}: {node.func.id}()"
-        for path in sorted((PACKAGE / floor).rglob("*.py"))
+        for path in modules_on(floor)
         for node in nodes_of(path)
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in ("open", "print", "input")
     ]
@@ -154,9 +207,9 @@ def test_the_machines_of_the_core_do_not_know_one_another() -> None:
 
 def test_no_modules_import_each_other_in_a_cycle() -> None:
     """Imports inside functions count too. The package itself only defines `__version__` for them."""
-    known = {named(path).removesuffix(".py").replace("/", "."): path for path in modules()}
+    known = {dotted(path): path for path in modules()}
     graph = {
-        dotted: {each for _, module, name in imports(path) for each in (module, f"{module}.{name}") if each in known}
-        for dotted, path in known.items()
+        own: {each for _, module, name in imports(path) for each in (module, f"{module}.{name}") if each in known}
+        for own, path in known.items()
     }
     assert len(list(TopologicalSorter(graph).static_order())) == len(known)

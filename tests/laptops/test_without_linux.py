@@ -20,6 +20,9 @@ IMPORTS = """
 import importlib, pkgutil
 import gpulayer.cli.commands as commands, gpulayer.client as client
 names = [each.name for root in (commands, client) for each in pkgutil.iter_modules(root.__path__, f"{root.__name__}.")]
+from gpulayer import Executor
+from gpulayer.cli.command_tree import COMMANDS, function_at
+assert all(function_at(where) for where, _ in COMMANDS.values())
 print(len([importlib.import_module(name) for name in names]))
 """
 

@@ -40,7 +40,7 @@ GUARDS = (
         file="core/job_rights.py",
         old="own.principal.owns(other.principal) and ",
         new="",
-        test="cli/sbatch/test_job_socket.py::test_a_job_reaches_only_the_batch_jobs_of_its_owner_and_passes_on_only_what_it_has",
+        test="optional/slurm/cli/test_job_socket.py::test_a_job_reaches_only_the_batch_jobs_of_its_owner_and_passes_on_only_what_it_has",
         fails_at="== [job.id, sibling.id]",
     ),
     Mutant(
@@ -48,7 +48,7 @@ GUARDS = (
         file="runtime/process/job_socket.py",
         old="O_PATH | os.O_NOFOLLOW",
         new="O_PATH",
-        test="cli/sbatch/test_job_socket.py::test_the_daemon_follows_no_link_to_another_socket",
+        test="optional/slurm/cli/test_job_socket.py::test_the_daemon_follows_no_link_to_another_socket",
         fails_at='== "unreachable"',
     ),
     # With no_new_privs, exec resets the effective uid. Until then the job is not its account, and cannot start.
@@ -233,7 +233,7 @@ GUARDS = (
     ),
     Mutant(
         name="submit-applies-admin-sections",
-        file="api/description/description.py",
+        file="optional/apply/api/operations.py",
         old='not in KINDS_OF_JOBS and caller.role != "admin":',
         new='not in KINDS_OF_JOBS and caller.role == "user":',
         test="api/http/test_access_matrix.py::test_apply_gives_no_role_more_than_the_sections_own_operations",
@@ -241,7 +241,7 @@ GUARDS = (
     ),
     Mutant(
         name="submit-prunes-admin-sections",
-        file="api/description/description.py",
+        file="optional/apply/api/operations.py",
         old="if change.wanted.kind not in KINDS_OF_JOBS and",
         new="if change.after and change.wanted.kind not in KINDS_OF_JOBS and",
         test="api/http/test_access_matrix.py::test_apply_gives_no_role_more_than_the_sections_own_operations",
@@ -249,7 +249,7 @@ GUARDS = (
     ),
     Mutant(
         name="submit-exports-webhooks",
-        file="api/description/description_export.py",
+        file="optional/apply/api/export.py",
         old='if caller.role == "admin":',
         new="if caller.user is None:",
         test="api/http/test_access_matrix.py::test_apply_gives_no_role_more_than_the_sections_own_operations",
@@ -257,7 +257,7 @@ GUARDS = (
     ),
     Mutant(
         name="submit-applies-for-another-owner",
-        file="api/description/description_reader.py",
+        file="optional/apply/api/reader.py",
         old='owner != caller.name and caller.role != "admin":',
         new='owner != caller.name and caller.role == "user":',
         test="api/http/test_access_matrix.py::test_apply_gives_no_role_more_than_the_sections_own_operations",
@@ -367,7 +367,7 @@ JOBS = (
         file="runners/slurm_job/srun.py",
         old="max(self._code, code)",
         new="code",
-        test="cli/sbatch/test_steps.py::test_a_step_returns_the_highest_code_unless_the_first_failure_kills_the_others",
+        test="optional/slurm/cli/test_steps.py::test_a_step_returns_the_highest_code_unless_the_first_failure_kills_the_others",
         fails_at="assert found ==",
     ),
     Mutant(
@@ -375,15 +375,15 @@ JOBS = (
         file="runners/slurm_job/workdir.py",
         old=" if own[path] == base}",
         new="}",
-        test="cli/sbatch/test_steps.py::test_files_reach_the_other_node_and_come_back",
+        test="optional/slurm/cli/test_steps.py::test_files_reach_the_other_node_and_come_back",
         fails_at="assert len(warnings)",
     ),
     Mutant(
         name="rank-does-not-decide-the-mode",
-        file="cli/sbatch/mode.py",
+        file="optional/slurm/cli/mode.py",
         old="    return RANK in text",
         new="    return False",
-        test="cli/sbatch/test_reading.py::test_a_script_that_needs_to_run_on_every_node_still_does",
+        test="optional/slurm/cli/test_reading.py::test_a_script_that_needs_to_run_on_every_node_still_does",
         fails_at="assert mode_of",
     ),
     Mutant(
@@ -391,7 +391,7 @@ JOBS = (
         file="model/jobs/gpu_names.py",
         old='for end in ("", f"{_BOUNDARY}*")]',
         new='for end in ("", "*")]',
-        test="cli/sbatch/test_translation.py::test_a_gpu_type_matches_whole_names",
+        test="optional/slurm/cli/test_translation.py::test_a_gpu_type_matches_whole_names",
         fails_at="assert matched ==",
     ),
     Mutant(
@@ -701,7 +701,7 @@ SERVICES = (
     ),
     Mutant(
         name="prune-removes-what-it-adopted",
-        file="core/cluster/description/set_members.py",
+        file="optional/apply/core/set_members.py",
         old="elif not member.is_created or is_theirs:",
         new="elif is_theirs:",
         test="integration/apply/test_sets.py::test_prune_removes_only_what_the_set_has_created_or_adopted",
@@ -709,7 +709,7 @@ SERVICES = (
     ),
     Mutant(
         name="prune-removes-a-colleagues-service",
-        file="core/cluster/description/set_members.py",
+        file="optional/apply/core/set_members.py",
         old="(files.is_named and share_names(set_owner, files.owner))",
         new="files.is_admin",
         test="integration/apply/test_sets.py::test_two_people_with_directories_of_one_name_prune_only_their_own",
@@ -726,7 +726,7 @@ SERVICES = (
     ),
     Mutant(
         name="a-handover-does-not-wait",
-        file="api/description/description_handovers.py",
+        file="optional/apply/api/handover_steps.py",
         old="if all(_can_take_over(",
         new="if all(True or _can_take_over(",
         test="integration/apply/test_taking_effect.py::test_a_new_service_is_ready_before_it_takes_over_a_name",

@@ -24,13 +24,13 @@ CORE_TESTS = [
     "tests/integration/node/test_supervision.py",
     "tests/integration/node/test_daemon_restart.py",
     "tests/integration/devices/test_gpu_locks.py",
-    "tests/cli/jobs/test_local_run.py",
+    "tests/optional/local/test_local_run.py",
 ]
 # They start daemons, and use the CLI, the gateway and the hub.
 DEPENDENCY_TESTS = [
     "tests/serving/test_serve.py",
     "tests/serving/test_hub_ranges.py",
-    "tests/cli/jobs/test_local_run.py",
+    "tests/optional/local/test_local_run.py",
 ]
 
 

@@ -1,4 +1,4 @@
-"""Which jobs scancel selects, and what it requests for them. tests/cli/sbatch runs it against daemons."""
+"""Which jobs scancel selects, and what it requests for them. tests/optional/slurm runs it against daemons."""
 
 from urllib.parse import parse_qs
 

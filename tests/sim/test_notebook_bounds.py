@@ -9,12 +9,12 @@ from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Rejected
 from gpulayer.core.leader.access_ends import AccessEnds
 from gpulayer.core.leader.scheduling import budget_ends
-from gpulayer.core.serving.notebooks import new_notebook
 from gpulayer.model.access.standing import record_of
 from gpulayer.model.jobs.secret import Sealed
 from gpulayer.model.scheduling.quota import held_by_job
 from gpulayer.model.serving.notebooks import SECRET, is_notebook
 from gpulayer.model.state.features import LEVEL_OF_0_8
+from gpulayer.optional.notebooks.rules import new_notebook
 from tests.core.cluster.states import service
 from tests.sim.pool import EPOCH_UTC, World
 from tests.suite import simulator_seeds

@@ -26,7 +26,6 @@ from gpulayer.core.cluster.access.given_results import as_given, is_personal, ob
 from gpulayer.core.cluster.access.uids import offer_for
 from gpulayer.core.cluster.commands import GiveResults, RevokeToken, StopJob
 from gpulayer.core.disk.pruning import may_have_run_on
-from gpulayer.core.serving import notebooks
 from gpulayer.core.views.needed_files import needed_files
 from gpulayer.model.access.created_accounts import AccountOffer
 from gpulayer.model.errors import GpulayerError, NotFound, Refused
@@ -34,6 +33,7 @@ from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.starts import NO_ACCOUNT
+from gpulayer.model.serving import notebooks
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import LEVEL_OF_0_9, level_of
 from gpulayer.runtime.process.account_lookup import NoAccount

@@ -32,13 +32,13 @@ from gpulayer.core.cluster.commands import GiveJob, GiveResults
 from gpulayer.core.placement.allowed_nodes import is_allowed, refusal_of
 from gpulayer.core.placement.fit import suits
 from gpulayer.core.placement.refusal import OwnedByTeam
-from gpulayer.core.serving.notebooks import is_notebook
 from gpulayer.core.views.needed_files import SANDBOX_PATH, paths_of
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.reasons.starts import UNTESTED
+from gpulayer.model.serving.notebooks import is_notebook
 from gpulayer.model.state.cluster import Job
 from gpulayer.runtime.process.account_lookup import NoAccount
 from gpulayer.runtime.process.new_accounts import missing_tool

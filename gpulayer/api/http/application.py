@@ -27,21 +27,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from gpulayer.api.access import (
-    account_survey,
-    new_tokens,
-    owner_changes,
-    people,
-    person_access,
-    secrets,
-    sign_in,
-    token_changes,
-    tokens,
-)
-from gpulayer.api.checkpoints import checkpoints, resumption
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.description import described_models, description, description_export
-from gpulayer.api.gateway import allowance, gateway_sync, model_routes, playground, recent_requests, token_usage, urls
 from gpulayer.api.http.access import check_role, job_for_caller
 from gpulayer.api.http.auth import TokenValidator, caller_of, digest_in
 from gpulayer.api.http.caller import ACTOR, Caller
@@ -51,7 +37,8 @@ from gpulayer.api.http.feature_gate import require_leader_support
 from gpulayer.api.http.job_callers import confirmed, forwarded_job_caller, local_job_caller
 from gpulayer.api.http.local_callers import local_caller
 from gpulayer.api.http.openapi import describe
-from gpulayer.api.http.operations import BINARY, Operation, operation, operations_in
+from gpulayer.api.http.operation_table import OPERATIONS
+from gpulayer.api.http.operations import BINARY, Operation, operation
 from gpulayer.api.http.page import is_page_request, page_response
 from gpulayer.api.http.problems import MethodNotAllowed, bug_response, error_response, no_such_path
 from gpulayer.api.http.request_context import BODY, CALLER, PEER_REQUEST, VIEWS, WAIT_FOR_REVOCATION, ViewFactory
@@ -59,41 +46,7 @@ from gpulayer.api.http.socket_tokens import is_token_required, token_or_account
 from gpulayer.api.http.standings import Standings, depends_on_standing
 from gpulayer.api.http.to_leader import ELECTION_SECONDS, POLL_SECONDS, NoLeader, forward, may_elect
 from gpulayer.api.http.upload_relay import UPLOAD_HEADERS, other_upload_node, relay_upload
-from gpulayer.api.jobs import (
-    holds,
-    job_control,
-    job_ends,
-    jobs,
-    logs,
-    origins,
-    owner_jobs,
-    pruning,
-    reported_results,
-    reruns,
-    schedules,
-    sessions,
-    submission,
-)
-from gpulayer.api.monitoring import (
-    audit,
-    connectivity,
-    events,
-    metrics,
-    notifications,
-    overview,
-    prometheus_discovery,
-    replica_metrics,
-    series,
-    status,
-)
-from gpulayer.api.nodes import ca, cluster, internal, join_tokens, leave, liveness, nodes, recovery
-from gpulayer.api.scheduling import explain, policy, quotas, teams, usage
 from gpulayer.api.scheduling.leaders_view import catch_up_with_leader
-from gpulayer.api.services import directories, endpoints, moves, notebooks, updates
-from gpulayer.api.serving import model_plans
-from gpulayer.api.slurm import batches, steps
-from gpulayer.api.transfers import bundles, new_files, prefetch, results, retention
-from gpulayer.api.weights import missing_updates, weights
 from gpulayer.core.fair_slots import FairSlots
 from gpulayer.model.access.headers import ACCESS_ENDS_HEADER, END_DATE_HEADER, IGNORED, TOKEN_HEADER
 from gpulayer.model.access.logins import NOTICE_SECONDS
@@ -107,80 +60,6 @@ BODY_SECONDS_MAX = 30.0
 # The TCP port and the peer port each accept 512 connections. The rest is left to short requests.
 STREAMS_MAX = 448
 _ROUTE = "gpulayer.route"
-OPERATIONS = operations_in(
-    liveness,
-    allowance,
-    checkpoints,
-    ca,
-    submission,
-    jobs,
-    job_control,
-    job_ends,
-    reported_results,
-    origins,
-    batches,
-    explain,
-    updates,
-    reruns,
-    pruning,
-    endpoints,
-    urls,
-    sessions,
-    steps,
-    results,
-    prefetch,
-    resumption,
-    directories,
-    retention,
-    new_files,
-    holds,
-    missing_updates,
-    gateway_sync,
-    moves,
-    bundles,
-    weights,
-    model_plans,
-    logs,
-    events,
-    usage,
-    audit,
-    connectivity,
-    status,
-    overview,
-    cluster,
-    recovery,
-    leave,
-    nodes,
-    tokens,
-    new_tokens,
-    token_changes,
-    join_tokens,
-    sign_in,
-    people,
-    person_access,
-    account_survey,
-    owner_changes,
-    owner_jobs,
-    policy,
-    model_routes,
-    playground,
-    token_usage,
-    recent_requests,
-    quotas,
-    teams,
-    schedules,
-    notebooks,
-    notifications,
-    described_models,
-    description,
-    description_export,
-    secrets,
-    metrics,
-    series,
-    prometheus_discovery,
-    replica_metrics,
-    internal,
-)
 _PUBLIC_PATHS = frozenset(each.path for each in OPERATIONS if each.role == "public")
 
 log = structlog.get_logger()

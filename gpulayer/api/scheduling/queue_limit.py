@@ -9,8 +9,8 @@ import trio
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.core.cluster.applied import Accepted, Rejected
 from gpulayer.core.cluster.commands import SubmitJob
-from gpulayer.core.cluster.description.description import tried_on
 from gpulayer.core.cluster.scheduling.owner_limits import obstacle_to_queue
+from gpulayer.core.cluster.trials import tried_on
 from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.model.errors import Refused
 from gpulayer.model.state.cluster import ClusterState

@@ -184,7 +184,7 @@ add_job_options(serve, unlisted=UNLISTED, default_texts=DEFAULTS)
 def _serve_locally(
     request: ModelRequest, connection: Connection, wait_seconds: float | None, *, dry_run: bool, json: bool
 ) -> int:
-    from gpulayer.cli.jobs.local_run import local_client
+    from gpulayer.cli.optional_calls import local_client
 
     if (nodes := request.body["options"].get("nodes") or 1) > 1:
         hint = "start a daemon with `gpulayer up`, or remove the option"

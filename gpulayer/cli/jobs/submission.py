@@ -175,7 +175,7 @@ def submit_request(
         if request.spec.interactive:
             note(f"note: attach within 15m of its start, or it is stopped: gpulayer job attach {job.name}")
     elif is_on_job_socket(client):
-        from gpulayer.cli.sbatch.submit_in_job import wait_for_exit
+        from gpulayer.cli.optional_calls import wait_for_exit
 
         _print_warning(response.get("warning"))
         return wait_for_exit(job, wait_seconds)
@@ -246,7 +246,7 @@ def _submit_locally(
     json: bool,
     follow_start: "FollowStart | None",
 ) -> int:
-    from gpulayer.cli.jobs.local_run import local_client, run_locally
+    from gpulayer.cli.optional_calls import local_client, run_locally
 
     if request.spec.secrets:
         variable = variable_of(request.spec.secrets[0])

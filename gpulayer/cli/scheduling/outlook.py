@@ -90,7 +90,7 @@ def _own_jobs_in_the_way(status: JobStatusJson, outlook: OutlookJson) -> list[st
 
 def _hint_about_own_jobs(names: list[str], owner: str) -> str:
     """A cancel would end a notebook, and its owner's next one would start empty."""
-    from gpulayer.core.serving.notebooks import notebook_name
+    from gpulayer.model.serving.notebooks import notebook_name
 
     others = [name for name in names if name != notebook_name(owner)]
     ways = [f"if you no longer need that: gpulayer job cancel {' '.join(others)}"] if others else []

@@ -15,6 +15,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from msgspec.structs import replace
 
+from gpulayer.core.cluster import applied_sets
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.access import (
     agents,
@@ -29,7 +30,6 @@ from gpulayer.core.cluster.access import (
 )
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected
 from gpulayer.core.cluster.checkpoints import checkpoints
-from gpulayer.core.cluster.description import applied_sets
 from gpulayer.core.cluster.gateway import keys, model_routes, token_counts
 from gpulayer.core.cluster.instances import with_job
 from gpulayer.core.cluster.invariants import check

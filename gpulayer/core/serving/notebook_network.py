@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from gpulayer.core.serving.notebooks import SECRET
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import LOOPBACK
+from gpulayer.model.serving.notebooks import SECRET
 
 _PROXIES = frozenset({"HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY"})
 _AUTHORITIES = frozenset({"SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE", "GIT_SSL_CAINFO"})

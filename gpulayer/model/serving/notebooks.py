@@ -1,16 +1,17 @@
-"""Recognize a person's notebook among the jobs, and count its GPUs. core/serving/notebooks.py builds and opens it."""
+"""Recognize a person's notebook among the jobs, and count its GPUs. optional/notebooks/rules.py builds and opens it."""
 
 from __future__ import annotations
 
 import re
 from hashlib import sha256
 
-from gpulayer.model.ids import NAME_PATTERN
+from gpulayer.model.ids import NAME_PATTERN, TokenId
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import LEVEL_OF_0_8
 
 SECRET = "gpulayer.notebook"
 SECRET_REFERENCE = f"{SECRET}=NOTEBOOK_SEED"
+KEY_LABEL = "notebook link"
 # With the prefix and the digest, a name then has 63 characters.
 _READABLE_CHARS_MAX = 42
 
@@ -64,3 +65,11 @@ def notebook_to_park(state: ClusterState, owner: str) -> Job | None:
 def parking_hint(job: Job) -> str:
     """Name an admin's equivalent of `gpulayer notebook --stop`."""
     return f"to free its GPUs and keep its files: gpulayer job scale {job.name} 0"
+
+
+def link_keys(state: ClusterState, job: Job) -> list[TokenId]:
+    """Return the keys of a notebook's links, oldest first."""
+    of_links = (key for key in state.tokens.values() if key.job == job.name and key.label == KEY_LABEL)
+    own = [key for key in of_links if key.rules is not None and key.rules.owner == job.owner]
+    own.sort(key=lambda key: key.created_at_utc)
+    return [key.id for key in own]

@@ -96,7 +96,7 @@ def repeated(counts: Sequence[object]) -> str:
 
 
 def variables(seconds: int) -> dict[str, str]:
-    """Return the variables that only the node can know. cli/sbatch/ has set the others."""
+    """Return the variables that only the node can know. optional/slurm/cli/ has set the others."""
     nodes = node_names()
     now = int(time.time())
     # A cluster of release 0.3.0 numbers no jobs. Programs derive ports and seeds from the id, so it is below 2**31.

@@ -1,6 +1,7 @@
 """Load the cluster's batch jobs as Slurm's records, for squeue, sacct, scancel and scontrol.
 
-Those commands take the function that sends a request, so they also work outside a job (cli/slurm_commands.py).
+Those commands take the function that sends a request, so they also work outside a job
+(optional/slurm/cli/slurm_commands.py).
 
 These are gpulayer's imitations of Slurm's commands. GET /v1/batches returns each job with its *parts*: one part
 describes the job, or some tasks of an array that have the same state. A `Record` is one line of output. For example,

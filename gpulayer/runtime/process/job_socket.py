@@ -2,7 +2,7 @@
 
     SANDBOX/sockets/                 only the daemon can change it, so binding and chown follow no link of the job
     SANDBOX/sockets/api.sock         $GPULAYER_JOB_SOCKET
-    SANDBOX/sockets/runner           the package that runs a Slurm script (runners/packing.py)
+    SANDBOX/sockets/runner           the package that runs a Slurm script (files/jobs/slurm_package.py)
     SANDBOX/sockets/steps/           the job's own directory, which the job cannot replace
     SANDBOX/sockets/steps/step.sock  $GPULAYER_STEP_SOCKET, on which the job listens
 
@@ -21,7 +21,7 @@ from pathlib import Path
 import trio
 
 from gpulayer.files.atomic import atomic_write
-from gpulayer.runners.packing import slurm_package
+from gpulayer.files.jobs.slurm_package import slurm_package
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.shim.account import Account
 from gpulayer.shim.linux import O_PATH

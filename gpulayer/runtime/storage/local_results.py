@@ -2,7 +2,7 @@
 
     <data-dir>/local-results/NAME-RUN/INDEX/             the working directory of a replica's last attempt
     <data-dir>/local-results/NAME-RUN/INDEX.attempt-N/   that of an earlier one
-    <data-dir>/local-results/.NAME-RUN.kept, .removed    a notice that is not printed yet (cli/jobs/private_node.py)
+    <data-dir>/local-results/.NAME-RUN.kept, .removed    an unprinted notice (optional/local/private_node.py)
 
 RUN is the name of the run's private directory. In any doubt, a directory counts as changed, and stays.
 """

@@ -1,4 +1,4 @@
-"""Start the JupyterLab of `gpulayer notebook` (core/serving/notebooks.py). It imports nothing of gpulayer.
+"""Start the JupyterLab of `gpulayer notebook` (optional/notebooks/rules.py). It imports nothing of gpulayer.
 
 The server runs in the node's shared installation. Kernels and terminals get a virtual environment in the working
 directory, which sees the shared packages behind its own. `%pip install` thus changes nothing for other people, and

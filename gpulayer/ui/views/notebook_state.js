@@ -10,7 +10,7 @@ import { within } from "./job_outlook.js";
 const LOADING_REASONS = ["not_listening", "check_pending", "starting", "updating", "replaced", "draining"];
 // Only an admin can act on it.
 const ADMINS_WARNING = "cgroup_unavailable";
-// That of core/serving/notebooks.py, with the quotes of a list of jobs or without. Any other command is never hidden.
+// That of optional/notebooks/rules.py, with the quotes of a list of jobs or without. Any other command is never hidden.
 const COMMAND = /^sh -c '?exec "\$GPULAYER_WEIGHTS\/bin\/python" -I "\$GPULAYER_WEIGHTS\/notebook_server\.py"'?$/;
 const READABLE_CHARS_MAX = 42;
 

@@ -533,7 +533,7 @@ def _started_at_utc(view: JobView) -> float | None:
 
 
 def command_line(spec: JobSpec, chars_max: int = _COMMAND_CHARS_MAX) -> str:
-    # The first four words of a job from sbatch start its runner (cli/sbatch/payload.py).
+    # The first four words of a job from sbatch start its runner (optional/slurm/cli/payload.py).
     is_from_sbatch = "GL_SBATCH_RUNNER" in "".join(spec.argv[2:3])
     words = spec.argv[4:] if is_from_sbatch else spec.argv
     return shlex.join(word[:chars_max] for word in words[:chars_max])[:chars_max]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from gpulayer.api.http.application import OPERATIONS
+from gpulayer.api.http.operation_table import OPERATIONS
 from gpulayer.wire.api.description import SECTIONS
 from tests.integration.daemon import wait_for
 
@@ -230,7 +230,7 @@ def test_each_role_gets_the_expected_answer(daemon, names, operation):
     assert answers == wanted
 
 
-# What a job may call through its socket. tests/cli/sbatch/test_job_socket.py has the limits within these.
+# What a job may call through its socket. tests/optional/slurm/test_job_socket.py has the limits within these.
 OPEN_TO_JOBS = {
     "connect_step",
     "requeue",

@@ -5,17 +5,17 @@ from types import SimpleNamespace
 import pytest
 from msgspec import structs
 
-from gpulayer.cli.sbatch.options import merged, parse_arguments
-from gpulayer.cli.sbatch.surroundings import surroundings
 from gpulayer.core.cluster.commands import RunSchedule
 from gpulayer.core.views.guest_queue import without_guests
 from gpulayer.model.trees.weights import key_of
+from gpulayer.optional.slurm.cli.options import merged, parse_arguments
+from gpulayer.optional.slurm.cli.surroundings import surroundings
 from tests.api.lab import DAY, Lab
 from tests.api.lab_weights import with_weights
-from tests.cli.sbatch.translating import translated
 from tests.core.cluster.states import gpu
 from tests.core.serving.corpus import described, repository
 from tests.core.serving.hosts import Host
+from tests.optional.slurm.translating import translated
 
 CONFIG = {
     "architectures": ["LlamaForCausalLM"],

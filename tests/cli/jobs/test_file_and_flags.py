@@ -7,9 +7,9 @@ import pytest
 from gpulayer.cli.gateway.url_options import certificates_in
 from gpulayer.cli.jobs.job_file import job_file_of, with_file
 from gpulayer.cli.jobs.job_options import request_from_keys
-from gpulayer.cli.jobs.private_node import Signals, _report_results
 from gpulayer.model.locations import LOCAL_RESULTS_NAME
 from gpulayer.model.serving.url_target import CA_BYTES_MAX
+from gpulayer.optional.local.private_node import Signals, _report_results
 from gpulayer.wire.api.description import short_json
 from tests.cli import transcripts
 

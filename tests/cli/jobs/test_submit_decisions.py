@@ -5,10 +5,11 @@ from types import SimpleNamespace
 import pytest
 
 from gpulayer.cli.errors import SubmitFailed
-from gpulayer.cli.jobs import follow, local_run, preflight, submission
+from gpulayer.cli.jobs import follow, preflight, submission
 from gpulayer.cli.jobs.handles import job_with_its_owner_noted
 from gpulayer.cli.jobs.submission import print_dry_run, print_idle_gpus, submit
 from gpulayer.model.errors import Unreachable
+from gpulayer.optional.local import local_run
 from gpulayer.wire.api.description import short_json
 from tests.cli import transcripts
 from tests.cli.statuses import BATCH_JOB, NEVER_FITS, NO_CAPACITY, QUEUED, batch, outlook, reason

@@ -2,7 +2,7 @@
 
 from gpulayer.cli.scheduling.limit_options import limit_of
 from gpulayer.cli.scheduling.outlook import OutlookNews, outlook_lines
-from gpulayer.core.serving.notebooks import notebook_name
+from gpulayer.optional.notebooks.rules import notebook_name
 from tests.cli import transcripts
 from tests.cli.statuses import FETCHING, NOW, ROLLOUT, batch, outlook, replica, tasks
 

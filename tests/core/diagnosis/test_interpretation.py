@@ -2,10 +2,10 @@
 
 import pytest
 
-from gpulayer.core.diagnosis.anonymity import anonymizer
 from gpulayer.core.diagnosis.facts import read_facts
 from gpulayer.core.diagnosis.gpu import GpuFacts, failure_of, slow_ones
 from gpulayer.core.diagnosis.network import NetworkFacts, RdmaPort, network_findings
+from gpulayer.optional.doctor.anonymity import anonymizer
 
 
 def test_a_drivers_own_output_does_not_hide_the_facts():

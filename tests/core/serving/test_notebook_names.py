@@ -3,9 +3,9 @@
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from gpulayer.core.serving.notebooks import notebook_name
 from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.ids import checked_name
+from gpulayer.optional.notebooks.rules import notebook_name
 
 
 def test_similar_owners_get_different_names():

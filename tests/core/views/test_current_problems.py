@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.cli.doctor.cluster import check_cluster
 from gpulayer.core.cluster.commands import HoldReplica, MarkLost, SetDestination
 from gpulayer.core.diagnosis.backups import needs_backup
 from gpulayer.core.leader.monitoring.standstills import Standstills, may_announce
@@ -24,6 +23,7 @@ from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from gpulayer.model.state.notification import Destination
 from gpulayer.model.state.stored_job import Rollout
+from gpulayer.optional.doctor.cluster import check_cluster
 from gpulayer.wire.api.current_problems import problem_to_json, problems_for_user
 from tests.core import sketch
 from tests.core.cluster.states import Cluster, admit, batch, gpu, service, submit

@@ -19,13 +19,13 @@ from gpulayer.node.backup_upkeep import POLL_SECONDS
 from gpulayer.runtime.storage.backup_file import read_file
 from tests.fakes.webhook import Receiver
 from tests.gateway.harness import request
-from tests.integration.apply.applying import changes
-from tests.integration.apply.site import ADMIN, JOBS, write_site
 from tests.integration.commands import run
 from tests.integration.conftest import ONE_GPU
 from tests.integration.daemon import SECONDS_MAX, end_process, is_alive, wait_for
 from tests.integration.local_cluster import Hosts
 from tests.integration.traffic import SERVER, gateway_port
+from tests.optional.apply.applying import changes
+from tests.optional.apply.site import ADMIN, JOBS, write_site
 from tests.own_ports import free_port
 
 

@@ -9,7 +9,7 @@ import pytest
 import gpulayer as gl
 from gpulayer.client import discovery
 from gpulayer.model.errors import Unreachable
-from tests.cli.sbatch.project import output
+from tests.optional.slurm.project import output
 
 
 def test_a_job_submits_and_waits_with_the_rights_of_its_socket(make_daemon):

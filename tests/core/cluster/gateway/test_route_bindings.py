@@ -7,13 +7,13 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Rejected
-from gpulayer.core.cluster.description.description import Wanted, changes, with_inner_routes_first
 from gpulayer.core.cluster.gateway.model_routes import names_in, resolver_of
 from gpulayer.core.cluster.gateway.route_bindings import bound
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import JobId
 from gpulayer.model.serving.model_route import ModelRoute
 from gpulayer.model.serving.url_target import UrlTarget
+from gpulayer.optional.apply.core.description import Wanted, changes, with_inner_routes_first
 from tests.core.cluster.states import CANCELLED, Cluster, service, submit
 from tests.suite import simulator_seeds
 

@@ -1,0 +1,128 @@
+"""The table of the API's operations, including those of the optional packages."""
+
+from gpulayer.api.access import (
+    account_survey,
+    new_tokens,
+    owner_changes,
+    people,
+    person_access,
+    secrets,
+    sign_in,
+    token_changes,
+    tokens,
+)
+from gpulayer.api.checkpoints import checkpoints, resumption
+from gpulayer.api.gateway import allowance, gateway_sync, model_routes, playground, recent_requests, token_usage, urls
+from gpulayer.api.http.operations import operations_in
+from gpulayer.api.jobs import (
+    holds,
+    job_control,
+    job_ends,
+    jobs,
+    logs,
+    origins,
+    owner_jobs,
+    pruning,
+    reported_results,
+    reruns,
+    schedules,
+    sessions,
+    submission,
+)
+from gpulayer.api.monitoring import (
+    audit,
+    connectivity,
+    events,
+    metrics,
+    notifications,
+    overview,
+    prometheus_discovery,
+    replica_metrics,
+    series,
+    status,
+)
+from gpulayer.api.nodes import ca, cluster, internal, join_tokens, leave, liveness, nodes, recovery
+from gpulayer.api.scheduling import explain, policy, quotas, teams, usage
+from gpulayer.api.services import directories, endpoints, moves, updates
+from gpulayer.api.serving import model_plans
+from gpulayer.api.transfers import bundles, new_files, prefetch, results, retention
+from gpulayer.api.weights import missing_updates, weights
+from gpulayer.optional.apply.api import described_models, export
+from gpulayer.optional.apply.api import operations as description
+from gpulayer.optional.notebooks import operations as notebooks
+from gpulayer.optional.slurm.api import batches, steps
+
+OPERATIONS = operations_in(
+    liveness,
+    allowance,
+    checkpoints,
+    ca,
+    submission,
+    jobs,
+    job_control,
+    job_ends,
+    reported_results,
+    origins,
+    batches,
+    explain,
+    updates,
+    reruns,
+    pruning,
+    endpoints,
+    urls,
+    sessions,
+    steps,
+    results,
+    prefetch,
+    resumption,
+    directories,
+    retention,
+    new_files,
+    holds,
+    missing_updates,
+    gateway_sync,
+    moves,
+    bundles,
+    weights,
+    model_plans,
+    logs,
+    events,
+    usage,
+    audit,
+    connectivity,
+    status,
+    overview,
+    cluster,
+    recovery,
+    leave,
+    nodes,
+    tokens,
+    new_tokens,
+    token_changes,
+    join_tokens,
+    sign_in,
+    people,
+    person_access,
+    account_survey,
+    owner_changes,
+    owner_jobs,
+    policy,
+    model_routes,
+    playground,
+    token_usage,
+    recent_requests,
+    quotas,
+    teams,
+    schedules,
+    notebooks,
+    notifications,
+    described_models,
+    description,
+    export,
+    secrets,
+    metrics,
+    series,
+    prometheus_discovery,
+    replica_metrics,
+    internal,
+)

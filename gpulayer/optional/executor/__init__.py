@@ -1,0 +1,1 @@
+"""`gpulayer.Executor`, which runs Python functions as batch jobs. Begin with executor.py."""

@@ -1,0 +1,14 @@
+"""Put the program that runs a Slurm script into the job's variables.
+
+runners/slurm.py is the job's command. It unpacks runners/slurm_job/, which does the work. The node provides that
+package to a job with `slurm`. On a cluster of release 0.3.0, it travels in a variable too.
+"""
+
+from __future__ import annotations
+
+from importlib.resources import files
+
+RUNNER_VARIABLE = "GL_SBATCH_RUNNER"
+RUNNER = files("gpulayer.runners") / "slurm.py"
+# The daemon's interpreter may be closed to the job's account, and an image has its own.
+LAUNCH = 'p=$GPULAYER_PYTHON; [ -x "$p" ] || p=python3; exec "$p" -I -S -c "$GL_SBATCH_RUNNER" run "$@"'

@@ -1,0 +1,3 @@
+"""One daemon for each test file."""
+
+from tests.client.conftest import daemon  # noqa: F401
