@@ -81,10 +81,10 @@ def test_no_prose_line_exceeds_120_columns() -> None:
     ]
 
 
-def test_the_index_and_the_site_list_every_page() -> None:
+def test_the_sites_navigation_lists_every_page() -> None:
     pages = [str(page.relative_to(ROOT / "docs")) for page in (ROOT / "docs").glob("*/*.md")]
-    index, site = (ROOT / "docs/index.md").read_text(), (ROOT / "zensical.toml").read_text()
-    assert not [page for page in pages if f"]({page})" not in index or f'"{page}"' not in site]
+    site = (ROOT / "zensical.toml").read_text()
+    assert not [page for page in pages if f'"{page}"' not in site]
 
 
 def test_the_readme_of_the_tests_names_every_folder():

@@ -16,7 +16,7 @@ from tests.journeys.needs import download_model
 from tests.journeys.walk import DOCS, FREE_PORTS, Walk, blocks_of, environment_of, script_of
 from tests.own_ports import free_port
 
-PAGES = [*sorted(DOCS.glob("start/*.md")), *sorted(DOCS.glob("guides/*.md"))]
+PAGES = [DOCS / "index.md", *sorted(DOCS.glob("start/*.md")), *sorted(DOCS.glob("guides/*.md"))]
 
 
 def test_the_start_on_one_host_can_be_followed(tmp_path):

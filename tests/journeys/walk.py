@@ -39,7 +39,7 @@ class Block:
 
 def blocks_of(page):
     found = []
-    for before, language, content in re.findall(r"([^\n]*)\n\n```(\w*)\n(.*?)^```", page.read_text(), re.M | re.S):
+    for before, language, content in re.findall(r"([^\n]*)\n\n?```(\w*)\n(.*?)^```", page.read_text(), re.M | re.S):
         if language in ("sh", "python"):
             found.append(Block(language, content, before))
         elif not language:
