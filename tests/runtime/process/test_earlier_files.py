@@ -2,14 +2,20 @@
 
 import errno
 import os
+from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from gpulayer.core.replica.messages import StartRefused
 from gpulayer.model.errors import NotFound, Unreachable
+from gpulayer.model.meter import Meter
 from gpulayer.runtime.checkpoints.sources import Unusable
-from gpulayer.runtime.checkpoints.transfer import BUSY, MISSING
+from gpulayer.runtime.checkpoints.store import CheckpointStore
+from gpulayer.runtime.checkpoints.transfer import BUSY, MISSING, CheckpointOffer
+from gpulayer.runtime.checkpoints.tree import Tree
 from gpulayer.runtime.process.sandbox.inherited_directories import take_over
 from gpulayer.runtime.process.sandbox.placed_files import UNCOPIED, is_placed, note_used, placed_bundle, saved_names
 from gpulayer.runtime.process.sandbox.removed_packages import is_setup_due, require_setup
@@ -132,6 +138,54 @@ async def test_a_copy_waits_for_its_source_and_is_made_once(context, autojump_cl
     ]
     assert (placed_bundle(context.directory), saved_names(context.directory, UNCOPIED)) == ("abc", (".venv",))
     assert is_placed(context, "inputs.done")
+
+
+@dataclass
+class LocalSources:
+    """The sources of a copy, which offer one directory of this host."""
+
+    path: Path
+    store: CheckpointStore
+    arrival: object = None
+    is_directory: bool = False
+
+    async def despite_interruptions(self, step):
+        return await step()
+
+    @asynccontextmanager
+    async def opened(self, *_, **__):
+        with closing(Tree(self.path, is_directory=True)) as source:
+
+            async def fill(tree, entries):
+                for entry in tree.begin(entries, None):
+                    tree.copy(entry, source, lambda _: None)
+
+            yield SimpleNamespace(fill=fill, offer=CheckpointOffer(tuple(source.entries), packages=("torch==2",)))
+
+
+async def test_every_copied_entry_is_given_to_the_account_of_the_new_instance(context, tmp_path, monkeypatch):
+    """Only root could really change their owner, so this records the calls."""
+    (tmp_path / "old/data").mkdir(parents=True)
+    (tmp_path / "old/data/table").write_text("rows")
+    (tmp_path / "old/link").symlink_to("data/table")
+    owners = {}
+
+    def chown(path, uid, gid, **options):
+        owners[os.stat(path, **options).st_ino] = uid, gid
+
+    monkeypatch.setattr(os, "chown", chown)
+    monkeypatch.setattr(os, "fchown", chown)
+    (work := context.directory / "work").mkdir()
+    sources = LocalSources(tmp_path / "old", CheckpointStore(tmp_path))
+    context.sources = SimpleNamespace(checkpoints=SimpleNamespace(name_of=str, sources=lambda: sources))
+    context.runs_as.account = SimpleNamespace(uid=70001, gid=70002)
+    context.with_progress = lambda _run, _reason, copy: copy(Meter())
+
+    assert await directory.place_copied_directory(context, order_of(gate="closed"), 1, []) is None
+
+    assert (work / "link").read_text() == "rows"
+    found = {each.name: owners.get(each.lstat().st_ino) for each in (work, *work.rglob("*"))}
+    assert found == dict.fromkeys(("work", "data", "table", "link", "requirements-moved-1.txt"), (70001, 70002))
 
 
 async def test_a_failed_copy_sends_the_instance_back_if_it_may_return(context):
