@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from gpulayer.api.http.operation_table import OPERATIONS
+from gpulayer.api.http.application import OPERATIONS
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.wire.api.errors import error_from_json

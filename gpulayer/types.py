@@ -10,6 +10,7 @@ an earlier release omits the keys that were added since. This module loads much 
 `TYPE_CHECKING` where start-up time matters.
 """
 
+from gpulayer.model.access.people import Departure
 from gpulayer.model.jobs.session import (
     Collected,
     Copied,
@@ -114,6 +115,7 @@ from gpulayer.wire.api.responses.allowance import AllowanceJson, GpuBudgetJson, 
 from gpulayer.wire.api.responses.cluster import (
     CaRotationJson,
     ClusterJson,
+    DrainEffectJson,
     EventJson,
     GossipKey,
     KeysJson,
@@ -166,6 +168,7 @@ from gpulayer.wire.api.responses.inference import (
 from gpulayer.wire.api.responses.job_actions import (
     AcceptedWeightsJson,
     CancelledJson,
+    GivenFilesJson,
     HeldJson,
     JobsJson,
     KeptJson,
@@ -242,6 +245,7 @@ __all__ = [
     "Copied",
     "CopyProgress",
     "CurrentProblemJson",
+    "Departure",
     "DescriptionJson",
     "DestinationJson",
     "DifferenceJson",
@@ -249,6 +253,7 @@ __all__ = [
     "DiscardedJson",
     "DiskJson",
     "DiskPartJson",
+    "DrainEffectJson",
     "DrainingInstance",
     "DryRunJson",
     "EarlierJobJson",
@@ -259,6 +264,7 @@ __all__ = [
     "ExplanationJson",
     "ExtendedPersonJson",
     "FitsJson",
+    "GivenFilesJson",
     "GossipKey",
     "GotRevisionJson",
     "GpuBudgetJson",

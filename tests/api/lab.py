@@ -75,7 +75,11 @@ def _authority() -> Any:
 @cache
 def _modules_with(name: str) -> list[Any]:
     loaded = list(sys.modules.items())
-    return [module for path, module in loaded if path.startswith("gpulayer.api.") and name in vars(module)]
+    return [
+        module
+        for path, module in loaded
+        if path.startswith(("gpulayer.api.", "gpulayer.optional.")) and name in vars(module)
+    ]
 
 
 async def _without_thread(function: Callable[..., Any], *arguments: Any, **_: Any) -> Any:

@@ -185,7 +185,7 @@ def shown(snapshot, monkeypatch):
     """The clock applies to the CLI's modules that the test file has imported."""
     transcript = Transcript(snapshot, monkeypatch)
     for name, module in list(sys.modules.items()):
-        if name.startswith("gpulayer.cli.") and vars(module).get("time") is time:
+        if name.startswith(("gpulayer.cli.", "gpulayer.optional.")) and vars(module).get("time") is time:
             monkeypatch.setattr(module, "time", transcript.clock)
         if name.endswith(("cli.jobs.progress", "cli.jobs.arrays", "cli.serving.steps")):
             monkeypatch.setattr(module, "threading", transcript.clock)

@@ -16,31 +16,31 @@ from gpulayer import types
 from gpulayer.client.endpoint_pool import policy_of
 from gpulayer.model.jobs.check import OPTIONS as CHECK_OPTIONS
 from gpulayer.wire.api.job_spec import SPEC_KEYS, spec_to_json
+from tests.house.floors import modules_on
 
 PACKAGE = Path(gl.__file__).parent
 RESULT_TYPES = [getattr(types, name) for name in types.__all__]
 # These handle options, request bodies, files or undecoded JSON, whose keys no type describes.
 WITH_UNTYPED_DICTS = {
     *(f"cli/jobs/{name}" for name in ("check_options", "job_file", "job_options", "later")),
-    *(f"cli/commands/{name}" for name in ("doctor", "job_logs", "resources", "sign_in", "systemd", "updates")),
+    *(f"cli/commands/{name}" for name in ("job_logs", "resources", "sign_in", "systemd", "updates")),
     *(f"client/{name}" for name in ("bundle_notes", "job_calls", "model_calls", "run_again", "weight_upload")),
-    *(f"optional/doctor/{name}" for name in ("gpu_test", "report")),
+    *(f"optional/doctor/{name}" for name in ("command", "gpu_test", "report")),
     *(f"optional/apply/cli/{name}" for name in ("files", "models", "to_json", "to_toml")),
     *(
-        "cli/commands/sbatch",
         "cli/plain_arguments",
         "cli/access/people_report",
         "client/admin_calls",
-        "client/executor",
+        "optional/executor/executor",
     ),
     *("cli/run/advice", "cli/run/command", "client/origin", "cli/commands/jobs", "client/ranking"),
-    *(f"optional/slurm/cli/{name}" for name in ("nodes", "options", "submit_line", "translation")),
+    *(f"optional/slurm/cli/{name}" for name in ("command", "nodes", "options", "submit_line", "translation")),
     *(f"client/{name}" for name in ("bundle_upload", "check", "endpoint_pool", "logs", "requests", "session")),
 }
 SOURCES = {
     str(path.relative_to(PACKAGE).with_suffix("")): path.read_text()
-    for folder in ("cli", "client")
-    for path in (PACKAGE / folder).rglob("*.py")
+    for floor in ("cli", "client")
+    for path in modules_on(floor)
 }
 
 

@@ -62,7 +62,7 @@ def test_a_program_counts_only_while_it_calls_its_entry_point(current, tmp_path,
     (tmp_path / "node" / "private.py").write_text(source)
     monkeypatch.setattr(paths, "PACKAGE", tmp_path)
     found = lock.violations(current | {"paths": list(paths.paths())})
-    assert ("paths: optional/local/node.py was removed or renamed" not in found) == is_locked
+    assert ("paths: node/private.py was removed or renamed" not in found) == is_locked
     assert "paths: gateway/__main__.py was removed or renamed" in found
 
 

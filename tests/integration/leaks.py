@@ -6,7 +6,7 @@ import json
 import socket
 from contextlib import suppress
 
-from gpulayer.api.http.operation_table import OPERATIONS
+from gpulayer.api.http.application import OPERATIONS
 from tests.integration.daemon import living, read
 
 # A shell command that prints `fingerprint($TOKEN)`. printf is a builtin, so the value is on no command line.

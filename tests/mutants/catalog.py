@@ -40,7 +40,7 @@ GUARDS = (
         file="core/job_rights.py",
         old="own.principal.owns(other.principal) and ",
         new="",
-        test="optional/slurm/cli/test_job_socket.py::test_a_job_reaches_only_the_batch_jobs_of_its_owner_and_passes_on_only_what_it_has",
+        test="optional/slurm/test_job_socket.py::test_a_job_reaches_only_the_batch_jobs_of_its_owner_and_passes_on_only_what_it_has",
         fails_at="== [job.id, sibling.id]",
     ),
     Mutant(
@@ -48,7 +48,7 @@ GUARDS = (
         file="runtime/process/job_socket.py",
         old="O_PATH | os.O_NOFOLLOW",
         new="O_PATH",
-        test="optional/slurm/cli/test_job_socket.py::test_the_daemon_follows_no_link_to_another_socket",
+        test="optional/slurm/test_job_socket.py::test_the_daemon_follows_no_link_to_another_socket",
         fails_at='== "unreachable"',
     ),
     # With no_new_privs, exec resets the effective uid. Until then the job is not its account, and cannot start.
@@ -367,7 +367,7 @@ JOBS = (
         file="runners/slurm_job/srun.py",
         old="max(self._code, code)",
         new="code",
-        test="optional/slurm/cli/test_steps.py::test_a_step_returns_the_highest_code_unless_the_first_failure_kills_the_others",
+        test="optional/slurm/test_steps.py::test_a_step_returns_the_highest_code_unless_the_first_failure_kills_the_others",
         fails_at="assert found ==",
     ),
     Mutant(
@@ -375,7 +375,7 @@ JOBS = (
         file="runners/slurm_job/workdir.py",
         old=" if own[path] == base}",
         new="}",
-        test="optional/slurm/cli/test_steps.py::test_files_reach_the_other_node_and_come_back",
+        test="optional/slurm/test_steps.py::test_files_reach_the_other_node_and_come_back",
         fails_at="assert len(warnings)",
     ),
     Mutant(
@@ -383,7 +383,7 @@ JOBS = (
         file="optional/slurm/cli/mode.py",
         old="    return RANK in text",
         new="    return False",
-        test="optional/slurm/cli/test_reading.py::test_a_script_that_needs_to_run_on_every_node_still_does",
+        test="optional/slurm/test_reading.py::test_a_script_that_needs_to_run_on_every_node_still_does",
         fails_at="assert mode_of",
     ),
     Mutant(
@@ -391,7 +391,7 @@ JOBS = (
         file="model/jobs/gpu_names.py",
         old='for end in ("", f"{_BOUNDARY}*")]',
         new='for end in ("", "*")]',
-        test="optional/slurm/cli/test_translation.py::test_a_gpu_type_matches_whole_names",
+        test="optional/slurm/test_translation.py::test_a_gpu_type_matches_whole_names",
         fails_at="assert matched ==",
     ),
     Mutant(
@@ -687,7 +687,7 @@ SERVICES = (
         file="core/agent/self_tests.py",
         old="if problem:",
         new="if False:",
-        test="integration/devices/test_gpu_doctor.py::test_a_gpu_returns_from_a_fault_and_a_reboot_only_after_its_self_test",
+        test="optional/doctor/test_gpu_doctor.py::test_a_gpu_returns_from_a_fault_and_a_reboot_only_after_its_self_test",
         fails_at="CUDA_ERROR_ECC_UNCORRECTABLE",
         times_out=True,
     ),
@@ -704,7 +704,7 @@ SERVICES = (
         file="optional/apply/core/set_members.py",
         old="elif not member.is_created or is_theirs:",
         new="elif is_theirs:",
-        test="integration/apply/test_sets.py::test_prune_removes_only_what_the_set_has_created_or_adopted",
+        test="optional/apply/test_sets.py::test_prune_removes_only_what_the_set_has_created_or_adopted",
         fails_at='["leftovers"]',
     ),
     Mutant(
@@ -712,7 +712,7 @@ SERVICES = (
         file="optional/apply/core/set_members.py",
         old="(files.is_named and share_names(set_owner, files.owner))",
         new="files.is_admin",
-        test="integration/apply/test_sets.py::test_two_people_with_directories_of_one_name_prune_only_their_own",
+        test="optional/apply/test_sets.py::test_two_people_with_directories_of_one_name_prune_only_their_own",
         fails_at='"--prune"',
     ),
     Mutant(
@@ -729,7 +729,7 @@ SERVICES = (
         file="optional/apply/api/handover_steps.py",
         old="if all(_can_take_over(",
         new="if all(True or _can_take_over(",
-        test="integration/apply/test_taking_effect.py::test_a_new_service_is_ready_before_it_takes_over_a_name",
+        test="optional/apply/test_taking_effect.py::test_a_new_service_is_ready_before_it_takes_over_a_name",
         fails_at="returncode",
     ),
     Mutant(

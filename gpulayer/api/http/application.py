@@ -37,7 +37,7 @@ from gpulayer.api.http.feature_gate import require_leader_support
 from gpulayer.api.http.job_callers import confirmed, forwarded_job_caller, local_job_caller
 from gpulayer.api.http.local_callers import local_caller
 from gpulayer.api.http.openapi import describe
-from gpulayer.api.http.operation_table import OPERATIONS
+from gpulayer.api.http.operation_table import SUBJECT_OPERATIONS
 from gpulayer.api.http.operations import BINARY, Operation, operation
 from gpulayer.api.http.page import is_page_request, page_response
 from gpulayer.api.http.problems import MethodNotAllowed, bug_response, error_response, no_such_path
@@ -60,7 +60,7 @@ BODY_SECONDS_MAX = 30.0
 # The TCP port and the peer port each accept 512 connections. The rest is left to short requests.
 STREAMS_MAX = 448
 _ROUTE = "gpulayer.route"
-_PUBLIC_PATHS = frozenset(each.path for each in OPERATIONS if each.role == "public")
+_PUBLIC_PATHS = frozenset(each.path for each in SUBJECT_OPERATIONS if each.role == "public")
 
 log = structlog.get_logger()
 
@@ -74,7 +74,7 @@ async def openapi(request: Request) -> Json:
     return openapi_document()
 
 
-OPERATIONS += (openapi,)
+OPERATIONS = (*SUBJECT_OPERATIONS, openapi)
 CLIENT_OPERATIONS = tuple(each for each in OPERATIONS if each.role != "peer")
 
 

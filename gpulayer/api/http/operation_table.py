@@ -52,7 +52,7 @@ from gpulayer.optional.apply.api import operations as description
 from gpulayer.optional.notebooks import operations as notebooks
 from gpulayer.optional.slurm.api import batches, steps
 
-OPERATIONS = operations_in(
+SUBJECT_OPERATIONS = operations_in(
     liveness,
     allowance,
     checkpoints,

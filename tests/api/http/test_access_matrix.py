@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from gpulayer.api.http.operation_table import OPERATIONS
+from gpulayer.api.http.application import OPERATIONS
 from gpulayer.wire.api.description import SECTIONS
 from tests.integration.daemon import wait_for
 
