@@ -98,7 +98,9 @@ async def notebook_link(request: Request) -> Response:
     job = _required_notebook(request)
     seed = node.cluster.secret(job.owner, notebooks.SECRET, dict(job.spec.secret_pins)[notebooks.SECRET])
     assert seed is not None  # a live job's version is retained
-    gateway = gateway_of((await listening_gateways(request, GATEWAY_START_SECONDS))[0])
+    gateways = [gateway_of(each) for each in await listening_gateways(request, GATEWAY_START_SECONDS)]
+    # The domain may be set only on the host to which its DNS record points.
+    gateway = next((each for each in gateways if each.domain), gateways[0])
 
     wanted = TokenRequestBody(
         role="invoke", label=notebooks.KEY_LABEL, job=job.name, lasts_seconds=notebooks.LINK_SECONDS

@@ -95,3 +95,12 @@ def test_a_link_prefers_the_node_that_was_asked_and_avoids_other_drained_ones():
     assert host_of_link("gpu1") == "10.0.0.1:7780"
     lab.nodes["gpu2"].gateway_facts = GatewayFacts()
     assert host_of_link("gpu3") == "10.0.0.1:7780"
+
+
+def test_a_link_has_the_domain_even_if_the_node_that_was_asked_has_none():
+    lab = Lab(2)
+    lab.nodes["gpu1"].gateway_facts = GatewayFacts(url="https://10.0.0.1:7780", domain="gpu.example.com")
+    lab.alice.post("/v1/notebook")
+    lab.settle()
+    link = lab.alice.at("gpu2").post("/v1/notebook/link")["link"]
+    assert link.startswith("https://notebook-alice.gpu.example.com:7780/")
