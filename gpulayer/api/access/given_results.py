@@ -62,19 +62,27 @@ class SandboxesResult(Struct, frozen=True, kw_only=True):
     files: Division = msgspec.field(default_factory=Division)
 
 
-def require_givable(state: ClusterState, job: Job, owner: str) -> None:
+async def require_givable(request: Request, job: Job, owner: str) -> None:
+    state = node_of(request).cluster.state
     if (obstacle := obstacle_to_giving_results(state, job, owner)) is not None:
         raise Refused(obstacle.message, hint=obstacle.hint)
     if job.gets_created_account and state.feature_level < LEVEL_OF_0_9:
         message = f"the directory of {job.name} may be a $HOME, and a node before 0.9.0 would give its .ssh away too"
         raise Refused(message, hint="upgrade every node, or copy the files with gpulayer job cp")
-    if job.gets_created_account and is_personal((job.spec.checkpoint or "").removeprefix("./").partition("/")[0]):
-        message = f"the checkpoint of {job.name} is hidden in its $HOME, and its spare copies cannot be held back"
+    has_hidden_checkpoint = is_personal((job.spec.checkpoint or "").removeprefix("./").partition("/")[0])
+    if job.gets_created_account and has_hidden_checkpoint and await _may_have_been_home(request, job):
+        message = f"the hidden checkpoint of {job.name} may be in a $HOME, and its spare copies cannot be held back"
         raise Refused(message, hint="copy the files with gpulayer job cp")
     for need in needed_files(state).get(job.id, ()):
         if need.cause in ("input", "weights", "resume"):
             message = f"job {need.by} needs the files of {job.name}, and could no longer read them"
             raise Refused(message, hint=f"try again once {need.by} has ended")
+
+
+async def _may_have_been_home(request: Request, job: Job) -> bool:
+    """Only the nodes know whether the owner had an account with a home of her own."""
+    files = await preview(request, job)
+    return bool(files["held_back"] or files["unknown_on"]) or not files["given"]
 
 
 def known_holders(state: ClusterState, job: Job) -> set[NodeId]:

@@ -141,11 +141,16 @@ def test_a_project_keeps_its_hidden_files_through_an_owner_without_a_home(site):
 
 
 @pytest.mark.full
-def test_a_hidden_checkpoint_is_not_given(site):
-    nora, _ = people_without_homes(site, "nora", "otto")
-    nora.run("true", name="hidden", checkpoint=".cache")
+def test_a_hidden_checkpoint_is_given_only_if_it_is_not_in_a_home(site):
+    nora, otto = people_without_homes(site, "nora", "otto")
+    script = "mkdir -p .cache; echo step > .cache/state"
+    nora.run(script, name="hidden", checkpoint=".cache")
     assert "spare copies" in site.node.cli("job", "give", "hidden", "otto").stderr
     assert site.node.job("hidden")["owner"] == "nora"
+
+    site.alice.run(script, name="with-home", checkpoint=".cache")
+    run(site.node, "job", "give", "with-home", "otto")
+    assert fetched(site, otto, "with-home:.cache/state") == "step\n"
 
 
 @pytest.mark.full
