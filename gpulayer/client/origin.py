@@ -319,7 +319,10 @@ def _prepared(
     if not records_code(nodes):
         message = "a snapshot needs release 0.7.0 on every node"
         raise Refused(message, hint="upgrade and restart the daemons, or add --no-snapshot", field="snapshot")
-    of_environment = require_environment(spec.argv, spec.workdir or "", variables | dict(spec.env))
+    # A setup may install what the command needs.
+    of_environment = (
+        [] if spec.setup else require_environment(spec.argv, spec.workdir or "", variables | dict(spec.env))
+    )
     if run.same_code:
         from gpulayer.client.earlier_code import awaited_code
 

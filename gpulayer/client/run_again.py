@@ -89,7 +89,7 @@ def rerun(
 
     spec = _spec_to_run(earlier, choices)
     if earlier.is_private and earlier.snapshot is not None and not _continues(body):
-        _require_givers(transport, earlier.spec, earlier.snapshot)
+        _require_givers(transport, earlier.id, earlier.spec, earlier.snapshot)
     if _is_variant(body):
         spec = replace(spec, name=variant_name(spec.name, body.get("task")), argv=tuple(body.get("command", spec.argv)))
     try:
@@ -139,7 +139,7 @@ def _continues(body: Mapping[str, Any]) -> bool:
     return bool(body["failed"] or body.get("resume")) and not _is_variant(body)
 
 
-def _require_givers(transport: Transport, spec: JobSpec, snapshot: str) -> None:
+def _require_givers(transport: Transport, job: str, spec: JobSpec, snapshot: str) -> None:
     """Raise Refused if a job that has given files to this one has been pruned."""
     from gpulayer.files.snapshots.received import PROJECT, givers_to
 
@@ -152,7 +152,8 @@ def _require_givers(transport: Transport, spec: JobSpec, snapshot: str) -> None:
     for id in spec.dependencies:
         if id not in snapshots and (path := givers.get(id, from_project)):
             message = f"{spec.name} has received files such as {path} from {id}, which has been pruned"
-            hint = f"a rerun would lack them, so submit both jobs again; the received files are in {snapshot}"
+            again = f"gpulayer run --after-any {job} --same-code CMD"
+            hint = f"a rerun would lack them; to start with this job's code, those files and its own outputs: {again}"
             raise Refused(escaped(message), hint=escaped(hint))
 
 

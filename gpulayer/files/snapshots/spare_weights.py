@@ -34,8 +34,9 @@ def remove_spare_weights(snapshot: str) -> None:
     # A result such as out/best.pt may be a link to one of the copies.
     results = list(written_in(snapshot))
     targets = {os.path.realpath(each.source) for each in results if os.path.islink(each.source)}
-    # An adapter's configuration may have the absolute path of its base.
-    configurations = [Path(each.source).read_bytes() for each in results if _is_configuration(each.source)]
+    # A configuration, such as an adapter's or args.yaml, may have the absolute path of its base.
+    texts = (Path(each.source).read_bytes() for each in results if _is_small_file(each.source))
+    configurations = {text for text in texts if os.fsencode(snapshot) in text}
     spare = []
     for path in sorted(ignored_among(project, weights) - tracked_paths(project)):
         copy = f"{snapshot}/{path}"
@@ -55,5 +56,5 @@ def remove_spare_weights(snapshot: str) -> None:
         os.unlink(f"{snapshot}/{path}")
 
 
-def _is_configuration(path: str) -> bool:
-    return path.endswith("config.json") and os.path.isfile(path) and os.path.getsize(path) <= _CONFIGURATION_BYTES_MAX
+def _is_small_file(path: str) -> bool:
+    return os.path.isfile(path) and os.path.getsize(path) <= _CONFIGURATION_BYTES_MAX

@@ -83,6 +83,8 @@ def test_a_rerun_that_would_lack_the_files_of_a_pruned_job_is_refused(private):
     ok(private, "job", "prune", train)
     code, _, errors = private.cli("job", "rerun", "--detach", evaluation)
     assert (code, "out/model.pt" in errors) == (5, True), errors
+    assert f"run --after-any {evaluation} --same-code" in errors
+    assert printed(private, "--after-any", evaluation, "--same-code", "cat", "out/model.pt")[0] == "1"
 
 
 @pytest.mark.parametrize("sweep", [(), pytest.param(("--completions", "1"), marks=pytest.mark.full)])

@@ -65,3 +65,7 @@ def test_a_missing_extra_is_refused_and_a_missing_dependency_warned_of_until_the
     shell("uv pip install --python .venv ../fast-2-py3-none-any.whl")
     code, _, errors = project.run(*with_extra)
     assert code == 0, errors
+
+    shell("uv sync --no-install-package fast")
+    code, _, errors = project.run("--setup", "uv sync --extra fast", *with_extra)
+    assert code == 0, errors
