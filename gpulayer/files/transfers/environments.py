@@ -2,6 +2,7 @@
 
 import os
 import re
+import stat
 
 _MARKERS = ("pyvenv.cfg", "conda-meta")
 # What venv, virtualenv, uv and conda create at the top of an environment.
@@ -10,8 +11,6 @@ _OF_THE_TOOL = re.compile(
     r"|conda-meta|condabin|compiler_compat|libexec|sbin|ssl|nvvm|targets|\w+-conda\w*-linux-gnu"
     r"|pip\.conf|pkgs|envs|shell|_conda|\.condarc|LICENSE\.txt|uninstall\.sh"
 )
-# gpulayer has made all of it, and the notebook's token is inside (runtime/weights/notebook_server.py).
-_OF_A_NOTEBOOK = ".notebook-env"
 
 
 def is_environment(path: str) -> bool:
@@ -29,9 +28,17 @@ def is_made_by_tool(root: str, path: str) -> bool:
         return True
     if not path or not is_environment(f"{root}/{path}") or os.path.islink(f"{root}/{path}"):
         return False
-    if name == _OF_A_NOTEBOOK:
+    # Nobody works in a hidden one. uv refuses the remains of a `.venv`, and `.notebook-env` has the notebook's token.
+    if any(part.startswith(".") for part in path.split("/")):
         return True
     try:
-        return all(map(_OF_THE_TOOL.fullmatch, os.listdir(f"{root}/{path}")))
+        others = [name for name in os.listdir(f"{root}/{path}") if not _OF_THE_TOOL.fullmatch(name)]
+        return all(_is_stamp(f"{root}/{path}/{name}") for name in others)
     except OSError:
         return False  # the caller finds out that it is unreadable
+
+
+def _is_stamp(path: str) -> bool:
+    """A copy of the empty file `venv/installed` would tell a script or make that the environment is there."""
+    status = os.lstat(path)
+    return stat.S_ISREG(status.st_mode) and not status.st_size

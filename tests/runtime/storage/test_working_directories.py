@@ -118,3 +118,13 @@ def test_a_move_takes_the_files_beside_an_environment_and_links_under_any_path_o
     tree.close()
     assert [each.path for each in tree.entries if each.kind == "file"] == [b"lib/own.py", b"thesis/train.py"]
     assert [each.target for each in tree.entries if each.kind == "link"] == [b"..", bytes(tmp_path / "3/work/a")]
+
+
+def test_a_move_leaves_no_stub_of_an_environment_that_would_keep_it_from_being_built_again(tmp_path):
+    create(tmp_path, *environment(".venv"), *environment(".pixi/envs/default"), *environment("venv"))
+    (tmp_path / ".venv/LICENSE").write_text("a data file of a wheel")
+    (tmp_path / ".pixi/envs/default/fonts").mkdir()
+    (tmp_path / "venv/installed").touch()
+    tree = Tree(tmp_path, is_directory=True)
+    tree.close()
+    assert sorted(tree.skipped) == [b".pixi/envs/default", b".venv", b"venv"]
