@@ -39,9 +39,11 @@ def check_role(caller: Caller | None, operation: Operation) -> None:
         if not operation.is_open_to_agents:
             raise not_for_agents(f"use {operation.method} {operation.path}")
     elif caller.role == "invoke":
+        # The role submit could also enter everybody else's jobs.
+        advised = "user" if needed == "submit" and _is_open_to("user", operation) else needed
         raise PermissionDenied(
             "this token has the role invoke, which can only call services through a gateway",
-            hint=f"send it to the service's URL; for the API, ask an admin for a token with the role {needed}",
+            hint=f"send it to the service's URL; for the API, ask an admin for a token with the role {advised}",
             parameters={"role": caller.role, "needed": needed},
         )
     elif caller.role == "consumer":

@@ -49,7 +49,7 @@ def _row(person: Mapping[str, Any]) -> Row:
             person["name"],
             person["email"] or "-",
             person["role"] or "none",
-            person.get("state", "removed" if person["removed"] else "active"),
+            _access_of(person),
             _day(person.get("ends_at_utc")),
             f"{ago(active_utc)} ago" if active_utc else "-",
             str(person.get("live_jobs", "-")),
@@ -57,6 +57,12 @@ def _row(person: Mapping[str, Any]) -> Row:
             "lapsed" if lapse_utc and lapse_utc <= time.time() else _day(lapse_utc),
         )
     )
+
+
+def _access_of(person: Mapping[str, Any]) -> str:
+    """Return the state to print. The API's `active` only means that the person is not locked out."""
+    state: str = person.get("state", "removed" if person["removed"] else "active")
+    return "no login" if state == "active" and person.get("ways_in") == [] else state
 
 
 def _notebook_row(owner: str, notebook: LeftNotebookJson) -> Row:
@@ -91,7 +97,7 @@ def local_time(at_utc: float) -> str:
 
 
 def print_person(person: PersonStatusJson) -> None:
-    print_line(f"{person['name']}: {person['state']}, with the role {person['role'] or 'none'}")
+    print_line(f"{person['name']}: {_access_of(person)}, with the role {person['role'] or 'none'}")
     print_line(f"credentials: {', '.join(person['ways_in']) or 'none'}")
     if person["end_date_utc"] is not None:
         print_line(f"end date: {local_time(person['end_date_utc'])}")
@@ -113,8 +119,9 @@ def belonging_lines(name: str, has: BelongingsJson, *, is_removed: bool) -> Iter
     if has["held_jobs"]:
         jobs += " (what runs goes on, but no queued job, task or retry starts)"
     shared = has["shared_services"]
+    give = f"hand a model over with: gpulayer job give {_only(shared)} OWNER (if it is no model, cancel it first)"
     kinds = (
-        ("shared services", _some(shared), f"hand a model over with: gpulayer job give {_only(shared)} OWNER"),
+        ("shared services", _some(shared), give),
         ("live jobs", jobs, f"cancel them with: gpulayer cluster remove-person {name} --cancel-jobs"),
         (
             "files of ended jobs",

@@ -87,3 +87,10 @@ def test_a_task_requeues_only_itself_and_then_no_longer_acts_for_its_owner(snaps
     lab.settle()
     task.post("/v1/jobs/sweep/requeue")
     assert lab.transcript == snapshot
+
+
+def test_the_holder_of_a_key_is_advised_to_ask_for_the_role_user_and_not_submit():
+    lab = Lab()
+    key = lab.alice.quietly.post("/v1/tokens", {"role": "invoke"})["token"]
+    Client(lab, "a guest", key).post("/v1/jobs", {"kind": "batch", "command": ["id"]})
+    assert "ask an admin for a token with the role user" in " ".join(str(lab.transcript).split())

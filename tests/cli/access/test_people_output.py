@@ -141,3 +141,11 @@ def test_a_new_person_inherits_nothing_unless_marked_as_the_same(shown, tmp_path
     with shown.case("an earlier release"):
         new_people(shown.handle(_call={"people": []}, quiet=["_call"]), "ann,bob", [])
     assert shown.text == shown.snapshot
+
+
+def test_a_person_whose_credentials_were_all_revoked_is_not_listed_as_active(capsys):
+    guest = {"name": "guest", "email": None, "role": None, "removed": False, "keys": 0, "state": "active"}
+    print_people({"people": [], "owners": [guest | {"ways_in": []}, guest | {"name": "app", "ways_in": ["key"]}]})
+    _, with_key, without = capsys.readouterr().out.splitlines()
+    assert "active" in with_key
+    assert "no login" in without
