@@ -87,7 +87,7 @@ async def status_of(
     status["gpu_hours"] = gpu_hours_of(job, current.now_utc)
     if caller.may_enter(job):
         await _add_private_parts(current, job, status, asks_nodes=is_latest_wanted)
-    if is_latest_wanted:
+    if is_latest_wanted or not job.is_live:
         _mind_namesakes(current.state, job, caller, status)
     return with_check_output(status) if caller.may_enter(job) else without_private(status)
 

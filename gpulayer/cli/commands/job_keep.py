@@ -40,13 +40,14 @@ def job_keep(
     if json:
         print_json(response)
         return
-    for line in results_lines(response["results"], response["name"]):
+    for line in results_lines(response["results"], response["name"], response["id"]):
         note(line)
     if release:
         note(f"released {response['name']}; a node that is short of room may now remove its results at once")
 
 
-def results_lines(results: ResultsJson, name: str, *, has_ended: bool = False) -> Iterator[str]:
+def results_lines(results: ResultsJson, name: str, job_id: str, *, has_ended: bool = False) -> Iterator[str]:
+    """The commands have the id, because the name may mean a later job by the time that they are used."""
     subject = "results"
     if count := results["removed_sandboxes"]:
         sandboxes = counted(count, "sandbox", "sandboxes")
@@ -60,11 +61,11 @@ def results_lines(results: ResultsJson, name: str, *, has_ended: bool = False) -
     if tasks := results.get("kept_tasks"):
         subject += f" of {', '.join(f'{name}.{task}' for task in tasks)}"
     if results["kept"]:
-        yield f"{subject}: kept until you run: gpulayer job keep {name} --release"
+        yield f"{subject}: kept until you run: gpulayer job keep {job_id} --release"
     elif (until_utc := results.get("kept_until_utc")) is not None:  # absent before 0.8.0
-        yield f"{subject}: kept until {utc(until_utc)}; to keep them longer: gpulayer job keep {name}"
+        yield f"{subject}: kept until {utc(until_utc)}; to keep them longer: gpulayer job keep {job_id}"
     elif results["until_utc"] is not None:  # before 0.5.0
         until = utc(results["until_utc"])
-        yield f"{subject}: expire at {until}, or earlier if a disk runs short; to keep them: gpulayer job keep {name}"
+        yield f"{subject}: expire at {until}, or earlier if a disk runs short; to keep them: gpulayer job keep {job_id}"
     elif has_ended:
-        yield f"{subject}: stay while the disk has room; to keep them in any case: gpulayer job keep {name}"
+        yield f"{subject}: stay while the disk has room; to keep them in any case: gpulayer job keep {job_id}"

@@ -164,7 +164,7 @@ def _print_work_done(found: JobStatusJson) -> None:
     _print_reported(found)
     if results := found.get("results"):  # absent from the responses of earlier releases
         has_ended_a_run = bool(found["ended_at_utc"]) and _has_started(found)
-        for line in results_lines(results, found["name"], has_ended=has_ended_a_run):
+        for line in results_lines(results, found["name"], found["id"], has_ended=has_ended_a_run):
             print_line(line)
     if use := found.get("use"):  # absent before 0.5.0
         print_line(f"used: {', '.join(_use_texts(use))}")

@@ -77,6 +77,8 @@ def test_the_hints_for_an_ended_job_use_its_id_once_another_has_its_name(tmp_pat
     lab.submit(lab.alice, "train")
     status = lab.alice.quietly.get(f"/v1/jobs/{id}")
     assert [each["reason"]["hint"] for each in (status, *status["replicas"])] == [f"see `gpulayer job logs {id}`"] * 2
+    (watched,) = lab.alice.quietly.get(f"/v1/jobs/{id}/watch")
+    assert watched["reason"] == status["reason"]
 
 
 def test_the_last_lines_are_those_of_a_few_failed_tasks_or_of_the_named_one(tmp_path):
