@@ -245,6 +245,15 @@ class CollectionReceiver:
         shutil.rmtree(f"{self._root}/{_PARTIAL}", ignore_errors=True)
         self._journal.close()
 
+    def _warnings_of_leftovers(self) -> list[str]:
+        """Name the tasks that an earlier call has copied from another job, such as a larger sweep."""
+        others = (index for index, copy in self._earlier.items() if copy.job not in self._jobs)
+        not_replaced = (index for index in others if index not in self._copied_from)
+        left = [index for index in not_replaced if os.path.lexists(f"{self._root}/{index}/{self._name}")]
+        if not left:
+            return []
+        return [f"{self._root!r} still has tasks of another job: {ranges.formatted(ranges.of(left))}"]
+
     @property
     def result(self) -> Collected:
         collected: Collected = {
@@ -260,6 +269,6 @@ class CollectionReceiver:
                 for reason, parts in self._missing.items()
             ],
         }
-        if self._warnings:
-            collected["warnings"] = self._warnings
+        if warnings := [*self._warnings, *self._warnings_of_leftovers()]:
+            collected["warnings"] = warnings
         return collected

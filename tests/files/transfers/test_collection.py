@@ -82,3 +82,23 @@ def test_an_edited_single_file_is_replaced_only_with_overwrite(collect, results)
     assert edited.read_text() == "mine"
     assert not collect("second", {"n": "2"}, "n", overwrite=True)
     assert edited.read_text() == "2"
+
+
+def test_tasks_that_are_left_from_another_job_are_named(tmp_path, results):
+    """After a smaller sweep, `results/*/out` silently had the tasks of two experiments."""
+
+    def warnings_of(job, count):
+        source = tree(tmp_path / job, {"out/n": job}) / "out"
+        plan = {"tasks": count, "present": 0, "jobs": {job: f"0-{count - 1}"}, "name": "sweep"}
+        with closing(CollectionReceiver(str(results), "out")) as receiver:
+            receiver.take(Frame.of(Kind.PLAN, plan))
+            for index in range(count):
+                for frame in (task_frame(str(index), job=job), *frames_of(str(source), "out", may_grow=False)):
+                    receiver.take(frame)
+        return receiver.result.get("warnings")
+
+    assert not warnings_of("first", 4)
+    (warning,) = warnings_of("second", 2)
+    assert "another job: 2-3" in warning
+    assert (results / "3/out/n").read_text() == "first"
+    assert not warnings_of("third", 4)
