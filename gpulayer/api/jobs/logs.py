@@ -244,7 +244,9 @@ async def _initial_logs(node: NodeFacade, owners: ReplicaOwners, job: Job, asked
         hint = "its sandbox has expired, or its node is down; see gpulayer node list"
         raise NotFound(f"no reachable node has the output of {job.name}.{task.index}", hint=hint)
     if asked.previous and asked.tail is not None:
-        return list({wanted.replica: wanted for wanted in found}.values())
+        # After a failed update, the running attempt is older than the newest one, and may have crashed since.
+        newest = {wanted.replica: wanted.attempt for wanted in found}
+        return [wanted for wanted in found if wanted.attempt == newest[wanted.replica] or not wanted.has_ended]
     return found
 
 

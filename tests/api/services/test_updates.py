@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -207,3 +209,15 @@ def test_who_follows_an_update_reads_nothing_of_revisions_that_failed_before(dae
     response.close()
     assert [line["text"] for line in seen if line["kind"] == "output"] == ["last"]
     daemon.ask("POST", "/v1/jobs/llm2/cancel")
+
+
+@pytest.mark.full
+def test_the_tail_of_ended_runs_shows_a_crash_that_follows_a_failed_update(daemon: Daemon) -> None:
+    daemon.ask("POST", "/v1/jobs", service(name="web4"))
+    daemon.wait_for("web4", lambda status: status["ready"] == 1)
+    daemon.ask("POST", "/v1/jobs/web4/update", {"changes": {"command": ["false"]}, "min_healthy_seconds": 600})
+    replica = daemon.wait_for("web4", lambda status: status["revision"] == 3 and is_over(status))["replicas"][0]
+    os.kill(replica["pid"], signal.SIGKILL)
+    daemon.wait_for("web4", lambda status: status["ready"] == 1 and status["replicas"][0]["run"] == 2)
+    assert b"killed by SIGKILL" in daemon.ask("GET", "/v1/jobs/web4/logs?previous=1&tail=3").body
+    daemon.ask("POST", "/v1/jobs/web4/cancel")
