@@ -96,6 +96,7 @@ def support_of(
         options = options | _without(_parser_options(engine, version, matching, options), options)
 
     gaps = [*_gaps_of_tokenizer(facts, options), *_gaps_of_adapters(facts, engine, version)]
+    gaps += _gaps_of_tensors(facts, engine)
     gaps += _gaps_in_table(engine, matching, given)
     if engine == "vllm":
         gaps += _gaps_of_vllm(facts, release_of(version), options, given)
@@ -184,6 +185,16 @@ def _gaps_of_tokenizer(facts: ModelFacts, options: _Options) -> Iterator[_Gap]:
             "for a checkpoint, give Trainer processing_class=tokenizer"
         )
         yield _Gap("cannot load a model that was saved without its tokenizer", remedy)
+
+
+def _gaps_of_tensors(facts: ModelFacts, engine: str) -> Iterator[_Gap]:
+    """transformers only logs that it finds none of the names that it expects, and then starts."""
+    if "wrapped-tensors" in facts.traits and engine in ("transformers", "sentence-transformers"):
+        remedy = (
+            "call save_pretrained on the inner model: model._orig_mod after torch.compile, "
+            "model.module with DistributedDataParallel, or model.merge_and_unload() with PEFT"
+        )
+        yield _Gap("would answer with random weights, because the model was saved inside a wrapper", remedy)
 
 
 def _gaps_of_adapters(facts: ModelFacts, engine: str, version: str) -> Iterator[_Gap]:

@@ -92,6 +92,7 @@ class _Files:
         self._read = read
         self._is_filtered = is_filtered
         self._indexes: dict[str, set[str]] = {}
+        self._tensors: set[str] = set()
 
     def is_one_gguf_file(self) -> bool:
         """Recognize a file by its content, because Ollama names its files by their checksums."""
@@ -188,6 +189,7 @@ class _Files:
             modules=self._document("modules.json", list),
             encoder=self._document("config_sentence_transformers.json"),
             template=self._template() or model_traits.template_of(tokenizer),
+            tensors=self._tensors,
         )
         if len(repositories := model_traits.code_repositories(documents)) > CODE_REPOSITORIES_MAX:
             problem = f"it loads code from {len(repositories)} other repositories; the limit is {CODE_REPOSITORIES_MAX}"
@@ -356,6 +358,7 @@ class _Files:
         if size < start <= HEADER_BYTES_MAX:
             raise _malformed(path, f"it ends inside its header, after {size} bytes")
         for name, tensor in self._json(path, 8, start).items():
+            self._tensors.add(name)
             match tensor:
                 case {"data_offsets": [int(first), int(last)]} if 0 <= first <= last <= size - start:
                     pass

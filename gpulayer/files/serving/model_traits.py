@@ -19,6 +19,8 @@ _STANDARD_TOKENIZER_FILES = frozenset({"tokenizer.json", "tokenizer.model", "voc
 _PLAIN_INITIALIZATIONS = ("gaussian", "eva", "orthogonal", "mica", "lora_ga")
 _CLASSIFICATION_HEADS = ("classifier", "pre_classifier", "score")
 _REPOSITORY = re.compile(r"([A-Za-z0-9][\w.-]{0,95}/[\w.-]{1,96})--[\w.]+", re.ASCII)
+# DistributedDataParallel, PEFT and torch.compile add these to the names of a model's tensors.
+_WRAPPER = re.compile(r"^module\.|^base_model\.model\.|\.base_layer\.|\b_orig_mod\.")
 _RELEVANCE_LABEL = re.compile(r"label_?0|relevan|score|similar|yes|^[01]$", re.IGNORECASE)
 
 
@@ -34,6 +36,8 @@ class Documents(NamedTuple):
     encoder: Mapping[str, Any]
     """config_sentence_transformers.json."""
     template: str
+    tensors: Collection[str] = ()
+    """The names in those safetensors files whose headers were read."""
 
     @property
     def architecture(self) -> str:
@@ -124,6 +128,7 @@ def traits_of(documents: Documents) -> tuple[Trait, ...]:
         "no-tokenizer-files": needs_tokenizer_files and not any(map(is_of_tokenizer, paths)),
         "token-vectors": has_token_vectors,
         "tokenizer-code": bool(documents.tokenizer.get("auto_map")) and _STANDARD_TOKENIZER_FILES.isdisjoint(paths),
+        "wrapped-tensors": not config.get("auto_map") and any(map(_WRAPPER.search, documents.tensors)),
     }
     return tuple(trait for trait, is_present in found.items() if is_present)
 

@@ -22,6 +22,7 @@ Trait: TypeAlias = Literal[
     "no-tokenizer-files",
     "token-vectors",
     "tokenizer-code",
+    "wrapped-tensors",
 ]
 """What the files show besides the architecture. docs/reference/models.md explains each."""
 AdapterTrait: TypeAlias = Literal[

@@ -1,0 +1,38 @@
+"""transformers served a checkpoint with a wrapper's tensor names as ready, with random weights."""
+
+import json
+import struct
+
+import pytest
+
+from gpulayer.core.serving.families import support_of
+from gpulayer.files.serving.model_files import describe
+from tests.fakes.hub import chat_model
+
+
+def support(tensor, engine="transformers", **config):
+    header = json.dumps({tensor: {"dtype": "U8", "shape": [1], "data_offsets": [0, 1]}}).encode()
+    weights = struct.pack("<Q", len(header)) + header + b"\0"
+    files = chat_model(**config) | {"model.safetensors": weights, "tokenizer.json": b"{}"}
+    facts = describe({path: len(each) for path, each in files.items()}, lambda path, a, b: files[path][a:b])
+    return support_of(facts, engine, "", [])
+
+
+@pytest.mark.parametrize(
+    "tensor",
+    [
+        "_orig_mod.model.norm.weight",
+        "model._orig_mod.norm.weight",
+        "module.model.norm.weight",
+        "base_model.model.model.norm.weight",
+        "model.layers.0.self_attn.q_proj.base_layer.weight",
+    ],
+)
+def test_a_model_that_was_saved_in_a_wrapper_is_refused(tensor):
+    assert "random weights" in support(tensor).lacks
+
+
+def test_other_names_engines_and_a_models_own_code_are_left_alone():
+    assert not support("model.conv_module.norm.weight").lacks
+    assert not support("module.norm.weight", "vllm").lacks
+    assert not support("module.norm.weight", auto_map={"AutoModel": "own.Model"}).lacks
