@@ -179,3 +179,14 @@ def test_a_merge_keeps_the_plan_only_for_the_same_model_and_name(node, hub):
     assert merge("llm")["service"]["id"] == node.job("llm")["id"]
     other = merge("org/Other", options={"name": "new"})
     assert (other["service"], other["notes"][-1]) == (None, "you have no model's job named new, so this is a new one")
+
+
+def test_a_switch_that_renames_the_model_says_how_to_keep_the_name(node, hub):
+    hub.add("org/Renamed", chat_model())
+    serve(node, "--name", "llm", "--detach")
+    switch = ("--name", "llm", "--detach")
+    switched = update(node, *switch, model="org/Renamed")
+    assert "requests for org/Tiny-1.5 will no longer reach llm" in switched.stderr
+    advised = shlex.split(switched.stderr.partition("repeat the command with ")[2].splitlines()[0])
+    assert "warning" not in update(node, *switch, *advised, model="org/Renamed").stderr
+    assert spec_of(node, "llm")["model"] == ["org/Renamed", "org/Tiny-1.5"]

@@ -101,6 +101,17 @@ def warn_of_dropped(plan: ModelPlanJson, source: str, owner: str | None) -> None
         note(f"hint: give {', '.join(service['not_restored'])} again yourself, or undo the whole change: {rollback}")
 
 
+def _warn_of_rename(before: JobStatusJson, service: ServedModelJson, names: tuple[str, ...]) -> None:
+    """A model that was named after its source gets another name with new weights, which its clients do not know."""
+    old_names = before["gateway"]["models"] if before["gateway"] else []
+    is_told = "model" in service.get("dropped", ())
+    if is_told or not old_names or old_names[0] in names:
+        return
+    options = [word for name in (names[0], old_names[0]) for word in ("--model", name)]
+    note(f"warning: requests for {old_names[0]} will no longer reach {before['name']}")
+    note(f"hint: to answer to both names, repeat the command with {shlex.join(options)}")
+
+
 def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request: JobRequest) -> Change:
     """Give a model's existing service the requested options, and start it if it must prove them or was stopped."""
     before = job.status()
@@ -110,6 +121,7 @@ def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request
         note(f"{job.name} stays as it is until the new weights are there")
         job.update(**arguments, min_healthy=0.0)
         return Change(before)
+    _warn_of_rename(before, service, request.spec.models)
     if service["changes"]:
         note_changes(service, "updating")
         for text in secret_notes(dict(request.spec.env)):
