@@ -19,8 +19,9 @@ _STANDARD_TOKENIZER_FILES = frozenset({"tokenizer.json", "tokenizer.model", "voc
 _PLAIN_INITIALIZATIONS = ("gaussian", "eva", "orthogonal", "mica", "lora_ga")
 _CLASSIFICATION_HEADS = ("classifier", "pre_classifier", "score")
 _REPOSITORY = re.compile(r"([A-Za-z0-9][\w.-]{0,95}/[\w.-]{1,96})--[\w.]+", re.ASCII)
-# DistributedDataParallel, PEFT and torch.compile add these to the names of a model's tensors.
-_WRAPPER = re.compile(r"^module\.|^base_model\.model\.|\.base_layer\.|\b_orig_mod\.")
+# DistributedDataParallel, PEFT and torch.compile add these to the tensors' names, for a whole model or for a layer.
+_MODEL_WRAPPER = re.compile(r"(module|base_model\.model|_orig_mod)\.")
+_LAYER_WRAPPER = re.compile(r"\.(base_layer|_orig_mod)\.")
 _RELEVANCE_LABEL = re.compile(r"label_?0|relevan|score|similar|yes|^[01]$", re.IGNORECASE)
 
 
@@ -128,9 +129,15 @@ def traits_of(documents: Documents) -> tuple[Trait, ...]:
         "no-tokenizer-files": needs_tokenizer_files and not any(map(is_of_tokenizer, paths)),
         "token-vectors": has_token_vectors,
         "tokenizer-code": bool(documents.tokenizer.get("auto_map")) and _STANDARD_TOKENIZER_FILES.isdisjoint(paths),
-        "wrapped-tensors": not config.get("auto_map") and any(map(_WRAPPER.search, documents.tensors)),
+        "wrapped-tensors": not config.get("auto_map") and _is_wrapped(documents.tensors),
     }
     return tuple(trait for trait, is_present in found.items() if is_present)
+
+
+def _is_wrapped(tensors: Collection[str]) -> bool:
+    """A wrapper of the model renames every tensor. transformers ignores a few further ones, such as an extra head."""
+    is_whole_model = bool(tensors) and all(map(_MODEL_WRAPPER.match, tensors))
+    return is_whole_model or any(map(_LAYER_WRAPPER.search, tensors))
 
 
 def _scores_relevance(documents: Documents) -> bool:

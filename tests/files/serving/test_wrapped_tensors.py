@@ -10,8 +10,9 @@ from gpulayer.files.serving.model_files import describe
 from tests.fakes.hub import chat_model
 
 
-def support(tensor, engine="transformers", **config):
-    header = json.dumps({tensor: {"dtype": "U8", "shape": [1], "data_offsets": [0, 1]}}).encode()
+def support(tensors, engine="transformers", **config):
+    entry = {"dtype": "U8", "shape": [1], "data_offsets": [0, 1]}
+    header = json.dumps(dict.fromkeys(tensors.split(), entry)).encode()
     weights = struct.pack("<Q", len(header)) + header + b"\0"
     files = chat_model(**config) | {"model.safetensors": weights, "tokenizer.json": b"{}"}
     facts = describe({path: len(each) for path, each in files.items()}, lambda path, a, b: files[path][a:b])
@@ -36,3 +37,7 @@ def test_other_names_engines_and_a_models_own_code_are_left_alone():
     assert not support("model.conv_module.norm.weight").lacks
     assert not support("module.norm.weight", "vllm").lacks
     assert not support("module.norm.weight", auto_map={"AutoModel": "own.Model"}).lacks
+
+
+def test_a_wrapped_head_beside_a_whole_model_is_left_alone():
+    assert not support("model.norm.weight module.value_head.weight").lacks
