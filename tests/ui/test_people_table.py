@@ -233,3 +233,11 @@ def test_the_last_day_ends_only_the_newcomers_and_a_removal_lists_what_it_affect
     follow(page, "Overview")
     expect(region(page, "Problems")).to_contain_text("train holds 1 GPU, but term-ann was removed")
     assert serious_findings(page) == []
+
+
+def test_a_person_whose_only_token_was_revoked_is_not_shown_as_active(daemon, page):
+    add(daemon, "revoked-ann", max_gpus=1)
+    [login] = daemon.client().person("revoked-ann")["logins"]
+    daemon.client().revoke_token(login["id"])
+    sign_in(page, daemon, "admin", "/people?q=revoked-", user="eve")
+    expect(row_of(page, "revoked-ann")).to_contain_text("no login")

@@ -275,9 +275,8 @@ def _tried(address: Secure, trust: Trust) -> Login:
     if not trust.token:
         raise InvalidRequest("the token is empty", hint="gpulayer token create on a node issues one")
     if trust.token.startswith("gpj_"):
-        raise InvalidRequest(
-            "this is a join token, not an API token", hint="gpulayer token create --role submit on a node issues one"
-        )
+        hint = "gpulayer token create --role user --user NAME on a node issues one"
+        raise InvalidRequest("this is a join token, not an API token", hint=hint)
     transport = _transport(address, trust)
     cluster, nodes = _cluster_and_nodes(transport)
     if not isinstance(cluster, str):

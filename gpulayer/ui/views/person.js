@@ -15,7 +15,9 @@ const POLL_SECONDS = 15;
 const TONES = { active: "good", suspended: "warn", ended: "warn", expired: "warn", removed: "bad" };
 
 /** A leader before 0.7.0 sends only `removed`. */
-export function stateBadge({ removed, ends_soon: endsSoon, state = removed ? "removed" : "active" }) {
+export function stateBadge({ removed, ends_soon: endsSoon, ways_in: waysIn, state = removed ? "removed" : "active" }) {
+  // The API's "active" only means that the person is not locked out.
+  if (state === "active" && waysIn?.length === 0) return badge("no login", "warn");
   return endsSoon ? badge("ends soon", "warn") : badge(state, TONES[state]);
 }
 

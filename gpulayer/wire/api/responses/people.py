@@ -87,7 +87,10 @@ class ListedOwner(TypedDict):
     outside_tokens_this_month: Annotated[Count, doc("The part that was used at URLs outside the cluster.")]
     state: Annotated[
         Literal["active", "suspended", "ended", "removed", "expired"],
-        doc("`ended`: their end date has passed. `expired`: their logins have, and they have no other way in."),
+        doc(
+            "`active`: they are not locked out, but get in only with one of `ways_in`. `ended`: their end date has "
+            "passed. `expired`: their logins have, and they have no other way in."
+        ),
     ]
     ways_in: list[Literal["sign-in", "token", "account", "key"]]
     logins: Annotated[list[LoginJson], doc("The API tokens that an admin has created for them.")]
