@@ -229,19 +229,10 @@ def job_prune(
     dry_run
         List the jobs without removing them. With --free, also list each snapshot with its size.
     """
-    for name in job:
-        if is_pattern(name):
-            hint = "name the jobs, or select them with --state or --older-than; their results leave job list --sort too"
-            raise InvalidRequest("prune takes no patterns, because it cannot be undone", hint=hint)
-        if not whole_job(name, "prune"):
-            raise InvalidRequest("a job name is empty", hint="give its name or id; see gpulayer job list --all")
+    _check_pruned_names(job)
     seconds = 0.0 if older_than is None else parse_duration(older_than, "older-than")
     client = connection.client()
-    owners: Sequence[str | None] = [owner]
-    if owner is not None and is_class([owner]):
-        if job:
-            raise InvalidRequest("names of jobs cannot be combined with several owners", hint="use the jobs' ids")
-        owners = existing_owners(client, owner)
+    owners = _pruned_owners(client, owner, job)
     frees_everything = free and not (job or state or seconds)
     deadline = time.monotonic() + STOPPING_SECONDS_MAX
     removed: list[PrunedJobJson] = []
@@ -262,6 +253,24 @@ def job_prune(
         print_json(removed)
     has_left_files |= any(map(_may_have_files, removed))
     return 1 if free and not dry_run and has_left_files else 0
+
+
+def _check_pruned_names(names: Sequence[str]) -> None:
+    for name in names:
+        if is_pattern(name):
+            hint = "name the jobs, or select them with --state or --older-than; their results leave job list --sort too"
+            raise InvalidRequest("prune takes no patterns, because it cannot be undone", hint=hint)
+        if not whole_job(name, "prune"):
+            raise InvalidRequest("a job name is empty", hint="give its name or id; see gpulayer job list --all")
+
+
+def _pruned_owners(client: Client, owner: str | None, names: Sequence[str]) -> Sequence[str | None]:
+    """Return the owner of each request. None leaves the choice to the leader."""
+    if owner is None or not is_class([owner]):
+        return [owner]
+    if names:
+        raise InvalidRequest("names of jobs cannot be combined with several owners", hint="use the jobs' ids")
+    return existing_owners(client, owner)
 
 
 def _await_cancelled(client: Client, owner: str, deadline: float) -> bool:

@@ -25,26 +25,34 @@ def departure_of(state: ClusterState, name: str) -> Departure:
     """Sort a person's things by the rules that a removal and an end date apply."""
     notebook = notebook_to_park(state, name)
     parked = [] if notebook is None else [notebook.name]
-    own = (job for job in state.live_jobs() if job.owner == name and job.stands_in_for is None)
-    jobs = [job for job in own if job.name not in parked and job.stopping is None and not job.is_parked]
-    held = {job.id for job in jobs if waits_for_owner(job) and not any(each.assignment for each in job.replicas)}
+    jobs = [job for job in _active_jobs(state) if job.owner == name and job.name not in parked]
     tokens = [each for each in state.tokens.values() if each.holder == name]
     return Departure(
         parked=parked,
-        held=sorted(job.name for job in jobs if job.id in held),
-        continuing=sorted(job.name for job in jobs if job.id not in held),
+        held=sorted(job.name for job in jobs if _is_held(job)),
+        continuing=sorted(job.name for job in jobs if not _is_held(job)),
         tokens=sorted(each.id for each in tokens if each.role != "invoke"),
         keys=sorted(each.id for each in tokens if each.role == "invoke"),
         schedules=sorted(each.name for each in state.schedules.values() if each.owner == name),
     )
 
 
+def _active_jobs(state: ClusterState) -> list[Job]:
+    """Return the jobs that run or wait, without the stand-ins of models."""
+    live = (job for job in state.live_jobs() if job.stopping is None and job.stands_in_for is None)
+    return [job for job in live if not job.is_parked]
+
+
+def _is_held(job: Job) -> bool:
+    has_started = any(each.assignment for each in job.replicas)
+    return waits_for_owner(job) and not has_started
+
+
 def unattended_gpu_problems(
     state: ClusterState, now_utc: float, is_local_admin: Callable[[str], bool]
 ) -> list[Problem]:
     """List the jobs that hold GPUs, and whose owners can no longer sign in to stop them."""
-    live = (job for job in state.live_jobs() if job.stopping is None and job.stands_in_for is None)
-    holders = [job for job in live if running_milli(job) and not job.is_parked]
+    holders = [job for job in _active_jobs(state) if running_milli(job)]
     logins = logins_by_name(state) if holders else {}
     owners = {job.owner for job in holders}
     lockouts = {name: _lockout(state, name, logins.get(name, []), now_utc) for name in owners}
