@@ -38,7 +38,9 @@ export function signIn(token, remember) {
 
 export function signOut(error = null) {
   for (const storage of [sessionStorage, localStorage]) {
-    if (storage.getItem(KEY) === session.token) storage.removeItem(KEY);
+    if (storage.getItem(KEY) !== session.token) continue;
+    storage.removeItem(KEY);
+    storage.removeItem(SIGNED_IN_AT);
   }
   const hasEnded = error?.status === 401 && (session.caller !== null || !isTokenNew);
   Object.assign(session, { token: null, caller: null, error, hasEnded, hasLeft: false });

@@ -210,6 +210,11 @@ def job_prune(
     Neither is a job whose files a live job needs. The logs and files of a removed job can no longer be
     requested, so copy its results first. Without --free, they stay on the disk until a week after the job's end.
 
+    --free deletes a snapshot with the outputs in it. A --workdir and files that a live job needs stay. For 30 days
+    after its end, a stateful service is deleted only by its id, or with --owner if its owner was removed. A snapshot's
+    edited source files, what was written there after the job's end, and the code of a live model are deleted only by
+    the id.
+
     Parameters
     ----------
     job
@@ -221,11 +226,8 @@ def job_prune(
     owner
         Only the jobs of this owner, or of several as alice,bob, team:NAME or @FILE.
     free
-        Also delete their files, and those of jobs that were pruned earlier. Takes only your own jobs, unless you give
-        ids or --owner. That includes their snapshots, with the outputs in them. A --workdir and files that a live job
-        needs stay. For 30 days after its end, a stateful service is deleted only by its id, or with --owner if its
-        owner was removed. A snapshot's edited source files, what was written there after the job's end, and the code
-        of a live model are deleted only by the id.
+        Also delete their files and snapshots, and those of jobs that were pruned earlier. Takes only your own jobs,
+        unless you give ids or --owner.
     dry_run
         List the jobs without removing them. With --free, also list each snapshot with its size.
     """

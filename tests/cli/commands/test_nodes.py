@@ -196,7 +196,9 @@ def test_a_node_that_lost_its_certificate_rejoins_only_with_its_own_token(first:
     (second.data_dir / "trust" / "node.key").unlink()
 
     def is_away() -> bool:
-        return all(each["state"] != "alive" for each in document(first, "node", "list") if each["name"] == "n2")
+        """While the daemon may still be restarting, the leader takes a second one with its id for a clone."""
+        (node,) = (each for each in document(first, "node", "list") if each["name"] == "n2")
+        return node["reason"].startswith("daemon stopped")
 
     wait_for(is_away)
     token, command = join_command(first)
