@@ -22,6 +22,8 @@ ALWAYS = {
     "disk log.db": inf,  # the state and the entries have gauges of their own
     "disk sandboxes": KIB,  # logs
     "memory": 16 * KIB,  # histories and indexes that are cut at some hundreds or thousands of entries
+    # Each of the two logs gains 20 entries between its cuts, and all readings may fall on that rise.
+    "objects Entry": 1.5,
 }
 PER_ENDED_ATTEMPT = {
     "disk sandboxes": 12 * KIB,
