@@ -12,6 +12,7 @@ from gpulayer.client.earlier_code import code_in, require_snapshot_here, status_
 from gpulayer.client.transport import Transport
 from gpulayer.files.snapshots.code_version import Frozen
 from gpulayer.files.snapshots.patch import has_moved_on, patch_of
+from gpulayer.files.snapshots.scratch_repository import CommitMissing
 from gpulayer.model.errors import Refused, escaped
 from gpulayer.model.jobs.inputs import job_and_task
 
@@ -31,6 +32,10 @@ def code_diff(transport: Transport, job: str, other: str | None) -> CodeDiffJson
     try:
         patch = patch_of(frozen, base)
         is_outdated = base is None and has_moved_on(frozen.code)
+    except CommitMissing as error:
+        affected = job if error.commit == frozen.code.commit else other
+        hint = f"fetch that commit from a clone, or copy the job's files: gpulayer job cp {affected}:. NEW_DIRECTORY"
+        raise Refused(f"cannot compare the code of {affected}: {error.strerror}", hint=hint) from None
     except OSError as error:
         where = f": {error.filename}" if error.filename else ""
         message = escaped(f"cannot compare the code of {name}: {error.strerror}{where}")

@@ -14,12 +14,20 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from gpulayer.files.snapshots.git_directory import common_directory
-from gpulayer.files.snapshots.git_program import ignored_among, joined, run_git, split
+from gpulayer.files.snapshots.git_program import GitFailed, ignored_among, joined, run_git, split
 from gpulayer.model.jobs.code import Code
 
 LINK_MODE = "120000"
 SUBMODULE_MODE = "160000"
 _SHA256_LENGTH = 64
+
+
+class CommitMissing(GitFailed):
+    """Git has deleted a job's commit, for example in a garbage collection after a rebase."""
+
+    def __init__(self, commit: str) -> None:
+        super().__init__(f"the repository no longer has the commit {commit:.12}")
+        self.commit = commit
 
 
 class Entry(NamedTuple):
@@ -44,6 +52,8 @@ class ScratchRepository:
         """Return the files of a job's commit."""
         if code.commit is None:
             return {}
+        if run_git(code.project, "cat-file", "--batch-check", stdin=code.commit.encode()).endswith(b" missing\n"):
+            raise CommitMissing(code.commit)
         entries = {}
         for line in split(run_git(code.project, "ls-tree", "-r", "-z", "--full-tree", code.commit)):
             description, path = line.split("\t", 1)

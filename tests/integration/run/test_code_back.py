@@ -64,6 +64,21 @@ def test_the_patch_of_a_trial_is_applied_and_warns_where_git_would_skip_it(proje
     assert "has no snapshot" in project.cli("job", "diff", project.queue("true"))[2]
 
 
+@pytest.mark.full
+def test_the_code_of_a_commit_that_git_has_deleted_comes_back_as_a_copy(project, trial):
+    git(project.directory, "commit", "--amend", "--message", "squashed")
+    git(project.directory, "reflog", "expire", "--expire=now", "--all")
+    git(project.directory, "gc", "--prune=now")
+    later = project.queue("--snapshot", "true")
+    for pair in ((trial["id"], "."), (later, trial["id"])):
+        code, patch, errors = project.cli("job", "diff", *pair)
+        assert (code, patch) == (5, b"")
+        assert "the repository no longer has the commit" in errors
+        assert f"gpulayer job cp {trial['id']}:. NEW_DIRECTORY" in errors
+    assert project.cli("job", "cp", f"{trial['id']}:.", "old-code")[0] == 0
+    assert (project.directory / "old-code/model.py").read_text() == "WIDTH = 2\n"
+
+
 def test_an_evaluation_is_warned_of_other_code_and_can_ask_for_the_trials(project, trial):
     write(project.directory, {"evaluate.sh": "cat model.py out/weights"})
     code, output, errors = project.run("--after", trial["name"], "sh", "evaluate.sh")
