@@ -107,9 +107,13 @@ def note_results(jobs: Sequence[Named], node: str) -> None:
     """Name the ended jobs whose results stay on a node which is drained, while they can still be fetched."""
     if not jobs:
         return
-    names = list(dict.fromkeys(job["name"] for job in jobs))
+    # A name alone means the newest job with that name, which may be somebody else's or on another node.
+    names = [f"{job['name']} ({job['id']})" for job in jobs]
     listed = ", ".join(names[:NAMED_MAX]) + (" and more" if names[NAMED_MAX:] else "")
-    note(f"note: the results of {listed} stay on {node}; before you retire the host, copy them with gpulayer job cp")
+    note(f"note: the results of {listed} stay on {node}")
+    note_hint("before you retire the host, copy each job's files by its id, with: gpulayer job cp ID:. DIR")
+    if names[NAMED_MAX:]:
+        note_hint(f"gpulayer job list --all shows the other jobs that ran on {node}")
 
 
 def note_staying_files(files: Sequence[StayingFilesJson], host: str) -> None:

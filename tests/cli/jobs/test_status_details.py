@@ -2,7 +2,7 @@
 
 from gpulayer.cli.jobs.job_report import print_status
 from gpulayer.cli.jobs.job_table import print_jobs
-from gpulayer.cli.jobs.left_files import WrittenFiles, note_directories, note_staying_files
+from gpulayer.cli.jobs.left_files import WrittenFiles, note_directories, note_results, note_staying_files
 from gpulayer.model.errors import Unreachable
 from tests.cli import transcripts
 from tests.cli.statuses import (
@@ -229,3 +229,15 @@ def test_a_change_names_the_files_that_its_replicas_leave_behind(shown):
         note_staying_files([], "gpu1")
         note_staying_files([{"path": "/data/s/1", "name": "web.0", "reason": "it is stateful"}], "gpu2")
     assert shown.text == shown.snapshot
+
+
+def test_a_drain_gives_the_id_of_each_result_because_a_name_means_only_its_newest_job(capsys):
+    jobs = [{"id": f"j-{number:02}", "name": "train"} for number in range(12)]
+    note_results(jobs[:2], "gpu1")
+    few = capsys.readouterr().err
+    assert "train (j-00), train (j-01) stay on gpu1" in few
+    assert "job list" not in few
+    note_results(jobs, "gpu1")
+    many = capsys.readouterr().err
+    assert "train (j-09) and more" in many
+    assert "gpulayer job list --all" in many

@@ -143,7 +143,7 @@ def test_a_node_that_goes_names_the_needed_files_that_stay_on_its_host(cluster, 
     client.uncordon("n1")
     drained = leader.cli("node", "drain", "n2", "--wait")
     assert drained.returncode == 0
-    assert "the results of train, plain stay on n2" in drained.stderr
+    assert f"the results of train ({kept.id}), plain ({plain.id}) stay on n2" in drained.stderr
     if way == "leave":
         done = node.cli("leave")
         assert f"the logs and results of all jobs that ran here stay in {node.data_dir}/sandboxes" in done.stderr
