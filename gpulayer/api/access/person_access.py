@@ -177,10 +177,7 @@ async def remove_person(request: Request, query: _RemovalQuery) -> RemovedPerson
     cancelled = await _cancel_own_jobs(node, name, caller_of_request(request).name) if query.cancel_jobs else 0
     status = await _status_after_change(request, name)
     if teams:
-        status["notes"].append(
-            f"{name} has left {counted(len(teams), 'team')}: {', '.join(teams)}; "
-            "usage --by team now counts their past hours under no team"
-        )
+        status["notes"].append(f"{name} has left {counted(len(teams), 'team')}: {', '.join(teams)}")
     for team in teams:
         if hosts_of(cluster.state, team) and not cluster.state.teams[team].members:
             status["notes"].append(f"{team} has no members left; to make its hosts common: gpulayer team remove {team}")

@@ -14,12 +14,13 @@ from dataclasses import dataclass
 
 from msgspec import Struct
 
+from gpulayer.model.access.standing import readmits
 from gpulayer.model.scheduling.guests import team_of_host
 from gpulayer.model.state.cluster import ClusterState
 
 NO_TEAM = ""
 NOTES = (
-    "The report uses today's members, also for the past.",
+    "The report uses today's members, also for the past. A removed person counts for their last teams.",
     "A person in several teams counts for the team that owns the host, and elsewhere in equal parts for each.",
     "Lent and borrowed hours count from when a host was given to its present team.",
 )
@@ -43,12 +44,23 @@ class TeamUse:
     borrowed: float = 0.0
 
 
-def by_team(state: ClusterState, records: Iterable[Held], columns: Sequence[str]) -> dict[tuple[str, ...], TeamUse]:
-    """Sum the records by `columns`, which are `team` and fields of their accounts."""
+def _memberships(state: ClusterState) -> dict[str, list[str]]:
+    """Return each person's teams. A bill is often made after a removal, so that does not move a person's hours."""
     memberships: defaultdict[str, list[str]] = defaultdict(list)
     for name, team in state.teams.items():
         for member in team.members:
             memberships[member].append(name)
+    readmitted = {token.user for token in state.tokens.values() if token.user and readmits(token, token.user)}
+    for name, person in state.removed_people.items():
+        former = [team for team in person.former_teams if team in state.teams]
+        if former and name not in memberships and name not in readmitted:
+            memberships[name] = former
+    return memberships
+
+
+def by_team(state: ClusterState, records: Iterable[Held], columns: Sequence[str]) -> dict[tuple[str, ...], TeamUse]:
+    """Sum the records by `columns`, which are `team` and fields of their accounts."""
+    memberships = _memberships(state)
     uses: defaultdict[tuple[str, ...], TeamUse] = defaultdict(TeamUse)
 
     def use_of(team: str, record: Held) -> TeamUse:

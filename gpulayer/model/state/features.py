@@ -559,7 +559,7 @@ _ROWS: tuple[Feature, ...] = (
         name="teams",
         formats=(
             *("SetTeam", "RemoveTeam", "ClusterState.teams", "ClusterState.team_hosts"),
-            *("Job.kept_hosts", "Assignment.guest_of"),
+            *("Job.kept_hosts", "Assignment.guest_of", "Person.former_teams"),
         ),
     ),
     # These add no format, and change what `apply` computes (LEVEL_OF_0_9).

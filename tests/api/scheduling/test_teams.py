@@ -146,9 +146,7 @@ def test_hosts_that_a_file_swaps_are_never_common():
 def test_a_removal_names_her_teams_although_she_has_never_signed_in():
     lab = Lab()
     lab.ada.post("/v1/teams/vision", {"members": ["alice", "carol"]})
-    [note] = lab.ada.delete("/v1/people/carol")["notes"]
-    assert note.startswith("carol has left 1 team: vision")
-    assert "usage --by team" in note
+    assert "carol has left 1 team: vision" in lab.ada.delete("/v1/people/carol")["notes"]
     assert lab.state.teams["vision"].members == {"alice"}
 
 

@@ -59,3 +59,15 @@ def test_the_rows_add_up_and_a_host_is_lent_only_since_it_was_given(daemon):
     exported = list(csv.reader(daemon.cli("usage", "--by", "team,owner", "--csv").stdout.splitlines()))
     assert exported[0] == ["team", "owner", "model", "gpu_hours", "lent_gpu_hours", "borrowed_gpu_hours"]
     assert [(row[0], float(row[3])) for row in exported if row[1] == "bob"] == [("speech", 2), ("vision", 2)]
+
+    # The bill of a term is often made after its people have gone.
+    def hours():
+        rows = daemon.client().usage(by="team")["rows"]
+        return [(row["team"], row["model"], row["gpu_hours"], row["lent_gpu_hours"]) for row in rows]
+
+    before = hours()
+    for name in ("bob", "dan"):
+        daemon.client().remove_person(name)
+    assert hours() == before
+    client_of(daemon, "bob", "user")  # he comes back, but to no team
+    assert ("", "H100", 12, 0) in hours()

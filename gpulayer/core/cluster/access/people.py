@@ -223,7 +223,8 @@ def remove_person(state: ClusterState, command: cmd.RemovePerson) -> Applied:
     closes_socket = command.is_complete and not record_of(state, name).removed_at_utc
     if closes_socket and not has_room_for(state, name):
         return Applied(state=state, result=_too_many())
-    has_something_to_end = ended_tokens or ended_schedules or closes_socket or teams_of(state, name)
+    teams = teams_of(state, name)
+    has_something_to_end = ended_tokens or ended_schedules or closes_socket or teams
     if person is None and not has_something_to_end:
         problem = "was already removed" if name in state.removed_people else "has no sign-in, token, key or schedule"
         return rejected(state, "not_found", f"{name} {problem}", _LIST_HINT)
@@ -236,6 +237,8 @@ def remove_person(state: ClusterState, command: cmd.RemovePerson) -> Applied:
         # A person who is admitted again starts without restrictions. Their jobs are held until then.
         unrestricted = replace(removed[name], is_suspended=False, end_date_utc=None, has_ended=False)
         removed[name] = replace(unrestricted, removed_at_utc=state.time_utc)
+        if teams:
+            removed[name] = replace(removed[name], former_teams=tuple(teams))
     people = _without(state.people, name)
     changed = replace(state, tokens=tokens, schedules=schedules, people=people, removed_people=removed)
     changed = without_member(changed, name)
