@@ -26,7 +26,7 @@ from gpulayer.core.cluster.access.given_results import as_given, is_personal, ob
 from gpulayer.core.cluster.access.uids import offer_for
 from gpulayer.core.cluster.commands import GiveResults, RevokeToken, StopJob
 from gpulayer.core.disk.pruning import may_have_run_on
-from gpulayer.core.views.needed_files import needed_files
+from gpulayer.core.views.needed_files import earlier_runs, needed_files
 from gpulayer.model.access.created_accounts import AccountOffer
 from gpulayer.model.errors import GpulayerError, NotFound, Refused
 from gpulayer.model.ids import JobId, NodeId
@@ -77,6 +77,11 @@ async def require_givable(request: Request, job: Job, owner: str) -> None:
         if need.cause in ("input", "weights", "resume"):
             message = f"job {need.by} needs the files of {job.name}, and could no longer read them"
             raise Refused(message, hint=f"try again once {need.by} has ended")
+    # Runs complete each other only under one owner, so a prune of the former owner's jobs would delete these tasks.
+    if earlier := earlier_runs(state, [job.id]).get(job.id):
+        message = f"some tasks of {job.name} have their results in an earlier run, which {owner} would not get"
+        commands = " && ".join(f"gpulayer job give {id} {owner}" for id in (*reversed(earlier), job.id))
+        raise Refused(message, hint=f"give every run, the oldest first: {commands}")
 
 
 async def _may_have_been_home(request: Request, job: Job) -> bool:

@@ -71,6 +71,28 @@ def test_kept_results_become_his_and_nothing_outside_the_sandbox_changes(site):
     assert (fetched(site, carol, f"{id}:out/w"), fetched(site, bob, f"{id}:out/w")) == ("tuned\n", None)
 
 
+def test_a_repaired_sweep_is_not_parted_from_the_run_that_has_its_other_tasks(site):
+    node, alice, bob = site.node, site.alice, site.bob
+    repaired = site.home / "repaired"
+    script = f'[ $GPULAYER_INDEX = 0 ] || [ -e {repaired} ] || exit 1; echo "adapter $GPULAYER_INDEX" > out'
+    run(alice, "submit", "--detach", "--name", "rates", "--completions", "2", "--", "sh", "-c", script)
+    first = node.job("rates")["id"]
+    node.wait_ended(first)
+    repaired.touch()
+    run(alice, "job", "rerun", "rates", "--failed")
+
+    refused = node.cli("job", "give", "rates", "bob")
+    assert refused.returncode != 0
+    second = node.job("rates")["id"]
+    assert f"gpulayer job give {first} bob && gpulayer job give {second} bob" in refused.stderr
+    assert node.job(second)["owner"] == "alice"
+
+    run(node, "job", "give", first, "bob")
+    run(node, "job", "give", second, "bob")
+    run(bob, "job", "cp", "rates.*:out", f"{site.home}/rates/")
+    assert [(site.home / f"rates/{index}/out").read_text() for index in (0, 1)] == ["adapter 0\n", "adapter 1\n"]
+
+
 def test_a_notebook_ends_loses_its_links_and_is_loaded_by_its_new_owner(site):
     node, alice, bob = site.node, site.alice, site.bob
     run(alice, "notebook")
