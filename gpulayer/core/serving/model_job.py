@@ -23,6 +23,7 @@ from gpulayer.core.serving.explanation import arithmetic_of, notes_on_size
 from gpulayer.core.serving.offers import Asked
 from gpulayer.core.serving.remedies import title_of
 from gpulayer.core.serving.sizing import Size
+from gpulayer.model.errors import Refused
 from gpulayer.model.jobs.requirements import Requirements
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.nodes.software import format_software
@@ -53,7 +54,7 @@ def job_for(
     """Return a specification in JSON.
 
     `parts` are the model and its adapters, `names` the model's own names, and `code` the references to the other
-    repositories from which it loads code.
+    repositories from which it loads code. Raises Refused.
     """
     engine = chosen.engine
     build = chosen.build
@@ -71,6 +72,10 @@ def job_for(
         if any(uses_other_assembler(chosen, each.capabilities) for each in nodes if each.name == chosen.node):
             script += USE_OTHER_ASSEMBLER
         weights += [build.environment]
+    elif is_built_in(engine) and "{environment}" in engine.command + engine.tasks.get(parts[0].facts.task, ""):
+        text = f"on a CPU, {names[0]} needs gpulayer's own server, which --image and --setup leave out"
+        hint = "remove --image and --setup, or describe a server of your own with --engine FILE.toml"
+        raise Refused(text, hint=hint, code="no_engine")
     if engine is BUILT_IN["llama.cpp"] and size.gpus_milli:
         # This is its default, but only a given value makes it warn if it finds no GPU.
         script += 'export LLAMA_ARG_N_GPU_LAYERS="${LLAMA_ARG_N_GPU_LAYERS--1}"; '

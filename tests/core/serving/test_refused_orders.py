@@ -64,6 +64,14 @@ def test_the_users_own_image_leaves_no_choice_of_a_version_or_source(engine):
     assert refusal_of(plan, [Host(containers="toolkit").node()], engine=engine, image="mine") == expected
 
 
+@pytest.mark.parametrize("task", ["embedding", "rerank", "transcription"])
+def test_the_users_own_setup_cannot_provide_a_server_that_is_part_of_gpulayer(task):
+    options = {"gib": 0.1, "gpus": 0, "described": {"task": task}}
+    assert plan([without_gpus()], **options)
+    refusal = refusal_of(plan, [without_gpus()], setup="pip install einops", **options)
+    assert refusal.startswith("on a CPU, org/m needs gpulayer's own server, which --image and --setup leave out")
+
+
 def test_a_model_of_unknown_shape_is_served_only_with_a_number_of_gpus():
     unknown = {"shape": None}
     assert refusal_of(plan, [Host().node()], described=unknown) == (
