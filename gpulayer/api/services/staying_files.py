@@ -16,6 +16,7 @@ from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.hosts import stateful_replicas_on
+from gpulayer.model.state.replicas import Replica
 from gpulayer.wire.api.directories import JobDirectoryJson, StayingFilesJson, directory_to_json
 from gpulayer.wire.api.jobs import Named
 
@@ -29,20 +30,30 @@ SURVEY_SECONDS_MAX = 10.0
 
 def require_no_stateful_files(state: ClusterState, node: NodeId, command: str, *, is_down: bool = False) -> None:
     """Refuse to take a node out of the cluster while a stateful replica depends on it. `command` is what was asked."""
-    names = [f"{job.name}.{replica.index}" for job, replica in stateful_replicas_on(state, node)]
+    replicas = stateful_replicas_on(state, node)
+    names = [f"{job.name}.{replica.index}" for job, replica in replicas]
     if not names:
         return
     listed = ", ".join(names[:REPLICAS_NAMED_MAX]) + (" and more" if names[REPLICAS_NAMED_MAX:] else "")
+    message = f"{state.nodes[node].name} has the only copy of the files of the stateful {listed}"
+    unloaded = [f"{job.name}.{replica.index}" for job, replica in replicas if not _loads_elsewhere(replica, node)]
+    if is_down and not unloaded:
+        # A load waits until the node is lost, which never happens while most nodes are unreachable.
+        removal = f"gpulayer {command} --abandon-files --abandon-replicas"
+        raise Refused(message, hint=f"if the host is gone, run {removal}; the files that you have loaded are kept")
     if is_down:
-        rescue = f"bring it back, or first start each from a save with gpulayer job files {names[0]} --load FILE"
+        rescue = f"bring it back, or first start each from a save with gpulayer job files {unloaded[0]} --load FILE"
     elif len(state.nodes) > 1:
         rescue = f"while the node is up, move them with gpulayer job move {names[0]} NODE"
     else:
         rescue = f"copy them with gpulayer job cp {names[0]}:. DIR"
-    raise Refused(
-        f"{state.nodes[node].name} has the only copy of the files of the stateful {listed}",
-        hint=f"{rescue}; to give them up and start empty, run gpulayer {command} --abandon-files",
-    )
+    raise Refused(message, hint=f"{rescue}; to give them up and start empty, run gpulayer {command} --abandon-files")
+
+
+def _loads_elsewhere(replica: Replica, node: NodeId) -> bool:
+    """Return whether the replica waits to start with files that were loaded onto another node."""
+    start = replica.next_start
+    return start is not None and start.load is not None and start.node != node
 
 
 def directories_on(state: ClusterState, node: NodeId) -> list[JobDirectoryJson]:

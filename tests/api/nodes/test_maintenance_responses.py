@@ -1,5 +1,6 @@
 """Cordon, block, drain and remove nodes, and let a node leave."""
 
+from gpulayer.core.cluster.commands import RestartWithFiles
 from gpulayer.model.reasons.reason import Reason
 from tests.api.lab import Lab
 
@@ -93,6 +94,24 @@ def test_a_node_is_removed_only_if_nothing_can_still_run_there(snapshot):
     lab.set_node("gpu2", "unsupervised")
     lab.ada.post(path, {"abandon_files": True, "abandon_replicas": True})
     assert lab.transcript == snapshot
+
+
+def test_a_refused_removal_does_not_ask_for_a_load_that_already_waits():
+    lab = Lab()
+    lab.serve(lab.alice, "db", stateful=True, node="gpu2")
+    lab.set_node("gpu2", "silent")
+    db = lab.job("db")
+    current = db.replica(0).directory
+    target = lab.nodes["gpu1"].id
+    lab.do(RestartWithFiles(job=db.id, replica=0, current=current, source=None, node=target, load="1" * 32))
+    lab.ada.post("/v1/nodes/gpu2/remove")
+    refusal = " ".join(str(lab.transcript).split())
+    assert "gpulayer node remove gpu2 --abandon-files --abandon-replicas" in refusal
+    assert "start empty" not in refusal
+
+    lab.ada.post("/v1/nodes/gpu2/remove", {"abandon_files": True, "abandon_replicas": True})
+    assert lab.nodes["gpu2"].id not in lab.state.nodes
+    assert lab.job("db").replica(0).next_start.load == "1" * 32
 
 
 def test_the_removal_of_a_voter_waits_until_another_node_has_its_vote(snapshot):
