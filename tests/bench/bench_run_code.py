@@ -1,7 +1,7 @@
 """Measure what the record of the code and a snapshot add to `gpulayer run`: `python -m tests.bench.bench_run_code`.
 
 The repository has 5,000 files of 4 KiB, one of them changed, and 100 GB of ignored data in sparse files. The latest
-release, which records nothing, and `git status` run in the same rounds.
+release and `git status` run in the same rounds.
 """
 
 import os
@@ -50,7 +50,7 @@ def main():
         copied = sum(path.lstat().st_size for path in snapshot.rglob("*") if not path.is_dir())
     show(taken, RUNS)
     status, before, now, _ = map(statistics.median, taken.values())
-    print(f"the record adds {now - before:.1f} ms; two git status take {2 * status:.1f} ms")
+    print(f"now minus the release: {now - before:.1f} ms; two git status take {2 * status:.1f} ms")
     print(f"a snapshot has {copied / 10**6:.1f} MB of files")
 
 
