@@ -107,7 +107,14 @@ def test_serve_does_not_wait_for_the_gpu_of_a_model_on_the_cpu(node, tmp_path):
             assert "OPENAI_BASE_URL" in done.stdout
             assert ("untested" in done.stderr) == ("--temp" in change)
             assert answers_on_cpu(node)
-        wait_for(lambda: answers_on_cpu(node) and "--temp" in node.client().job("chat-on-cpu").spec()["command"])
+
+        def has_new_options():
+            """A stand-in gets another name if the one before it is still finishing its requests."""
+            client = node.client()
+            stand_ins = [each["id"] for each in client.jobs() if each["name"].startswith("chat-on-cpu")]
+            return {"--temp" in client.job(id).spec()["command"] for id in stand_ins} == {True}
+
+        wait_for(lambda: answers_on_cpu(node) and has_new_options())
         change = ["--update", "--gpus", "0.125", "--wait", "25s", "--", "--temp", "0.3"]
         only_on_gpus = node.cli("serve", str(tmp_path / "small.gguf"), *change)
         assert only_on_gpus.returncode == 0, only_on_gpus.stderr
