@@ -12,7 +12,8 @@ weights that another job has yet to write.
 from __future__ import annotations
 
 import shlex
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from gpulayer.cli.errors import Interrupted
@@ -131,16 +132,9 @@ def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request
     is_failing = not (before["ready"] or was_stopped or _is_waking(before))
     # A rolling update would wait for replicas that serve nothing, and might roll back to them.
     stops_first = service["restarts"] and is_failing
-    if stops_first:
-        job.scale(0)
-    try:
+    with _stopped(job, before) if stops_first else nullcontext():
         # A model is proven once it passes its check, which it does only when it is loaded.
         revision = 0 if arguments is None else _new_revision(job.update(**arguments, min_healthy=0.0))
-    except GpulayerError:
-        if stops_first:
-            with suppress(GpulayerError):
-                job.scale(_least_replicas(before))
-        raise
     has_only_new_files = bool(revision) and not service["changes"]
     if has_only_new_files:
         note(f"updating {job.name}, because its local files have changed")
@@ -153,6 +147,18 @@ def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request
         return Change(before, revision)
     job.scale(_replicas_at_start(request.spec))
     return Change(before, revision, is_started=True)
+
+
+@contextmanager
+def _stopped(job: Job, before: JobStatusJson) -> Iterator[None]:
+    """Stop a service for a change, and start it again if that change is refused."""
+    job.scale(0)
+    try:
+        yield
+    except GpulayerError:
+        with suppress(GpulayerError):
+            job.scale(_least_replicas(before))
+        raise
 
 
 def _new_revision(response: UpdatedJson) -> int:

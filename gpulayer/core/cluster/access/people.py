@@ -15,7 +15,7 @@ Her keys *lapse* unless she signs in again within `key_seconds`.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from itertools import count
 from typing import TypeVar
 
@@ -234,11 +234,7 @@ def remove_person(state: ClusterState, command: cmd.RemovePerson) -> Applied:
     elif not _is_full(state):
         removed.setdefault(name, Person())
     if command.is_complete:
-        # A person who is admitted again starts without restrictions. Their jobs are held until then.
-        unrestricted = replace(removed[name], is_suspended=False, end_date_utc=None, has_ended=False)
-        removed[name] = replace(unrestricted, removed_at_utc=state.time_utc)
-        if teams:
-            removed[name] = replace(removed[name], former_teams=tuple(teams))
+        removed[name] = _completely_removed(removed[name], teams, state.time_utc)
     people = _without(state.people, name)
     changed = replace(state, tokens=tokens, schedules=schedules, people=people, removed_people=removed)
     changed = without_member(changed, name)
@@ -246,6 +242,13 @@ def remove_person(state: ClusterState, command: cmd.RemovePerson) -> Applied:
         changed = with_holds(changed, name)
     what = f"removed, with {ended_tokens} of their tokens and keys, and {counted(ended_schedules, 'schedule')}"
     return Applied(state=changed, result=Accepted(name=name), events=(_event(state, "person.removed", name, what),))
+
+
+def _completely_removed(person: Person, teams: Sequence[str], now_utc: float) -> Person:
+    """A person who is admitted again starts without restrictions. Their jobs are held until then."""
+    unrestricted = replace(person, is_suspended=False, end_date_utc=None, has_ended=False)
+    # A repeated removal finds no teams, and keeps those of the first.
+    return replace(unrestricted, removed_at_utc=now_utc, former_teams=tuple(teams) or person.former_teams)
 
 
 def refusal_for_removed(state: ClusterState, owner: str) -> Applied | None:
