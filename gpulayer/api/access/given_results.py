@@ -40,6 +40,7 @@ from gpulayer.runtime.process.account_lookup import NoAccount
 from gpulayer.runtime.process.sandbox.given_sandboxes import Division, divide, give_to_account
 from gpulayer.runtime.process.sandbox.sandbox_account import is_of_another
 from gpulayer.wire.api.responses.job_actions import GivenFilesJson
+from gpulayer.wire.api.updates import GiveBody
 
 SANDBOXES_PATH = LOCAL_PREFIX + "give-sandboxes"
 NAMES_MAX = 100
@@ -62,8 +63,9 @@ class SandboxesResult(Struct, frozen=True, kw_only=True):
     files: Division = msgspec.field(default_factory=Division)
 
 
-async def require_givable(request: Request, job: Job, owner: str) -> None:
+async def require_givable(request: Request, job: Job, body: GiveBody) -> None:
     state = node_of(request).cluster.state
+    owner = body.owner
     if (obstacle := obstacle_to_giving_results(state, job, owner)) is not None:
         raise Refused(obstacle.message, hint=obstacle.hint)
     if job.gets_created_account and state.feature_level < LEVEL_OF_0_9:
@@ -80,7 +82,8 @@ async def require_givable(request: Request, job: Job, owner: str) -> None:
     # Runs complete each other only under one owner, so a prune of the former owner's jobs would delete these tasks.
     if earlier := earlier_runs(state, [job.id]).get(job.id):
         message = f"some tasks of {job.name} have their results in an earlier run, which {owner} would not get"
-        commands = " && ".join(f"gpulayer job give {id} {owner}" for id in (*reversed(earlier), job.id))
+        trust = " --trust" if body.trust else ""
+        commands = " && ".join(f"gpulayer job give {id} {owner}{trust}" for id in (*reversed(earlier), job.id))
         raise Refused(message, hint=f"give every run, the oldest first: {commands}")
 
 

@@ -99,7 +99,7 @@ async def _give_results(request: Request, job: Job, body: GiveBody) -> UpdatedJs
     node = node_of(request)
     changes_owner = body.owner != job.owner
     if changes_owner:
-        await given_results.require_givable(request, job, body.owner)
+        await given_results.require_givable(request, job, body)
         command = GiveResults(job=job.id, owner=body.owner, user=await _user_for(request, job, body))
         require_level(node, command, node.cluster.state.feature_level)
         await _require_accounts(request, job, command)

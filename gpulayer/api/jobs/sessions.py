@@ -497,7 +497,7 @@ async def _locate(
     if not caller.may_enter_jobs_of(job.principal):
         raise not_own(caller, job.name, job.principal.owner)
     if index is None:
-        index = _default_replica(job, source)
+        index = _default_replica(job, text, source)
     return await _place_in(current, job, index, wanted, is_download=source is not None)
 
 
@@ -597,12 +597,13 @@ def _job_from_records(current: ClusterView, text: str, caller: Caller) -> _Found
     )
 
 
-def _default_replica(job: _FoundJob, source: str | None) -> int:
+def _default_replica(job: _FoundJob, text: str, source: str | None) -> int:
     """Return the lowest index that is on a node, or else the lowest."""
     if job.is_array:
-        hint = f"use {job.name}.N, as in {job.name}.0"
+        # The hint repeats an id, because the job's name may mean a newer job.
+        hint = f"use {text}.N, as in {text}.0"
         if source is not None:
-            hint += f", or {shlex.quote(f'{job.name}.*:{source}')} to collect from every task"
+            hint += f", or {shlex.quote(f'{text}.*:{source}')} to collect from every task"
         raise InvalidRequest(f"{job.name} is an array, so a task must be named", hint=hint)
     placed = [index for index, (_, node) in job.replicas.items() if node is not None]
     return min(placed or job.replicas, default=0)

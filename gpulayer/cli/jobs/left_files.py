@@ -111,7 +111,8 @@ def note_results(jobs: Sequence[Named], node: str) -> None:
     names = [f"{job['name']} ({job['id']})" for job in jobs]
     listed = ", ".join(names[:NAMED_MAX]) + (" and more" if names[NAMED_MAX:] else "")
     note(f"note: the results of {listed} stay on {node}")
-    note_hint("before you retire the host, copy each job's files by its id, with: gpulayer job cp ID:. DIR")
+    note_hint("before you retire the host, copy each job's files by its id, with: gpulayer job cp ID:. ID")
+    note_hint("for a job with several tasks: gpulayer job cp 'ID.*:.' ID")
     if names[NAMED_MAX:]:
         note_hint(f"gpulayer job list --all shows the other jobs that ran on {node}")
 

@@ -1,5 +1,6 @@
 """The files that a service leaves behind stay, and its owner learns where they are."""
 
+import re
 import shlex
 from contextlib import closing
 
@@ -205,3 +206,24 @@ def test_every_directory_of_a_stateful_service_counts_even_with_only_a_log_file(
     assert daemon.cli("job", "update", "notebook", "--stateful").returncode == 0
     job.keep()  # the node then surveys its disk
     wait_for(lambda: left(job) == {(0, 1): "kept"}, what=lambda: left(job))
+
+
+@pytest.mark.full
+def test_the_commands_that_a_drain_prints_copy_every_task_of_every_job(daemon):
+    command = ("--", "sh", "-c", 'echo "$NAME $GPULAYER_INDEX" > out')
+    ids = {}
+    for name, tasks in (("train", ()), ("sweep", ("--completions", "2"))):
+        daemon.cli("submit", "--detach", "--name", name, "--env", f"NAME={name}", *tasks, *command)
+        ids[name] = daemon.job(name)["id"]
+        daemon.wait_ended(ids[name])
+
+    drained = daemon.cli("node", "drain", daemon.client().nodes()[0]["name"])
+    advised = re.findall(r"gpulayer (job cp .*ID)$", drained.stderr, re.MULTILINE)
+    for id, words in zip(ids.values(), advised, strict=True):
+        copied = daemon.cli(*shlex.split(words.replace("ID", id)))
+        assert copied.returncode == 0, copied.stderr
+
+    assert (daemon.home / ids["train"] / "out").read_text() == "train \n"
+    assert [(daemon.home / ids["sweep"] / task / "out").read_text() for task in "01"] == ["sweep 0\n", "sweep 1\n"]
+    refused = daemon.cli("job", "cp", f"{ids['sweep']}:.", "again")
+    assert f"'{ids['sweep']}.*:.'" in refused.stderr

@@ -86,6 +86,8 @@ def test_a_repaired_sweep_is_not_parted_from_the_run_that_has_its_other_tasks(si
     second = node.job("rates")["id"]
     assert f"gpulayer job give {first} bob && gpulayer job give {second} bob" in refused.stderr
     assert node.job(second)["owner"] == "alice"
+    trusted = node.cli("job", "give", "rates", "root", "--trust")
+    assert f"gpulayer job give {first} root --trust && gpulayer job give {second} root --trust" in trusted.stderr
 
     run(node, "job", "give", first, "bob")
     run(node, "job", "give", second, "bob")
