@@ -55,7 +55,7 @@ def test_tasks_obey_a_changing_limit_and_yield_to_a_higher_priority(daemon):
     wait_until_running("0")
     assert "changed: parallelism" in run(daemon, "job update spare --parallelism 5")
     assert "--preemptible and --timeout can change" in run(daemon, "job update spare --gpus 2", code=5)
-    assert "'spare.*:out'" in run(daemon, "job cp spare:out .", code=2)
+    assert f"'{job.id}.*:out'" in run(daemon, "job cp spare:out .", code=2)
     wait_until_running("0-1")
     job.stop(0)
     wait_until_running("1-2")
