@@ -12,7 +12,7 @@ first use, to keep start-up fast.
 
 from __future__ import annotations
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 
 # Type checkers recognize this name, so typing need not be imported.
 TYPE_CHECKING = False

@@ -26,9 +26,10 @@ COMMITS = {
     "0.6.0": "bfbc8985c2cf1d5602888f204420e3c379b7827e",
     "0.7.0": "e4a67dc4c69ab93a818cd2f958cd11d87b0f7af2",
     "0.8.0": "c621f80beb868d21b7972662c0185ef002112892",
+    "0.9.0": "a3e6e0a1714a08eb6082471249ac7f04c18aadf0",
 }
-LEVELS = {"0.1.0": 0, "0.2.0": 1, "0.3.0": 2, "0.4.0": 3, "0.5.0": 4, "0.6.0": 5, "0.7.0": 6, "0.8.0": 7}
-LATEST = "0.8.0"
+LEVELS = {version: level for level, version in enumerate(COMMITS)}
+LATEST = "0.9.0"
 """The gate tests this release, and the full suite the earlier ones."""
 
 

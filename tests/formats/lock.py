@@ -59,6 +59,8 @@ RELAXED = {
     "python: batch(lost_after_seconds)": "= None",
     "api: Batch.ports": "integer default=1 maximum=64 minimum=1",
 }
+# Released lines of the API, the CLI and the Python client that are gone. The changelog has the upgrade step for each.
+REMOVED: set[str] = set()
 
 Description = Mapping[str, Sequence[Entry]]
 
@@ -69,7 +71,8 @@ def released_text(name: str, directory: Path = DIRECTORY) -> str:
 
 def released(name: str, directory: Path = DIRECTORY) -> dict[str, str]:
     lines = (line.partition(SEPARATOR) for line in released_text(name, directory).splitlines())
-    return {key: RELAXED.get(f"{name}: {key}", value) for key, _, value in lines if not key.startswith("#")}
+    kept = ((key, value) for key, _, value in lines if not key.startswith("#") and f"{name}: {key}" not in REMOVED)
+    return {key: RELAXED.get(f"{name}: {key}", value) for key, value in kept}
 
 
 def released_digest(names: Sequence[str], directory: Path = DIRECTORY) -> str:

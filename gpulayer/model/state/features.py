@@ -565,6 +565,7 @@ _ROWS: tuple[Feature, ...] = (
     # These add no format, and change what `apply` computes (LEVEL_OF_0_9).
     Feature(level=8, name="resuming a stateful service", formats=()),
     Feature(level=8, name="losses that use no retry, and an audience that waits for its update", formats=()),
+    Feature(level=9, name="closing every port that needs a key", formats=()),
     # Add new features above this line.
 )
 
