@@ -57,7 +57,6 @@ from gpulayer.core.serving.addressing import names_and_rest
 from gpulayer.core.serving.families import families_of
 from gpulayer.core.serving.model_job import name_for
 from gpulayer.core.serving.suggestions import suggestions_for
-from gpulayer.core.views.open_replicas import notes_on_open_port
 from gpulayer.core.weights.job_sources import require_no_failed_source, resolve_model, resolve_source
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.ids import JobId
@@ -247,7 +246,6 @@ async def plan_request(
     if must_exist:
         raise no_model_of(caller.name, spec.name)
     plan["notes"] += notes_on_copies(state, caller, spec)
-    plan["notes"] += notes_on_open_port(state, spec)
     if body.merge and has_name:
         plan["notes"].append(f"you have no model's job named {spec.name}, so this is a new one")
     return plan

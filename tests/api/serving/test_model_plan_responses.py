@@ -39,7 +39,6 @@ def lab():
     host = structs.asdict(Host().node().capabilities)
     del host["accounts"]
     lab.set_capabilities("gpu1", **host)
-    lab.ada.quietly.post("/v1/policy", {"gateway_only": True})
     return lab
 
 
