@@ -8,8 +8,9 @@ import re
 from gpulayer.runtime import timing
 from gpulayer.runtime.accelerators.host_root import ROOT_VARIABLE
 from tests.own_ports import service_ports
+from tests.root import NOT_ROOT
 
-_KEPT = (timing.VARIABLE, ROOT_VARIABLE, "GPULAYER_CONTAINER_ENGINE")
+_KEPT = (timing.VARIABLE, ROOT_VARIABLE, NOT_ROOT, "GPULAYER_CONTAINER_ENGINE")
 
 
 def clean_environment() -> dict[str, str]:

@@ -114,6 +114,7 @@ class Accounts:
     missing: set[str | None] = field(default_factory=set)
     fallback: str = ""
     has_run_as: bool = False
+    runs_jobs_as_root: bool = False
 
     async def find(self, user: str | None) -> None:
         if user in self.missing:

@@ -46,6 +46,7 @@ from gpulayer.model.access.people import is_derived_name
 from gpulayer.model.access.standing import signed_in_person, standing_of
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import JobId, TokenId
+from gpulayer.model.nodes.accounts import ROOT_HINT
 from gpulayer.model.state.cluster import ClusterState, Job, Role
 from gpulayer.model.state.features import level_of
 from gpulayer.model.units import MILLI, format_time
@@ -267,7 +268,10 @@ def _job_owner(state: ClusterState, name: str | None, key_owner: str) -> str | N
 
 
 def _role_notes(node: NodeFacade, role: str) -> list[str]:
-    if role != "submit" or node.replicas.supervisor.accounts.has_run_as:
+    accounts = node.replicas.supervisor.accounts
+    if role == "submit" and accounts.runs_jobs_as_root:
+        return [f"this token cannot run jobs on {node.node_name}, where they would be root; {ROOT_HINT}"]
+    if role != "submit" or accounts.has_run_as:
         return []
     return [
         f"{node.node_name} has no --run-as, so this token's jobs run as the daemon and can do all that an admin can; "

@@ -36,10 +36,11 @@ from gpulayer.core.views.needed_files import SANDBOX_PATH, paths_of
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.job import JobSpec, Requirements
 from gpulayer.model.reasons.starts import UNTESTED
 from gpulayer.model.serving.notebooks import is_notebook
 from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.features import level_of
 from gpulayer.runtime.process.account_lookup import NoAccount
 from gpulayer.runtime.process.new_accounts import missing_tool
 from gpulayer.wire.api.fields import Json
@@ -100,7 +101,7 @@ async def _give_results(request: Request, job: Job, body: GiveBody) -> UpdatedJs
     changes_owner = body.owner != job.owner
     if changes_owner:
         await given_results.require_givable(request, job, body)
-        command = GiveResults(job=job.id, owner=body.owner, user=await _user_for(request, job, body))
+        command = GiveResults(job=job.id, owner=body.owner, user=(await _account_for(request, job, body)).user)
         require_level(node, command, node.cluster.state.feature_level)
         await _require_accounts(request, job, command)
         await given_results.commit(request, job, command)
@@ -135,7 +136,7 @@ async def _checked_command(request: Request, job: Job, body: GiveBody) -> GiveJo
     if job.spec.inputs or any(id in node.cluster.state.jobs for id in SANDBOX_PATH.findall(paths_of(job))):
         hint = "serve it with --weights JOB:PATH, which makes a copy that stays with the model"
         raise Refused(f"{job.name} reads the files of another job, which stay with their owner", hint=hint)
-    spec = for_user(job.revisions.intended_spec, await _user_for(request, job, body))
+    spec = for_user(job.revisions.intended_spec, await _account_for(request, job, body))
     command = GiveJob(
         job=job.id,
         owner=body.owner,
@@ -151,8 +152,8 @@ async def _checked_command(request: Request, job: Job, body: GiveBody) -> GiveJo
     return command
 
 
-async def _user_for(request: Request, job: Job, body: GiveBody) -> str | None:
-    """Return the `Requirements.user` that a job of the new owner would have."""
+async def _account_for(request: Request, job: Job, body: GiveBody) -> Requirements:
+    """Return the `user` and `avoids_root` that a job of the new owner would have."""
     cluster = node_of(request).cluster
     owner = body.owner
     roles = roles_for_jobs(cluster.state, owner, cluster.time_utc())
@@ -165,14 +166,16 @@ async def _user_for(request: Request, job: Job, body: GiveBody) -> str | None:
         raise Refused(f"the cluster knows no {owner} who may run jobs", hint=hint, field="owner")
     is_users_job = job.spec.requirements.user is not None
     if roles == {"user"} or ("user" in roles and is_users_job):
-        return owner
+        return Requirements(user=owner)
     if is_users_job and not body.trust:
         raise Refused(
             f"{job.owner} has chosen what {job.name} runs, and as a job of {owner} it would have the admins' account",
             hint=f"give it to a user, or check gpulayer job history {job.name} --json and add --trust",
             field="trust",
         )
-    return None
+    is_known = cluster.state.feature_level >= level_of("Requirements.avoids_root")
+    is_distrusted = job.spec.requirements.avoids_root and not body.trust
+    return Requirements(avoids_root=is_known and (is_distrusted or "admin" not in roles))
 
 
 async def _require_nodes(request: Request, job: Job, spec: JobSpec, owner: str) -> None:

@@ -7,16 +7,18 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.core.cluster.access.secrets import obstacle_to_secrets, uses
 from gpulayer.core.cluster.commands import RemoveSecret, SetSecret
+from gpulayer.core.root_jobs import check_not_root
 from gpulayer.model.errors import BY_CODE, PermissionDenied, Refused
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.secret import VALUE_BYTES_MAX, Secret, checked_secret_name, checked_value
+from gpulayer.model.jobs.secret import VALUE_BYTES_MAX, Secret, checked_secret_name, checked_value, name_of
 from gpulayer.model.redaction import WithSecrets
-from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.wire.api.responses.access import SecretJson, SecretsJson
 from gpulayer.wire.api.schema import doc
 
@@ -63,6 +65,7 @@ async def set_secret(request: Request, body: SecretValueBody) -> SecretJson:
     node = node_of(request)
     owner = caller_of_request(request).name
     name = checked_secret_name(request.path_params["secret"])
+    _check_root_does_not_read(node.cluster.state, caller_of_request(request), name)
     await node.cluster.propose(SetSecret(owner=owner, name=name, value=node.cluster.seal(checked_value(body.value))))
     if (secret := node.cluster.state.secrets.get(owner, {}).get(name)) is None:
         raise Refused(f"secret {name} was set, but another request has removed it", hint="set it again")
@@ -85,6 +88,15 @@ def require_secrets(node: NodeFacade, owner: str, spec: JobSpec) -> None:
         require_level(node, spec, node.cluster.state.feature_level)
     if (obstacle := obstacle_to_secrets(node.cluster.state, owner, spec)) is not None:
         raise BY_CODE[obstacle.code](obstacle.message, hint=obstacle.hint, field="secrets")
+
+
+def _check_root_does_not_read(state: ClusterState, caller: Caller, name: str) -> None:
+    """An admin's owner name may have other tokens too, and a value such as BASH_ENV's decides what a job runs."""
+    specs = [job.spec for job in state.live_jobs() if job.owner == caller.name]
+    specs += (each.spec for each in state.schedules.values() if each.owner == caller.name)
+    for spec in specs:
+        if name in map(name_of, spec.secrets):
+            check_not_root(state, spec, avoids_root=caller.avoids_root or caller.user is not None)
 
 
 def _owner(request: Request, asked: str | None) -> str:

@@ -10,18 +10,35 @@ from gpulayer.api.http.request_context import PEER_REQUEST, caller_of_request, n
 from gpulayer.api.transfers.bundle_copies import is_uploaded_by
 from gpulayer.model.errors import PermissionDenied
 from gpulayer.model.ids import JobId, NodeId
-from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.declarations import OPTIONS
+from gpulayer.model.jobs.job import JobSpec, Requirements
 from gpulayer.model.state.cluster import ClusterState
+from gpulayer.wire.api.job_spec import spec_to_json
 
 # The gateway may run as root, and other programs assume that only root listens on a lower port.
 UNPRIVILEGED_PORT_MIN = 1024
+# A change of these replaces no process, and starts none. A health check may be a command.
+_KEYS_WITHOUT_CODE = {each.json for each in OPTIONS.values() if each.in_place} - {"check"}
 
 
-def for_user(spec: JobSpec, user: str | None) -> JobSpec:
-    """Return the specification that runs under the account of `user`. No request can set that field itself."""
-    if spec.requirements.user == user:
+def for_user(spec: JobSpec, whose: Caller | Requirements) -> JobSpec:
+    """Return the specification with the account of a caller or of a job. No request can set those fields itself."""
+    needs = spec.requirements
+    if (needs.user, needs.avoids_root) == (whose.user, whose.avoids_root):
         return spec
-    return replace(spec, requirements=replace(spec.requirements, user=user))
+    return replace(spec, requirements=replace(needs, user=whose.user, avoids_root=whose.avoids_root))
+
+
+def as_changed_by(caller: Caller, spec: JobSpec, before: JobSpec) -> JobSpec:
+    """Return a changed specification with the job's account. What the role submit has made it run avoids root.
+
+    No node may be root today, but one can join later.
+    """
+    if caller.avoids_root and before.requirements.user is None:
+        old = spec_to_json(before)
+        if any(value != old[key] for key, value in spec_to_json(spec).items() if key not in _KEYS_WITHOUT_CODE):
+            return for_user(spec, caller)
+    return for_user(spec, before.requirements)
 
 
 def with_model_rights(spec: JobSpec, caller: Caller, owner: str, before: JobSpec | None = None) -> JobSpec:

@@ -6,6 +6,7 @@ from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import Operation
 from gpulayer.api.http.problems import no_such_path
 from gpulayer.core.job_rights import is_sibling
+from gpulayer.core.root_jobs import check_not_root
 from gpulayer.core.views.resolve import check_is_no_guess, check_sole_owner, job_of_model, resolve_job, resolve_number
 from gpulayer.model.access.principal import Precedence, Principal
 from gpulayer.model.access.standing import signed_in_person
@@ -107,6 +108,8 @@ def job_for_caller(state: ClusterState, caller: Caller, operation: Operation, te
         _check_reach_of_job(state.jobs[caller.job.replica.job], operation, job)
     if operation.users == "own" and not caller.may_enter(job):
         raise not_own(caller, job.name, job.owner)
+    if operation.method != "GET" and operation.role == "submit":
+        check_not_root(state, job.spec, avoids_root=caller.avoids_root)
     if operation.method != "GET" and asker.precedence_of(job.principal) is Precedence.OTHER_OWNER:
         check_sole_owner(state, name)
         check_is_no_guess(state, name, job, asker)

@@ -25,6 +25,7 @@ from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.cancellation import cancel_after
 from gpulayer.api.http.problems import NotAuthenticated
 from gpulayer.api.http.to_leader import ask_leader
+from gpulayer.core.root_jobs import is_kept_from_root
 from gpulayer.model.access.logins import deserves_notice
 from gpulayer.model.access.owners import token_owner
 from gpulayer.model.access.standing import extension_hint
@@ -142,6 +143,7 @@ class TokenValidator:
             expires_at_utc=document.get("expires_at_utc"),
             access_ends_at_utc=document.get("access_ends_at_utc"),
             agent=document.get("agent"),
+            avoids_root=document.get("avoids_root", False),
         )
         self._approved[digest] = _Approved(caller, trio.current_time(), caller.token in self._node.cluster.state.tokens)
         self._approved.move_to_end(digest)
@@ -203,6 +205,7 @@ def caller_of(digest: str, node: NodeFacade) -> Caller:
         digest=digest,
         expires_at_utc=found.expires_at_utc,
         access_ends_at_utc=found.expires_at_utc if deserves_notice(found) else None,
+        avoids_root=is_kept_from_root(node.cluster.state, found),
     )
     return _unless_expired(caller)
 

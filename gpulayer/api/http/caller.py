@@ -36,6 +36,8 @@ class Caller(Struct, frozen=True, kw_only=True):
     """That attempt does not run as its daemon. Only its node knows."""
     agent: TokenId | None = None
     """Set for an agent's token, and for its jobs. `role` then only selects the Unix account of new jobs."""
+    avoids_root: bool = False
+    """It has the role `submit`, and acts for no admin (core/root_jobs.py). Never set below feature level 9."""
 
     @property
     def user(self) -> str | None:

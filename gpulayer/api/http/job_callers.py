@@ -58,7 +58,7 @@ def _acting_for(caller: Caller, owner: str, spec: JobSpec) -> Caller:
     """The role only selects the Unix account of the jobs that it submits."""
     if (user := spec.requirements.user) is not None:
         return replace(caller, role="user", name=user)
-    return replace(caller, role="submit", name=owner)
+    return replace(caller, role="submit", name=owner, avoids_root=spec.requirements.avoids_root)
 
 
 def _not_current(attempt: AttemptId) -> PermissionDenied:

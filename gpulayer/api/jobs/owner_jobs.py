@@ -10,6 +10,7 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.jobs.job_control import with_kept_days
 from gpulayer.core.cluster.commands import StopJobs
+from gpulayer.core.root_jobs import check_not_root
 from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.state.cluster import Job
 from gpulayer.wire.api.description import Owner
@@ -48,6 +49,8 @@ async def cancel_jobs(request: Request, body: CancelJobsBody) -> CancelledJobsJs
         jobs = list(filter(caller.owns, jobs))
     if (foreign := next((job for job in jobs if not caller.may_enter(job)), None)) is not None:
         raise not_own(caller, foreign.name, foreign.owner)
+    for job in jobs:
+        check_not_root(state, job.spec, avoids_root=caller.avoids_root)
     # Newest first, so that no job fails because one that it waits for was cancelled.
     jobs.sort(key=lambda job: job.submitted_at_index, reverse=True)
     page = jobs[:JOBS_PER_REQUEST]

@@ -30,6 +30,7 @@ from gpulayer.api.transfers.pruned_files import prune_files, pruned_earlier
 from gpulayer.core.cluster.commands import EndProtection, ForgetJobs
 from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job, may_have_run_on
 from gpulayer.core.leader.jobs.forgetting import FORGET_BATCH
+from gpulayer.core.root_jobs import check_not_root, may_run_as_root
 from gpulayer.core.views.needed_files import needed_files
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.core.views.shared_files import shared_files, tasks_to_leave
@@ -131,6 +132,8 @@ async def prune(request: Request, body: PruneBody) -> PrunedJson:
 def _candidates(state: ClusterState, caller: Caller, body: PruneBody, earlier: Sequence[EndedJob]) -> list[EndedJob]:
     """Return the jobs that the caller means and may remove, before the filters."""
     listed = [job for job in state.jobs.values() if not job.is_live and caller.may_enter(job)]
+    if caller.avoids_root:
+        listed = [job for job in listed if not may_run_as_root(state, job.spec)]
     listed.sort(key=lambda job: job.submitted_at_index)
     ended = [job for job in earlier if caller.may_enter_jobs_of(job.principal)]
     ended += map(ended_job, listed)
@@ -279,6 +282,7 @@ def _ids_and_names(state: ClusterState, caller: Caller, given: Sequence[str], en
         job = resolve_job(state, text, caller.principal)
         if not caller.may_enter(job):
             raise not_own(caller, job.name, job.owner)
+        check_not_root(state, job.spec, avoids_root=caller.avoids_root)
         if job.is_live:
             raise Refused(f"job {job.name} has not ended", hint=f"cancel it first: gpulayer job cancel {job.name}")
         wanted.add(job.id)

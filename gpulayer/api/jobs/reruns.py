@@ -18,7 +18,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 from starlette.requests import Request
 
-from gpulayer.api.access.user_jobs import check_bundle, with_model_rights
+from gpulayer.api.access.user_jobs import check_bundle, for_user, with_model_rights
 from gpulayer.api.checkpoints.resumption import retain_checkpoints
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
@@ -185,6 +185,8 @@ async def _new_spec(request: Request, state: ClusterState, job: Job, body: Rerun
     caller = caller_of_request(request)
     continues = body.is_only_for_failed and not body.is_variant
     spec = as_rerun_by(state, caller.agent, job, spec_of_rerun(state, job, owner), continues=continues)
+    if caller.avoids_root and spec.requirements.user is None:
+        spec = for_user(spec, caller)
     spec = resolved(state, spec, owner, caller.agent)
 
     if body.resources:

@@ -21,6 +21,7 @@ from gpulayer.api.weights.weight_sets import with_pinned_weights
 from gpulayer.core.cluster.commands import RemoveSchedule, RunSchedule, SetSchedule, TimeSchedule
 from gpulayer.core.leader.jobs.timetable import next_due
 from gpulayer.core.placement.gpu_models import with_gpu_models
+from gpulayer.core.root_jobs import check_not_root
 from gpulayer.model.access.principal import submitter_of
 from gpulayer.model.errors import InvalidRequest, NotFound
 from gpulayer.model.jobs.job import JobSpec
@@ -60,7 +61,7 @@ async def create_schedule(request: Request, body: ScheduleRequestBody) -> Schedu
     """Submit a batch job at the times of a cron expression."""
     node = node_of(request)
     caller = caller_of_request(request)
-    spec = for_user(spec_from_json(body.spec), caller.user)
+    spec = for_user(spec_from_json(body.spec), caller)
     spec = with_gpu_models(node.cluster.state, spec)
     spec = with_model_rights(spec, caller, caller.name)
     made = timed(body, spec, caller.name)
@@ -136,6 +137,7 @@ def _named(request: Request, query: _OwnerQuery) -> Schedule:
         raise InvalidRequest(f"{len(named)} owners have a schedule {name}", hint="choose one with --owner")
     if not caller.may_enter_jobs_of(submitter_of(named[0].spec, named[0].owner)):
         raise not_own(caller, name, named[0].owner)
+    check_not_root(node_of(request).cluster.state, named[0].spec, avoids_root=caller.avoids_root)
     return named[0]
 
 

@@ -40,6 +40,7 @@ from gpulayer.api.sessions.copy_stream import CopyRelayResponse, CopyResponse, C
 from gpulayer.api.sessions.duplex import Duplex, RelayResponse, SessionResponse
 from gpulayer.api.sessions.streams import relay_streams
 from gpulayer.api.transfers.result_gathering import find_end, successful_attempts
+from gpulayer.core.root_jobs import only_for_admins
 from gpulayer.core.views.resolve import check_replica, resolve_job
 from gpulayer.model.access.principal import Principal
 from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused, Unreachable
@@ -49,7 +50,7 @@ from gpulayer.model.jobs.limits import STRING_BYTES_MAX
 from gpulayer.model.jobs.session import MEDIA_TYPE, RESUME_HEADER
 from gpulayer.model.jobs.snapshot_paths import workdir_of_task
 from gpulayer.runtime.process.local_end import local_end
-from gpulayer.runtime.process.sandbox.sandbox_account import account_in, is_of_another
+from gpulayer.runtime.process.sandbox.sandbox_account import account_in, is_of_another, is_of_root
 from gpulayer.runtime.process.session_command import Surroundings
 from gpulayer.wire.api.fields import Json, invalid
 from gpulayer.wire.api.jobs import full_status
@@ -151,6 +152,8 @@ class _Place(Struct, frozen=True, kw_only=True):
     workdir: str | None = None
     user: str | None = None
     """The caller, if they have the role user."""
+    avoids_root: bool = False
+    """As for the caller."""
 
 
 class _FoundJob(Struct, frozen=True, kw_only=True):
@@ -304,6 +307,7 @@ async def stage_archive(request: Request, body: StageBody) -> Response:
     source = None if body.from_job is None else await _place_of_source(request, body.from_job, replica.index)
     if not _is_here(request, place):
         return CopyRelayResponse(node, place.node, _relayed(request, place, CHANNEL_HEADER, _source_header(source)))
+    await _require_own_attempt(request, place)
     receive = partial(load_stream.receive, node, replica)
     if source is None:
         return CopyResponse(receive)
@@ -351,7 +355,8 @@ async def _place_of_load(request: Request, body: LoadTargetBody) -> _Place:
         raise not_own(caller, job.name, job.principal.owner)
     target = await find_load_target(current.node, job.id, body)
     attempt = AttemptId(ReplicaId(job.id, target["replica"]), 0)  # the attempt that gets the files does not exist yet
-    return _Place(attempt=attempt, name=f"{job.name}.{target['replica']}", node=NodeId(target["node_id"]))
+    name = f"{job.name}.{target['replica']}"
+    return _Place(attempt=attempt, name=name, node=NodeId(target["node_id"]), avoids_root=caller.avoids_root)
 
 
 @_session("/v1/jobs/{job}/forward")
@@ -408,9 +413,15 @@ async def _copy_on_its_node(
 
 async def _require_own_attempt(request: Request, place: _Place) -> None:
     """A session has its attempt's account, which is the former owner's in a model that was given to the caller."""
+    supervisor = node_of(request).replicas.supervisor
+    sandbox = supervisor.sandbox_path(place.attempt)
+    if place.avoids_root:
+        # A replica that has started before `run_as` was set is still root.
+        was_root = await trio.to_thread.run_sync(is_of_root, sandbox, abandon_on_cancel=True)
+        if was_root or supervisor.accounts.runs_jobs_as_root:
+            raise only_for_admins(f"{place.name} runs as root, so only an admin can enter it")
     if place.user is None:
         return
-    sandbox = node_of(request).replicas.supervisor.sandbox_path(place.attempt)
     if await trio.to_thread.run_sync(is_of_another, sandbox, place.user, abandon_on_cancel=True):
         message = f"attempt {place.attempt.attempt} of {place.name} belongs to a former owner"
         hint = "use the instance that replaces it; for an ended job, ask an admin to repeat gpulayer job give"
@@ -435,7 +446,8 @@ async def _place_of(
 
 
 def _reachable_for_caller(request: Request, current: ClusterView, place: _Place) -> _Place:
-    place = msgspec.structs.replace(place, user=caller_of_request(request).user)
+    caller = caller_of_request(request)
+    place = msgspec.structs.replace(place, user=caller.user, avoids_root=caller.avoids_root)
     if _is_here(request, place):
         return place
     seen = current.table.nodes[place.node]

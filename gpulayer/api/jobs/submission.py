@@ -125,7 +125,7 @@ async def submit_job(request: Request, query: SubmitQuery, asked: SubmitRequest)
     caller = caller_of_request(request)
     key = _idempotency_key(request)
     check_options(request, asked.spec)
-    spec = for_user(asked.spec, caller.user)
+    spec = for_user(asked.spec, caller)
     spec = with_model_rights(spec, caller, caller.name)
     if caller.job is not None:
         parent = node.cluster.state.jobs[caller.job.replica.job]

@@ -55,6 +55,7 @@ async def peer_token(request: Request) -> Json:
         "expires_at_utc": caller.expires_at_utc,
         "access_ends_at_utc": caller.access_ends_at_utc,
         "agent": caller.agent,
+        "avoids_root": caller.avoids_root,
     }
 
 

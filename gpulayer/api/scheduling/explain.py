@@ -34,6 +34,7 @@ from gpulayer.core.placement.refusal_text import explain as explain_refusal
 from gpulayer.core.placement.refusal_text import summary
 from gpulayer.core.placement.score import describe_score, read
 from gpulayer.core.placement.side_by_side import obstacle_to_use
+from gpulayer.core.root_jobs import require_node_without_root
 from gpulayer.core.views.batches import history_of
 from gpulayer.core.views.dependencies import with_dependency_ids
 from gpulayer.core.views.outlook import with_outlook
@@ -75,13 +76,14 @@ class _Query(Struct, frozen=True):
 
 
 def require_pinned_node(state: ClusterState, spec: JobSpec) -> None:
-    """Raise NotFound if the job is pinned to a name that no node has."""
+    """Raise NotFound if the job is pinned to a name that no node has, and PermissionDenied if it would be root."""
     pins = spec.on_nodes if spec.node is None else (spec.node,)
     names = {node.id: node.name for node in state.nodes.values()} if pins else {}
     if unknown := min(set(pins).difference(names.values()), default=None):
         near = [names[NodeId(unknown)]] if unknown in names else get_close_matches(unknown, names.values(), n=1)
         hint = f"did you mean {near[0]}?" if near else "use a name from `gpulayer node list`"
         raise NotFound(f"cannot pin the job to {unknown}: no node has that name", hint=hint)
+    require_node_without_root(state, spec)
 
 
 def resolved(
@@ -131,7 +133,7 @@ async def resources_fits(request: Request) -> FitsJson:
     caller = caller_of_request(request)
     spec = replace(spec, after=(), after_tasks=(), after_any=(), after_each=(), singleton=None)
     spec = with_gpu_models(node.cluster.state, spec)
-    spec = sized_for_limit(node.cluster.state, for_user(spec, caller.user), caller.name)
+    spec = sized_for_limit(node.cluster.state, for_user(spec, caller), caller.name)
     job = _as_submitted(node.cluster.state, spec, caller.name)
     nodes: list[NodeRoom] = [
         {"node": name, "replicas": found, "refusal": None}

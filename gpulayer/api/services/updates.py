@@ -17,7 +17,7 @@ from starlette.requests import Request
 
 from gpulayer.api.access.agent_tokens import check_private_weights
 from gpulayer.api.access.secrets import require_secrets
-from gpulayer.api.access.user_jobs import check_bundle, check_options, for_user
+from gpulayer.api.access.user_jobs import as_changed_by, check_bundle, check_options, for_user
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import operation
@@ -73,7 +73,7 @@ async def update(request: Request, body: UpdateBody) -> UpdatedJson:
         document = merged(spec_to_json(job.revisions.intended_spec), body.changes)
         scales = "replicas" in body.changes
     if job.spec.kind == "batch" and body.changes and body.changes.keys() <= set(BATCH_UPDATES) and not body.renew:
-        spec = for_user(spec_from_json(document), job.spec.requirements.user)
+        spec = for_user(spec_from_json(document), job.spec.requirements)
         spec = within_bounds(node_of(request).cluster.state, caller_of_request(request).agent, spec, job.spec)
         return await _commit_batch_update(node_of(request), job, spec)
     if job.spec.kind == "batch" and job.stopping is None:
@@ -187,7 +187,7 @@ async def _commit_update(
 ) -> UpdatedJson:
     node = node_of(request)
     caller = caller_of_request(request)
-    spec = for_user(spec, job.spec.requirements.user)
+    spec = as_changed_by(caller, spec, job.spec)
     spec = within_bounds(node.cluster.state, caller.agent, spec, job.spec)
     if not back_to:
         spec = with_gpu_models(node.cluster.state, spec, job.spec)

@@ -45,6 +45,6 @@ async def with_current_names(node: NodeFacade, job: Job, earlier: JobSpec) -> Jo
     except GpulayerError:
         return earlier  # a rollback must also work while the hub is down
     assert plan is not None
-    planned = for_user(spec_from_json(plan["spec"]), user)
+    planned = for_user(spec_from_json(plan["spec"]), job.spec.requirements)
     first_start = {name: getattr(earlier, name) for name in ("after", "after_any", "inputs")}
     return replace(planned, git=earlier.git, secret_pins=earlier.secret_pins, **first_start)

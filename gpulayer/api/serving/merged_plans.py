@@ -96,7 +96,7 @@ async def merged_plan(
     if "bundle" in whole.options:
         plan["spec"]["bundle"] = whole.options["bundle"]
 
-    spec = for_user(spec_from_json(plan["spec"]), caller.user)
+    spec = for_user(spec_from_json(plan["spec"]), caller)
     state = node.cluster.state
     service_for(state, caller, spec, is_named=True)  # raises if another job has one of its new names
     service = compared(state, job, spec, (), ships_bundle=bool(body.options.get("bundle")), keeps_plan=keeps_plan)

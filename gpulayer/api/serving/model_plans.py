@@ -229,7 +229,7 @@ async def plan_request(
     digest = request_digest(msgspec.to_builtins(body))
     kept = _kept_among(node, own, body, digest)
     plan = kept or await new_plan(node, caller, body, given, digest, _earlier_spec(own, body, given))
-    spec = for_user(spec_from_json(plan["spec"]), caller.user)
+    spec = for_user(spec_from_json(plan["spec"]), caller)
     if not body.update:
         # Every client that sends `update` knows these keys.
         plan["spec_additions"] = {key: plan["spec"].pop(key) for key in _ADDED_KEYS & plan["spec"].keys()}
@@ -330,7 +330,7 @@ async def suggest_models(request: Request) -> ModelSuggestionsJson:
     state = node_of(request).cluster.state
     barred = other_teams_hosts(state, caller_of_request(request).name)
     nodes = [node for node in state.nodes.values() if node.name not in barred]
-    given = for_user(job_with_options({}), caller_of_request(request).user)
+    given = for_user(job_with_options({}), caller_of_request(request))
     return {
         "models": [
             {

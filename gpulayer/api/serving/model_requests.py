@@ -81,7 +81,7 @@ def engine_in(body: ModelPlanRequestBody) -> NamedEngine:
 
 def given_in(body: ModelPlanRequestBody, caller: Caller) -> JobSpec:
     """Return a job that has only the request's options. Raises InvalidRequest."""
-    return for_user(job_with_options(without_same(body.options)), caller.user)
+    return for_user(job_with_options(without_same(body.options)), caller)
 
 
 def job_with_options(options: dict[str, Any]) -> JobSpec:

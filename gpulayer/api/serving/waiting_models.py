@@ -58,7 +58,7 @@ def placeholder_plan(
         "spec_additions": {},
         "service": None,
     }
-    spec = for_user(spec_from_json(document), caller.user)
+    spec = for_user(spec_from_json(document), caller)
     job = service_for(state, caller, spec, is_named=options.get("name") is not None) if request["update"] else None
     if job is not None:
         document |= {"nodes": job.spec.nodes, "on_worker_loss": job.spec.on_worker_loss}

@@ -28,6 +28,7 @@ from gpulayer.api.transfers.result_streams import ReadRequest, Sink, peer_head, 
 from gpulayer.api.transfers.task_spans import with_spans
 from gpulayer.core.job_ends import end_of
 from gpulayer.core.results import CollectionPlan, Kept, Source, choose, gaps_in, plan_of
+from gpulayer.core.root_jobs import check_not_root
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model import ranges
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
@@ -53,6 +54,7 @@ class PlanRequest(Struct, frozen=True):
     user: str | None = None
     """Set if only the jobs of this user's account may be read."""
     agent: TokenId | None = None
+    avoids_root: bool = False
 
 
 def plan_here(node: NodeFacade, asked: PlanRequest) -> CollectionPlan:
@@ -61,6 +63,7 @@ def plan_here(node: NodeFacade, asked: PlanRequest) -> CollectionPlan:
     if not caller.may_enter(job):
         raise not_own(caller, job.name, job.owner)
     state = node.cluster.state
+    check_not_root(state, job.spec, avoids_root=asked.avoids_root)
     plan = plan_of(state, job)
     ids = {run.job for run in plan.runs}
     runs = (replace(run, end=end_of(state, state.jobs[run.job], ids)) if run.workdir else run for run in plan.runs)

@@ -62,7 +62,7 @@ async def collect_results(request: Request, body: CollectBody) -> Response:
     """Copy a file or directory from the newest successful attempt of every task, across reruns."""
     node = node_of(request)
     caller = caller_of_request(request)
-    asked = results.PlanRequest(request.path_params["job"], caller.name, caller.user, caller.agent)
+    asked = results.PlanRequest(request.path_params["job"], caller.name, caller.user, caller.agent, caller.avoids_root)
     plan = await results.find_plan(node, asked)
     if "\0" in body.path or ".." in body.path.split("/"):
         raise invalid("path", "it leaves the working directory", "use a path below that directory")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 from urllib.parse import unquote
 
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.to_leader import ask_leader, ask_node
+from gpulayer.core.root_jobs import check_may_install
 from gpulayer.core.serving import llama_conda
 from gpulayer.core.serving.environments import ENVIRONMENTS
 from gpulayer.core.serving.llama_releases import FEATURE_LEVEL, PINS, pinned_manifest, release_in
@@ -122,12 +124,15 @@ async def listing_of(node: NodeFacade, reference: Reference, token: Token, descr
     return await node.weights.listings.get(reference, token, describe)
 
 
-async def pinned_reference(node: NodeFacade, text: str, owner: str, *, is_user: bool) -> str:
+async def pinned_reference(node: NodeFacade, text: str, owner: str, *, is_user: bool, avoids_root: bool = False) -> str:
     """Return a pinned reference to weights that the owner may use. Raises GpulayerError."""
     level = node.cluster.state.feature_level
     require_level(node, Requirements(weights=(text,)), level)
+    reference = parse_reference(text)
+    if avoids_root and reference.scheme == "env" and not _is_standard_environment(reference):
+        check_may_install(node.cluster.state, reference.name)
     # Older nodes can neither parse such a reference nor unpack.
-    if parse_reference(text).is_data_set:
+    if reference.is_data_set:
         require_level(node, _WITH_PACKS, level)
     pinned = await _pinned(node, text, owner, is_user=is_user)
     if level < _PACKS_LEVEL and (manifest := await stored_manifest(node, pinned)) is not None:
@@ -195,8 +200,6 @@ async def with_pinned_weights(node: NodeFacade, spec: JobSpec, owner: str, kept:
     """`kept` are the references of the job's earlier revisions, which were checked then."""
     if not (needs := spec.requirements).weights:
         return spec
-    is_user = needs.user is not None
-    found = [
-        each if each in kept else await pinned_reference(node, each, owner, is_user=is_user) for each in needs.weights
-    ]
+    pin = partial(pinned_reference, node, owner=owner, is_user=needs.user is not None, avoids_root=needs.avoids_root)
+    found = [each if each in kept else await pin(each) for each in needs.weights]
     return replace(spec, requirements=replace(needs, weights=tuple(found)))

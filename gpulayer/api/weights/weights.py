@@ -204,7 +204,9 @@ async def pull_weights(request: Request, body: PullBody) -> PulledJson:
         raise Refused("no node is schedulable", hint="name a node; see gpulayer node list")
     pulls = node.weight_directory.pulls
     is_user = caller.user is not None
-    reference = await pinned_reference(node, body.reference, caller.name, is_user=is_user)
+    reference = await pinned_reference(
+        node, body.reference, caller.name, is_user=is_user, avoids_root=caller.avoids_root
+    )
     if reference not in pulls and len(pulls) >= PULLS_MAX:
         raise Refused(f"{PULLS_MAX} pulls are in progress, which is the limit", hint="see gpulayer model list")
     ids = frozenset(nodes[name].id for name in names) | (pulls[reference].nodes if reference in pulls else frozenset())

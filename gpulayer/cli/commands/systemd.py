@@ -240,7 +240,7 @@ def _install(setup: _Setup, *, starts_now: bool, abandons_state: bool) -> None:
     if setup.is_user:
         _show_time_at_shutdown()
     elif not checked.accounts.run_as:
-        note("warning: jobs will run as root; --run-as gpulayer-jobs gives them an account without privileges")
+        note("warning: admins' jobs will run as root, and the role submit cannot run any; add --run-as gpulayer-jobs")
 
     if starts_now:
         note(f"wrote {setup.unit_path}; starting the daemon")

@@ -284,6 +284,8 @@ def _place_refusal(needs: Requirements, node: Node) -> Refusal | None:
         for volume in needs.volume_names:
             if volume not in names:
                 return MissingVolume(node=node.name, needed=volume, there=names)
+    if needs.avoids_root and node.capabilities.runs_jobs_as_root:
+        return NoAccount(node=node.name, error="", is_root=True)
     if is_confined(needs) and (refusal := _confinement_refusal(needs, node)):
         return refusal
     if needs.image is not None and ((engine := node.capabilities.containers) is None or engine.error):

@@ -178,11 +178,13 @@ class NoContainerEngine(Struct, frozen=True, kw_only=True):
 
 
 class NoAccount(Struct, frozen=True, kw_only=True):
-    """The node cannot run a job of the role `user` unprivileged. `user` is set if only that user is affected."""
+    """The node cannot run a job unprivileged. `user` is set if only that user is affected."""
 
     node: str
     error: str
     user: str = ""
+    is_root: bool = False
+    """The job is of the role `submit`, and the node would run it as root."""
 
 
 class NoUnprivilegedContainers(Struct, frozen=True, kw_only=True):

@@ -140,6 +140,8 @@ def _sentence(refusal: Refusal, where: str) -> str:
             return f"no container engine on {where}"
         case NoContainerEngine(error=error):
             return f"the container engine on {where} is unusable: {error}"
+        case NoAccount(is_root=True):
+            return f"{where} would run it as root, which only an admin's job may"
         case NoAccount(error=error, user=""):
             return f"{where} cannot run jobs of the role user: {error}"
         case NoAccount(error=error, user=user):

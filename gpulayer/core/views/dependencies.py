@@ -7,6 +7,7 @@ import posixpath
 from msgspec.structs import replace
 
 from gpulayer.core.results import plan_of
+from gpulayer.core.root_jobs import check_not_root
 from gpulayer.core.views.resolve import check_is_no_guess, check_replica, dependencies_of_rerun, resolve_job
 from gpulayer.model import ranges
 from gpulayer.model.access.principal import submitter_of
@@ -45,6 +46,7 @@ def with_dependency_ids(state: ClusterState, spec: JobSpec, owner: str, agent: s
             who = "the role user" if agent is None else "an agent"
             message = f"after: {who} can read the files of its own jobs only, and {each.name} is not one"
             raise PermissionDenied(message, hint="omit the path to wait for the job", field="after")
+        check_not_root(state, state.jobs[each.job].spec, avoids_root=spec.requirements.avoids_root)
         if by_name.setdefault(each.name, each.job) != each.job:
             raise InvalidRequest(f"two jobs with paths are named {each.name}", hint="take files from one of them")
     lists = spec.after, spec.after_any, spec.after_each

@@ -11,6 +11,7 @@ from gpulayer.core.cluster.jobs.dependencies import earlier_users
 from gpulayer.core.cluster.serving.model_access import may_delay_update
 from gpulayer.core.cluster.weights import missing_updates
 from gpulayer.core.cluster.weights.source_jobs import outcome_for
+from gpulayer.core.root_jobs import check_not_root
 from gpulayer.core.views.dependencies import run_with_task
 from gpulayer.core.views.resolve import check_is_no_guess, newest_named, own_named, resolve_job, resolve_number
 from gpulayer.model import ranges
@@ -89,6 +90,8 @@ def resolve_sources(
         return spec
     asker = submitter_of(spec, owner, agent)
     weights = tuple(resolve_source(state, reference, asker) for reference in needs.weights)
+    for path in job_paths_in(weights):
+        check_not_root(state, state.jobs[path.job].spec, avoids_root=needs.avoids_root)
     if not may_have_failed:
         require_no_failed_source(state, weights)
     return replace(spec, requirements=replace(needs, weights=weights))

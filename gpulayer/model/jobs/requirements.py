@@ -219,6 +219,8 @@ class Requirements(Struct, frozen=True, kw_only=True):
     """Not an option. The owner of a job that was submitted with the role `user`, whose account it runs as."""
     is_from_shell: bool = False
     """Not an option. The job is from `gpulayer run`."""
+    avoids_root: bool = False
+    """Not an option. The role `submit` has chosen what the job runs, so it never runs as root (core/root_jobs.py)."""
 
     @property
     def has_job_paths(self) -> bool:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+ROOT_HINT = "ask an admin to set run_as (gpulayer systemd --run-as), or use an admin's token, as in a rented container"
+
 
 class Accounts(Struct, frozen=True, kw_only=True):
     """A node's support for jobs that were submitted with the role `user`."""

@@ -174,6 +174,8 @@ class Capabilities(Struct, frozen=True, kw_only=True):
     """Sorted names (model/nodes/software.py), each with its version or "". None until the node reports them."""
     is_disk_crowded: bool = False
     """New files will soon displace old ones, so batches prefer other nodes."""
+    runs_jobs_as_root: bool = False
+    """The daemon is root, and has no `run_as`."""
 
 
 class Block(Struct, frozen=True, kw_only=True):

@@ -566,6 +566,7 @@ _ROWS: tuple[Feature, ...] = (
     Feature(level=8, name="resuming a stateful service", formats=()),
     Feature(level=8, name="losses that use no retry, and an audience that waits for its update", formats=()),
     Feature(level=9, name="closing every port that needs a key", formats=()),
+    Feature(level=9, name="root for admins", formats=("Requirements.avoids_root", "Capabilities.runs_jobs_as_root")),
     # Add new features above this line.
 )
 

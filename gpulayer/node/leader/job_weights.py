@@ -200,7 +200,7 @@ class _Settlement:
         del changes["kind"]
         model = WaitingModel(self._node, self._job, partial(self._import, is_model=True))
         document, self._notes_of_plan = await model.plan(request, changes)
-        spec = for_user(spec_from_json(document), current.requirements.user)
+        spec = for_user(spec_from_json(document), placeholder.requirements)
         # The caller's rights were checked for the placeholder, and not for the request in its variable.
         if spec.expose_port not in (None, placeholder.expose_port, current.expose_port):
             raise Refused("its recorded request has another expose_port", hint="run gpulayer serve again")

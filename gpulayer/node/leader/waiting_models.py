@@ -73,7 +73,10 @@ class WaitingModel:
         elif body.merge and is_job_path(body.model) and name + BASE_SUFFIX in job.spec.models:
             body = replace(body, unset=(*body.unset, "lora", "model"))  # the last training has left an adapter
         caller = Caller(
-            role="submit" if job.spec.requirements.user is None else "user", name=job.owner, agent=job.agent
+            role="submit" if job.spec.requirements.user is None else "user",
+            name=job.owner,
+            agent=job.agent,
+            avoids_root=job.spec.requirements.avoids_root,
         )
         plan = await plan_request(self._node, caller, body)
         spec = plan["spec"] | plan["spec_additions"]

@@ -205,6 +205,7 @@ class OwnRecord:
             reuse_keys=self._reuse_keys(),
             containers=self._containers(),
             accounts=self._accounts.state,
+            runs_jobs_as_root=self._accounts.runs_jobs_as_root,
             unenforced=self._unenforced,
             weights=tuple(sorted(self._weights())),
             software=software_of_node(

@@ -30,6 +30,7 @@ from gpulayer.api.jobs.submission import SubmitQuery, submit_job, warning_of
 from gpulayer.api.scheduling.quotas import Gpus
 from gpulayer.core.cluster.commands import ChangeServices, RevokeToken, ScaleJob, SetSecret, UpdateJob
 from gpulayer.core.placement.gpu_models import with_gpu_models
+from gpulayer.core.root_jobs import check_not_root
 from gpulayer.core.views.addresses import gateway_of
 from gpulayer.core.views.earlier_services import offered_files
 from gpulayer.core.views.notebook_ends import notes_on_end_date
@@ -152,7 +153,7 @@ def _update_for(state: ClusterState, job: Job, changes: Json) -> UpdateJob | Non
     base = job.spec
     if changes.get("gpus") == 0:  # `job update` may have added an option that needs a GPU, such as --gpu-memory
         base = replace(base, requirements=base.requirements.without_gpus())
-    spec = for_user(spec_from_json(spec_to_json(base) | changes), job.spec.requirements.user)
+    spec = for_user(spec_from_json(spec_to_json(base) | changes), job.spec.requirements)
     requirements = with_gpu_models(state, spec, job.spec).requirements
     if requirements == job.spec.requirements:
         return None
@@ -184,7 +185,10 @@ async def _notes_on_account(request: Request, job: Job | None) -> list[str]:
 
 def _own_notebook(request: Request) -> Job | None:
     caller = caller_of_request(request)
-    return notebooks.notebook_of(node_of(request).cluster.state, caller.name, caller.user)
+    state = node_of(request).cluster.state
+    if (job := notebooks.notebook_of(state, caller.name, caller.user)) is not None:
+        check_not_root(state, job.spec, avoids_root=caller.avoids_root)
+    return job
 
 
 def _required_notebook(request: Request) -> Job:

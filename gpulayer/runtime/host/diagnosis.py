@@ -125,7 +125,7 @@ def check_accounts(settings: account_lookup.AccountSettings, dev: Path = Path("/
             continue
         if account is None:
             hint = "to change that: sudo gpulayer systemd --now --run-as gpulayer-jobs"
-            yield Finding("accounts", "ok", f"jobs of {jobs} run as root, so a submit token equals admin", hint)
+            yield Finding("accounts", "ok", "jobs of admins run as root, and the role submit cannot run any", hint)
         elif closed := [path for path in _gpu_files(dev) if not _may_use(path, account.groups)]:
             hint = f"add it to the group of that file, video or render: usermod -aG GROUP {account.name}"
             yield Finding("accounts", "warning", f"{account.name} cannot open {closed[0]}", hint)

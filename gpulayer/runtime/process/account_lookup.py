@@ -51,6 +51,11 @@ class UidTaken(NoAccount):
     """This host uses the uid that the cluster has allotted for something else."""
 
 
+def is_root() -> bool:
+    """The variable lets a test for an ordinary daemon pass when root runs it."""
+    return os.geteuid() == 0 and not os.environ.get("GPULAYER_TEST_NOT_ROOT")
+
+
 def switch_error() -> str:
     """Return why this process cannot start jobs under other accounts, or "" if it can."""
     if os.geteuid():

@@ -18,6 +18,7 @@ from gpulayer.runtime.process.account_lookup import (
     account_of,
     facts_of,
     is_name_taken,
+    is_root,
     switch_error,
 )
 from gpulayer.runtime.ticks import next_tick
@@ -50,6 +51,7 @@ class NodeAccounts:
         self._changed = changed
         self._image_error = image_error
         self._error = switch_error()
+        self.runs_jobs_as_root = is_root() and settings.run_as in ("", "root")
         self._found: dict[tuple[str | None, AccountOffer | None], Account | None] = {}
         self._refused: dict[str | None, _Refusal] = {}
         """The reason for each user, oldest first. None stands for `run_as`."""

@@ -31,11 +31,13 @@ def request_of(name, role="user"):
 
 
 def test_the_caller_decides_the_account():
-    assert [for_user(batch(user="bob"), each).requirements.user for each in ("ann", "bob", None)] == [
-        "ann",
-        "bob",
-        None,
-    ]
+    for caller, account in (
+        (Caller(role="user", name="ann"), ("ann", False)),
+        (Caller(role="submit", name="sam", avoids_root=True), (None, True)),
+        (Caller(role="admin", name="ada"), (None, False)),
+    ):
+        needs = for_user(batch(user="bob"), caller).requirements
+        assert (needs.user, needs.avoids_root) == account
 
 
 @pytest.mark.parametrize(

@@ -89,6 +89,8 @@ class NodeChanges:
     def _capabilities(self, facts: NodeFacts) -> Capabilities:
         """Leave out the newer capabilities while the cluster's level would reject them, and so every change."""
         has = facts.capabilities
+        if self._level < level_of("Capabilities.runs_jobs_as_root"):
+            has = replace(has, runs_jobs_as_root=False)
         if self._level < level_of("Capabilities.is_disk_crowded"):
             has = replace(has, is_disk_crowded=False)
         if self._level < level_of("Accelerator.notebook_mib"):

@@ -33,6 +33,7 @@ from gpulayer.api.transfers.bundle_copies import require_stored
 from gpulayer.core.cluster.applied import error_of
 from gpulayer.core.cluster.applied_sets import obstacle_to_record
 from gpulayer.core.cluster.commands import RecordSet, SubmitJob
+from gpulayer.core.root_jobs import check_not_root
 from gpulayer.core.views.earlier_services import notes_on_earlier_files, notes_on_removal
 from gpulayer.core.views.team_changes import notes_on_team, notes_on_work, staying_work, stranded_work
 from gpulayer.model.errors import GpulayerError, NotFound, PermissionDenied, Refused
@@ -262,7 +263,7 @@ async def _checked_changes(
         await trio.lowlevel.checkpoint()
         if change is not None:
             with at_path(change.wanted.path):
-                _check_role(caller, change)
+                _check_role(state, caller, change)
                 if not is_dry_run:
                     await _check_bundle(request, change, bundles)
             found.append(change)
@@ -289,7 +290,10 @@ def _hint_from_set(state: ClusterState, error: GpulayerError, described: Sequenc
     return ""
 
 
-def _check_role(caller: Caller, change: Change) -> None:
+def _check_role(state: ClusterState, caller: Caller, change: Change) -> None:
+    old = change.before.spec if isinstance(change.before, Schedule) else change.before
+    if isinstance(old, JobSpec):
+        check_not_root(state, old, avoids_root=caller.avoids_root)
     if change.wanted.kind not in KINDS_OF_JOBS and caller.role != "admin":
         raise PermissionDenied(
             f"a change of {change.wanted.kind} needs the role admin, but {caller.name} has {caller.role}",

@@ -20,7 +20,7 @@ import trio
 from msgspec.structs import replace
 from starlette.requests import Request
 
-from gpulayer.api.access.user_jobs import check_options, for_user, with_model_rights
+from gpulayer.api.access.user_jobs import as_changed_by, check_options, for_user, with_model_rights
 from gpulayer.api.gateway.model_routes import checked_route
 from gpulayer.api.http.access import not_own
 from gpulayer.api.http.feature_gate import require_level
@@ -37,7 +37,7 @@ from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.model.access.owners import OWNER_PATTERN, QUOTA_GPUS_MAX
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied, Refused
 from gpulayer.model.ids import JobId
-from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.job import JobSpec, Requirements
 from gpulayer.model.scheduling.owner_limits import EVERYONE, GPUS, LIFTED, LIMITS
 from gpulayer.model.scheduling.policy import ClusterPolicy
 from gpulayer.model.state.applied_set import SetMember
@@ -282,17 +282,21 @@ class DescriptionReader:
         """Return the owner, and the specification with its account and pinned weights."""
         owner, user = self.owner_of(spec.name, whose, old)
         before = None if old is None else old[1]
-        spec = with_gpu_models(self.state, for_user(spec, user), before)
+        if before is None:
+            spec = for_user(spec, Requirements(user=user, avoids_root=self._caller.avoids_root and user is None))
+        else:
+            spec = for_user(spec, before.requirements)
+        spec = with_gpu_models(self.state, spec, before)
         check_options(self._request, spec, before)
         if before is None or (spec.node, spec.on_nodes, spec.nodes) != (before.node, before.on_nodes, before.nodes):
             resolved(self.state, spec, owner)
         if before is not None and before.git is not None and spec.bundle == before.bundle:
             spec = replace(spec, git=before.git)
-        if not (needs := spec.requirements).weights:
-            return owner, spec
-        had = () if before is None else before.requirements.weights
-        weights = [await self._pinned(each, had, owner, is_user=user is not None) for each in needs.weights]
-        return owner, replace(spec, requirements=replace(needs, weights=tuple(weights)))
+        if (needs := spec.requirements).weights:
+            had = () if before is None else before.requirements.weights
+            weights = [await self._pinned(each, had, owner, is_user=user is not None) for each in needs.weights]
+            spec = replace(spec, requirements=replace(needs, weights=tuple(weights)))
+        return owner, spec if before is None else as_changed_by(self._caller, spec, before)
 
     async def _pinned(self, text: str, had: tuple[str, ...], owner: str, *, is_user: bool) -> str:
         """A reference without a revision keeps the one that it has, as an image keeps its digest."""
@@ -303,7 +307,7 @@ class DescriptionReader:
                 return each
         if self._is_dry_run and wanted.scheme == "upload":
             return text
-        return await pinned_reference(self._node, text, owner, is_user=is_user)
+        return await pinned_reference(self._node, text, owner, is_user=is_user, avoids_root=self._caller.avoids_root)
 
 
 def _policy(entry: Json, current: ClusterPolicy) -> Wanted:

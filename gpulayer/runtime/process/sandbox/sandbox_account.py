@@ -6,6 +6,7 @@ import json
 import os
 from pathlib import Path
 
+from gpulayer.runtime.process.account_lookup import is_root
 from gpulayer.shim.account import Account, enter, parse_account
 
 
@@ -38,6 +39,14 @@ def is_of_another(sandbox: Path, user: str | None) -> bool:
     try:
         return bool(json.loads((sandbox / "attempt.json").read_bytes()).get("user") != user)
     except (OSError, ValueError, AttributeError, RecursionError):
+        return False
+
+
+def is_of_root(sandbox: Path) -> bool:
+    """Return whether the sandbox's job ran as root. Without a record, nothing can enter it anyway."""
+    try:
+        return is_root() and account_in(sandbox) is None
+    except ValueError:
         return False
 
 

@@ -9,8 +9,10 @@ from msgspec.structs import replace
 
 from gpulayer.core.replica.messages import Order, StartRefused
 from gpulayer.model.access.created_accounts import AccountOffer, account_name
+from gpulayer.model.nodes.accounts import ROOT_HINT
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.starts import NO_ACCOUNT
+from gpulayer.runtime.process.account_lookup import is_root
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.start.container import check_volumes
 from gpulayer.runtime.process.start.directory import holder_for
@@ -31,6 +33,9 @@ class AccountChoice:
             node = self._context.node.name
             text = f"{node} would run it as its daemon, but the job that submitted it has a less privileged account"
             return NO_ACCOUNT.reason(text, hint="set supervision.run_as on every node")
+        # The leader may not know yet that this daemon has restarted as root.
+        if order.spec.requirements.avoids_root and self._context.runs_as.account is None and is_root():
+            return NO_ACCOUNT.reason(f"{self._context.node.name} would run it as root", hint=ROOT_HINT)
         return None
 
     async def choose(self, run: int, order: Order) -> Reason | None:
