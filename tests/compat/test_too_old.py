@@ -5,7 +5,7 @@ import trio
 
 import gpulayer as gl
 from gpulayer.client.request_history import HISTORY
-from tests.compat.release import COMMITS, LATEST, upgrade
+from tests.compat.release import COMMITS, LATEST, LEVELS, upgrade
 from tests.house.request_history import accepted_by, recorded
 from tests.integration.daemon import GPULAYER, wait_for
 from tests.suite import gate_runs_only
@@ -24,7 +24,8 @@ def refusal(call):
 @pytest.mark.parametrize("version", gate_runs_only(COMMITS, LATEST))
 def test_the_history_has_every_request_that_a_release_accepts(release, make_daemon):
     daemon = release.start(make_daemon())
-    known = [line for line in HISTORY.strip().splitlines() if line.split()[0] <= release.version]
+    until_then = [each for each in COMMITS if LEVELS[each] <= LEVELS[release.version]]
+    known = [line for line in HISTORY.strip().splitlines() if line.split()[0] in until_then]
     for operation, words in accepted_by(daemon.call("GET", "/v1/openapi.json")).items():
         assert words <= recorded(known)[operation]
 
@@ -47,7 +48,7 @@ def test_a_new_request_key_or_choice_names_the_old_daemon(release, make_daemon):
     # What the daemon refuses for another reason keeps its own message.
     assert "needs gpulayer" not in daemon.cli("job", "status", "nope").stderr
     needed = "0.3.0 or later" in daemon.cli("schedule", "run", "nope").stderr
-    assert needed == (release.version < "0.3.0")
+    assert needed == (LEVELS[release.version] < LEVELS["0.3.0"])
     if release.version == "0.1.0":
         daemon.submit(["sleep", "600"], name="web", port=False)
         (daemon.home / "site").mkdir()
