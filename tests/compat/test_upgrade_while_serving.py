@@ -248,3 +248,20 @@ def test_the_current_commands_serve_and_chat_through_a_daemon_of_the_release(rel
     # 0.3.0 cannot plan an update, and refuses the name as it always has.
     assert node.cli("serve", "org/tiny", *engine).returncode == (5 if release.version == "0.3.0" else 0)
     output_of(node.cli("job", "cancel", "org/tiny"))
+
+
+@pytest.mark.full
+def test_repeating_the_releases_command_keeps_a_plan_that_would_now_differ(release, hub, make_daemon, tmp_path):
+    if LEVELS[release.version] < 5:
+        pytest.skip("this release has not recorded what its user has chosen")
+    node = make_daemon(config=ONE_GPU)
+    node.env |= hub.env(tmp_path / "hf")
+    command = ("serve", "org/tiny", "--engine", "vllm", "--setup", "sleep 600", "--detach")
+    output_of(release.cli(release.start(node), *command))
+    upgrade(node)
+    for more in ((), ("--update",)):
+        output_of(once_led(lambda more=more: node.cli(*command, *more)))
+    assert node.job("tiny")["revision"] == 1
+
+    output_of(node.cli(*command, "--update", "--", "--allowed-media-domains", "none.invalid"))
+    assert node.call("GET", "/v1/jobs/tiny/spec")["env"]["VLLM_MEDIA_URL_ALLOW_REDIRECTS"] == "0"

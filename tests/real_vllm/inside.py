@@ -319,6 +319,24 @@ def streamed_chat(body):
     return [each["role"] for each in request.messages], events
 
 
+def fetch_media(words, variables, kind, url):
+    """Load a URL as the server does for a chat. Return the type of the result."""
+    import asyncio
+    from unittest.mock import patch
+
+    from vllm.connections import HTTPConnection
+    from vllm.multimodal.media.connector import MediaConnector
+
+    options = parsed(words)
+    connector = MediaConnector(
+        connection=HTTPConnection(),
+        allowed_local_media_path=options.allowed_local_media_path,
+        allowed_media_domains=options.allowed_media_domains,
+    )
+    with patch.dict(os.environ, variables):
+        return type(asyncio.run(getattr(connector, f"fetch_{kind}_async")(url))).__name__
+
+
 def request_features():
     """Return which features a chat request can ask for. vLLM keeps a field that it does not know, but ignores it."""
     from vllm.entrypoints.openai.chat_completion.protocol import ChatCompletionRequest

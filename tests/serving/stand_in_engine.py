@@ -20,7 +20,7 @@ NUMBERS += "--node-rank --pipeline-parallel-size --port --seed --tensor-parallel
 TEXTS = "--config-format --convert --cpu-offload-gb --dtype --gpu-memory-utilization --hf-overrides --host "
 TEXTS += "--kv-cache-dtype --load-format --master-addr --max-model-len --quantization --reasoning-parser --runner "
 TEXTS += "--tokenizer-mode --tool-call-parser --chat-template --attention-backend --mm-encoder-attn-backend"
-LISTS = "--lora-modules --served-model-name"
+LISTS = "--allowed-media-domains --lora-modules --served-model-name"
 
 
 def parse(words):

@@ -8,13 +8,14 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from gpulayer.core.serving.embedding_limit import command_of
-from gpulayer.core.serving.engines import Engine
+from gpulayer.core.serving.engines import BUILT_IN, Engine
 from gpulayer.core.serving.memory import CHECKPOINTS, POOLING_TASKS, tensor_split
 from gpulayer.core.serving.sizing import MIB, SHORTEST_CONTEXT, Size, fits_own_context
 from gpulayer.core.serving.wishes import divides_prompts_with, sets_context
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.serving.model_facts import ModelFacts
 from gpulayer.model.units import MILLI
+from gpulayer.model.versions import accepts
 
 # An engine that serves on loopback still needs the node's address for its other ranks.
 _ADDRESS_OF_RANK = "${GPULAYER_ADDRESS:-$GPULAYER_HOST}"
@@ -57,7 +58,9 @@ def concurrency_of(engine: Engine, size: Size) -> int:
     return max(1, min(most, size.cache_bytes // short_request))
 
 
-def script_of(parts: Sequence[Part], names: Sequence[str], engine: Engine, size: Size, arguments: Sequence[str]) -> str:
+def script_of(
+    parts: Sequence[Part], names: Sequence[str], engine: Engine, size: Size, arguments: Sequence[str], version: str = ""
+) -> str:
     """Return the shell script that starts the engine. The job passes `arguments` to it, and they come last and win."""
     facts = parts[0].facts
     in_group = size.nodes > 1
@@ -82,10 +85,21 @@ def script_of(parts: Sequence[Part], names: Sequence[str], engine: Engine, size:
         (facts.projector_file, engine.projector_arguments),
         (len(parts) > 1, engine.lora_arguments),
         (chat_template.path, engine.template_arguments),
+        (True, _inline_media_arguments(engine, version)),
         (True, '"$@"'),
     )
     template = " ".join(text for applies, text in pieces if applies and text)
     return filled(_with_variables(template, engine), _placeholders(parts, names, engine, size))
+
+
+def _inline_media_arguments(engine: Engine, version: str) -> str:
+    """Keep the engine from fetching the URLs in a prompt, which may lead into the cluster's network."""
+    # An empty list would allow every domain, so the list has one that no host can have.
+    if engine is BUILT_IN["vllm"] and not accepts("<0.11", version):
+        return "--allowed-media-domains data:"
+    if engine is BUILT_IN["sglang"] and not accepts("<0.5.18", version):
+        return "--allowed-media-domains only-data-urls.invalid"
+    return ""
 
 
 def _chat_template_of(parts: Sequence[Part]) -> _ChatTemplate:

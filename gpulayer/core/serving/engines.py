@@ -120,6 +120,8 @@ _IN_ORDER_OF_PREFERENCE = (
             "VLLM_ENABLE_STARTUP_PLAN": "1",
             # FlashInfer would compile its sampler with the host's nvcc, which is often missing or too old.
             "VLLM_USE_FLASHINFER_SAMPLER": "0",
+            # It checks only a media URL's first domain, which could redirect it to any other.
+            "VLLM_MEDIA_URL_ALLOW_REDIRECTS": "0",
         },
         memory="pool",
         cache_rules="vllm",

@@ -82,7 +82,7 @@ def job_for(
     if TRUST_OPTION in arguments:
         script += _cache_of_code(code, first_index=len(weights))
         weights += code
-    script += script_of(parts, names, engine, size, arguments)
+    script += script_of(parts, names, engine, size, arguments, build.version)
     adapters = [filled(engine.lora_model, {"model": names[0], "adapter": each.name}) for each in parts[1:]]
     needs = _requirements_of(chosen)
     job: dict[str, Any] = {

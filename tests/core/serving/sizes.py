@@ -48,13 +48,13 @@ def model(shape, gib, **more):
     return ModelFacts(**defaults | more, shape=shape, weight_bytes=int(gib * GIB), patterns=())
 
 
-def sized(facts, hardware, *arguments, gpus_milli=None, engine=None):
+def sized(facts, hardware, *arguments, gpus_milli=None, engine=None, version=""):
     """Return None if the model is refused."""
     engine = engine or BUILT_IN["llama.cpp" if facts.format == "gguf" else "vllm"]
     wishes = wishes_of(arguments, gpus_milli, engine)
     size = min(sizes_on(hardware, facts, engine, wishes), key=cost_of, default=None)
     if (size := size or forced_size(hardware, facts, engine, wishes)) is None:
         return None
-    script = script_of([Part("m", "hf://org/m", facts)], ["m"], engine, size, arguments)
+    script = script_of([Part("m", "hf://org/m", facts)], ["m"], engine, size, arguments, version)
     notes = notes_on_size(facts, engine, size, wishes)
     return Sized(size, script, concurrency_of(engine, size), notes, arithmetic_of(facts, engine, size))

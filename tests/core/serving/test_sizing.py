@@ -218,3 +218,18 @@ def test_a_declared_engine_keeps_its_placeholders_and_one_context():
         "2048",
         str(32768 * 144 * 1024),
     ]
+
+
+@pytest.mark.parametrize(
+    ("name", "version", "domain"),
+    [
+        ("vllm", "0.36.0", "data:"),
+        ("vllm", "", "data:"),  # the owner's image
+        ("vllm", "0.10.2", None),
+        ("sglang", "1.0.1", "only-data-urls.invalid"),
+        ("sglang", "0.5.15.post1", None),
+    ],
+)
+def test_an_engine_that_has_the_option_takes_only_inline_media(name, version, domain):
+    plan = sized(model(DENSE, 15.3), gpus(1, 80), engine=BUILT_IN[name], version=version)
+    assert plan.value("--allowed-media-domains") == domain
