@@ -18,7 +18,7 @@ CHUNKED = -1
 UNTIL_CLOSE = -2
 
 _HOP_BY_HOP = b"connection|content-length|transfer-encoding|keep-alive|proxy-connection|te|trailer|upgrade"
-_CREDENTIALS = b"authorization|cookie|x-api-key|api-key|x-gpulayer-key"
+_CREDENTIALS = b"authorization|proxy-authorization|cookie|x-api-key|api-key|x-gpulayer-key"
 _FORWARDED = b"forwarded|x-forwarded-(?:for|host|proto|prefix)"
 _SEPARATORS = {b"cookie": b"; "}
 _LENGTH = re.compile(rb"(?i)\r\ncontent-length: (\d+)(?=\r\n)")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from http import HTTPStatus
 
 from gpulayer.core.gateway import url_calls
@@ -19,6 +20,9 @@ CHUNKED_HEADER = b"Transfer-Encoding: chunked\r\n"
 WEBSOCKET_HEADERS = b"Connection: Upgrade\r\nUpgrade: websocket\r\n"
 _PHRASES = {int(status): status.phrase.encode() for status in HTTPStatus}
 _REQUEST = b"%b %b HTTP/1.1\r\nHost: %b\r\n%bX-Forwarded-For: %b\r\nX-Forwarded-Host: %b\r\nX-Forwarded-Proto: %b\r\n"
+# Servers believe these headers, because they expect them from a proxy. CGI and WSGI read an underscore as a dash.
+_OF_PROXIES = rb"x-forwarded-[^:]*|x-real-ip|(?:x|true)-client-ip|cf-connecting-ip|x-(?:original|rewrite)-url"
+_LINE_OF_PROXY = re.compile(rb"(?im)^(?:%b):.*\n" % _OF_PROXIES.replace(b"-", b"[-_]"))
 
 
 def request_head(head: RequestHead, target: bytes, stripped_prefix: bytes, peer: bytes, is_secure: bool) -> bytes:
@@ -33,6 +37,8 @@ def request_head(head: RequestHead, target: bytes, stripped_prefix: bytes, peer:
         original_host = fields.get(b"x-forwarded-host", host)
         if b"x-forwarded-for" in fields:
             peer = b"%b, %b" % (fields[b"x-forwarded-for"], peer)
+    else:
+        passed = _LINE_OF_PROXY.sub(b"", passed)
     if b"origin" in fields:
         passed += b"Origin: %b\r\n" % fields[b"origin"]
     if stripped_prefix:
