@@ -9,16 +9,19 @@ state, with a `code`, a `text` and a `hint`.
 from __future__ import annotations
 
 import json
+import os
 import re
+import stat
 import sys
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from gpulayer.model.errors import escaped
+from gpulayer.model.errors import StorageFailed, escaped
 from gpulayer.model.reasons.containers import PULLING
 from gpulayer.model.reasons.files import FETCHING
 from gpulayer.model.units import format_duration
+from gpulayer.system.files import set_mode
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import ExitJson, JobFields, JobJson, ReasonJson
@@ -37,6 +40,17 @@ _NOTE_INDENT = "    "
 def print_line(text: str = "") -> None:
     """Print a line on stdout without flushing. `print_now` flushes."""
     sys.stdout.write(escaped(text) + "\n")
+
+
+def make_stdout_private() -> None:
+    """Call this before printing a credential, because a shell's `> FILE` creates a file that everybody can read."""
+    found = os.fstat(1)
+    if stat.S_ISREG(found.st_mode) and found.st_mode & 0o077:
+        try:
+            set_mode(1, 0o600)
+        except OSError as error:
+            message = f"the file for this credential cannot be made private: {error.strerror}"
+            raise StorageFailed(message, hint="redirect the output to a new file of your own") from error
 
 
 def print_now(*lines: str) -> None:

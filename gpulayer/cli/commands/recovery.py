@@ -16,7 +16,7 @@ from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import Json
 from gpulayer.cli.parameter import Parameter
-from gpulayer.cli.render import note, print_json, utc
+from gpulayer.cli.render import make_stdout_private, note, print_json, utc
 from gpulayer.model.errors import InvalidRequest, StorageFailed, Unreachable
 from gpulayer.model.units import counted
 from gpulayer.system.host import needs_linux
@@ -140,6 +140,7 @@ def cluster_backup(
         raise InvalidRequest(f"unknown option {file}", hint=f"use ./{file} for a file of that name, or - for stdout")
     write = partial(_write_whole if whole else _write_state, connection.client())
     if file == "-":
+        make_stdout_private()
         write(sys.stdout.buffer)
         sys.stdout.buffer.flush()
         return

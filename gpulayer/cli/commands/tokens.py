@@ -29,7 +29,7 @@ from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.known_nodes import endpoints_of
 from gpulayer.cli.options import Json
 from gpulayer.cli.parameter import Parameter
-from gpulayer.cli.render import Row, ago, note, print_json, print_line, print_table, utc
+from gpulayer.cli.render import Row, ago, make_stdout_private, note, print_json, print_line, print_table, utc
 from gpulayer.client.address import Loopback, Secure, is_loopback, parse_url
 from gpulayer.client.sync import Client
 from gpulayer.files.people_list import is_class
@@ -140,6 +140,7 @@ def token_create(
     _check_class_options(role, is_for_class=is_for_class, same_person=same_person)
     given = limits.given()
     client = connection.client()
+    make_stdout_private()
     if join:
         _reject_role_options(role=role, label=label, user=user, max_gpus=max_gpus)
         _create_join_token(client, uses=uses, lasts=lasts, advertise=advertise, node=node, json=json)

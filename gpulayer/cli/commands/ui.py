@@ -14,7 +14,7 @@ from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import Json
 from gpulayer.cli.page_relay import LINK_SECONDS, PageRelay
 from gpulayer.cli.parameter import Parameter
-from gpulayer.cli.render import note, print_json, print_now
+from gpulayer.cli.render import make_stdout_private, note, print_json, print_now
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import format_duration
 
@@ -49,6 +49,7 @@ def ui(
         raise InvalidRequest(f"port: {port} is not a port number", hint="use 1 to 65535, or 0 for any free port")
     client = connection.client()
     role = client.whoami()["role"]
+    make_stdout_private()
     relay = PageRelay(client, port)
     if json:
         print_json({"url": relay.url, "link": relay.link(), "role": role}, indent=None)

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from gpulayer.cli.render import note, print_json, print_line
+from gpulayer.cli.render import make_stdout_private, note, print_json, print_line
 from gpulayer.cli.serving.model_access import ModelAccess
 from gpulayer.core.serving.engine_features import lacks_of
 from gpulayer.model.serving.plan_record import record_in
@@ -26,6 +26,8 @@ _EXAMPLES: Mapping[str, tuple[str, Mapping[str, object]]] = {
 
 
 def print_access(access: ModelAccess, plan: ModelPlanJson, status: JobStatusJson, headline: str, *, json: bool) -> None:
+    if access.key:
+        make_stdout_private()
     if json:
         found = {"id": status["id"], "name": status["name"], "base_url": access.base_url, "key": access.key}
         found |= {"model": plan["model"], "engine": plan["engine"], "task": plan["task"]}

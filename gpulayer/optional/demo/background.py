@@ -21,7 +21,7 @@ from pathlib import Path
 
 from gpulayer.cli.errors import guarded
 from gpulayer.cli.page_relay import LINK_SECONDS, PageRelay
-from gpulayer.cli.render import print_now
+from gpulayer.cli.render import make_stdout_private, print_now
 from gpulayer.model.errors import Refused
 from gpulayer.model.units import format_duration
 from gpulayer.optional.demo.cluster import Cluster, kill_processes, removed_afterwards, sigterm_as_interrupt, wait_for
@@ -100,6 +100,7 @@ def _keep(directory: Path, ready_fd: int) -> int:
 
 
 def _print_instructions(cluster: Cluster, relay: PageRelay, url: str) -> None:
+    make_stdout_private()
     print_now(
         "",
         f"The demo cluster keeps running (pid {os.getpid()}). This link to its page works once, within "

@@ -11,7 +11,7 @@ from gpulayer.cli.errors import Interrupted
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import Detach, Json, Wait
 from gpulayer.cli.parameter import Parameter
-from gpulayer.cli.render import note, note_hint, print_json, print_line, reason_sentence
+from gpulayer.cli.render import make_stdout_private, note, note_hint, print_json, print_line, reason_sentence
 from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import InvalidRequest, JobEnded, NotFound, WaitTimeout
 from gpulayer.model.reasons.health import CHECK_PENDING, NOT_LISTENING
@@ -69,6 +69,7 @@ def notebook(
     if stop:
         _stop(client, before["id"], wait_seconds, detach=detach, json=json)
         return
+    make_stdout_private()
     started = client.start_notebook(gpus=gpus, gpu_model=gpu_model)
     for text in started["notes"]:
         note(f"note: {text}")
