@@ -164,7 +164,7 @@ def test_orphans_are_reaped(installed):
 
 
 def test_a_user_logs_in_through_a_port_forward(installed, kubernetes, executable):  # noqa: F811
-    token = installed.exec("gpulayer-0", "gpulayer", "token", "create", "--role", "submit")
+    token = installed.exec("gpulayer-0", "gpulayer", "token", "create", "--role", "admin")
     fingerprint = installed.query("gpulayer-0", "cluster", "status")["authority"]
     forward = kubernetes.spawn("kubectl", "port-forward", "service/gpulayer-api", "7450")
     assert forward.stdout.readline().startswith(b"Forwarding")

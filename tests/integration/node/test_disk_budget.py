@@ -20,7 +20,7 @@ from tests.integration.small_disks import small_disks as small_disks
 
 
 def client_of(node, owner):
-    token = node.call("POST", "/v1/tokens", {"role": "submit", "user": owner})["token"]
+    token = node.call("POST", "/v1/tokens", {"role": "admin", "user": owner})["token"]
     return gl.connect(f"http://127.0.0.1:{port_of(node)}", token)
 
 

@@ -1,5 +1,6 @@
 """Under a root daemon without run_as, only an admin's job runs, and only an admin can enter or change it."""
 
+import json
 from functools import partial
 from types import SimpleNamespace
 
@@ -7,6 +8,7 @@ import pytest
 
 import gpulayer as gl
 from tests.accounts import Accounts, open_directory
+from tests.integration.daemon import Daemon, wait_for
 from tests.integration.local_cluster import Hosts
 
 pytestmark = pytest.mark.root
@@ -48,6 +50,32 @@ def test_a_lone_root_daemon_runs_only_the_jobs_of_admins(make_daemon):
     ada = login(daemon, "admin", "ada")
     for token in (ada, agent_of(daemon, ada)):
         assert uid_of_job(cli_with(daemon, token)) == 0
+
+
+def test_a_change_of_run_as_never_makes_the_role_submit_root():
+    with open_directory() as home:
+        accounts = Accounts(home / "accounts")
+        uid = accounts.add("jobs").uid
+        daemon = Daemon(home / "node", command=accounts.command())
+        try:
+            daemon.start()
+            daemon.wait_ready(daemon.submit(["sleep", "300"], name="web", port=False))
+            sam = cli_with(daemon, login(daemon, "submit", "sam"))
+
+            daemon.stop()
+            daemon.start("--run-as", "jobs")
+            wait_for(lambda: sam("submit", "--name", "own", "--", "id", "-u").stdout == f"{uid}\n")
+            assert "web.0 runs as root" in sam("job", "exec", "web", "--", "id").stderr
+            assert sam("job", "update", "web", "--env", "BASH_ENV=/tmp/sams").returncode == 0
+            assert sam("job", "exec", "web", "--", "id", "-u").stdout == f"{uid}\n"
+
+            # Sam has changed what the admin's service runs, so it must not become root again.
+            daemon.stop()
+            daemon.start()
+            daemon.call("POST", "/v1/jobs/web/update", {"changes": {}, "renew": True})
+            daemon.wait_job("web", lambda status: "as root" in json.dumps(status))
+        finally:
+            daemon.end()
 
 
 @pytest.fixture(scope="module")
@@ -113,6 +141,17 @@ def test_the_role_submit_cannot_touch_an_admins_job(site, command):
     refused = site.sam(*command.split())
     assert "only an admin" in refused.stderr
     assert refused.returncode in (5, 125)
+
+
+@pytest.mark.parametrize("command", ["submit --weights env://tiny==1.0 -- true", "model pull env://tiny==1.0"])
+def test_the_role_submit_cannot_have_a_root_daemon_install_packages(site, command):
+    assert "would install tiny==1.0 as root" in site.sam(*command.split()).stderr
+
+
+def test_the_role_submit_cannot_replace_an_admins_job_with_apply(site):
+    (file := site.other.home / "web.toml").write_text('[services.web]\ncommand = ["id"]\nport = false\n')
+    namesake = cli_with(site.other, login(site.root, "submit", "root"))
+    assert "only an admin" in namesake("apply", str(file)).stderr
 
 
 def test_the_role_submit_still_sees_an_admins_job(site):

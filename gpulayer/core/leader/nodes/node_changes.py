@@ -32,7 +32,7 @@ class NodeChanges:
         """When each difference may be proposed."""
         self._proposed: dict[NodeId, Instant] = {}
         self._urgent: set[NodeId] = set()
-        """The differing nodes whose weights or address have changed."""
+        """The differing nodes with a change in `_awaited`."""
         self._level = 0
 
     @property
@@ -128,4 +128,4 @@ class NodeChanges:
 
 def _awaited(advertise: str, has: Capabilities) -> tuple[object, ...]:
     """Return the facts for whose change a client, a job or the plan of a model may be waiting."""
-    return advertise, has.weights, has.software
+    return advertise, has.weights, has.software, has.runs_jobs_as_root
