@@ -221,8 +221,8 @@ def test_a_colleagues_whole_day_works_at_one_address(machines, colleagues_browse
     work()
     link = laptop.run(notebook)
     assert link.startswith("https://notebook-alice.gpu.example.com/")
-    # TensorBoard is installed where only the daemon's account can read it, so it gets the role submit.
-    token = admin.run("gpulayer token create --role submit --user alice")
+    # TensorBoard is installed where only the daemon's account can read it, so it gets the role admin.
+    token = admin.run("gpulayer token create --role admin --user alice")
     with_notebook = admin.daemon.replica("notebook-alice")["node"]
     admin.run(f"gpulayer node cordon {with_notebook}")  # a notebook would wait for its lost host
     laptop.run(f"cd code; export GPULAYER_TOKEN={token}; {board}")

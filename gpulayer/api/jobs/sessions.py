@@ -307,7 +307,6 @@ async def stage_archive(request: Request, body: StageBody) -> Response:
     source = None if body.from_job is None else await _place_of_source(request, body.from_job, replica.index)
     if not _is_here(request, place):
         return CopyRelayResponse(node, place.node, _relayed(request, place, CHANNEL_HEADER, _source_header(source)))
-    await _require_own_attempt(request, place)
     receive = partial(load_stream.receive, node, replica)
     if source is None:
         return CopyResponse(receive)
@@ -355,8 +354,7 @@ async def _place_of_load(request: Request, body: LoadTargetBody) -> _Place:
         raise not_own(caller, job.name, job.principal.owner)
     target = await find_load_target(current.node, job.id, body)
     attempt = AttemptId(ReplicaId(job.id, target["replica"]), 0)  # the attempt that gets the files does not exist yet
-    name = f"{job.name}.{target['replica']}"
-    return _Place(attempt=attempt, name=name, node=NodeId(target["node_id"]), avoids_root=caller.avoids_root)
+    return _Place(attempt=attempt, name=f"{job.name}.{target['replica']}", node=NodeId(target["node_id"]))
 
 
 @_session("/v1/jobs/{job}/forward")
