@@ -2,6 +2,7 @@
 
 import os
 import pty
+import shlex
 import stat
 import subprocess
 from pathlib import Path
@@ -9,14 +10,19 @@ from pathlib import Path
 import pytest
 
 from tests.accounts import FIRST_ID
+from tests.fakes.jupyterlab import stand_in_index
 from tests.integration.daemon import SECONDS_MAX, wait_for
+from tests.serving import tiny_model
+from tests.serving.serve_command import chatty_engine
+
+hub, node, shared_hub, shared_node = tiny_model.hub, tiny_model.node, tiny_model.shared_hub, tiny_model.shared_node
 
 pytestmark = pytest.mark.shared_daemon
 
 
 def start(daemon, command, stdout, prefix=()):
     env = daemon.env | {"GPULAYER_DATA_DIR": str(daemon.data_dir)}
-    argv = [*prefix, *daemon.command, *command.split()]
+    argv = [*prefix, *daemon.command, *shlex.split(command)]
     return subprocess.Popen(argv, env=env, stdout=stdout, stderr=subprocess.PIPE, text=True)
 
 
@@ -62,6 +68,22 @@ def test_the_link_to_the_web_ui_is_a_credential(daemon, file):
             wait_for(Path(file.name).read_bytes)
         finally:
             process.terminate()
+    assert mode_of(file.fileno()) == 0o600
+
+
+@pytest.mark.full
+def test_the_key_of_a_served_model_is_a_credential(node, file):
+    code, stderr = run(node, shlex.join(["serve", "org/Tiny-1.5", *chatty_engine(node.home)]), file)
+    assert code == 0, stderr
+    assert "OPENAI_API_KEY=gpl_" in Path(file.name).read_text()
+    assert mode_of(file.fileno()) == 0o600
+
+
+@pytest.mark.full
+def test_the_link_to_a_notebook_is_a_credential(make_daemon, tmp_path, file):
+    code, stderr = run(make_daemon(env=stand_in_index(tmp_path)).start(), "notebook", file)
+    assert code == 0, stderr
+    assert "gpl_" in Path(file.name).read_text()
     assert mode_of(file.fileno()) == 0o600
 
 

@@ -36,7 +36,7 @@ def uid_of_job(cli, *options):
 
 
 def test_a_lone_root_daemon_runs_only_the_jobs_of_admins(make_daemon):
-    daemon = make_daemon().start()
+    daemon = make_daemon(env={"HF_ENDPOINT": "http://127.0.0.1:1"}).start()
     made = daemon.cli("token", "create", "--role", "submit", "--user", "sam")
     assert "cannot run jobs on n1" in made.stderr
     sam = made.stdout.strip()
@@ -45,6 +45,8 @@ def test_a_lone_root_daemon_runs_only_the_jobs_of_admins(make_daemon):
         assert (refused.returncode, refused.stdout) == (125, "")
         assert "run_as" in refused.stderr
         assert "admin's token" in refused.stderr
+    for command in ("run id -u", "notebook", "serve org/model", "submit --name n --cron @daily -- id"):
+        assert "run_as" in cli_with(daemon, sam)(*command.split()).stderr, command
     assert daemon.call("GET", "/v1/jobs?state=all")["jobs"] == []
 
     ada = login(daemon, "admin", "ada")
@@ -132,6 +134,7 @@ def test_the_role_submit_manages_its_own_service_which_never_gets_to_a_root_daem
         "job cancel --owner root",
         "job rerun done -- id",
         "job prune done",
+        "job rollback web",
         "schedule run nightly",
         "submit --after done:out -- true",
         "submit --weights done:out -- true",
