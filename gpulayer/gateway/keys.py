@@ -287,6 +287,7 @@ def is_same_origin(head: RequestHead) -> bool:
     return origin.partition(b"://")[2].lower() == head.fields.get(b"host", b"").lower()
 
 
-def cookie_header(cookie: bytes, path: bytes, *, is_secure: bool, seconds: int = COOKIE_SECONDS) -> bytes:
+def cookie_header(cookie: bytes, path: bytes, *, is_secure: bool, seconds: int | None) -> bytes:
     flags = b"HttpOnly; SameSite=Lax; Secure" if is_secure else b"HttpOnly; SameSite=Lax"
-    return b"Set-Cookie: %b; Path=%b; Max-Age=%d; %b\r\n" % (cookie, path, seconds, flags)
+    age = b"" if seconds is None else b"Max-Age=%d; " % seconds
+    return b"Set-Cookie: %b; Path=%b; %b%b\r\n" % (cookie, path, age, flags)

@@ -55,6 +55,7 @@ if (key) {
   history.replaceState(null, "", location.pathname + location.search);
   document.body.className = "has-key";
   form.key.value = key[1];
+  form.append(Object.assign(document.createElement("input"), { type: "hidden", name: "is_link", value: "1" }));
   if (key[2]) form.action += "#" + key[2];
   if (form.dataset.submit === "auto") form.submit();
 }

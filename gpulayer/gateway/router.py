@@ -16,7 +16,7 @@ from gpulayer.gateway.browsers import Browsers, wants_page
 from gpulayer.gateway.context import Context
 from gpulayer.gateway.destination import Destination
 from gpulayer.gateway.inference import ENGINE_PATHS
-from gpulayer.gateway.keys import COOKIE, Grant, Keys, check_all_models, cookie_header, is_same_origin
+from gpulayer.gateway.keys import COOKIE, COOKIE_SECONDS, Grant, Keys, check_all_models, cookie_header, is_same_origin
 from gpulayer.gateway.messages import RequestHead
 from gpulayer.gateway.metering import Metering
 from gpulayer.gateway.model_list import ContextLengths, Listing
@@ -139,6 +139,7 @@ class Router:
         if self.browsers.is_taken(sent, destination):
             return other_owner_page(spec)
         key_id = ""
+        seconds = None if "is_link" in form else COOKIE_SECONDS  # the web UI's login may end with the browser
         # A shared computer would otherwise collect a cookie for each of its users.
         for ended in sent.ended_claims[:ENDED_CLAIMS_DELETED_MAX]:
             headers += cookie_header(ended.partition(b"=")[0] + b"=", b"/", is_secure=is_secure, seconds=0)
@@ -146,11 +147,11 @@ class Router:
             grant = Grant()
             if not self.keys.check(key, grant) or not covers(grant.keys[0], spec):
                 return self.browsers.wrong_key_page(destination, target.encode())
-            headers += cookie_header(b"%b=%b" % (COOKIE, key), path, is_secure=is_secure)
+            headers += cookie_header(b"%b=%b" % (COOKIE, key), path, is_secure=is_secure, seconds=seconds)
             key_id = grant.keys[0].id
         if destination.prefix:
             cookie = with_key_id(claim(destination.prefix, origin_owner(spec), key), key_id)
-            headers += cookie_header(cookie, b"/", is_secure=is_secure)
+            headers += cookie_header(cookie, b"/", is_secure=is_secure, seconds=seconds)
         return Reply(303, headers)
 
     def _signing_in_to(self, head: RequestHead, target: str) -> Destination:

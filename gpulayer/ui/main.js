@@ -12,7 +12,7 @@ import { ageSeconds, connect, disconnect, isLate, live } from "./live.js";
 import { revokePlaygroundKey } from "./playground_key.js";
 import { pageUrl, pathParts } from "./router.js";
 import { hasRole, hasSignedOutElsewhere, session, signIn, signOut } from "./session.js";
-import { leave } from "./sign_out.js";
+import { arrive, leave } from "./sign_out.js";
 import { errorBox, hint, tabs } from "./widgets.js";
 import { accessNotice } from "./views/access_notice.js";
 import { homeView } from "./views/home.js";
@@ -84,6 +84,7 @@ function synchronize() {
   }
   if (connection?.token !== session.token) {
     if (connection?.token) endConversation();
+    if (connection?.token && !session.token && !session.error?.status) history.replaceState(null, "", pageUrl());
     connection?.stop.abort();
     disconnect();
     connection = { token: session.token, stop: new AbortController() };
@@ -92,6 +93,7 @@ function synchronize() {
   // A person who is suspended loses the stream at once, long before the next poll.
   const refusal = [connection.caller?.error, live.stream?.error].find((error) => error?.status === 403);
   if (refusal) signOut(refusal);
+  if (session.token && connection.caller.data && !session.caller) arrive(connection.caller.data.name);
   session.caller = session.token ? (connection.caller?.data ?? null) : null;
   if (session.caller && !isConsumer() && !live.stream) connect(connection.stop.signal);
   const start = starterOfView();
@@ -110,7 +112,7 @@ const connectionError = () => (live.stream ?? connection.caller).error;
 
 function describe() {
   synchronize();
-  if (!session.token) return h("main", { key: "sign-in" }, signInForm());
+  if (!session.token) return h("main", { key: "sign-in", after: () => (document.title = "gpulayer") }, signInForm());
   const isStale = isLate() || connectionError() !== null;
   return [
     h("a.skip", { href: "#content" }, "Skip to content"),
@@ -121,7 +123,7 @@ function describe() {
       { id: "content", tabindex: -1, class: isStale && "stale", after: (element) => settle(element) },
       h("div", { key: current.path }, current.describe ? current.describe() : h("p.empty", "Loading…")),
     ),
-    actionOverlays(),
+    session.caller && actionOverlays(),
   ];
 }
 

@@ -15,16 +15,19 @@ const GONE_STATUSES = [401, 403, 404];
 
 const notedKeys = () => JSON.parse(localStorage.getItem(STORAGE_KEY)) ?? [];
 const store = (keys) => localStorage.setItem(STORAGE_KEY, JSON.stringify(keys.slice(-KEYS_MAX)));
+let lastName = null;
 
-/** Note the id of a key that signs this browser in to a service. A leader of an earlier release sends none. */
-export function noteTabKey(owner, id) {
-  if (id) store([...notedKeys(), { owner, id }]);
+/** Note a key that signs this browser in to a service. Its digest opens nothing, and lets the next person revoke it. */
+export async function noteTabKey(owner, id, secret) {
+  const bytes = await crypto.subtle?.digest("SHA-256", new TextEncoder().encode(secret));
+  const digest = Array.from(new Uint8Array(bytes), (byte) => byte.toString(16).padStart(2, "0")).join("");
+  if (id) store([...notedKeys(), { owner, id, digest, at: Date.now() }]);
 }
 
 /** Return the error if the key may still work. It then stays noted, so that the next sign-out tries again. */
-async function revoke({ id }) {
+async function revoke({ id }, digest) {
   try {
-    await request("DELETE", `/v1/tokens/${id}`, { keepalive: true });
+    await request("DELETE", `/v1/tokens/${digest || id}`, { keepalive: true });
   } catch (error) {
     if (!GONE_STATUSES.includes(error.status)) return error;
   }
@@ -32,12 +35,19 @@ async function revoke({ id }) {
   return null;
 }
 
+/** End what others have left before this sign-in: their keys, and their view and data in this tab. */
+export function arrive(name) {
+  for (const key of notedKeys()) if (key.owner !== name && key.at < session.signedInAt) revoke(key, key.digest);
+  if (lastName && lastName !== name) location.replace("/ui");
+  lastName = name;
+}
+
 export async function leave() {
   // If the node has not answered since the page was loaded, any key may be the caller's.
   const own = notedKeys().filter((key) => !session.caller || key.owner === session.caller.name);
   // The requests take the token before it is forgotten. The sign-out itself never waits for the cluster.
   revokePlaygroundKey();
-  const revocations = own.map(revoke);
+  const revocations = own.map((key) => revoke(key));
   signOutAllTabs();
   const failure = (await Promise.all(revocations)).find(Boolean);
   if (session.token) return;

@@ -33,6 +33,12 @@ def is_sandboxed(response):
     return "sandbox" in response.headers.get("Content-Security-Policy", "")
 
 
+def test_a_key_that_was_typed_is_kept_for_30_days_and_that_of_a_link_until_the_browser_closes(two_owners):
+    for more, is_kept in (("", True), ("&is_link=1", False)):
+        response = two_owners.request("POST", "/.gpulayer/sign-in", f"key={KEY}&next=/s/mine/{more}", {})
+        assert ["Max-Age=2592000" in each for each in response.headers.get_all("Set-Cookie")] == [is_kept, is_kept]
+
+
 def test_a_cookie_counts_only_with_its_own_claim_and_none_of_another_owner(two_owners):
     key, claim = sign_in(two_owners, "mine")
     response = two_owners.get("/s/mine/", {"Cookie": f"{key}; {claim}"})

@@ -149,7 +149,9 @@ def test_a_users_answer_continues_in_another_view_and_ends_with_the_sign_out(pag
 
     page.get_by_role("button", name="Sign out").click()
     page.get_by_label("API token").fill(daemon.call("POST", "/v1/tokens", {"role": "read"})["token"])
-    page.keyboard.press("Enter")
+    with page.expect_event("load"):
+        page.keyboard.press("Enter")
+    follow(page, "Playground")
     expect(page.get_by_role("log")).to_have_text(re.compile(r"^Ask \S+ anything\.$"))
     wait_for(lambda: not keys_of(daemon, "alice"))
 

@@ -18,6 +18,7 @@ from gpulayer.core.gateway.key_reach import reach_of
 from gpulayer.model.access.keys import KeyRules
 from gpulayer.model.errors import NotFound
 from gpulayer.model.ids import TokenId
+from gpulayer.model.serving.notebooks import KEY_LABEL
 from gpulayer.wire.api.fields import shown
 from gpulayer.wire.api.responses.access import ListedToken
 
@@ -99,9 +100,13 @@ async def revoke_token(request: Request) -> Response:
     node = node_of(request)
     caller = caller_of_request(request)
     token_id = TokenId(request.path_params["token_id"])
-    check_may_hold_keys(node, caller)
-    if caller.role != "admin" and not ((key := node.cluster.state.tokens.get(token_id)) and owns(caller, key)):
-        raise needs_admin(caller, "revoke anything but the caller's own keys")
+    # The web UI ends the links that the last person has left in a browser, by their digests (ui/sign_out.js).
+    links = {key.digest: key.id for key in node.cluster.state.tokens.values() if key.label in (KEY_LABEL, "web page")}
+    if token_id not in links:
+        check_may_hold_keys(node, caller)
+        if caller.role != "admin" and not ((key := node.cluster.state.tokens.get(token_id)) and owns(caller, key)):
+            raise needs_admin(caller, "revoke anything but the caller's own keys")
+    token_id = links.get(token_id, token_id)
     if token_id not in node.cluster.state.tokens and token_id not in node.cluster.state.join_tokens:
         raise NotFound(f"there is no token {shown(token_id)}", hint="gpulayer token list shows the ids")
     await node.cluster.propose(RevokeToken(token=token_id))

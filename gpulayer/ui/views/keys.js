@@ -37,7 +37,7 @@ export function openButton(job, url) {
     if (tab) tab.opener = null;
     try {
       const key = await temporaryKey("web page", job.name, OPEN_SECONDS);
-      noteTabKey(session.caller.name, key.id);
+      await noteTabKey(session.caller.name, key.id, key.token);
       const { origin, pathname } = new URL(url);
       (tab ?? window).location = `${origin}/.gpulayer/sign-in?next=${encodeURIComponent(pathname)}#${key.token}`;
     } catch (error) {

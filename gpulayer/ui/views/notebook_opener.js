@@ -62,7 +62,7 @@ export class NotebookOpener {
     this.#send(async () => {
       const owner = session.caller.name;
       const { link, key_id: id } = await request("POST", "/v1/notebook/link", { body: {} });
-      noteTabKey(owner, id);
+      await noteTabKey(owner, id, link.match(/#([^&]+)/)[1]);
       if (!this.#signal.aborted) location.assign(withWayHome(link));
     });
   }

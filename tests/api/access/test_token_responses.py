@@ -1,5 +1,7 @@
 """Create, list, change and revoke tokens, keys and secrets, as an admin, as their owner and as another user."""
 
+from hashlib import sha256
+
 from tests.api.lab import DAY, HOUR, START_UTC, Client, Lab
 
 NEW = ("role", "user", "expires_at_utc", "max_gpus", "opens", "notes")
@@ -124,6 +126,16 @@ def test_a_key_is_changed_suspended_and_revoked_by_its_owner_or_an_admin(snapsho
         client.delete(f"/v1/tokens/{id}")
     lab.alice.delete(f"/v1/tokens/{own}")
     lab.bob.get("/v1/whoami")
+    assert lab.transcript == snapshot
+
+
+def test_the_digest_of_a_browsers_key_lets_anybody_revoke_it_and_no_other_digest_does(snapshot):
+    lab = Lab()
+    for label, client in (("notebook link", lab.bob), ("web page", lab.rita), ("for the class", lab.bob)):
+        key = lab.alice.quietly.post("/v1/tokens", {"role": "invoke", "label": label})
+        client.delete(f"/v1/tokens/{key['id']}")
+        client.delete(f"/v1/tokens/{sha256(key['token'].encode()).hexdigest()}")
+    assert [key["label"] for key in lab.alice.quietly.get("/v1/tokens")["tokens"]] == ["for the class"]
     assert lab.transcript == snapshot
 
 
