@@ -68,7 +68,7 @@ def test_a_change_of_run_as_never_makes_the_role_submit_root():
             daemon.start("--run-as", "jobs")
             wait_for(lambda: sam("submit", "--name", "own", "--", "id", "-u").stdout == f"{uid}\n")
             assert "web.0 runs as root" in sam("job", "exec", "web", "--", "id").stderr
-            assert sam("job", "update", "web", "--env", "BASH_ENV=/tmp/sams").returncode == 0
+            assert sam("job", "update", "web", "--min-healthy", "0s", "--env", "A=sams").returncode == 0
             assert sam("job", "exec", "web", "--", "id", "-u").stdout == f"{uid}\n"
 
             # Sam has changed what the admin's service runs, so it must not become root again.
