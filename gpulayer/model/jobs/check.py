@@ -226,8 +226,8 @@ class CheckResult(Struct, frozen=True, kw_only=True):
     summary: str = ""
     """`HTTP 503`, `exit code 1`, `timed out after 10s`."""
     output: str = ""
-    """The start of the response body or of the command's output, as one printable line. Never in a reason or an
-    event, which other users can read."""
+    """The start of the response body or of the command's output, as one printable line. Never in a reason, a log or
+    an event: it may echo a secret, and the role read sees those."""
 
 
 class CheckStatus(Struct, frozen=True, kw_only=True):

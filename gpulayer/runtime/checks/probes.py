@@ -11,7 +11,7 @@ import subprocess
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import h11
 import structlog
@@ -39,12 +39,11 @@ RESPONSE_BYTES_MAX = 256 * 1024
 COMMAND_BYTES_MAX = 4 * 1024 * 1024
 KEPT_BYTES_MAX = 4096
 CLEANUP_SECONDS_MAX = 1.0
-# Shorter header values would match harmless text.
+# Shorter secrets would match harmless text.
 SECRET_CHARS_MIN = 6
 
 # These errors mean that the node is short of a resource, not that the replica is unhealthy.
 _LOCAL_ERRORS = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EAGAIN, errno.EADDRNOTAVAIL))
-_SECRET_NAME = re.compile("auth|key|token|secret|pass", re.IGNORECASE)
 _VARIABLE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")
 # Standard input is a pipe from the daemon. If the daemon dies, the pipe closes and the process group is killed.
 _TETHERED = """
@@ -64,7 +63,7 @@ class Target(Struct, frozen=True, kw_only=True):
     env: Mapping[str, str]
     cwd: str
     secrets: tuple[str, ...] = ()
-    """Further values to redact from the check's output: those of the node's [env] table."""
+    """The job's secrets and the node's [env] values. The output masks them, because the specification lacks them."""
     beside: Surroundings | None = None
     """Set if a check command must run in the run's container, under its account or within its GPU isolation."""
 
@@ -78,14 +77,13 @@ class _Output:
     """The start of a response body or of a command's output."""
 
     kept: bytes = b""
-    secrets: list[str] = field(default_factory=list)
 
     def add(self, data: bytes) -> None:
         self.kept += data[: KEPT_BYTES_MAX - len(self.kept)]
 
-    def text(self) -> str:
+    def text(self, secrets: tuple[str, ...]) -> str:
         text = self.kept.decode("utf-8", "replace")
-        for secret in self.secrets:
+        for secret in secrets:
             if len(secret) >= SECRET_CHARS_MIN:
                 text = text.replace(secret, "[redacted]")
         line = " ".join(text.split())[:OUTPUT_CHARS_MAX]
@@ -100,7 +98,6 @@ async def probe(check: HealthCheck, target: Target) -> CheckResult | None:
     at_utc = time.time()
     began = trio.current_time()
     output = _Output()
-    output.secrets += (*target.secrets, *_secret_values(check, target.env))
     status: int | None = None
     passed = False
     summary = f"timed out after {format_duration(check.timeout_seconds)}"
@@ -134,7 +131,7 @@ async def probe(check: HealthCheck, target: Target) -> CheckResult | None:
         latency_seconds=trio.current_time() - began,
         status=status,
         summary=summary,
-        output=output.text(),
+        output=output.text(target.secrets),
     )
 
 
@@ -145,19 +142,12 @@ async def _is_streaming(target: Target, since: float) -> bool:
     return is_streaming(connections, trio.current_time() - since)
 
 
-def _secret_values(check: HealthCheck, env: Mapping[str, str]) -> list[str]:
-    """Return the values of the variables that look secret or that the command names. Readers may not see them."""
-    named = set(re.findall(r"\$\{?(\w+)", check.command or "")) - {"HOST", "HOME", "PATH"}
-    names = (name for name in env if not name.startswith("GPULAYER_"))
-    return [env[name] for name in names if name in named or _SECRET_NAME.search(name)]
-
-
 async def _request(check: HealthCheck, target: Target, output: _Output) -> int:
     """Return the response's status. Redirects are not followed."""
     endpoint = target.endpoint
     assert endpoint is not None, "a job with an HTTP check has a port"
     connection = h11.Connection(h11.CLIENT, max_incomplete_event_size=HEAD_BYTES_MAX)
-    unsent = _encode_request(connection, check, target, output)
+    unsent = _encode_request(connection, check, target)
     with trio.socket.socket(socket.AF_INET6 if ":" in endpoint.address else socket.AF_INET) as peer:
         await peer.connect((endpoint.address, endpoint.port))
         while unsent:
@@ -187,18 +177,16 @@ async def _request(check: HealthCheck, target: Target, output: _Output) -> int:
     return status
 
 
-def _encode_request(connection: h11.Connection, check: HealthCheck, target: Target, output: _Output) -> bytes:
+def _encode_request(connection: h11.Connection, check: HealthCheck, target: Target) -> bytes:
     def expand(found: re.Match[str]) -> str:
         if found[1] not in target.env:
             raise _Failed(f"a header uses ${{{found[1]}}}, which the replica's environment lacks")
-        output.secrets.append(target.env[found[1]])
         return target.env[found[1]]
 
     body = check.body.encode()
     headers = [
         (name, _VARIABLE.sub(expand, value).strip()) for name, _, value in (h.partition(":") for h in check.headers)
     ]
-    output.secrets += [value.rpartition(" ")[2] for name, value in headers if _SECRET_NAME.search(name)]
     defaults = {"Host": str(target.endpoint), "User-Agent": "gpulayer-check", "Connection": "close"}
     if body:
         is_json = check.body.lstrip().startswith(("{", "["))

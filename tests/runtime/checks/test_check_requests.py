@@ -46,13 +46,9 @@ async def test_a_body_gets_its_length_and_a_type_unless_the_user_names_one(metho
     assert (lines, result.passed) == ([f"{method} /up HTTP/1.1", *DEFAULTS, *expected, "", body], True)
 
 
-async def test_a_result_hides_each_kind_of_secret_but_not_harmless_values():
-    env = {"API_KEY": "by-name", "PASS": "short", "GPULAYER_KEY": "our-own", "A": "expanded", "B": "harmless"}
-    headers = ("X-A: ${A}", "Authorization: Bearer literal", "X-B: ordinary")
-    _, result = await exchange(
-        b"of-the-node by-name expanded literal\n short our-own harmless ordinary\1", env, headers=headers
-    )
-    assert result.output == "[redacted] " * 4 + "short our-own harmless ordinary\ufffd"
+async def test_a_result_hides_a_secret_but_not_what_the_specification_shows():
+    _, result = await exchange(b"of-the-node\n expanded\1", {"A": "expanded"}, headers=("X-A: ${A}",))
+    assert result.output == "[redacted] expanded\ufffd"
 
 
 @pytest.mark.parametrize(

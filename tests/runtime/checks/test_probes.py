@@ -36,7 +36,7 @@ async def answered(chunks, *, env=None, **keys):
     async with trio.open_nursery() as nursery:
         await nursery.start(trio.serve_listeners, serve, [listener])
         check = HealthCheck(**{"path": "/health", "timeout_seconds": PATIENT} | keys)
-        result = await probe(check, Target(endpoint=endpoint, env=env or {}, cwd="/"))
+        result = await probe(check, Target(endpoint=endpoint, env=env or {}, cwd="/", secrets=("hunter22",)))
         nursery.cancel_scope.cancel()
     return result, b"".join(received)
 
@@ -143,8 +143,8 @@ async def test_a_missing_working_directory_fails_the_check(tmp_path):
     assert "working directory: no such file" in (await commanded("true", tmp_path / "gone")).summary
 
 
-async def test_the_output_of_a_command_hides_secret_variables(tmp_path):
-    env = {"K": "named-secret", "HF_TOKEN": "hf_123456", "HOST": "127.0.0.1"}
-    check = HealthCheck(command="echo $K $HOST; /usr/bin/env | /bin/grep HF_")
-    result = await probe(check, Target(endpoint=None, env=env, cwd=str(tmp_path)))
-    assert result.output == "[redacted] 127.0.0.1 HF_TOKEN=[redacted]"
+async def test_the_output_of_a_command_hides_a_secret_unless_it_is_short(tmp_path):
+    env = {"LONG": "hf_123456", "SHORT": "short"}
+    target = Target(endpoint=None, env=env, cwd=str(tmp_path), secrets=tuple(env.values()))
+    result = await probe(HealthCheck(command="echo $LONG $SHORT"), target)
+    assert result.output == "[redacted] short"
