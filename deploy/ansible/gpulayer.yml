@@ -37,23 +37,6 @@
     - name: Start the daemon
       ansible.builtin.import_tasks: tasks/restart.yml
 
-    # Only in a new cluster: in an existing one, programs may call a model at its own port.
-    - name: Make a key the only way to a model
-      ansible.builtin.command:
-        argv: "{{ contact.program + ['policy', 'set', '--gateway-only', on_contact] }}"
-      changed_when: true
-      when:
-        - "'gpulayer_to_found' in group_names"
-        - gpulayer_wish.file.version is version('0.6', '>=')
-
-    - name: Close the ports of the other exposed services
-      ansible.builtin.command:
-        argv: "{{ contact.program + ['policy', 'set', '--close-exposed', on_contact] }}"
-      changed_when: true
-      when:
-        - "'gpulayer_to_found' in group_names"
-        - gpulayer_wish.file.version is version('0.7', '>=')
-
 - name: Restart the followers, one at a time
   hosts: gpulayer:&gpulayer_to_restart
   become: true

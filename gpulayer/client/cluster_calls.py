@@ -454,8 +454,6 @@ def set_policy(
     idle_timeout_seconds: float | None = None,
     limits: Mapping[str, float | str | None] | None = None,
     owner: str | None = None,
-    gateway_only: bool | None = None,
-    close_exposed: bool | None = None,
     create_accounts: bool | None = None,
     account_uids: str | None = None,
     limit_memory: bool | None = None,
@@ -463,16 +461,11 @@ def set_policy(
     """Change the settings that are given, and return the policy. 0 turns a setting off.
 
     `limits`, such as {"max_gpus": 4}, are for `owner` or for everyone. None removes one, and
-    "unlimited" exempts `owner`. `gateway_only` closes models and private services to direct connections, and
-    `close_exposed` every exposed service without `public` or `expose_port`. With `create_accounts`, the nodes create
-    a Unix account for each user who has none, with a uid from `account_uids`, such as "70000-99999".
+    "unlimited" exempts `owner`. With `create_accounts`, the nodes create a Unix account for each user who has none,
+    with a uid from `account_uids`, such as "70000-99999".
     `limit_memory` gives new jobs a memory limit, except on the nodes that the result names in `unenforced`.
     """
     settings: dict[str, object] = {"half_life_seconds": half_life_seconds, "idle_timeout_seconds": idle_timeout_seconds}
-    if gateway_only is not None:  # an older daemon does not know the key
-        settings["gateway_only"] = gateway_only
-    if close_exposed is not None:
-        settings["close_exposed"] = close_exposed
     if create_accounts is not None:
         settings["create_accounts"] = create_accounts
     if account_uids is not None:

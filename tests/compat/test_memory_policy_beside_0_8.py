@@ -17,9 +17,9 @@ def test_the_policy_is_refused_and_the_older_node_is_named(release, tmp_path):
         hosts[1].kill9()  # an orderly stop could lend its vote to the other node
         upgrade(hosts[1])
         once_led(hosts.status)
-        refused = hosts[1].cli("policy", "set", "--limit-memory", "--gateway-only")
+        refused = hosts[1].cli("policy", "set", "--limit-memory", "--max-priority", "50")
         assert refused.returncode != 0
         assert hosts[2].name in refused.stderr
-        (tmp_path / "lab.toml").write_text("[policy]\nlimit-memory = true\ngateway-only = true\n")
+        (tmp_path / "lab.toml").write_text("[policy]\nlimit-memory = true\nmax-priority = 50\n")
         assert hosts[2].name in hosts[1].cli("apply", str(tmp_path / "lab.toml")).stderr
-        assert not hosts[1].client().policy()["gateway_only"]
+        assert not hosts[1].client().policy()["limits"]

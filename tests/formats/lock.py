@@ -60,7 +60,39 @@ RELAXED = {
     "api: Batch.ports": "integer default=1 maximum=64 minimum=1",
 }
 # Released lines of the API, the CLI and the Python client that are gone. The changelog has the upgrade step for each.
-REMOVED: set[str] = set()
+REMOVED = {
+    "api: OpenReplica",
+    "api: OpenReplica.hint",
+    "api: OpenReplica.node",
+    "api: OpenReplica.open_to",
+    "api: OpenReplica.open_to=other accounts",
+    "api: OpenReplica.open_to=other machines",
+    "api: OpenReplica.replica",
+    "api: Policy.gateway_only",
+    "api: Policy.needs_closing",
+    "api: Policy.open_replicas",
+    "api: Policy.open_replicas<items>",
+    "api: PolicyRequest.gateway_only",
+    "api: OpenReplica.port",
+    "api: Policy.close_exposed",
+    "api: PolicyRequest.close_exposed",
+    "cli: policy set --gateway-only",
+    "cli: policy set --close-exposed",
+    "python: Client.set_policy(gateway_only)",
+    "python: aio.Client.set_policy(gateway_only)",
+    "python: Client.set_policy(close_exposed)",
+    "python: aio.Client.set_policy(close_exposed)",
+    "types: OpenReplicaJson",
+    "types: OpenReplicaJson.hint",
+    "types: OpenReplicaJson.node",
+    "types: OpenReplicaJson.open_to",
+    "types: OpenReplicaJson.replica",
+    "types: PolicyJson.gateway_only",
+    "types: PolicyJson.needs_closing",
+    "types: PolicyJson.open_replicas",
+    "types: OpenReplicaJson.port",
+    "types: PolicyJson.close_exposed",
+}
 
 Description = Mapping[str, Sequence[Entry]]
 

@@ -1,4 +1,4 @@
-"""A model on a cluster with gateway-only, seen from another node, from the network, and from a stranger's machine."""
+"""A model from `serve`, seen from another node, from the network, and from a stranger's machine."""
 
 import shutil
 import subprocess
@@ -59,23 +59,15 @@ def captured_during_chat(node, key):
 def test_a_key_is_the_only_way_and_no_prompt_is_in_clear_text(lab, tmp_path):
     near, far, stranger = lab.nodes
     served = serve(near, far, tmp_path)
-    assert "gpulayer policy set --gateway-only" in served.stderr
-    assert "gpulayer policy set --gateway-only" in near.cli("doctor").stdout
+    assert served.returncode == 0, served.stderr
     key = near.cli_json("token", "create", "--role", "invoke")["token"]
-
-    def is_open():
-        return accepts(stranger.host, far.host.address, near.wait_ready("tiny")[0].rpartition(":")[2])
-
-    assert is_open()
-    assert PROMPT.encode() in captured_during_chat(near, key)
-
-    near.call("POST", "/v1/policy", {"gateway_only": True})
-    assert near.cli("job", "update", "tiny", "--renew", "--min-healthy", "0").returncode == 0
-    assert not is_open()
+    assert not accepts(stranger.host, far.host.address, near.wait_ready("tiny")[0].rpartition(":")[2])
     refused = pytest.raises(gl.PermissionDenied, match="only through the gateway")
     with refused, gl.Balancer(near.client().job("tiny")) as balancer, balancer.endpoint():
         pass
-    assert PROMPT.encode() not in captured_during_chat(near, key)
+    captured = captured_during_chat(near, key)
+    assert len(captured) > 1000
+    assert PROMPT.encode() not in captured
     chat(far, key)
 
     pid = near.replica("tiny")["pid"]
@@ -103,7 +95,6 @@ def test_a_model_answers_although_its_node_cannot_accept_clients(lab, tmp_path, 
         restart(config, "--gateway-port", str(API_PORT))
     else:
         restart(f'{config}\n[gateway]\ntls_cert = "{tmp_path}/missing"\ntls_key = "{tmp_path}/missing"\n')
-    near.call("POST", "/v1/policy", {"gateway_only": True})
     assert serve(near, far, tmp_path, "--hold-timeout", "15s").returncode == 0
     key = near.cli_json("token", "create", "--role", "invoke")["token"]
     chat(near, key)

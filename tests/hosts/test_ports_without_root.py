@@ -1,55 +1,41 @@
-"""A daemon without a packet filter closes what listens on $HOST, and names every other port."""
-
-import subprocess
+"""A daemon without a packet filter gives a closed service loopback, and stops one that listens elsewhere."""
 
 import pytest
 
 from tests.hosts.hosts import Cluster, Node
-from tests.hosts.network import missing
+from tests.hosts.ordinary import answers, without_root  # noqa: F401
 from tests.integration.daemon import GPULAYER, wait_for
 
 pytestmark = pytest.mark.root
+SERVER = "echo hello > index.html; exec busybox httpd -f -p {}:$PORT"
 
 
 @pytest.fixture(scope="module")
-def without_root():
-    """All daemons share one user namespace, or the next daemon could not inspect the replicas of the last."""
-    if reason := missing():
-        pytest.skip(reason)
-    command = "unshare", "--map-user=65534", "--map-group=65534", "sh", "-c", "echo; exec sleep infinity"
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as holder:
-        holder.stdout.readline()
-        yield "nsenter", "--user", f"--target={holder.pid}", "--preserve-credentials", *GPULAYER
-        holder.kill()
-
-
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory, without_root):
+def nodes(tmp_path_factory, without_root):  # noqa: F811
     cluster = Cluster(tmp_path_factory.mktemp("hosts"), 2)
-    cluster.nodes = [Node(each.host, each.home, command=each.host.inside(*without_root)) for each in cluster.nodes]
+    cluster.nodes = [
+        Node(each.host, each.home, command=each.host.inside(*without_root, *GPULAYER)) for each in cluster.nodes
+    ]
     try:
-        cluster.start()[1].cli_json("policy", "set", "--gateway-only", "--close-exposed")
-        yield cluster.nodes
+        yield cluster.start().nodes
     finally:
         cluster.close()
 
 
+def try_to_submit(nodes, name, script, *options):
+    near, far = nodes
+    return near.cli("submit", "--service", "--name", name, "--node", far.name, *options, "--", "sh", "-c", script)
+
+
 def submit(nodes, name, address, *options):
-    near, far = nodes
-    server = f"echo hello > index.html; exec busybox httpd -f -p {address}:$PORT"
-    done = near.cli("submit", "--service", "--name", name, "--node", far.name, *options, "--", "sh", "-c", server)
+    done = try_to_submit(nodes, name, SERVER.format(address), *options)
     assert done.returncode == 0, done.stderr
-    return done.stderr
+    return done
 
 
-def answers(node, url, key=""):
-    curl = node.host.inside("curl", "-sk", "--noproxy", "*", "-m", "5", "-H", f"Authorization: Bearer {key}", url)
-    return subprocess.run(curl, capture_output=True, check=False).stdout == b"hello\n"
-
-
-def own_port(nodes, name):
+def is_open(nodes, name):
     near, far = nodes
-    return f"{far.address}:{near.wait_ready(name)[0].rpartition(':')[2]}"
+    return answers(near, f"http://{far.address}:{near.wait_ready(name)[0].rpartition(':')[2]}")
 
 
 def wait_for_gateways(nodes, name):
@@ -58,51 +44,86 @@ def wait_for_gateways(nodes, name):
     wait_for(lambda: all(answers(node, url, key) for node, url in urls.items()))
 
 
-@pytest.mark.parametrize(
-    ("name", "address", "options", "is_open"),
-    [
-        ("private", "$HOST", "--expose --private", False),
-        ("fixed", "{}", "--model fixed", True),
-        pytest.param("model", "$HOST", "--model smol", False, marks=pytest.mark.full),
-        pytest.param("wildcard", "0.0.0.0", "--expose", True, marks=pytest.mark.full),
-    ],
-)
-def test_a_service_works_on_any_address_and_is_named_if_that_is_open(nodes, name, address, options, is_open):
+def test_a_server_on_all_addresses_is_stopped_and_the_hint_repairs_it(nodes):
     near, far = nodes
-    printed = submit(nodes, name, address.format(far.address), "--check", "/", *options.split())
-    port = own_port(nodes, name)
-    assert answers(near, f"http://{port}") == is_open
-    assert "requests to the gateway need a key" in printed
-    assert (f"open to other machines at {port}" in printed) == is_open
-    assert (port in far.cli("doctor").stdout) == is_open
-    assert [each["severity"] for each in far.status()["problems"] if each["job"] == name] == ["warning"] * is_open
-    wait_for_gateways(nodes, name)
+    script = "python3 -m http.server $PORT"
+    stopped = try_to_submit(nodes, "files", script, "--expose", "--private")
+    assert stopped.returncode == 1
+    assert "add --bind $HOST after http.server" in stopped.stderr
+    assert near.wait_ended("files")["replicas"][0]["restarts"] == 0
+
+    repaired = try_to_submit(nodes, "files", script.replace("server", "server --bind $HOST"), "--expose", "--private")
+    assert repaired.returncode == 0, repaired.stderr
+    assert not is_open(nodes, "files")
+    wait_for_gateways(nodes, "files")
+    assert near.status()["problems"] == []
+
+    endpoint = near.wait_ready("files")[0]
+    commands = "job status files", "job list", "job endpoints files", f"node status {far.name}"
+    printed = repaired.stdout + repaired.stderr + "".join(near.cli(*each.split()).stdout for each in commands)
+    assert near.cli_json("job", "url", "files")["url"] in printed
+    assert endpoint not in printed
+    assert far.cli("job", "endpoints", "files").stdout.split() == [endpoint]
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("name", "address"), [("here", "$HOST"), ("there", "{}")])
-def test_the_next_daemon_finds_where_a_service_listens(nodes, name, address):
+def test_a_server_on_the_nodes_own_address_is_stopped_too(nodes):
+    stopped = try_to_submit(nodes, "fixed", SERVER.format(nodes[1].address), "--model", "fixed")
+    assert (stopped.returncode, "listen only on $HOST" in stopped.stderr) == (1, True)
+
+
+def test_an_update_that_closes_or_opens_a_service_replaces_its_replicas(nodes):
+    near, _ = nodes
+    printed = submit(nodes, "web", "$HOST").stdout.split()
+    assert answers(near, f"http://{printed[-1]}")
+    near.cli_json("job", "update", "web", "--expose", "--min-healthy", "0")
+    assert not is_open(nodes, "web")
+    wait_for_gateways(nodes, "web")
+    near.cli_json("job", "update", "web", "--unset", "expose", "--min-healthy", "0")
+    assert is_open(nodes, "web")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("way", ["update", "apply"])
+def test_an_update_that_cannot_close_a_service_is_rolled_back(nodes, way, tmp_path):
     near, far = nodes
-    submit(nodes, name, address.format(far.address), "--expose", "--check", "/", "--check-interval", "1s")
-    before = near.wait_ready(name)
+    (file := tmp_path / "jobs.toml").write_text(
+        f'[services.{way}]\nnode = "{far.name}"\ncommand = ["sh", "-c", "{SERVER.format("0.0.0.0")}"]\n'
+    )
+    near.cli_json("apply", str(file))
+    near.wait_ready(way)
+    pid = near.replica(way)["pid"]
+    file.write_text(file.read_text() + "expose = true\n")
+    failed = near.cli("job", "update", way, "--expose") if way == "update" else near.cli("apply", str(file), "--wait")
+    assert failed.returncode == 1
+    assert "replace 0.0.0.0 with $HOST" in failed.stdout + failed.stderr
+    wait_for(lambda: near.call("GET", f"/v1/jobs/{way}")["rollout"] is None)
+    assert near.replica(way)["pid"] == pid
+    assert is_open(nodes, way)
+
+
+@pytest.mark.parametrize(
+    ("options", "script", "step"),
+    [
+        ((), "jupyter lab --ip $HOST", "--ServerApp.allow_remote_access=True"),
+        (("--nodes", "2"), "./start.sh", "$GPULAYER_ADDRESS"),
+    ],
+)
+def test_what_would_break_on_loopback_is_refused(nodes, options, script, step):
+    submit = "submit", "--service", "--dry-run", *options
+    refused = nodes[0].cli(*submit, "--expose", "--", "sh", "-c", script)
+    assert (refused.returncode, step in refused.stderr, "nftables" in refused.stderr) == (5, True, True)
+    assert nodes[0].cli(*submit, "--expose", "--", "sh", "-c", f"{script} {step}").returncode == 0
+
+
+@pytest.mark.full
+def test_the_next_daemon_finds_where_a_service_listens(nodes):
+    near, far = nodes
+    submit(nodes, "here", "$HOST", "--expose", "--check", "/", "--check-interval", "1s")
+    before = near.wait_ready("here")
     far.stop()
     far.up()
     far.wait_until_ready()
-    wait_for(lambda: [each["endpoint"] for each in far.endpoints(name)] == before)
-    wait_for_gateways(nodes, name)
-    assert near.replica(name)["restarts"] == 0
-
-
-@pytest.mark.full
-def test_a_service_that_is_no_longer_exposed_gets_its_endpoint_back(nodes):
-    near, _ = nodes
-    submit(nodes, "web", "$HOST", "--expose")
-    assert "gpulayer job update web --renew" in near.cli("job", "update", "web", "--unset", "expose").stderr
-    near.cli_json("job", "update", "web", "--renew", "--min-healthy", "0")
-    assert answers(near, f"http://{own_port(nodes, 'web')}")
-
-
-def test_no_promise_is_made_about_a_command_that_does_not_listen_yet(nodes):
-    printed = submit(nodes, "later", "0.0.0.0", "--model", "later", "--gpus", "99", "--detach")
-    assert "requests need a key" not in printed + (status := nodes[0].cli("job", "status", "later").stdout)
-    assert "requests to the gateway need a key" in status
+    wait_for(lambda: [each["endpoint"] for each in far.endpoints("here")] == before)
+    wait_for_gateways(nodes, "here")
+    assert near.replica("here")["restarts"] == 0

@@ -1,4 +1,4 @@
-"""Who gets an answer from which service, on every TCP port of a team's nodes. docs/concepts/trust.md lists the same."""
+"""Who gets an answer from which service, on every TCP port of nodes whose users have their own accounts."""
 
 import json
 import re
@@ -69,19 +69,8 @@ def set_up(home, near, far, stranger):
     run("bob", *service, "--name", "plain", "--", "sh", "-c", SERVER.format("plain", ""))
     run("bob", *service, "--name", "demo", "--expose", "--", "sh", "-c", SERVER.format("demo", "$HOST:"))
     team = SimpleNamespace(near=near, far=far, stranger=stranger, cli=cli, run=run)
-    assert answers(team, "machine") == {"board", "plain", "demo"}
-    assert near.call("GET", "/v1/policy")["needs_closing"]
-
-    assert near.cli("policy", "set", "--gateway-only").returncode == 0
     own_model = "--name", "smol", "--model", "smol", "--shared"
     run("alice", *service, *own_model, "--", "sh", "-c", SERVER.format("smol", "$HOST:"))
-    assert answers(team, "machine") == {"plain", "demo"}
-    assert "--close-exposed" in run("bob", "job", "status", "demo")
-    assert "is open to" not in run("alice", "job", "status", "demo") + run("alice", "status")
-
-    closed = near.cli_json("policy", "set", "--close-exposed")
-    assert closed["close_exposed"]
-    wait_for(lambda: not near.status()["problems"])
     (model := home / "model").mkdir()
     for name, content in chat_model().items():
         (model / name).write_bytes(content)
@@ -136,6 +125,26 @@ def answers(team, caller, key="none", names=NAMES):
 )
 def test_only_a_key_or_the_own_account_reaches_a_closed_service(team, caller, key, expected):
     assert answers(team, caller, team.keys.get(key)) == expected
+
+
+def test_a_port_that_a_container_engine_has_published_is_closed(team):
+    """`docker run -p` adds destination NAT to the container's address, which bypasses the input chain."""
+    host = team.far.host
+    port = team.near.wait_ready("board")[0].rpartition(":")[2]
+    target = team.near.wait_ready("plain")[0]
+    rules = ["add table ip engine"]
+    for hook in ("prerouting", "output"):
+        rules.append(f"add chain ip engine {hook} {{ type nat hook {hook} priority -100; }}")
+        rules.append(f"add rule ip engine {hook} fib daddr type local tcp dport {{ {port}, 9999 }} dnat to {target}")
+    host.run("nft", ";".join(rules))
+    try:
+        fetch = "curl -s --noproxy '*' -m 5 " + team.far.address + ":{} || echo refused"
+        script = f"{fetch.format(9999)}; {fetch.format(port)}"
+        assert team.stranger.host.run("sh", "-c", script).split() == ["I-am-plain", "refused"]
+        as_bob = team.run("bob", "submit", "--node", team.far.name, "--", "sh", "-c", script)
+        assert as_bob.split()[-2:] == ["I-am-plain", "refused"]
+    finally:
+        host.run("nft", "delete table ip engine")
 
 
 def test_a_port_forward_reaches_only_what_its_job_could(team):
@@ -206,7 +215,7 @@ def test_a_reload_of_a_saved_firewall_is_undone(team, first_line):
 
 def test_the_rules_outlast_the_daemon_and_a_flush_and_leave_others_alone(team):
     host = team.far.host
-    assert team.near.call("GET", "/v1/policy")["open_replicas"] == []
+    assert team.near.status()["problems"] == []
     wait_for(lambda: host.run("nft", "list", "ruleset").count("skuid") == len(NAMES) - 1)  # all but the plain one
     rules = host.run("nft", "list", "ruleset")
     team.far.stop()
@@ -215,7 +224,7 @@ def test_the_rules_outlast_the_daemon_and_a_flush_and_leave_others_alone(team):
     team.far.wait_until_ready()
     host.run("nft", "flush ruleset; add table inet theirs")
     wait_for(lambda: rules in host.run("nft", "list", "ruleset"))
-    assert team.near.cli("policy", "set", "--gateway-only=false", "--close-exposed=false").returncode == 0
+    team.near.cli_json("job", "cancel", *NAMES, "--wait", "60s")
     wait_for(lambda: host.run("nft", "list", "tables").split() == ["table", "inet", "theirs"])
     # Saved rules would close their ports to whichever service gets them next.
     host.run("nft", rules)

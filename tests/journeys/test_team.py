@@ -205,7 +205,6 @@ def test_a_colleagues_whole_day_works_at_one_address(machines, colleagues_browse
     admin = nodes[0]
     train, fetch, board, show_url, notebook = commands_below("Run jobs and web apps")
     set_up_as_in_guide(machines)
-    assert "gateway-only: on" in admin.run("gpulayer policy show")
     laptop.run(f"GPULAYER_TOKEN={admin.run('gpulayer token create --role user --user alice')} gpulayer login {URL}")
     (code := laptop.home / "code").mkdir()
     (code / "train.py").write_text(TRAIN)

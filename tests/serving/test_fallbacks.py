@@ -264,7 +264,6 @@ def test_a_closed_group_answers_at_the_gateway_of_each_node(pair):
     for host in pair:
         host.install()
     node = pair[0].node
-    node.call("POST", "/v1/policy", {"gateway_only": True})
     served = node.cli("serve", "org/m", "--nodes", "2", "--gpus", "1", "--name", "m")
     assert served.returncode == 0, served.stderr
     assert "only through the gateway" in node.cli("job", "endpoints", "m").stderr

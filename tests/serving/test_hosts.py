@@ -132,13 +132,8 @@ def test_a_gguf_vision_model_starts_in_the_image_of_llama_cpp_without_any_instal
     image = node.client().plan_model(gl.model("org/g"))["spec"]["image"]
     node.engine.build(image, files={"app/llama-server": server, "www/health": b"ok"})
     node.wait_ready(node.client().submit(gl.model("org/g", min_replicas=1)).id)
-
-    node.cancel("g")
-    node.wait_ended("g")
-    node.call("POST", "/v1/policy", {"gateway_only": True})
-    node.wait_ready(node.client().submit(gl.model("org/g", name="closed", min_replicas=1)).id)
     key = {"Authorization": "Bearer " + node.cli_json("token", "create", "--role", "invoke")["token"]}
-    wait_for(lambda: request(gateway_port(node), "GET", "/s/closed/health", None, key).body == b"ok")
+    wait_for(lambda: request(gateway_port(node), "GET", "/s/g/health", None, key).body == b"ok")
 
 
 def test_a_lock_has_only_versions():

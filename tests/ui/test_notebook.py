@@ -130,7 +130,7 @@ def test_a_notebook_opens_behind_the_team_guides_caddy(browser, stack, domain):
     env = {"GPULAYER_GATEWAY_PORT": "7452"} | downloaded_jupyterlab(home / "wheels")
     node = Daemon(home / "node", command=server.inside(*GPULAYER), config=config, api_port=7450, env=env)
     stack.callback(node.end)
-    node.start("--bind", "0.0.0.0").client().set_policy(gateway_only=True)
+    node.start("--bind", "0.0.0.0")
     start_caddy(stack, laptop, home, node, server.address)
 
     program = home / "in-namespace"

@@ -13,7 +13,7 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ClusterView, caller_of_request, entry_node_of, node_of, views_of
 from gpulayer.api.services.endpoints import ask_leader_about
 from gpulayer.core.views.addresses import gateway_of, http_url, serving_nodes, tcp_address
-from gpulayer.core.views.open_replicas import is_port_known, port_warning
+from gpulayer.core.views.open_ports import open_port
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused, Unreachable
 from gpulayer.model.ids import JobId
@@ -84,8 +84,8 @@ async def _from_leader(current: ClusterView, text: str, caller: Caller, replica:
     if current.node.cluster.leads:
         job = resolve_job(current.state, text, caller.principal)
         status = full_status(current.view(job), job.spec, sandboxes={}, last_lines={})
-        if caller.may_enter(job) and is_port_known(current.state, current.table, job):
-            status["open_port"] = reason_to_json(port_warning(current.state, current.table, job))
+        if caller.may_enter(job):
+            status["open_port"] = reason_to_json(open_port(current.state, current.table, job))
     else:
         status = await ask_leader_about(current, text, caller=caller)
     name = status["name"]

@@ -31,7 +31,7 @@ from gpulayer.core.cluster.checkpoints import resumption
 from gpulayer.core.cluster.commands import SubmitJob
 from gpulayer.core.cluster.jobs.rerun_warnings import rerun_warnings
 from gpulayer.core.cluster.services.resumed_services import proven_revision
-from gpulayer.core.cluster.services.rollbacks import without_wider_access
+from gpulayer.core.cluster.services.rollbacks import restored_spec
 from gpulayer.core.cluster.weights.renewed_updates import left_behind, placeholders_to_submit, waiting_for
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.views.dependencies import run_with_task, spec_of_rerun
@@ -112,9 +112,7 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
     if revision != job.revision:
         job = replace(
             job,
-            spec=replace(
-                without_wider_access(state, job, job.spec_of(revision)), replicas=job.spec.replicas, stateful=True
-            ),
+            spec=replace(restored_spec(state, job, job.spec_of(revision)), replicas=job.spec.replicas, stateful=True),
         )
     spec = await _new_spec(request, state, job, body, owner)
     command = SubmitJob(

@@ -21,7 +21,7 @@ from gpulayer.api.jobs.reported_results import add_results, gpu_hours_of
 from gpulayer.core.cluster.serving.model_access import jobs_keeping
 from gpulayer.core.replica.start_errors import start_error
 from gpulayer.core.views.hints import missing_file_hint
-from gpulayer.core.views.open_replicas import is_port_known, port_warning
+from gpulayer.core.views.open_ports import open_port
 from gpulayer.core.views.outlook import with_outlook
 from gpulayer.core.views.resolve import name_clash, own_named
 from gpulayer.core.views.status_types import JobView, ReplicaView
@@ -97,8 +97,8 @@ async def _add_private_parts(current: ClusterView, job: Job, status: JobStatusJs
     if job.spec.kind == "batch":
         await add_results(current, job, status, asks_nodes=asks_nodes)
     _add_next_steps(status, job.spec)
-    if job.spec.is_exposed and is_port_known(current.state, current.table, job):
-        status["open_port"] = reason_to_json(port_warning(current.state, current.table, job))
+    if job.spec.is_exposed:
+        status["open_port"] = reason_to_json(open_port(current.state, current.table, job))
 
 
 def _mind_namesakes(state: ClusterState, job: Job, caller: Caller, status: JobStatusJson) -> None:

@@ -41,6 +41,7 @@ from gpulayer.core.views.outlook import with_outlook
 from gpulayer.core.views.resolve import resolve_job_or_replica
 from gpulayer.core.views.status_types import ReplicaView
 from gpulayer.core.weights.job_sources import resolve_sources
+from gpulayer.model.access.closed_services import require_closable
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.job import JobSpec
@@ -91,6 +92,7 @@ def resolved(
 ) -> JobSpec:
     """Return a new job's specification with ids in `after`. Raises an error if a node or a job is missing."""
     require_pinned_node(state, spec)
+    require_closable(state, spec)
     if spec.nodes is not None and spec.nodes > len(state.nodes):
         what = "each group" if spec.has_groups else "the gang"
         message = f"nodes: {what} needs {spec.nodes} nodes, but the cluster has {len(state.nodes)}"

@@ -7,11 +7,10 @@ from starlette.requests import Request
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import caller_of_request, node_of
-from gpulayer.core.cluster.commands import SetCloseExposed, SetCreateAccounts, SetGatewayOnly, SetLimitMemory, SetPolicy
+from gpulayer.api.http.request_context import node_of
+from gpulayer.core.cluster.commands import SetCreateAccounts, SetLimitMemory, SetPolicy
 from gpulayer.core.cluster.gateway.keys import opens_any_owner
 from gpulayer.core.cluster.scheduling.owner_limits import commands_to_change
-from gpulayer.core.views.open_replicas import needs_closing, open_replicas
 from gpulayer.model.access.created_accounts import range_problem
 from gpulayer.model.access.keys import UseLimits
 from gpulayer.model.errors import InvalidRequest
@@ -38,8 +37,6 @@ class PolicyRequestBody(Struct, frozen=True):
         dict[str, Any] | None, doc(f'Of {", ".join(LIMITS)}. Null removes a limit, and "unlimited" exempts the owner.')
     ] = None
     owner: Annotated[Owner | None, doc("Whose `limits` to change. Default: those of everyone.")] = None
-    gateway_only: Annotated[bool | None, doc("Close models and private services to direct connections.")] = None
-    close_exposed: Annotated[bool | None, doc("Close every exposed service without `public` or `expose_port`.")] = None
     create_accounts: Annotated[bool | None, doc("Nodes create a Unix account for each user who has none.")] = None
     account_uids: Annotated[
         Annotated[str, Meta(pattern=r"^[0-9]{1,10}-[0-9]{1,10}$")] | None,
@@ -69,14 +66,6 @@ async def set_policy(request: Request, body: PolicyRequestBody) -> PolicyJson:
         await cluster.propose(SetLimitMemory(is_on=body.limit_memory))
     if body.create_accounts is not None or body.account_uids is not None:
         await cluster.propose(_account_command(node_of(request), body))
-    if body.close_exposed is not None:
-        if body.owner is not None:
-            raise InvalidRequest("close-exposed is the same for all owners", hint="remove the owner")
-        await cluster.propose(SetCloseExposed(is_on=body.close_exposed))
-    if body.gateway_only is not None:
-        if body.owner is not None:
-            raise InvalidRequest("gateway-only is the same for all owners", hint="remove the owner")
-        await cluster.propose(SetGatewayOnly(is_on=body.gateway_only))
     if changes := limits_from_json(body.limits or {}):
         for command in commands_to_change(cluster.state, body.owner or EVERYONE, changes):
             await cluster.propose(command)
@@ -102,9 +91,7 @@ def _account_command(node: NodeFacade, body: PolicyRequestBody) -> SetCreateAcco
 
 
 def _document(request: Request) -> PolicyJson:
-    node = node_of(request)
-    state = node.cluster.state
-    user = caller_of_request(request).user
+    state = node_of(request).cluster.state
     owners: dict[str, dict[str, Any]] = {}
     apart: dict[str, dict[str, Any]] = {}
     for owner in sorted(owners_with_limits(state)):
@@ -113,25 +100,11 @@ def _document(request: Request) -> PolicyJson:
     return {
         "half_life_seconds": state.policy.half_life_seconds,
         "idle_timeout_seconds": state.policy.idle_timeout_seconds,
-        "gateway_only": state.policy.is_gateway_only,
-        "close_exposed": state.policy.closes_exposed,
         "create_accounts": state.uids.is_on,
         "account_uids": "-".join(map(str, state.uids.range)),
         "limit_memory": state.policy.limits_memory,
         "unenforced": unenforcing_nodes(state),
         "unbound_keys": sum(map(opens_any_owner, state.tokens.values())),
-        "needs_closing": needs_closing(state),
-        "open_replicas": [
-            {
-                "replica": found.name,
-                "node": found.node,
-                "port": found.port,
-                "open_to": found.open_to,
-                "hint": found.hint,
-            }
-            for found in open_replicas(state, node.peers.table())
-            if user in (None, found.owner)
-        ],
         "limits": owners.pop(EVERYONE, {}),
         "owners": owners,
         "more_limits": apart,

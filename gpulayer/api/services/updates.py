@@ -34,11 +34,13 @@ from gpulayer.core.cluster.access.agent_rights import within_bounds
 from gpulayer.core.cluster.commands import EndRollout, UpdateBatch, UpdateJob
 from gpulayer.core.cluster.gateway.exposure import check_relayed_port
 from gpulayer.core.cluster.jobs.submission import BATCH_UPDATES
-from gpulayer.core.cluster.services.rollbacks import with_access_and_scaling, with_other_weights, without_wider_access
+from gpulayer.core.cluster.services.rollbacks import restored_spec, with_access_and_scaling, with_other_weights
+from gpulayer.core.cluster.services.updates import runs_alike
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.core.weights.job_sources import records_failure, resolve_sources
 from gpulayer.core.weights.wants import live_specs
+from gpulayer.model.access.closed_services import must_rebind, needs_key, require_closable
 from gpulayer.model.errors import NotFound, Refused
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.reasons.commands import CANCELLED
@@ -124,7 +126,7 @@ async def rollback(request: Request, body: RollbackBody) -> UpdatedJson:
     wanted = earlier.spec
     if body.weights:
         wanted = with_access_and_scaling(job.spec, await with_current_names(node_of(request), job, wanted))
-    restored = without_wider_access(node_of(request).cluster.state, job, wanted)
+    restored = restored_spec(node_of(request).cluster.state, job, wanted)
     updated = await _commit_update(request, job, restored, body, back_to=earlier.number)
     updated["rollback"] = rollback_report(job, earlier.number, wanted, restored)
     return updated
@@ -204,6 +206,10 @@ async def _commit_update(
         check_relayed_port(spec.expose_port, node.service_ports, node.cluster.state.feature_level)
     if (spec.node, spec.on_nodes) != (job.spec.node, job.spec.on_nodes):
         require_pinned_node(node.cluster.state, spec)
+    # A rollback to an open revision keeps that revision's $HOST.
+    rebinds = back_to not in job.open_revisions and must_rebind(node.cluster.state, job, spec)
+    if not back_to and (renews or not runs_alike(job.spec, spec) or not needs_key(job.spec)):
+        require_closable(node.cluster.state, spec)
     if spec.bundle is not None and spec.bundle != job.spec.bundle:
         require_level(node, spec, node.cluster.state.feature_level)
         # A rollback must also work while a holder is down.
@@ -219,6 +225,7 @@ async def _commit_update(
             renews=renews,
             scales=scales,
             is_patch=is_patch,
+            rebinds=rebinds,
         )
     )
     if may_have_failed:

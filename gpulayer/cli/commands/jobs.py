@@ -328,7 +328,7 @@ def _print_explanation(replica: ExplainedReplica, job_reason: ReasonJson | None,
 def job_endpoints(
     job: JobName, /, *, watch: bool = False, wait: str | None = None, json: Json = False, connection: Connection = LOCAL
 ) -> None:
-    """Print host:port of each ready replica.
+    """Print host:port of each ready replica. For a service that needs a key, use `job url`.
 
     Parameters
     ----------
@@ -351,18 +351,25 @@ def job_endpoints(
                 print_json(listed, indent=None)
             else:
                 separator = [""] if place or not listed else []
-                print_now(*separator, *(item["endpoint"] for item in listed))
+                print_now(*separator, *_usable_endpoints(connection.client(), job, listed))
                 _note_unverified(listed)
         return
     listed = _once_gossiped(handle, ready)
     if json:
         print_json(listed)
         return
-    for item in listed:
-        print_line(item["endpoint"])
+    for endpoint in _usable_endpoints(connection.client(), job, listed):
+        print_line(endpoint)
+    _note_unverified(listed)
+
+
+def _usable_endpoints(client: Client, job: str, listed: Sequence[ReadyEndpoint]) -> list[str]:
+    """Leave out the closed endpoints of other hosts, with a note. Here, another program may have such a port."""
+    own_nodes = []
     if any(item.get("closed") for item in listed):
         note(f"note: other machines reach it only through the gateway; see gpulayer job url {job}")
-    _note_unverified(listed)
+        own_nodes = [node["name"] for node in client.nodes() if node["is_self"] and client.is_local]
+    return [item["endpoint"] for item in listed if not item.get("closed") or item["node"] in own_nodes]
 
 
 @Help(examples={"Print the URL.": "gpulayer job url web"})

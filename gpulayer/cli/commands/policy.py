@@ -4,14 +4,10 @@ The *policy* is the cluster's settings, together with the limits of *owners*, th
 limit applies to each owner separately. For example, after `policy set --max-gpus 8` and `policy set --owner alice
 --max-gpus 16`, alice may hold 16 GPUs, and every other owner 8. A *class* is several owners in one argument, as in
 alice,bob or @FILE.
-
-With --gateway-only or --close-exposed, the nodes *filter* direct connections to the affected replicas. `open_replicas`
-lists those that can still be reached without the gateway.
 """
 
 from __future__ import annotations
 
-import time
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
@@ -32,8 +28,6 @@ from gpulayer.model.units import format_duration, parse_duration
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.responses.access import PolicyJson
-
-_FILTER_SECONDS_MAX = 3.0
 
 
 @Help(examples={"Show the policy.": "gpulayer policy show"})
@@ -58,7 +52,6 @@ def policy_show(*, json: Json = False, connection: Connection = LOCAL) -> None:
         ),
         "Limit an owner's use of models": "--rpm --tpm --concurrency --daily-budget --monthly-budget --outside-budget",
         "Set the rules of the queue": "--half-life --idle-timeout",
-        "Close ports": "--gateway-only --close-exposed",
         "Keep people apart": "--create-accounts --account-uids --limit-memory",
     },
 )
@@ -83,8 +76,6 @@ def policy_set(
     monthly_budget: str | None = None,
     outside_budget: str | None = None,
     owner: str | None = None,
-    gateway_only: bool | None = None,
-    close_exposed: bool | None = None,
     create_accounts: bool | None = None,
     account_uids: Annotated[str | None, Parameter(metavar="FIRST-LAST")] = None,
     limit_memory: bool | None = None,
@@ -136,11 +127,6 @@ def policy_set(
         Tokens per UTC month at the routes' URLs. Once they are spent, the cluster's own models still answer.
     owner
         Set the limits of this user only. For several, give alice,bob, team:NAME, or @FILE with one name on each line.
-    gateway_only
-        Close models and private services to direct connections, so that a key is the only way to them.
-        --gateway-only=false opens them again.
-    close_exposed
-        Close every exposed service in the same way, except those with --public or --expose-port.
     create_accounts
         Let each root daemon create a Unix account for a user who has none there, when their first job starts.
     account_uids
@@ -167,7 +153,7 @@ def policy_set(
         "outside-budget": outside_budget,
     }
     limits = {KEY_OF_OPTION[option]: limit_of(option, value) for option, value in given.items() if value is not None}
-    settings = (half_life, idle_timeout, gateway_only, close_exposed, create_accounts, account_uids, limit_memory)
+    settings = (half_life, idle_timeout, create_accounts, account_uids, limit_memory)
     if all(setting is None for setting in settings) and not limits:
         raise InvalidRequest("nothing to set", hint="add --half-life, --idle-timeout or a limit such as --max-gpus")
     client = connection.client()
@@ -176,8 +162,6 @@ def policy_set(
         half_life_seconds=None if half_life is None else parse_duration(half_life, "--half-life"),
         idle_timeout_seconds=None if idle_timeout is None else parse_duration(idle_timeout, "--idle-timeout"),
         limits=limits or None,
-        gateway_only=gateway_only,
-        close_exposed=close_exposed,
         create_accounts=create_accounts,
         account_uids=account_uids,
         limit_memory=limit_memory,
@@ -185,8 +169,6 @@ def policy_set(
     is_for_class = owner is not None and is_class([owner])
     for each in existing_owners(client, owner) if owner and is_for_class else [owner]:
         changed = set_for(owner=each)
-    if gateway_only or close_exposed:
-        changed = _wait_for_filters(client, changed)
     _print(changed, json=json)
     _note_effects(changed, has_set_idle_timeout=idle_timeout is not None, has_set_uids=account_uids is not None)
     if owner is not None and not is_for_class:
@@ -198,15 +180,6 @@ def _note_effects(policy: PolicyJson, *, has_set_idle_timeout: bool, has_set_uid
         note("note: downloads and work on the CPU count as idle time; a job with --idle-timeout 0 is exempt")
     if has_set_uids and not policy.get("create_accounts"):
         note("note: no account is created until you add --create-accounts")
-
-
-def _wait_for_filters(client: Client, policy: PolicyJson) -> PolicyJson:
-    """Give the nodes time to close what they can, so that only the other replicas are named."""
-    deadline = time.monotonic() + _FILTER_SECONDS_MAX
-    while policy.get("open_replicas") and time.monotonic() < deadline:
-        time.sleep(0.2)
-        policy = client.policy()
-    return policy
 
 
 def _note_likely_person(client: Client, owner: str) -> None:
@@ -238,14 +211,6 @@ def _print(policy: PolicyJson, *, json: bool) -> None:
         print_line("limit-memory: on")
         for sentence in policy["unenforced"]:
             print_line(f"  {sentence}")
-    if policy.get("gateway_only"):
-        print_line("gateway-only: on")
-    if policy.get("close_exposed"):
-        print_line("close-exposed: on")
-    if policy.get("gateway_only") or policy.get("close_exposed"):
-        for each in policy["open_replicas"]:
-            port = f" at port {each['port']}" if "port" in each else ""  # absent before 0.7.0
-            print_line(f"  {each['replica']} on {each['node']} is open to {each['open_to']}{port}; {each['hint']}")
 
 
 def _shown(key: str, value: float | str) -> str:

@@ -55,7 +55,4 @@ def _lines_after_update(job: Job, changed: Collection[str]) -> list[str]:
         return [f"note: a new URL or port opens when the update has succeeded; see gpulayer job url {status['name']}"]
     if status.get("gateway"):
         return url_lines(job, wait=True)
-    closed = (each["endpoint"] for each in job.endpoint_documents() if each.get("closed"))
-    if any(endpoint.startswith("127.") for endpoint in closed):
-        return [f"note: it listens on loopback until you run gpulayer job update {status['name']} --renew"]
     return []

@@ -84,7 +84,7 @@ def until_ready(
             if before is None:
                 _raise_if_idle_before_ready(job, status)
             if _is_ready_and_settled(status):
-                _print_ready(status, more or {}, json=json)
+                _print_ready(status, more or {}, json=json, has_gateway=not in_foreground)
                 return
             _raise_if_replica_stays_ended(job, status)
     except WaitTimeout:
@@ -179,13 +179,13 @@ def left_running(job: Job, before: JobStatusJson | None = None, revision: int = 
     )
 
 
-def _print_ready(status: JobStatusJson, more: Mapping[str, object], *, json: bool) -> None:
+def _print_ready(status: JobStatusJson, more: Mapping[str, object], *, json: bool, has_gateway: bool) -> None:
     if json:
         print_json({**status, **more})
         return
     print_line(status["id"])
     for replica in status["replicas"]:
-        if replica["endpoint"]:
+        if replica["endpoint"] and not (has_gateway and replica.get("closed")):
             print_line(replica["endpoint"])
 
 

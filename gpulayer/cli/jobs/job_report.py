@@ -399,7 +399,7 @@ def _replica_heading(replica: ReplicaJson, last: int) -> str:
         rank=replica.get("rank"),
         state=replica["state"],
         node=replica["node"],
-        endpoint=replica["endpoint"],
+        endpoint=None if replica.get("closed") else replica["endpoint"],
         verified="no" if replica["endpoint_verified"] is False else None,
         restarts=replica["restarts"],
         retries=replica.get("retries") or None,

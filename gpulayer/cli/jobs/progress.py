@@ -327,7 +327,8 @@ class ServiceProgress(_Progress):
                 # The old instance being ready says nothing about the update.
                 return ProgressLine()
             case "ready":
-                return ProgressLine(f"ready at {replica['endpoint']}" if replica["endpoint"] else "ready")
+                is_usable = replica["endpoint"] and (self._in_foreground or not replica.get("closed"))
+                return ProgressLine(f"ready at {replica['endpoint']}" if is_usable else "ready")
             case "waiting":
                 return self._unless_it_is_routine(waiting_line(replica))
             case "assigned" | "starting" if not reason or reason["code"] in _NORMAL_START_REASONS:

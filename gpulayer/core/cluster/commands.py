@@ -30,7 +30,7 @@ from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.image import ImagePin
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.left_files import LeftFiles
-from gpulayer.model.jobs.replica import DeviceShare, Outcome, OwnFiles, Saved, SetAside
+from gpulayer.model.jobs.replica import Closing, DeviceShare, Outcome, OwnFiles, Saved, SetAside
 from gpulayer.model.jobs.reported import ResultFile
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.restores import FoundDirectory
@@ -288,6 +288,8 @@ class UpdateJob(Struct, frozen=True, kw_only=True):
     """Also apply the spec's replica count, which is otherwise ignored."""
     is_patch: bool = False
     """The requester has changed single options, and has not given a complete specification."""
+    rebinds: bool = False
+    """Also replace instances that would run alike, because their $HOST changes."""
 
 
 class GiveJob(Struct, frozen=True, kw_only=True):
@@ -405,6 +407,7 @@ class Placement(Struct, frozen=True, kw_only=True):
     planned_save_seconds: float = 0.0
     displaces: tuple[JobId, ...] = ()
     """The models in use whose last room it takes."""
+    closing: Closing = ""
 
 
 class Closed(Struct, frozen=True, kw_only=True):

@@ -30,6 +30,7 @@ from gpulayer.model.access.closed_services import is_closed
 from gpulayer.model.access.keys import KeyRules, UseLimits
 from gpulayer.model.access.logins import follows, logins_by_name
 from gpulayer.model.access.people import Person
+from gpulayer.model.access.port_switches import is_closed_by_switch
 from gpulayer.model.access.standing import record_of, signed_in_person
 from gpulayer.model.access.token_counts import HOUR_SECONDS
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
@@ -211,7 +212,7 @@ def _exposed(state: ClusterState, job: Job, is_shared: bool) -> ExposedService:
         gpu_holders=_shortened(describe_holders(state, job)) if failed is None else "",
         may_use_cpu=_may_use_cpu(state, job),
         stand_in=job.serving.stand_in_job,
-        is_closed=is_closed(state, job),
+        is_closed=is_closed(state, job) or is_closed_by_switch(state, job),
         is_by_operator=spec.requirements.user is None,
         is_notebook=is_notebook(job),
     )

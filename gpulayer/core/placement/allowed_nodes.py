@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.placement.fit import Choice, fit, gpus_of, left_of, suits
 from gpulayer.core.placement.refusal import (
+    MissingSoftware,
     NotChosen,
     NotPlaceable,
     OwnedByTeam,
@@ -23,9 +24,11 @@ from gpulayer.core.placement.refusal import (
     TooManyGpus,
     is_permanent,
 )
+from gpulayer.model.access.closed_services import changes_host, needs_filter
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.nodes.node import Node
+from gpulayer.model.nodes.software import PORT_FILTER
 from gpulayer.model.scheduling.guests import Tenure, kept_hosts_of, team_of_host, tenure_of_owner
 from gpulayer.model.scheduling.quota import limits_of
 from gpulayer.model.state.cluster import ClusterState
@@ -64,6 +67,8 @@ def refusal_by_options(state: ClusterState, spec: JobSpec, owner: str, node: Nod
         return NotChosen(node=node.name, is_excluded=not spec.on_nodes or node.name in spec.on_nodes)
     if not spec.may_run_on(node.name):
         return NotChosen(node=node.name, is_excluded=False, lacks_origin=True)
+    if needs_filter(state, spec, owner) and changes_host(node):
+        return MissingSoftware(node=node.name, needed=PORT_FILTER, there=None)
     if _has_fixed_size(state, spec, owner) and len(gpus_of(node)) * MILLI > spec.requirements.gpus_milli:
         return TooManyGpus(node=node.name, all=len(gpus_of(node)), requested_milli=spec.requirements.gpus_milli)
     if not spec.preemptible and _would_be_guest(state, spec, owner, node.name):
@@ -94,7 +99,7 @@ def is_allowed(state: ClusterState, spec: JobSpec, owner: str, node: Node) -> bo
 def restriction_of(state: ClusterState, spec: JobSpec, owner: str) -> Hashable:
     """Return None if every node is allowed. Otherwise it is equal for equal requirements with the same nodes."""
     parts = *spec.node_names, _nodes_beside_its_jobs(state, spec, owner), _has_fixed_size(state, spec, owner)
-    parts += (hosts_of_its_files(state, spec, owner),)
+    parts += (hosts_of_its_files(state, spec, owner), needs_filter(state, spec, owner))
     if foreign := [host for host in state.team_hosts if _would_be_guest(state, spec, owner, host)]:
         parts += (spec.preemptible, *((host, team_of_host(state, host)) for host in foreign))
     return parts if any(parts) else None

@@ -41,9 +41,10 @@ from gpulayer.core.placement.score import Score
 from gpulayer.core.placement.site import Site
 from gpulayer.core.placement.unplaced import Refusals
 from gpulayer.core.placement.view import View
+from gpulayer.model.access.closed_services import closing_of
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.limits import TOGETHER_MAX
-from gpulayer.model.jobs.replica import Assignment, DeviceShare
+from gpulayer.model.jobs.replica import Assignment, Closing, DeviceShare
 from gpulayer.model.scheduling.guests import Tenure
 from gpulayer.model.scheduling.pool import first_instance, has_weights, yields_between_runs
 from gpulayer.model.state.cluster import Job
@@ -71,6 +72,7 @@ class Placed(Struct, frozen=True, kw_only=True):
     borrowed_from: JobId | None = None
     planned_save_seconds: float = 0.0
     displaces: tuple[JobId, ...] = ()
+    closing: Closing = ""
 
 
 class Result(Enum):
@@ -652,6 +654,7 @@ class Draft:
             score=score,
             next_best=tuple((other, found.loss_milli) for found, other in others),
             borrowed_from=lender or self.owners.lender(job, 1, starts_now=True),
+            closing=closing_of(self._state, job),
         )
         if job.save_seconds_max:
             seconds = self.reservations.save_seconds(job, node, access[0], placed.borrowed_from)

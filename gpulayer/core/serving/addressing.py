@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from itertools import takewhile
 
-from gpulayer.core.serving.wishes import value_of
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.serving.engine_keys import KEY_OPTIONS, key_variables
@@ -28,15 +27,6 @@ def refuse_key_variables(given: JobSpec) -> None:
     """Raise InvalidRequest if a variable gives the engine a key. Only a public model's clients could send that one."""
     if not given.public and (found := key_variables(given)):
         raise InvalidRequest(f"{found[0]} would make the model unreachable", hint=f"remove it: {_KEYS}", field="env")
-
-
-def notes_on_address(arguments: Sequence[str]) -> list[str]:
-    if value_of(("--host",), arguments) is None:
-        return []
-    return [
-        "the engine's --host replaces the address at which the gateway expects it; with 0.0.0.0, anyone who reaches "
-        "the node can use the model without a key. Remove it, unless you want that"
-    ]
 
 
 def names_and_rest(arguments: Sequence[str], *, is_public: bool = False) -> tuple[list[str], list[str]]:

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple, get_args
 from msgspec.structs import replace
 
 from gpulayer.core.serving.adapter_templates import choose_template
-from gpulayer.core.serving.addressing import names_and_rest, notes_on_address, refuse_key_variables
+from gpulayer.core.serving.addressing import names_and_rest, refuse_key_variables
 from gpulayer.core.serving.backends import lacks_default_backend, portable_backend
 from gpulayer.core.serving.builds import Source, is_built_in
 from gpulayer.core.serving.choice import Chosen, choose
@@ -188,7 +188,6 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
             *template_notes,
             *notes_on_driver(chosen, choices[0], lacking, has),
             *notes_on(asked, chosen, arguments, candidates),
-            *notes_on_address(arguments),
         ],
         size=chosen.size,
         node=chosen.node,

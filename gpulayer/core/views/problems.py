@@ -17,7 +17,7 @@ from itertools import islice
 
 from gpulayer.core.cluster.checkpoints.checkpoints import is_stranded
 from gpulayer.core.views.addresses import gateway_of
-from gpulayer.core.views.open_replicas import open_port
+from gpulayer.core.views.open_ports import open_port
 from gpulayer.core.views.status_types import JobView, ReplicaView
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.replica import CRASH_LOOP_RUNS, ReplicaStatus

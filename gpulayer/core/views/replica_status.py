@@ -32,6 +32,7 @@ from gpulayer.core.views.status_types import (
     ReplicaView,
     Successor,
 )
+from gpulayer.model.access.closed_services import needs_key
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import CRASH_LOOP_RUNS, STEADY_SECONDS, Assignment, Exit, Outcome, ReplicaStatus
@@ -161,6 +162,7 @@ def _recorded(
         reason=None,
         node=node_names.get(node_id, node_id) if node_id is not None else "",
         node_id=node_id,
+        is_closed=needs_key(job.spec) or (assignment is not None and assignment.is_on_loopback),
         attempt=replica.shown_attempt,
         attempts=replica.attempts,
         devices=assignment.devices if assignment is not None else (),

@@ -93,6 +93,8 @@ class ReplicaView(Struct, frozen=True, kw_only=True):
     node_id: NodeId | None = None
     """For a waiting replica, its last node, which has its logs."""
     endpoint: Endpoint | None = None
+    is_closed: bool = False
+    """Clients must use the gateway, and not its endpoint."""
     attempt: int = 0
     attempts: int = 0
     """How many it has had. `attempt` is not the last one if an older run has outlasted its retry."""

@@ -1,22 +1,33 @@
-"""Decide which services only gateways may reach. Pure.
+"""Decide which services only gateways may reach, and how a node keeps everybody else out. Pure.
 
-Who may call a service decides which setting closes it: `gateway-only` covers models and private services, and
-`close-exposed` every service that needs a key. Gateways reach a closed replica through the gateway of its node.
+Whatever needs a key at the gateway is *closed* at its own port. Gateways reach it through the gateway of its node.
 
-A served model always listens on loopback. A user's own command may behave differently there, so it gets loopback as
-$HOST only on a node without a packet filter. It may also ignore $HOST: core/views/open_replicas.py has the outcome.
+- A model from `serve` listens on loopback, on every node.
+- A user's own command may behave differently on loopback. It keeps its node's address as $HOST, and the node filters
+  the port (runtime/process/port_filter.py).
+- A node that cannot filter gives such a command loopback as $HOST, and stops it if it listens anywhere else.
+
+An *open revision* is one from before feature level 9. Its port is filtered where that is possible, but it keeps its
+$HOST, and is never stopped. core/views/open_ports.py reports it. port_switches.py has the rules of the earlier levels.
 """
 
 from __future__ import annotations
 
 import re
+from ipaddress import ip_address
 
+from gpulayer.model.errors import Refused
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.replica import Closing
+from gpulayer.model.nodes.node import Node
+from gpulayer.model.nodes.software import PORT_FILTER, Software
 from gpulayer.model.serving.gateway import Catalog
 from gpulayer.model.serving.plan_record import engine_of
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
+
+CLOSING_LEVEL = level_of("Job.open_revisions")
 
 
 def needs_key(spec: JobSpec) -> bool:
@@ -24,51 +35,76 @@ def needs_key(spec: JobSpec) -> bool:
     return (spec.expose or bool(spec.models)) and not spec.public
 
 
-def is_covered_by_gateway_only(spec: JobSpec) -> bool:
-    return spec.private or (bool(spec.models) and not spec.public)
-
-
-def is_covered_by_close_exposed(spec: JobSpec) -> bool:
-    return needs_key(spec) and spec.expose_port is None
-
-
-def closes_by_access(state: ClusterState) -> bool:
-    """Return `Job.closes_by_access` for a service that is submitted or updated now."""
-    return state.feature_level >= level_of("Job.closes_by_access")
-
-
 def is_closed(state: ClusterState, job: Job) -> bool:
+    return state.feature_level >= CLOSING_LEVEL and needs_key(service_of(state, job).spec)
+
+
+def closing_of(state: ClusterState, job: Job) -> Closing:
+    """Return how the port of the job's next instance is closed."""
     service = service_of(state, job)
-    spec = service.spec
-    if state.policy.closes_exposed and is_covered_by_close_exposed(spec):
-        return True
-    # 0.6.0 left the other models open, and programs may rely on that until the owner's next update.
-    is_due = service.closes_by_access or spec.private or _is_served_model(spec)
-    return state.policy.is_gateway_only and is_covered_by_gateway_only(spec) and is_due
+    if not is_closed(state, job) or service.revision in service.open_revisions:
+        return ""
+    return "loopback" if is_served_model(service.spec) and not ranks_meet_at_host(service.spec) else "filter"
 
 
-def starts_on_loopback(state: ClusterState, job: Job) -> bool:
-    """Return whether the job's next instance must listen on loopback."""
-    spec = service_of(state, job).spec
-    return is_closed(state, job) and _is_served_model(spec) and not _ranks_meet_at_host(spec)
+def is_closed_on_node(catalog: Catalog, job: JobId, spec: JobSpec | None) -> bool:
+    """Return whether a node filters a job's ports. It must agree with the gateways, which follow the catalog."""
+    for service in catalog.services:
+        if job in (service.job, service.stand_in):
+            return service.is_closed
+    # An assignment may arrive before the catalog has its service, and outlasts that entry.
+    return spec is not None and needs_key(spec)
 
 
-def may_use_loopback(state: ClusterState, job: Job) -> bool:
-    """Return whether the job's next instance gets loopback as $HOST if its node cannot filter the port."""
-    service = service_of(state, job)
-    if not service.closes_by_access or _is_served_model(service.spec):
+def can_filter(node: Node) -> bool:
+    return PORT_FILTER in dict(node.capabilities.software or ())
+
+
+def changes_host(node: Node) -> bool:
+    """Return whether a user's command gets another $HOST on this node if its service is closed."""
+    return not can_filter(node) and not ip_address(node.advertise).is_loopback
+
+
+def must_rebind(state: ClusterState, job: Job, spec: JobSpec) -> bool:
+    """Return whether an update to `spec` needs new processes, because the running ones listen on the wrong address."""
+    if state.feature_level < CLOSING_LEVEL:
         return False
-    return is_closed(state, job) and not keeps_address(state, service.spec) and not step_before_loopback(service.spec)
+    for instance in (instance for replica in job.wanted for instance in replica.instances):
+        if (node := state.nodes.get(instance.node)) is None:
+            continue
+        if needs_key(spec) and not needs_key(job.spec) and not can_filter(node):
+            return True
+        # Without the gateway, nobody on another host could reach it.
+        is_on_loopback = instance.is_on_loopback or (instance.may_use_loopback and changes_host(node))
+        if is_on_loopback and job.spec.is_exposed and not spec.is_exposed:
+            return True
+    return False
 
 
-def keeps_address(state: ClusterState, spec: JobSpec) -> bool:
-    """Under `gateway-only` alone, a private app keeps the $HOST that 0.6.0 gave it. It might fail on loopback."""
-    return not spec.models and not state.policy.closes_exposed
+def needs_filter(state: ClusterState, spec: JobSpec, owner: str) -> bool:
+    """Return whether a service must avoid the nodes that would give it loopback as $HOST."""
+    if state.feature_level < CLOSING_LEVEL or not needs_key(spec) or not step_before_loopback(spec):
+        return False
+    own = (job for job in state.live_jobs_named(spec.name) if job.owner == owner)
+    return not any(job.spec == spec and job.revision in job.open_revisions for job in own)
+
+
+def require_closable(state: ClusterState, spec: JobSpec) -> None:
+    """Raise Refused if a new revision would break on loopback, and no node that it may use can filter its port."""
+    if state.feature_level < CLOSING_LEVEL or not needs_key(spec) or not (step := step_before_loopback(spec)):
+        return
+    nodes = [node for node in state.nodes.values() if spec.may_run_on(node.name)]
+    if any(map(changes_host, nodes)) and sum(not changes_host(node) for node in nodes) < (spec.nodes or 1):
+        raise Refused(
+            f"{spec.name} needs a key, so it must listen on loopback where a node cannot filter its port, "
+            "and this command would not work there",
+            hint=f"{step}, or {Software(PORT_FILTER).remedy}",
+        )
 
 
 def step_before_loopback(spec: JobSpec) -> str:
     """Return what the owner must change before the command works on loopback, or an empty string."""
-    if _ranks_meet_at_host(spec):
+    if ranks_meet_at_host(spec):
         return "make its ranks meet at $GPULAYER_ADDRESS"
     command = " ".join(spec.argv)
     # On loopback, Jupyter answers 403 unless the Host header is local, and a gateway passes on the client's.
@@ -77,19 +113,16 @@ def step_before_loopback(spec: JobSpec) -> str:
     return ""
 
 
-def is_closed_on_node(catalog: Catalog, job: JobId, spec: JobSpec | None, *, is_on_loopback: bool) -> bool:
-    """Return whether a node filters a job's ports. It must agree with the gateways, which follow the catalog."""
-    if not catalog.closes_ports:
-        return False
-    for service in catalog.services:
-        if job in (service.job, service.stand_in):
-            return service.is_closed
-    # An assignment may arrive before the catalog has its service, and outlasts that entry.
-    if is_on_loopback or spec is None:
-        return is_on_loopback
-    if catalog.closes_exposed and is_covered_by_close_exposed(spec):
-        return True
-    return catalog.is_gateway_only and is_covered_by_gateway_only(spec)
+def step_to_bind(spec: JobSpec) -> str:
+    """Return the change that makes a command listen only on $HOST. It quotes no argument, which may be a secret."""
+    command = " ".join(spec.argv)
+    if is_served_model(spec):
+        return "remove the engine's --host"
+    if "0.0.0.0" in command:
+        return "replace 0.0.0.0 with $HOST in its command"
+    if "http.server" in command:
+        return "add --bind $HOST after http.server"
+    return "make it listen only on $HOST, such as with --host $HOST"
 
 
 def service_of(state: ClusterState, job: Job) -> Job:
@@ -97,10 +130,10 @@ def service_of(state: ClusterState, job: Job) -> Job:
     return job if job.stands_in_for is None else state.jobs.get(job.stands_in_for, job)
 
 
-def _is_served_model(spec: JobSpec) -> bool:
+def is_served_model(spec: JobSpec) -> bool:
     return bool(spec.models) and engine_of(spec) is not None
 
 
-def _ranks_meet_at_host(spec: JobSpec) -> bool:
+def ranks_meet_at_host(spec: JobSpec) -> bool:
     """Return whether a group's ranks may look for each other at the address on which they listen."""
     return spec.has_groups and not any("GPULAYER_ADDRESS" in word for word in spec.argv)

@@ -237,6 +237,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """It was lost only briefly, so its files count for more than its replacement's (returned_copies.py)."""
     may_use_loopback: bool = False
     """It may listen on loopback or on its node's address (model/access/closed_services.py)."""
+    must_be_closed: bool = False
+    """Its node stops it rather than let other machines reach its port."""
     account_offer: AccountOffer | None = None
     may_return: bool = False
     """If its directory cannot be copied, its node refuses it (core/cluster/services/failed_moves.py)."""
@@ -355,6 +357,8 @@ class ReplicaStatus(Struct, frozen=True, kw_only=True):
         return self.state == "unready" and self.check is not None and self.check.restart_due
 
 
+Closing: TypeAlias = Literal["", "filter", "loopback"]
+"""How an instance's port is closed, if it must be (model/access/closed_services.py)."""
 Filtered: TypeAlias = Literal["nothing", "machines", "machines and accounts"]
 """What a node's packet filter keeps away from a replica's ports."""
 SandboxState: TypeAlias = Literal["fresh", "reused"]

@@ -31,6 +31,8 @@ VULKAN = "vulkan"
 """The loader. Each vendor has its own driver."""
 VULKAN_NVIDIA = "vulkan-nvidia"
 VULKAN_AMD = "vulkan-amd"
+PORT_FILTER = "port-filter"
+"""The daemon can close a port with nftables."""
 IN_CONTAINER = "in-container"
 IN_WSL = "in-wsl"
 """These two tell which changes to the node are possible, and so which advice."""
@@ -44,6 +46,7 @@ _REMEDIES: Mapping[str, str] = {
     COMPILER: "install gcc (apt install gcc libc6-dev, or dnf install gcc)",
     PYTHON_HEADERS: "install Python's headers (apt install python3-dev, or dnf install python3-devel)",
     UV: "install uv",
+    PORT_FILTER: "run the daemon as root, with nftables installed",
     CONTAINER_GPUS: "install the NVIDIA Container Toolkit",
     CUDA_COMPAT: "upgrade the NVIDIA driver",
     OPENMP: "install libgomp.so.1 (apt install libgomp1; without root, see docs/reference/engines.md)",

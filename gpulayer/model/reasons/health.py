@@ -39,13 +39,26 @@ def listens_on_former_address(address: str, expected: Endpoint) -> Reason:
 
 
 def listens_on_other_address(addresses: str, expected: Endpoint) -> Reason:
-    hint = f"make the service listen on $HOST ({expected.address}) or 0.0.0.0"
+    hint = f"make the service listen on $HOST ({expected.address})"
     return LISTENS_ELSEWHERE.reason(f"listens only on {addresses}, not on {expected}", hint=hint)
 
 
 def listens_on_other_port(sockets: str, expected: int, *, hint: str) -> Reason:
     usual = "wait if it is still starting; otherwise make it listen on $PORT (such as --port $PORT in a shell command)"
     return LISTENS_ELSEWHERE.reason(f"listens on {sockets}, but not on $PORT {expected}", hint=hint or usual)
+
+
+LISTENS_WITHOUT_KEY = ReasonKind(
+    code="listens_without_key",
+    headline="Stopped because its port was open",
+    meaning="The service needs a key, but listens beyond loopback without a [filter](reference/closed-ports.md).",
+    states=("backing_off", "stopping", "ended", "job"),
+    hint="change the command, or run the node's daemon as root, with nftables installed",
+)
+
+
+def listens_without_key(socket: str) -> Reason:
+    return LISTENS_WITHOUT_KEY.reason(f"listens on {socket}, where other machines could use it without its key")
 
 
 TOO_BUSY = ReasonKind(

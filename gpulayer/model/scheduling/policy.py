@@ -27,7 +27,7 @@ class ClusterPolicy(Struct, frozen=True, kw_only=True):
     limits: Mapping[str, Mapping[str, float]] = {}
     """By owner, then by a key of owner_limits.LIMITS. An owner's own number of GPUs is not here (quota.py)."""
     is_gateway_only: bool = False
-    """Models and private services are closed to direct connections (model/access/closed_services.py)."""
+    """Models and private services are closed to direct connections (model/access/port_switches.py)."""
     closes_exposed: bool = False
     """So is every exposed service that is not public and has no relayed port."""
     limits_memory: bool = False

@@ -6,11 +6,14 @@ import re
 from collections.abc import Iterator, Sequence
 from itertools import takewhile
 
+from msgspec.structs import replace
+
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.secret import name_of, variable_of
 
 KEY_OPTIONS = ("--api-key", "--api-key-file")
 _KEY_VARIABLES = frozenset(("VLLM_API_KEY", "LLAMA_API_KEY"))
+_KEY_ARGUMENT = re.compile(r"--api[-_]key(?:[-_]file)?[= ]+([^\s;&|]+)")
 _ENGINE = re.compile(r"vllm|sglang|llama[-_.](server|cpp)")
 
 
@@ -31,6 +34,12 @@ def admits_more_keys(spec: JobSpec, other: JobSpec) -> bool:
 
 def has_engine_key(spec: JobSpec) -> bool:
     return bool(_keys(spec))
+
+
+def with_only_keys(spec: JobSpec) -> JobSpec:
+    """Reduce any program's command to its keys, also those inside a shell script."""
+    keys = _KEY_ARGUMENT.findall(" ".join(spec.argv))
+    return replace(spec, argv=("program", *(f"--api-key={key}" for key in keys)))
 
 
 def _keys(spec: JobSpec) -> set[str | tuple[str, int | None]]:

@@ -157,10 +157,6 @@ class Catalog(Struct, frozen=True, kw_only=True):
     uids_version: int = 0
     """It changes with the setting that creates accounts, and is 0 while that is off."""
 
-    @property
-    def closes_ports(self) -> bool:
-        return self.is_gateway_only or self.closes_exposed
-
     def target_names(self) -> dict[JobId, str]:
         """Return the name of each service and each URL, by the id under which its traffic is counted."""
         urls = {target.id: target.url for route in self.routes for target in route.urls}

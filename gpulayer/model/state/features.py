@@ -565,7 +565,11 @@ _ROWS: tuple[Feature, ...] = (
     # These add no format, and change what `apply` computes (LEVEL_OF_0_9).
     Feature(level=8, name="resuming a stateful service", formats=()),
     Feature(level=8, name="losses that use no retry, and an audience that waits for its update", formats=()),
-    Feature(level=9, name="closing every port that needs a key", formats=()),
+    Feature(
+        level=9,
+        name="closing every port that needs a key",
+        formats=("Job.open_revisions", "Placement.closing", "Assignment.must_be_closed", "UpdateJob.rebinds"),
+    ),
     Feature(level=9, name="root for admins", formats=("Requirements.avoids_root", "Capabilities.runs_jobs_as_root")),
     # Add new features above this line.
 )

@@ -209,7 +209,9 @@ class StoredJob(Struct, frozen=True, kw_only=True):
     declared_access: tuple[str, ...] = ()
     """The options of access that a complete specification has turned on (model/jobs/access_options.py)."""
     closes_by_access: bool = False
-    """It is a service that was submitted or updated at level 6 or later (model/access/closed_services.py)."""
+    """It is a service that was submitted or updated at level 6 or later (model/access/port_switches.py)."""
+    open_revisions: tuple[int, ...] = ()
+    """The revisions that keep their $HOST from before level 9 (model/access/closed_services.py)."""
     outlasts_outages: bool = False
     """It is a batch from feature level 4 or later, and so has the times of core/cluster/nodes/outages.py."""
     save_seconds_max: float = 0.0

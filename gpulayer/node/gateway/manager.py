@@ -284,7 +284,8 @@ class Gateway:
         if self._job_access.current is not None:
             return True  # the worker for tunnels also serves this node's jobs
         replicas = self._table().nodes[self._context.own].replicas.values()
-        return self._store.catalog.value.closes_ports or any(each.is_on_loopback for each in replicas)
+        services = self._store.catalog.value.services
+        return any(each.is_closed for each in services) or any(each.is_on_loopback for each in replicas)
 
     def _chooser_port(self) -> int | None:
         """Return the first worker's port for other gateways, or else that of the worker for tunnels."""

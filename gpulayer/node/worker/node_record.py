@@ -32,13 +32,13 @@ from gpulayer.core.views.lost_address import at_lost_address
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.image import Containers
-from gpulayer.model.jobs.replica import LOOPBACK, Filtered, ReplicaStatus
+from gpulayer.model.jobs.replica import LOOPBACK, ReplicaStatus
 from gpulayer.model.jobs.scraping import valid_metrics_path
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.disk import FULL_OF_KEPT, DiskUse
 from gpulayer.model.nodes.node import Capabilities, Shutdown
 from gpulayer.model.nodes.record import Load, MarkedNode, NodeFacts, NodeRecord, ReplicaRecord
-from gpulayer.model.nodes.software import software_of_node
+from gpulayer.model.nodes.software import PORT_FILTER, software_of_node
 from gpulayer.model.reasons.nodes import address_lost
 from gpulayer.model.serving.gateway import GatewayFacts
 from gpulayer.model.state.features import SUPPORTED_LEVEL
@@ -54,6 +54,7 @@ from gpulayer.runtime.host.engines import installed_engines
 from gpulayer.runtime.host.load import LoadMeter, ReservableSpace, disk_free_mib
 from gpulayer.runtime.host.software import detect_software
 from gpulayer.runtime.process.node_accounts import NodeAccounts
+from gpulayer.runtime.process.port_filter import PortFilter
 from gpulayer.runtime.storage.data_dir import Membership, pin_level, pinned_level
 from gpulayer.runtime.ticks import Pace, next_tick
 from gpulayer.runtime.watch import Watch
@@ -97,7 +98,7 @@ class OwnRecord:
         containers_pass_gpus: Callable[[list[str]], bool],
         weights: Callable[[], Iterable[str]],
         accounts: NodeAccounts,
-        filtered: Callable[[AttemptId], Filtered],
+        port_filter: PortFilter,
         unenforced: tuple[tuple[str, str], ...],
         context: NodeContext,
         on_published: Callable[[], None],
@@ -121,7 +122,7 @@ class OwnRecord:
         self._reuse_keys = reuse_keys
         self._containers = containers
         self._accounts = accounts
-        self._filtered = filtered
+        self._port_filter = port_filter
         self._unenforced = unenforced
         self._weights = weights
         self._containers_pass_gpus = containers_pass_gpus
@@ -183,6 +184,7 @@ class OwnRecord:
         host = self._host
         inventory = self._devices.inventory
         nvidia = [each.uuid for each in inventory.accelerators if each.source == "nvml"]
+        software = self._software | ({PORT_FILTER: ""} if self._port_filter.can_filter else {})
         return Capabilities(
             accelerators=inventory.accelerators,
             cpus_milli=self._config.cpus_milli or host.cpus_milli,
@@ -209,7 +211,7 @@ class OwnRecord:
             unenforced=self._unenforced,
             weights=tuple(sorted(self._weights())),
             software=software_of_node(
-                self._software, inventory.accelerators, containers_pass_gpus=self._containers_pass_gpus(nvidia)
+                software, inventory.accelerators, containers_pass_gpus=self._containers_pass_gpus(nvidia)
             ),
         )
 
@@ -318,7 +320,7 @@ class OwnRecord:
                 gpu_percent=self._gpu_load.percents.get(attempt),
                 metrics=None if attempt.replica.index % order.spec.ranks else valid_metrics_path(order.spec),
                 ranks=order.spec.ranks,
-                filtered=self._filtered(attempt),
+                filtered=self._port_filter.state_of(attempt),
                 is_on_loopback=order.assignment.is_on_loopback or has_chosen_loopback,
             )
         return NodeRecord(facts=self.facts(), load=self._load, replicas=replicas)

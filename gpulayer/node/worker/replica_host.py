@@ -133,7 +133,7 @@ class ReplicaHost:
             containers_pass_gpus=self.supervisor.images.can_pass,
             weights=lambda: weights.store.sets,
             accounts=self.supervisor.accounts,
-            filtered=self.supervisor.port_filter.state_of,
+            port_filter=self.supervisor.port_filter,
             unenforced=self.supervisor.limit_groups.unenforced,
             context=context,
             on_published=on_change,

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from gpulayer.core.views.open_replicas import CLOSING_COMMAND
 from gpulayer.model.nodes.finding import Finding
 from gpulayer.model.reasons.services import OPEN_PORT
 from gpulayer.runtime.storage.last_failure import last_failure
@@ -56,21 +55,10 @@ def check_cluster(report: ConnectivityJson, status: StatusJson) -> Iterator[Find
 
 
 def check_access(policy: PolicyJson, *, has_accounts: bool) -> Iterator[Finding]:
-    """Name what needs no key. Without accounts, every job controls its node anyway."""
+    """Name the keys that are bound to no owner. Without accounts, every job controls its node anyway."""
     if has_accounts and policy.get("unbound_keys"):
         text = "some older keys would send their requests to any user who takes their service's name"
         yield Finding("access", "warning", text, "replace the keys that gpulayer token list names")
-    if policy.get("needs_closing"):
-        text = "other machines can use the models and private services at their own ports, without a key"
-        yield Finding("access", "warning", text, f"run {CLOSING_COMMAND}")
-        return
-    for each in policy.get("open_replicas", []):
-        is_open_to_all = each["open_to"] == "other machines"
-        if is_open_to_all and "close_exposed" in policy:
-            continue  # since 0.7.0, it is among the cluster's problems
-        if has_accounts or is_open_to_all:
-            text = f"{each['replica']} on {each['node']} is open to {each['open_to']}, without a key"
-            yield Finding("access", "warning", text, each["hint"])
 
 
 def _check_node(node: NodeJson, health: Health) -> Iterator[Finding]:

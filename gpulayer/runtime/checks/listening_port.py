@@ -42,6 +42,7 @@ from gpulayer.model.reasons.health import (
     listens_on_former_address,
     listens_on_other_address,
     listens_on_other_port,
+    listens_without_key,
 )
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.starts import port_held_by
@@ -280,6 +281,7 @@ class _Watched:
     """The trio times of the extra checks after a start, soonest last."""
     may_use_loopback: bool = False
     """`host` follows the run to loopback, or to the node's address."""
+    needs_loopback: Callable[[], bool]
     found: Listener | None = None
     since: float = 0.0
     next_search_at: float = math.inf
@@ -324,6 +326,7 @@ class ListenerChecks:
         is_awaited: bool = False,
         host: str | None = None,
         may_use_loopback: bool = False,
+        needs_loopback: Callable[[], bool] = lambda: False,
     ) -> None:
         """Check the run until `forget`. `pids` lists its processes, and is called only when a new socket appears."""
         now = trio.current_time()
@@ -335,6 +338,7 @@ class ListenerChecks:
             run=run,
             host=host or self._advertise,
             may_use_loopback=may_use_loopback,
+            needs_loopback=needs_loopback,
             port=port,
             tree=pids,
             first_checks=checks,
@@ -443,6 +447,9 @@ class ListenerChecks:
         watched.lookups = {
             each.inode: watched.lookups.get(each.inode, 0) + 1 for each in table if each.inode not in owned
         }
+        on_port = (each for each in table if each.port == watched.port and each.inode in owned)
+        if (beyond := [each for each in on_port if not _is_loopback(each.address)]) and watched.needs_loopback():
+            return listens_without_key(str(beyond[0]))
         ours = [each for each in candidates if each.inode in owned]
         if ours:
             refused = await refusal(watched.host, watched.port)

@@ -34,6 +34,8 @@ IDLE_TICKS_PER_CHECK = 12
 _SYSTEM_PATH = "/usr/sbin:/sbin:/usr/bin:/bin"
 # Open connections may finish when a running service is closed.
 _NEW = "tcp flags & (syn | ack) == syn"
+# Connection tracking has the priority -200, and destination NAT -100.
+_PRIORITIES = {"prerouting": -300, "input": 0, "output": -150}
 
 
 class ClosedPorts(NamedTuple):
@@ -49,12 +51,15 @@ def ruleset(table: str, closed: Mapping[AttemptId, ClosedPorts], own_uids: froze
     if closed:
         lines.append(f"add table inet {table}")
         lines += [
-            f"add chain inet {table} {hook} {{ type filter hook {hook} priority 0; }}" for hook in ("input", "output")
+            f"add chain inet {table} {hook} {{ type filter hook {hook} priority {priority}; }}"
+            for hook, priority in _PRIORITIES.items()
         ]
     comment = f'comment "{_digest(closed)}"'
     for ports, uid, _ in sorted(closed.values()):
         match = f"{_NEW} tcp dport {{ {', '.join(map(str, ports))} }}"
         uids = ", ".join(map(str, sorted({uid, *own_uids})))
+        # NAT skips an untracked packet, so a port that a container engine has published reaches the next rule too.
+        lines.append(f"add rule inet {table} prerouting iif != lo {match} fib daddr type local notrack")
         lines.append(f"add rule inet {table} input iif != lo {match} reject with tcp reset {comment}")
         lines.append(f"add rule inet {table} output oif lo {match} meta skuid != {{ {uids} }} reject with tcp reset")
     return "".join(f"{line}\n" for line in lines)
@@ -86,6 +91,10 @@ class PortFilter:
         self._listing = ""
         """How nft has printed the applied rules. Its wording differs from the script's, and between versions."""
         self._error = ""
+
+    @property
+    def can_filter(self) -> bool:
+        return os.geteuid() == 0 and not self._error
 
     def state_of(self, attempt: AttemptId) -> Filtered:
         if (applied := self._applied.get(attempt)) is None:
@@ -126,8 +135,11 @@ class PortFilter:
     async def run(self) -> None:
         """Restore a table that was deleted or changed, and drop the ports of ended runs, until cancelled."""
         try:
+            await self._probe()
             for tick in count():
                 await next_tick(VERIFY_SECONDS)
+                if self._error and tick % IDLE_TICKS_PER_CHECK == 0:
+                    await self._probe()
                 # While nothing is closed, an old table that has come back leaves no port open.
                 if self._applied or tick % IDLE_TICKS_PER_CHECK == 0:
                     await self._verify()
@@ -136,6 +148,16 @@ class PortFilter:
             with trio.CancelScope(shield=True):
                 if not self._closed():
                     await self.update()
+
+    async def _probe(self) -> None:
+        """Find out whether nft works before a port needs it. Root in a container usually lacks NET_ADMIN."""
+        async with self._lock:
+            if os.geteuid() != 0 or self._closed():
+                return
+            error = (await _nft("list tables\n")).error
+            if error != self._error:
+                self._error = error
+                self._changed()
 
     async def _verify(self) -> None:
         async with self._lock:

@@ -192,7 +192,15 @@ class RunTracker:
                 is_awaited=is_awaited,
                 host=self._context.content.get("host"),
                 may_use_loopback=bool(self._context.content.get("may_use_loopback")),
+                needs_loopback=self._needs_loopback,
             )
+
+    def _needs_loopback(self) -> bool:
+        """Return whether only the address on which the run listens can keep other machines out."""
+        port_filter = self._context.host.port_filter
+        # After a restart of the daemon, a working filter briefly has no rules on record.
+        is_unfiltered = not port_filter.can_filter and port_filter.fails_to_close(self._context.id)
+        return is_unfiltered and bool(self._context.content.get("must_be_closed"))
 
     def _pids(self) -> list[int]:
         shim = self.connection.shim

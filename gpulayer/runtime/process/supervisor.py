@@ -299,15 +299,14 @@ class Supervisor:
         return self.port_filter.allows(os.geteuid() if account is None else account.uid, port)
 
     def _closed_ports(self) -> dict[AttemptId, ClosedPorts]:
-        catalog = self.catalog()
-        if not catalog.closes_ports:
+        if self._services.node.is_local_run:  # it has no gateway, and so no keys
             return {}
+        catalog = self.catalog()
         closed = {}
         for id, ports in self.ports.by_attempt().items():
             order = self._wanted().get(id)
             spec = None if order is None else order.spec
-            is_on_loopback = order is not None and order.assignment.is_on_loopback
-            if not is_closed_on_node(catalog, id.replica.job, spec, is_on_loopback=is_on_loopback):
+            if not is_closed_on_node(catalog, id.replica.job, spec):
                 continue
             if spec is not None and spec.has_groups:
                 del ports[1:]  # its ranks use the others

@@ -252,7 +252,7 @@ function replicas(job, paging) {
     job.replicas.some((replica) => replica.rank) && ["Rank", (replica) => replica.rank, "number"],
     ["State", (replica) => (job.kind === "batch" ? batchBadge(batchState(replica)) : badge(replica.state))],
     ["Node", (replica) => nodeLink(replica.node)],
-    isLiveService && ["Endpoint", (replica) => (replica.endpoint ? h("code.nowrap", replica.endpoint) : NONE)],
+    isLiveService && ["Endpoint", (each) => (each.endpoint && !each.closed ? h("code.nowrap", each.endpoint) : NONE)],
     job.gpus > 0 && ["GPU use", gpuUse],
     hasCheck && ["Check", check],
     job.kind === "batch"

@@ -135,6 +135,7 @@ class ReplicaJson(TypedDict):
     next: Annotated[str | None, doc("What happens next.")]
     node: str | None
     endpoint: Annotated[str | None, doc("address:port, while the replica is ready.")]
+    closed: NotRequired[Annotated[bool, doc("Other machines reach it only through the gateway.")]]
     endpoint_verified: Annotated[bool | None, doc("Whether its node is up and confirms the endpoint.")]
     attempt: Count
     attempts: Annotated[Count, doc("How many it has had so far. Each has a sandbox of its own.")]
@@ -246,7 +247,7 @@ class JobJson(JobFields):
     replicas: Count
     node: Annotated[str | None, doc("The node of its first placed replica.")]
     nodes: Annotated[Count, doc("The number of nodes that its replicas are or were placed on.")]
-    endpoint: Annotated[str | None, doc("The endpoint of its first ready replica.")]
+    endpoint: Annotated[str | None, doc("The endpoint of its first ready replica, unless its port is closed.")]
     expected_start_utc: ReservedStart
 
 
@@ -405,7 +406,7 @@ class UsedModelJson(TypedDict):
 
 OpenPort: TypeAlias = Annotated[
     ReasonJson | None,
-    doc("How other machines reach an exposed service without its key. Absent if unknown, or for another user."),
+    doc("How other machines reach an exposed service without its key. Absent for another user."),
 ]
 
 
@@ -520,7 +521,7 @@ def job_summary(
         "replicas": fields["tasks"]["total"] if fields["tasks"] else wanted,
         "node": next(iter(nodes), None),
         "nodes": len(nodes),
-        "endpoint": next((str(replica.endpoint) for replica in view.replicas if replica.endpoint is not None), None),
+        "endpoint": next((str(each.endpoint) for each in view.replicas if each.endpoint and not each.is_closed), None),
         "expected_start_utc": view.start_by_utc,
     }
 
@@ -870,6 +871,7 @@ def replica_status(
         "next": view.next or None,
         "node": view.node or None,
         "endpoint": str(view.endpoint) if view.endpoint is not None else None,
+        "closed": view.is_closed,
         "endpoint_verified": view.is_verified if view.endpoint is not None else None,
         "attempt": view.attempt,
         "attempts": view.attempts,

@@ -175,6 +175,7 @@ def _name_and_index(item: tuple[AttemptId, ReplicaRecord]) -> tuple[str, int, in
 
 def _replica_to_json(attempt: AttemptId, reported: ReplicaRecord) -> NodeReplica:
     status = reported.status
+    is_reachable = status.endpoint is not None and status.state == "ready" and not reported.is_closed
     return {
         "job": attempt.replica.job,
         "name": reported.job_name,
@@ -183,7 +184,7 @@ def _replica_to_json(attempt: AttemptId, reported: ReplicaRecord) -> NodeReplica
         "attempt": attempt.attempt,
         "state": status.state,
         "reason": reason_to_json(status.reason),
-        "endpoint": str(status.endpoint) if status.endpoint is not None and status.state == "ready" else None,
+        "endpoint": str(status.endpoint) if is_reachable else None,
         "pid": status.pid,
         "restarts": status.restarts,
         "devices": devices_to_json(reported.devices),

@@ -9,15 +9,11 @@ LIMITS = ("limits", "owners", "more_limits")
 def test_each_setting_of_the_policy_changes_alone(snapshot):
     lab = Lab()
     lab.alice.get("/v1/policy")
-    lab.alice.post("/v1/policy", {"gateway_only": True})
+    lab.alice.post("/v1/policy", {"limit_memory": True})
     lab.ada.post("/v1/policy", {})
     for key, value in (
         ("half_life_seconds", 0),
         ("idle_timeout_seconds", 600),
-        ("gateway_only", True),
-        ("gateway_only", False),
-        ("close_exposed", True),
-        ("close_exposed", False),
         ("create_accounts", True),
     ):
         lab.ada.post("/v1/policy", {key: value}, only=(key,))
@@ -32,8 +28,6 @@ def test_a_setting_of_the_whole_cluster_cannot_have_an_owner(snapshot):
     lab = Lab()
     for setting in (
         {"half_life_seconds": 1},
-        {"gateway_only": True},
-        {"close_exposed": True},
         {"create_accounts": True},
     ):
         lab.ada.post("/v1/policy", {**setting, "owner": "alice"})
@@ -45,15 +39,6 @@ def test_limits_are_set_for_everyone_or_for_one_owner(snapshot):
     lab.ada.post("/v1/policy", {"limits": {"max_queued_jobs": 5, "max_gpus": 2}}, only=LIMITS)
     lab.ada.post("/v1/policy", {"limits": {"max_queued_jobs": "unlimited"}, "owner": "alice"}, only=LIMITS)
     lab.ada.post("/v1/policy", {"limits": {"max_queued_jobs": None}}, only=LIMITS)
-    assert lab.transcript == snapshot
-
-
-def test_a_user_learns_only_of_their_own_open_replicas(snapshot):
-    lab = Lab()
-    lab.serve(lab.alice, "llm", expose=True, model=["qwen"])
-    lab.ada.quietly.post("/v1/policy", {"gateway_only": True})
-    for client in (lab.ada, lab.alice, lab.bob):
-        client.get("/v1/policy", only=("open_replicas", "needs_closing", "unbound_keys"))
     assert lab.transcript == snapshot
 
 

@@ -3,14 +3,11 @@
 from gpulayer.model.access.people import NAME_SUFFIX
 from gpulayer.model.state.notification import TROUBLE
 from tests.cli.commands.responses import DAY, DENIED, HOUR, NOW, caller, page, reason
-from tests.cli.commands.scripted_shell import InTurn
-
-OPEN = {"replica": "llm.0", "node": "gpu1", "open_to": "other machines", "hint": "run the daemon as root"}
 
 
 def policy(**more):
     usual = {"half_life_seconds": 7 * DAY, "idle_timeout_seconds": 0, "limits": {}, "owners": {}}
-    return usual | {"open_replicas": []} | more
+    return usual | more
 
 
 def schedule(name="nightly", **more):
@@ -50,11 +47,9 @@ def test_a_quota_for_an_unknown_name_suggests_a_known_one(shell):
 
 def test_the_policy_shows_only_what_is_set(shell):
     limits = {"limits": {"max_priority": 50, "max_new": 3}, "owners": {"bob": {"max_priority": "unlimited"}, "eve": {}}}
-    shell.run_with_json("policy show", {"GET /policy": policy(open_replicas=[OPEN])})
+    shell.run_with_json("policy show", {"GET /policy": policy()})
     shell.run("policy show", {"GET /policy": policy(half_life_seconds=0, idle_timeout_seconds=HOUR, **limits)})
     shell.run("policy show", {"GET /policy": policy(create_accounts=True, account_uids="70000-99999")})
-    shell.run("policy show", {"GET /policy": policy(gateway_only=True, open_replicas=[OPEN])})
-    shell.run("policy show", {"GET /policy": policy(close_exposed=True, open_replicas=[OPEN | {"port": 20000}])})
     shell.assert_transcript()
 
 
@@ -64,7 +59,6 @@ def test_each_option_of_the_policy_reaches_the_request(shell):
         "",
         "--half-life 1d --json",
         "--idle-timeout 0",
-        "--gateway-only=false",
         "--account-uids 5000-6000",
         "--max-gpus 8 --gpu-hours 200/month --max-priority 50 --max-timeout 48h --max-stop-grace 1m --max-cpus 4",
         "--max-memory 2GiB --max-queued-jobs 9 --max-sandbox 3GiB --max-kept 5GiB",
@@ -74,15 +68,6 @@ def test_each_option_of_the_policy_reaches_the_request(shell):
     shell.script = {"POST /policy": policy(idle_timeout_seconds=HOUR, create_accounts=True, account_uids="5000-6000")}
     shell.run("policy set --idle-timeout 1h")
     shell.run("policy set --create-accounts --account-uids 5000-6000")
-    shell.assert_transcript()
-
-
-def test_closing_ports_waits_briefly_for_the_nodes(shell):
-    still_open = policy(gateway_only=True, open_replicas=[OPEN])
-    shell.script = {"POST /policy": still_open}
-    shell.run("policy set --gateway-only", {"GET /policy": InTurn(still_open, policy(gateway_only=True))})
-    shell.run("policy set --close-exposed", {"GET /policy": still_open})
-    shell.run("policy set --half-life 7d")
     shell.assert_transcript()
 
 

@@ -3,16 +3,30 @@
 import pytest
 from msgspec.structs import replace
 
+from gpulayer.core.cluster import commands as cmd
+from gpulayer.core.cluster.nodes.feature_levels import raise_level
 from gpulayer.core.gateway.tunnels import members_of, own_runs, with_way
+from gpulayer.core.placement.allowed_nodes import is_allowed
 from gpulayer.core.views.gossiped_jobs import KnownReplica
-from gpulayer.core.views.open_replicas import needs_closing, notes_on_open_port, open_replicas, port_warning
-from gpulayer.model.access.closed_services import is_closed, is_closed_on_node, may_use_loopback, starts_on_loopback
+from gpulayer.core.views.open_ports import open_port
+from gpulayer.model.access.closed_services import (
+    closing_of,
+    is_closed,
+    is_closed_on_node,
+    must_rebind,
+    require_closable,
+)
+from gpulayer.model.access.port_switches import is_closed_by_switch, may_use_loopback, starts_on_loopback
+from gpulayer.model.errors import Refused
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.jobs.replica import Endpoint, Listener, ReplicaStatus
+from gpulayer.model.nodes.accounts import Accounts
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.record import ReplicaRecord
+from gpulayer.model.nodes.software import PORT_FILTER
 from gpulayer.model.scheduling.policy import ClusterPolicy
 from gpulayer.model.serving.gateway import Catalog, ExposedService, GatewayFacts, Target, Tunnel
+from gpulayer.model.state.features import LEVEL_OF_0_9, SUPPORTED_LEVEL
 from tests.core.cluster.states import service
 from tests.core.sketch import facts, job, node, seen, state, table
 from tests.sim.small_models import served
@@ -53,10 +67,10 @@ def with_argument(spec, argument):
         (with_argument(replace(MODEL, nodes=2), "$GPULAYER_ADDRESS"), ON, True, True),
     ],
 )
-def test_a_served_model_and_its_stand_in_are_closed_alike(spec, policy, closed, on_loopback):
+def test_a_switch_has_closed_a_served_model_and_its_stand_in_alike(spec, policy, closed, on_loopback):
     cluster = state(job(spec), job(service("cpu"), stands_in_for="j-chat"), policy=policy)
     for each in cluster.jobs.values():
-        assert (is_closed(cluster, each), starts_on_loopback(cluster, each)) == (closed, on_loopback)
+        assert (is_closed_by_switch(cluster, each), starts_on_loopback(cluster, each)) == (closed, on_loopback)
 
 
 @pytest.mark.parametrize(
@@ -77,8 +91,8 @@ def test_who_may_call_a_service_decides_which_setting_closes_it(options, by_gate
     for setting, closed in (("is_gateway_only", by_gateway_only), ("closes_exposed", by_close_exposed)):
         cluster = state(new, policy=ClusterPolicy(**{setting: True}))
         keeps_address = setting == "is_gateway_only" and "models" not in options
-        assert (is_closed(cluster, new), may_use_loopback(cluster, new)) == (closed, closed and not keeps_address)
-        assert is_closed_on_node(Catalog(**{setting: True}), new.id, new.spec, is_on_loopback=False) == closed
+        assert is_closed_by_switch(cluster, new) == closed
+        assert may_use_loopback(cluster, new) == (closed and not keeps_address)
         assert not may_use_loopback(cluster, replace(new, closes_by_access=False))
 
 
@@ -95,37 +109,84 @@ def test_a_command_that_would_fail_on_loopback_keeps_its_address(spec, works):
     assert may_use_loopback(state(new, policy=ClusterPolicy(closes_exposed=True)), new) == works
 
 
-@pytest.mark.parametrize(
-    ("spec", "address", "policy", "step"),
-    [
-        (MODEL, "10.0.0.1", OFF, "--gateway-only"),
-        (MODEL, "10.0.0.1", ON, None),
-        (MODEL, "127.0.0.1", OFF, None),
-        (replace(MODEL, expose_port=9000), "10.0.0.1", ON, "--unset expose-port"),
-        (service("chat", expose=True), "10.0.0.1", ON, "--close-exposed"),
-        (service("chat", expose_port=9000), "10.0.0.1", ON, None),
-    ],
-)
-def test_a_port_that_will_be_open_is_named_before_the_service_runs(spec, address, policy, step):
-    waiting = job(spec)
-    found = port_warning(state(node("a", advertise=address), waiting, policy=policy), table(), waiting)
-    assert found is None if step is None else step in found.hint
+def host(name, *, filters=False, address="10.0.0.1", **has):
+    made = node(name, advertise=address)
+    software = ((PORT_FILTER, ""),) if filters else ()
+    return replace(made, capabilities=replace(made.capabilities, software=software, **has))
+
+
+def today(*parts):
+    return replace(state(*parts), feature_level=SUPPORTED_LEVEL)
 
 
 @pytest.mark.parametrize(
-    ("id", "spec", "is_on_loopback", "closed"),
+    ("spec", "closing"),
     [
-        ("j-chat", None, False, True),
-        ("j-cpu", None, False, True),
-        ("j-new", None, False, False),
-        ("j-new", None, True, True),
-        ("j-new", MODEL, False, True),
-        ("j-new", service(), False, False),
+        (MODEL, "loopback"),
+        (replace(MODEL, expose_port=9000), "loopback"),
+        (replace(MODEL, nodes=2), "filter"),
+        (replace(MODEL, public=True, shared=False), ""),
+        (PRIVATE, "filter"),
+        (service("chat", expose=True, expose_port=9000), "filter"),
+        (service("chat", expose_port=9000), ""),
+        (service("chat"), ""),
     ],
 )
-def test_a_node_follows_the_catalog_and_closes_what_that_does_not_list_yet(id, spec, is_on_loopback, closed):
-    assert is_closed_on_node(replace(CATALOG, is_gateway_only=True), id, spec, is_on_loopback=is_on_loopback) == closed
-    assert not is_closed_on_node(CATALOG, id, spec, is_on_loopback=is_on_loopback)
+def test_whatever_needs_a_key_is_closed_and_only_an_earlier_revision_keeps_its_host(spec, closing):
+    cluster = today(job(spec), job(service("cpu"), stands_in_for="j-chat"))
+    before = replace(cluster, feature_level=LEVEL_OF_0_9)
+    raised = raise_level(before, cmd.RaiseFeatureLevel(level=SUPPORTED_LEVEL, nodes=frozenset())).state
+    for id in cluster.jobs:
+        found = [
+            (is_closed(each, each.jobs[id]), closing_of(each, each.jobs[id])) for each in (cluster, before, raised)
+        ]
+        assert found == [(bool(closing), closing), (False, ""), (bool(closing), "")]
+
+
+@pytest.mark.parametrize(
+    ("current", "wanted", "filters", "instance", "rebinds"),
+    [
+        (service("chat"), PRIVATE, False, {}, True),
+        (service("chat"), PRIVATE, True, {}, False),
+        (service("chat", expose=True), PRIVATE, False, {"may_use_loopback": True}, False),
+        (PRIVATE, service("chat", expose=True, public=True), False, {"may_use_loopback": True}, False),
+        (PRIVATE, service("chat"), False, {"may_use_loopback": True}, True),
+        (PRIVATE, service("chat"), True, {"may_use_loopback": True}, False),
+        (PRIVATE, service("chat"), False, {}, False),
+    ],
+)
+def test_an_update_restarts_only_what_needs_another_host(current, wanted, filters, instance, rebinds):
+    placed = job(current, "a", instance=instance)
+    assert must_rebind(today(host("a", filters=filters), placed), placed, wanted) == rebinds
+
+
+def test_what_breaks_on_loopback_runs_only_where_its_host_stays():
+    spec = with_argument(PRIVATE, "jupyter lab")
+    nodes = host("a"), host("b", filters=True), host("c", address="127.0.0.1")
+
+    def allowed(placed):
+        return [is_allowed(today(*nodes, placed), placed.spec, placed.owner, each) for each in nodes]
+
+    assert allowed(job(spec)) == [False, True, True]
+    assert allowed(job(spec, open_revisions=(1,))) == allowed(job(PRIVATE)) == [True, True, True]
+    require_closable(today(*nodes), spec)
+    for refused in (replace(spec, node="a"), replace(PRIVATE, nodes=3)):
+        with pytest.raises(Refused):
+            require_closable(today(*nodes), refused)
+
+
+@pytest.mark.parametrize(
+    ("id", "spec", "closed"),
+    [
+        ("j-chat", None, True),
+        ("j-cpu", None, True),
+        ("j-new", None, False),
+        ("j-new", MODEL, True),
+        ("j-new", service(), False),
+    ],
+)
+def test_a_node_follows_the_catalog_and_closes_what_that_does_not_list_yet(id, spec, closed):
+    assert is_closed_on_node(CATALOG, id, spec) == closed
 
 
 @pytest.mark.parametrize(("closed", "on_loopback"), [(True, False), (False, True)])
@@ -167,51 +228,32 @@ def test_only_members_may_open_a_tunnel():
     assert members_of(table(*others)) == {"b"}
 
 
-@pytest.mark.parametrize(
-    ("spec", "address", "policy", "warns"),
-    [
-        (MODEL, "10.0.0.1", OFF, True),
-        (MODEL, "10.0.0.1", ON, False),
-        (MODEL, "127.0.0.1", OFF, False),
-        (replace(MODEL, public=True, shared=False), "10.0.0.1", OFF, False),
-    ],
-)
-def test_only_a_port_that_bypasses_a_key_causes_a_warning(spec, address, policy, warns):
-    nodes = node("a", advertise=address), node("b", advertise="127.0.0.1")
-    cluster = state(*nodes, job(spec), job(service()), policy=policy)
-    assert needs_closing(cluster) == bool(notes_on_open_port(cluster, spec)) == warns
-
-
-def still_open(spec=MODEL, policy=ON, address="10.0.0.1", on_loopback=False, nodes=None, **reported):
-    placed = job(spec, "a", instance={"is_on_loopback": on_loopback})
-    nodes = nodes or table(seen("a", replicas={ATTEMPT: record(**reported)}))
-    return list(open_replicas(state(node("a", advertise=address), placed, policy=policy), nodes))
+def still_open(spec=MODEL, level=SUPPORTED_LEVEL, accounts=None, nodes=None, listener=ON_ALL, **reported):
+    placed = job(spec, "a")
+    nodes = nodes or table(seen("a", replicas={ATTEMPT: record(listener=listener, **reported)}))
+    return open_port(replace(state(host("a", accounts=accounts), placed), feature_level=level), nodes, placed)
 
 
 @pytest.mark.parametrize(
     ("case", "open_to", "step"),
     [
-        ({"policy": OFF}, "other machines", "--gateway-only"),
+        ({"level": LEVEL_OF_0_9}, "other machines", "upgrade every node"),
         ({}, "other machines", "--renew"),
-        ({"spec": PRIVATE}, "other machines", "nftables"),
-        ({"spec": with_argument(MODEL, "--host=::"), "on_loopback": True}, "other machines", "nftables"),
-        ({"spec": with_argument(MODEL, "0.0.0.0"), "on_loopback": True}, "other machines", "nftables"),
-        ({"on_loopback": True}, "other accounts", "nftables"),
-        ({"address": "127.0.0.1"}, "other accounts", "nftables"),
-        ({"on_loopback": True, "listener": ON_ALL}, "other machines", "$HOST"),
-        ({"state": "unready", "endpoint": None, "listener": ON_ALL}, "other machines", "--renew"),
-        ({"spec": with_argument(MODEL, "--host"), "listener": ONLY_LOCAL}, "other accounts", "nftables"),
-        ({"filtered": "machines"}, "other accounts", "Unix account"),
+        ({"state": "unready", "endpoint": None}, "other machines", "--renew"),
+        ({"spec": with_argument(PRIVATE, "--host=0.0.0.0")}, "other machines", "replace 0.0.0.0 with $HOST"),
+        ({"spec": with_argument(PRIVATE, "jupyter lab")}, "other machines", "allow_remote_access"),
+        ({"listener": ONLY_LOCAL, "accounts": Accounts()}, "other users' jobs", "install nftables"),
     ],
 )
 def test_an_open_replica_is_reported_with_the_step_that_closes_it(case, open_to, step):
-    (found,) = still_open(**case)
-    assert found.open_to == open_to
+    found = still_open(**case)
+    assert open_to in found.text
     assert step in found.hint
 
 
 @pytest.mark.parametrize(
-    "case", [{"spec": service("chat")}, {"filtered": "machines and accounts"}, {"endpoint": None}, {"nodes": table()}]
+    "case",
+    [{"spec": service("chat")}, {"filtered": "machines"}, {"listener": ONLY_LOCAL}, {"nodes": table()}],
 )
 def test_no_other_replica_is_reported(case):
-    assert still_open(**case) == []
+    assert still_open(**case) is None

@@ -51,7 +51,7 @@ def test_one_file_restores_the_services_the_bundles_and_the_usage(tmp_path, make
         directory = built(old.start()[2], tmp_path / "cluster")
         wait_served(old[2])
         usage = old[1].client().usage(by=["job"])
-        run(old[2], "policy", "set", "--gateway-only")
+        run(old[2], "policy", "set", "--limit-memory")
         run(old[2], "cluster", "backup", "--whole", str(file))
         name = old[1].replica("site")["node"]
     finally:
@@ -68,7 +68,7 @@ def test_one_file_restores_the_services_the_bundles_and_the_usage(tmp_path, make
     again = new.client().usage(by=["job"], since_utc=usage["since_utc"], until_utc=usage["until_utc"])
     assert (again["rows"], usage["gpu_hours"] > 0) == (usage["rows"], True)
     assert changes(new, directory) == {}
-    assert new.client().policy()["gateway_only"]
+    assert new.client().policy()["limit_memory"]
     new.kill9()  # it cannot leave a cluster whose other node is gone
 
 

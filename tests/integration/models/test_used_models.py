@@ -202,7 +202,6 @@ def test_each_run_of_a_schedule_and_each_rerun_finds_the_model_again(daemon, tmp
 def test_a_sweep_reaches_a_closed_model_on_another_node_also_without_a_leader(cluster, tmp_path):
     hosts = cluster(2)
     leader = hosts[1]
-    leader.cli_json("policy", "set", "--gateway-only")
     serve(leader, "judge", node="n1")
     tokens = leader.call("GET", "/v1/tokens")
     sweep = leader.batch([*CALL, "judge"], uses="judge", node="n2", completions=8)

@@ -34,7 +34,8 @@ def files_with(text):
 
 def test_each_kind_of_table_becomes_json_or_an_error_with_its_line(shown):
     texts = [
-        '[policy]\ngateway_only = true\nhalf-life = "2h"\nidle-timeout = "1h"',
+        '[policy]\nlimit_memory = true\nhalf-life = "2h"\nidle-timeout = "1h"',
+        "[policy]\ngateway-only = true",
         '[limits.ann]\nhalf-life = "2h"',
         "[quotas]\nann = 1.5\nbob = inf\ncarl = 2027-01-01",
         '[notifications.ops]\nwebhook-secret = "HOOK"\nevents = ["job.failed"]',
@@ -83,7 +84,7 @@ def test_an_export_writes_each_setting_as_a_file_spells_it(shown):
     script = {"command": ["python", "run.py"]}
     urls = [{"url": "https://a", "timeout_seconds": 90}, {"url": "https://b"}]
     description = empty | {
-        "policy": {"gateway_only": True, "close_exposed": False, "half_life_seconds": 7200},
+        "policy": {"limit_memory": True, "half_life_seconds": 7200},
         "limits": {"ann@example.org": {"max_priority": 50, "max_timeout_seconds": 3600, "max_cpus": "unlimited"}},
         "quotas": {"ann": 2},
         "notifications": {"ops": {"webhook_secret": "HOOK"}},

@@ -5,7 +5,7 @@ from tests.api.lab import Lab
 WEB = {"spec": {"command": ["web"]}}
 NIGHTLY = {"spec": {"command": ["work"]}, "cron": "0 3 * * *"}
 EVERYTHING = {
-    "policy": {"half_life_seconds": 3600, "idle_timeout_seconds": 600, "gateway_only": True, "max_queued_jobs": 9},
+    "policy": {"half_life_seconds": 3600, "idle_timeout_seconds": 600, "limit_memory": True, "max_queued_jobs": 9},
     "limits": {"alice": {"max_queued_jobs": 3, "max_gpus": 2}},
     "quotas": {"bob": 1.5},
     "notifications": {"ops": {"webhook": "https://hooks.example/ops", "format": "slack"}},

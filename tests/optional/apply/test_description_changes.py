@@ -56,7 +56,7 @@ def test_every_other_object_is_set_once_and_removed(snapshot):
     daily = Schedule(owner="ann", spec=batch(), cron="0 3 * * *", timezone="UTC", next_utc=0.0)
     cases = {}
     for each in [
-        Wanted("policy", "", "", ClusterPolicy(half_life_seconds=7200.0, is_gateway_only=True)),
+        Wanted("policy", "", "", ClusterPolicy(half_life_seconds=7200.0, limits_memory=True)),
         Wanted("quotas", "ann", "ann", 2000),
         Wanted("notifications", "ops", "ops", Destination(name="ops", webhook="https://example.org/hook")),
         Wanted("schedules", "train", daily.key, daily, next_utc=NOW + 60, is_paused=True),

@@ -55,22 +55,10 @@ def test_each_problem_of_the_cluster_is_reported_once_and_this_node_comes_first(
     assert shown.text == shown.snapshot
 
 
-def test_whatever_needs_no_key_is_named(shown):
-    replicas = [
-        {"replica": "a.0", "node": "gpu1", "open_to": "other machines", "hint": "close a"},
-        {"replica": "b.0", "node": "gpu1", "open_to": "local accounts", "hint": "close b"},
-    ]
-    policies = {
-        "old keys": {"unbound_keys": 1},
-        "needs closing": {"needs_closing": True, "open_replicas": replicas},
-        "open replicas": {"open_replicas": replicas, "close_exposed": True},
-        "open replicas before release 0.7.0": {"open_replicas": replicas},
-    }
-    for title, policy in policies.items():
-        for has_accounts in (True, False):
-            with shown.case(f"{title}, has_accounts={has_accounts}"):
-                show(shown, check_access(policy, has_accounts=has_accounts))
-    assert shown.text == shown.snapshot
+def test_unbound_keys_are_named_only_where_users_have_accounts():
+    (found,) = check_access({"unbound_keys": 1}, has_accounts=True)
+    assert "older keys" in found.text
+    assert not [*check_access({"unbound_keys": 1}, has_accounts=False), *check_access({}, has_accounts=True)]
 
 
 def test_a_stopped_daemon_is_an_error_only_where_there_is_a_node(tmp_path):

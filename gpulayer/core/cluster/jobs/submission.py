@@ -38,7 +38,7 @@ from gpulayer.core.cluster.serving.model_access import with_used_models
 from gpulayer.core.cluster.weights.missing_updates import refusal_of_use, warnings_of_use
 from gpulayer.core.cluster.weights.renewed_updates import as_rerun, renewed
 from gpulayer.model import ranges
-from gpulayer.model.access.closed_services import closes_by_access
+from gpulayer.model.access.port_switches import closes_by_access
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import NAME_PATTERN, JobId, TokenId
 from gpulayer.model.jobs.access_options import access_of

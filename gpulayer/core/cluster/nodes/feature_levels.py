@@ -26,6 +26,8 @@ from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of,
 from gpulayer.core.cluster.commands import RaiseFeatureLevel
 from gpulayer.core.cluster.gateway.model_routes import BINDINGS_LEVEL
 from gpulayer.core.cluster.gateway.route_bindings import with_bound_routes
+from gpulayer.core.cluster.instances import with_job
+from gpulayer.model.access.closed_services import CLOSING_LEVEL, needs_key
 from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.node_view import NodeView, Table
 from gpulayer.model.nodes.record import NodeFacts
@@ -48,8 +50,19 @@ def raise_level(state: ClusterState, command: RaiseFeatureLevel) -> Applied:
     raised = replace(state, feature_level=command.level)
     if state.feature_level < BINDINGS_LEVEL <= command.level:
         raised = with_bound_routes(raised)
+    if state.feature_level < CLOSING_LEVEL <= command.level:
+        raised = _with_open_revisions(raised)
     text = f"feature level raised from {state.feature_level} to {command.level}; older versions can no longer join"
     return Applied(state=raised, result=Accepted(), events=(event_of(raised, "cluster.feature_level_raised", text),))
+
+
+def _with_open_revisions(state: ClusterState) -> ClusterState:
+    """Record the revisions that needed a key before every such port was closed. They may fail on loopback."""
+    for job in list(state.live_jobs()):
+        numbers = (*(past.number for past in job.past), job.revision)
+        if found := tuple(number for number in numbers if needs_key(job.spec_of(number))):
+            state = with_job(state, replace(job, open_revisions=found))
+    return state
 
 
 def members_of(state: ClusterState) -> frozenset[NodeId]:

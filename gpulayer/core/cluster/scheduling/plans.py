@@ -32,7 +32,7 @@ from gpulayer.core.cluster.scheduling import making_room
 from gpulayer.core.cluster.scheduling.claims import trimmed
 from gpulayer.core.cluster.scheduling.preemption import has_quota_after, preempt
 from gpulayer.core.cluster.services import directories
-from gpulayer.model.access.closed_services import may_use_loopback, starts_on_loopback
+from gpulayer.model.access.port_switches import may_use_loopback, starts_on_loopback
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.jobs.requirements import Requirements
@@ -327,8 +327,9 @@ def _assignment(placement: cmd.Placement, job: Job, replica: Replica, state: Clu
         gate=gates.first_state(state, job, replica),
         sandbox_mib_max=int(state.policy.limit(job.owner, "max_sandbox_mib") or 0),
         checkpoints=checkpoints.sources(state, replica, placement.node),
-        is_on_loopback=starts_on_loopback(state, job),
-        may_use_loopback=may_use_loopback(state, job),
+        is_on_loopback=placement.closing == "loopback" or starts_on_loopback(state, job),
+        may_use_loopback=placement.closing == "filter" or may_use_loopback(state, job),
+        must_be_closed=bool(placement.closing),
         account_offer=uids.offer_for(state, job),
         is_limited_by_policy=is_limited_by_policy(state, job),
         requeued_from=directories_for(job, replica, placement.node) if inherits is None else (),

@@ -15,12 +15,13 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.gateway.exposure import exposure_conflict
-from gpulayer.model.access.closed_services import is_closed
+from gpulayer.model.access.closed_services import needs_key
+from gpulayer.model.access.port_switches import is_closed_by_switch
 from gpulayer.model.jobs.access_options import ACCESS_OPTIONS
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.options import Setting
-from gpulayer.model.serving.engine_keys import admits_more_keys, has_engine_key, may_run_engine
+from gpulayer.model.serving.engine_keys import admits_more_keys, has_engine_key, may_run_engine, with_only_keys
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import LEVEL_OF_0_9
 from gpulayer.model.state.stored_job import PastRevision
@@ -102,7 +103,7 @@ def without_wider_access(state: ClusterState, job: Job, earlier: JobSpec) -> Job
     access = _common_access(current, earlier)
     restored = _with_access(earlier, access)
     # For example, only a model's own port is filtered, so without `--model` anyone could connect to the replicas.
-    opens_port = is_closed(state, job) and not is_closed(state, replace(job, spec=restored))
+    opens_port = is_closed_by_switch(state, job) and not is_closed_by_switch(state, replace(job, spec=restored))
     has_nothing_in_common = earlier.is_exposed and not restored.is_exposed
     if opens_port or has_nothing_in_common:
         access = _values(current, ACCESS_OPTIONS)
@@ -111,6 +112,24 @@ def without_wider_access(state: ClusterState, job: Job, earlier: JobSpec) -> Job
         # The engine would ask for no key, or accept a key that has been replaced, so the gateway must ask.
         access |= {"public": False, "expose_port": None}
     return _with_access(earlier, access)
+
+
+def restored_spec(state: ClusterState, job: Job, earlier: JobSpec) -> JobSpec:
+    """Return what a requested rollback commits. Unlike an automatic one, it may undo an update that has succeeded."""
+    restored = without_wider_access(state, job, earlier)
+    if not restored.port:
+        return restored
+    current = before_success(state, job, job.spec)
+    if needs_key(current) and not needs_key(restored):  # that would open the replicas' own ports
+        restored = _with_access(restored, _values(current, ACCESS_OPTIONS))
+    proven = job.spec if job.rollout is None or job.rollout.back_to is None else job.spec_of(job.rollout.back_to)
+    restored_keys = with_only_keys(restored)
+    if not admits_more_keys(restored_keys, with_only_keys(proven)):
+        return restored
+    # A service without a URL has only its own key. If it has none left, it gets a URL, which closes its port.
+    expose = restored.expose or not (restored.models or has_engine_key(restored_keys))
+    closed = {"expose": expose, "public": False, "expose_port": None}
+    return _with_access(restored, _values(restored, ACCESS_OPTIONS) | closed)
 
 
 def _common_access(current: JobSpec, earlier: JobSpec) -> dict[str, object]:

@@ -58,7 +58,7 @@ from gpulayer.core.cluster.scheduling.teams import obstacle_to_update
 from gpulayer.core.cluster.services import rollbacks
 from gpulayer.core.cluster.services.scaling import changeable, resized
 from gpulayer.core.cluster.weights.missing_updates import after_rollback
-from gpulayer.model.access.closed_services import closes_by_access
+from gpulayer.model.access.port_switches import closes_by_access
 from gpulayer.model.jobs.access_options import declared_after
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
@@ -111,7 +111,8 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
     if not _needs_revision(job, spec, command):
         return Applied(state=state, result=Accepted(job=job.id, name=job.name), events=events)
 
-    revised = _revised(state, job, spec, _new_rollout(state, job, command), None, adopts=not command.renews)
+    adopts = not (command.renews or command.rebinds)
+    revised = _revised(state, job, spec, _new_rollout(state, job, command), None, adopts=adopts)
     revised = replace(revised, closes_by_access=closes_by_access(state))
     if command.is_patch:
         revised = replace(revised, declared_access=job.declared_access)
@@ -462,7 +463,15 @@ def _revised(
     revised = replace(revised, replicas=replicas, rollout=rollout, dropped_update=None)
     if not _needs_rollout(state, job, revised, alike, proven_up_to):
         revised = replace(revised, rollout=None, paused_rollout=_rollout_to_pause(state, job, rollout, alike))
-    return replace(judged(revised, state.nodes), past=_remembered(state, revised))
+    revised = replace(judged(revised, state.nodes), past=_remembered(state, revised))
+    return replace(revised, open_revisions=_open_revisions(revised, alike))
+
+
+def _open_revisions(revised: Job, alike: set[int]) -> tuple[int, ...]:
+    """A new revision is open if it only continues or restores the processes of an open one."""
+    kept = tuple(past.number for past in revised.past if past.number in revised.open_revisions)
+    continued = [past.number for past in revised.past if past.number in alike and past.was_complete]
+    return (*kept, revised.revision) if continued and continued[-1] in kept else kept
 
 
 def _rollout_to_pause(state: ClusterState, job: Job, rollout: Rollout | None, alike: set[int]) -> Rollout | None:

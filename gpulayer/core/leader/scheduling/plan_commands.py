@@ -43,6 +43,7 @@ def as_command(made: Plan, now_utc: float = 0.0) -> cmd.CommitPlan:
                 weighed=written(placed.score, placed.next_best),
                 borrowed_from=placed.borrowed_from,
                 displaces=placed.displaces,
+                closing=placed.closing,
                 planned_save_seconds=placed.planned_save_seconds,
             )
             for placed in made.placements

@@ -52,7 +52,7 @@ from gpulayer.model.reasons.exits import (
     TIMEOUT,
 )
 from gpulayer.model.reasons.gpus import GPU_BROKEN
-from gpulayer.model.reasons.health import NEVER_READY, UNHEALTHY
+from gpulayer.model.reasons.health import LISTENS_WITHOUT_KEY, NEVER_READY, UNHEALTHY
 from gpulayer.model.reasons.nodes import NO_CURRENT_ORDERS
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.starts import SETTING_UP
@@ -60,6 +60,7 @@ from gpulayer.model.units import NEVER, Instant
 
 # Caps the backoff at a few seconds while the node has no current assignments.
 ORDERLESS_FAILURES = 2
+_EXPLAINED_STOPS = (NEVER_READY.code, UNHEALTHY.code, INTERRUPTED.code, LISTENS_WITHOUT_KEY.code)
 
 
 class _RunEnd(Struct, frozen=True, kw_only=True):
@@ -219,7 +220,7 @@ def _run_end(life: Lifecycle, process: Process, exit: Exit, stopped_for: Reason 
     reason = reasons.reason_for_exit(exit, life.spec, life.order.job_name + task, life.run_warning)
     if life.is_setup and reason.code in (EXIT_NONZERO.code, SIGNAL.code, OUT_OF_MEMORY.code):
         reason = reasons.setup_failed(exit, reason)
-    is_explained = stopped_for is not None and stopped_for.code in (NEVER_READY.code, UNHEALTHY.code, INTERRUPTED.code)
+    is_explained = stopped_for is not None and stopped_for.code in _EXPLAINED_STOPS
     if stopped_for is not None and is_explained and exit.ended_by != "timeout" and reason.code != GPU_BROKEN.code:
         reason = stopped_for
     uptime = exit.uptime_seconds
@@ -244,7 +245,9 @@ def _apply_restart_policy(life: Lifecycle, end: _RunEnd, now: Instant) -> Step:
     """Apply the restart policy to the end of a run."""
     spec = life.spec
     runs_once = spec.kind == "batch" or spec.has_groups  # core/cluster/services/groups.py restarts a group
-    if runs_once or spec.restart == "never" or (spec.restart == "on_failure" and not end.failed):
+    # Every further run would open the port again for a moment.
+    stays_open = end.reason.code == LISTENS_WITHOUT_KEY.code and not life.has_been_ready
+    if runs_once or stays_open or spec.restart == "never" or (spec.restart == "on_failure" and not end.failed):
         return end_attempt(life, "failed" if end.failed else "succeeded", end.reason, end.exit, gone=end.gone)
     if not end.is_host_fault and spec.max_restarts is not None and life.all_restarts >= spec.max_restarts:
         return end_attempt(life, "failed" if end.failed else "succeeded", end.reason, end.exit, gone=end.gone)

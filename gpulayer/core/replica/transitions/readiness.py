@@ -21,8 +21,9 @@ from gpulayer.core.replica.life_state import (
 )
 from gpulayer.core.replica.transitions.phases import announcement, become_ready, become_unready, begin_stop, preceded_by
 from gpulayer.core.replica.transitions.starting import with_time
+from gpulayer.model.access.closed_services import step_to_bind
 from gpulayer.model.jobs.check import CheckStatus
-from gpulayer.model.reasons.health import NOT_LISTENING, TOO_BUSY
+from gpulayer.model.reasons.health import LISTENS_WITHOUT_KEY, NOT_LISTENING, TOO_BUSY
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import NEVER, Instant
 
@@ -47,6 +48,12 @@ def on_listener_missing(life: Lifecycle, reason: Reason) -> Step:
     match life.phase:
         case Starting() | Ready() | Unready() if life.is_listening:
             return on_listener_missing(replace(life, is_listening=False), reason)
+        case Starting(process=process) | Ready(process=process) | Unready(process=process) if (
+            reason.code == LISTENS_WITHOUT_KEY.code
+        ):
+            # The repair is part of the text, because the reason of a rollback has no hint.
+            reason = replace(reason, text=f"{reason.text}; {step_to_bind(life.spec)}")
+            return begin_stop(life, process, reason, cancelled=False)
         case Unready() if life.health.stage == "unhealthy":
             return life, []  # the failing check is the more useful reason
         case Starting(reason=before) as phase if not (phase.is_adopted and reason.code == TOO_BUSY.code):

@@ -75,8 +75,6 @@ def _json_of(value: Value | None) -> Any:
                 {"half_life_seconds": value.half_life_seconds} if value.half_life_seconds != HALF_LIFE_SECONDS else {}
             )
             settings |= {"idle_timeout_seconds": value.idle_timeout_seconds} if value.idle_timeout_seconds else {}
-            settings |= {"gateway_only": True} if value.is_gateway_only else {}
-            settings |= {"close_exposed": True} if value.closes_exposed else {}
             settings |= {"limit_memory": True} if value.limits_memory else {}
             return {**settings, **limits_to_json(value.limits.get(EVERYONE, {}))}
         case Destination():

@@ -33,7 +33,9 @@ from gpulayer.core.cluster.applied import namesake_of
 from gpulayer.core.cluster.commands import SetLimitMemory, SetTeam
 from gpulayer.core.cluster.gateway.exposure import check_relayed_port
 from gpulayer.core.cluster.jobs.schedules import schedule_named
+from gpulayer.core.cluster.services.updates import runs_alike
 from gpulayer.core.placement.gpu_models import with_gpu_models
+from gpulayer.model.access.closed_services import needs_key, require_closable
 from gpulayer.model.access.owners import OWNER_PATTERN, QUOTA_GPUS_MAX
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied, Refused
 from gpulayer.model.ids import JobId
@@ -290,6 +292,8 @@ class DescriptionReader:
         check_options(self._request, spec, before)
         if before is None or (spec.node, spec.on_nodes, spec.nodes) != (before.node, before.on_nodes, before.nodes):
             resolved(self.state, spec, owner)
+        elif not runs_alike(before, spec) or not needs_key(before):
+            require_closable(self.state, spec)
         if before is not None and before.git is not None and spec.bundle == before.bundle:
             spec = replace(spec, git=before.git)
         if (needs := spec.requirements).weights:
@@ -311,19 +315,17 @@ class DescriptionReader:
 
 
 def _policy(entry: Json, current: ClusterPolicy) -> Wanted:
-    fields = Fields(entry, (*_SETTINGS, *LIMITS, "gateway_only", "close_exposed", "limit_memory"), "policy")
+    fields = Fields(entry, (*_SETTINGS, *LIMITS, "limit_memory"), "policy")
     given = limits_from_json({key: value for key, value in entry.items() if key in LIMITS})
     limits = {key: value for key, value in given.items() if value is not None and value != LIFTED}
     settings = {key: float(fields.number(key, 0, DURATION_MAX)) for key in _SETTINGS if fields.given(key)}
-    # A file from before the setting must not open the cluster.
-    is_gateway_only = fields.flag("gateway_only") if fields.given("gateway_only") else current.is_gateway_only
-    closes_exposed = fields.flag("close_exposed") if fields.given("close_exposed") else current.closes_exposed
+    # A file from before the setting must not lift the limit.
     limits_memory = fields.flag("limit_memory") if fields.given("limit_memory") else current.limits_memory
     policy = ClusterPolicy(
         **settings,
         limits={EVERYONE: limits} if limits else {},
-        is_gateway_only=is_gateway_only,
-        closes_exposed=closes_exposed,
+        is_gateway_only=current.is_gateway_only,
+        closes_exposed=current.closes_exposed,
         limits_memory=limits_memory,
     )
     has_switch_on = current.is_gateway_only or current.closes_exposed or current.limits_memory

@@ -82,8 +82,6 @@ def schema() -> Json:
         "idle_timeout": _text("The default idle timeout of jobs."),
     }
     access = {
-        "gateway_only": {"type": "boolean", "description": "Close the ports of models and private services."},
-        "close_exposed": {"type": "boolean", "description": "Close the ports of exposed services that need a key."},
         "limit_memory": {"type": "boolean", "description": "Give each new job a memory limit."},
     }
     top = {

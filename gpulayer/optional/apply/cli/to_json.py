@@ -39,7 +39,7 @@ DIGEST_PREFIX = "sha256:"
 NO_BUNDLE = ""
 """As `bundle`: ship nothing, not even a script that lies beside the file."""
 DURATIONS = {"half-life": "half_life_seconds", "idle-timeout": "idle_timeout_seconds"}
-SWITCHES = {"gateway-only": "gateway_only", "close-exposed": "close_exposed", "limit-memory": "limit_memory"}
+SWITCHES = {"limit-memory": "limit_memory"}
 OF_DESTINATIONS = ("webhook", "webhook-secret", "format", "signing-secret", "events", "owner")
 OF_MODELS = ("source", "engine", "lora", "arguments", "families")
 OF_SCHEDULES = ("cron", "timezone", "begin")

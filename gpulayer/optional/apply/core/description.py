@@ -25,6 +25,7 @@ from gpulayer.core.cluster.applied import Rejected, error_of
 from gpulayer.core.cluster.gateway.model_routes import names_in, redirected_by
 from gpulayer.core.cluster.gateway.route_bindings import bound
 from gpulayer.core.cluster.trials import tried_on
+from gpulayer.model.access.closed_services import must_rebind
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.schedule import Schedule
@@ -275,11 +276,7 @@ def _commands(state: ClusterState, wanted: Wanted) -> list[cmd.Command]:
                 half_life_seconds=policy.half_life_seconds, idle_timeout_seconds=policy.idle_timeout_seconds
             )
             commands: list[cmd.Command] = [change, _limits(state, EVERYONE, policy.limits.get(EVERYONE, {}))]
-            # Removing the table opens nothing.
-            if value is not None and policy.is_gateway_only != state.policy.is_gateway_only:
-                commands.append(cmd.SetGatewayOnly(is_on=policy.is_gateway_only))
-            if value is not None and policy.closes_exposed != state.policy.closes_exposed:
-                commands.append(cmd.SetCloseExposed(is_on=policy.closes_exposed))
+            # Removing the table lifts no memory limit.
             if value is not None and policy.limits_memory != state.policy.limits_memory:
                 commands.append(cmd.SetLimitMemory(is_on=policy.limits_memory))
             return commands
@@ -297,7 +294,8 @@ def _commands(state: ClusterState, wanted: Wanted) -> list[cmd.Command]:
             return [cmd.RemoveDestination(name=id)]
         case _, JobSpec() if (job := state.jobs.get(JobId(id))) is not None:
             spec = replace(value, after=job.spec.after, after_any=job.spec.after_any, inputs=job.spec.inputs)
-            return [cmd.UpdateJob(job=job.id, spec=spec, revision=job.revision, scales=True)]
+            rebinds = must_rebind(state, job, spec)
+            return [cmd.UpdateJob(job=job.id, spec=spec, revision=job.revision, scales=True, rebinds=rebinds)]
         case _, JobSpec():
             return [cmd.SubmitJob(job=JobId(id), spec=value, owner=wanted.owner)]
         case "services", None if wanted.is_replaced:

@@ -81,6 +81,7 @@ def _settings(
         **({"batch_ports": True} if spec.has_batch_ports else {}),
         **({"host": LOOPBACK} if order.assignment.is_on_loopback else {}),
         **({"may_use_loopback": True} if order.assignment.may_use_loopback else {}),
+        **({"must_be_closed": True} if order.assignment.must_be_closed else {}),
         **({"slurm": True} if spec.slurm else {}),
         **({} if spec.image is None else {"image": spec.image}),
         "nofile": list(context.node.nofile) if context.node.nofile is not None else None,

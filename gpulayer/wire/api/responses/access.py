@@ -96,28 +96,14 @@ class QuotasJson(TypedDict):
     quotas: list[QuotaJson]
 
 
-class OpenReplicaJson(TypedDict):
-    replica: str
-    node: str
-    port: NotRequired[Count]
-    open_to: Literal["other machines", "other accounts"]
-    hint: str
-
-
 class PolicyJson(TypedDict):
     half_life_seconds: Annotated[float, doc("After this long, past GPU time counts half. At 0 it does not count.")]
     idle_timeout_seconds: Annotated[float, doc("The default idle timeout of jobs. 0 means never.")]
-    gateway_only: NotRequired[Annotated[bool, doc("Models and private services are closed to direct connections.")]]
-    close_exposed: NotRequired[Annotated[bool, doc("So is every exposed service without `public` or `expose_port`.")]]
     create_accounts: NotRequired[Annotated[bool, doc("Nodes create a Unix account for each user who has none.")]]
     account_uids: NotRequired[Annotated[str, doc("The uids of those accounts, such as 70000-99999.")]]
     limit_memory: NotRequired[Annotated[bool, doc("New jobs get a memory limit.")]]
     unenforced: NotRequired[Annotated[list[str], doc("A sentence for each node that cannot enforce `limit_memory`.")]]
     unbound_keys: NotRequired[Annotated[Count, doc("The keys that have `opens_any_owner`.")]]
-    needs_closing: NotRequired[Annotated[bool, doc("Other machines can reach what `gateway_only` would close.")]]
-    open_replicas: NotRequired[
-        Annotated[list[OpenReplicaJson], doc("Those that answer without their key. A user sees only their own.")]
-    ]
     limits: Annotated[dict[str, Any], doc("The limits of every owner, such as max_priority.")]
     owners: Annotated[dict[str, dict[str, Any]], doc('The limits of single owners. "unlimited" lifts one.')]
     more_limits: NotRequired[

@@ -1,6 +1,7 @@
 """Test what a rollback keeps of a service's access, and which revision holds its earlier weights."""
 
 from contextlib import suppress
+from functools import partial
 from itertools import product
 
 import pytest
@@ -13,10 +14,11 @@ from gpulayer.core.cluster.services.updates import REVISIONS_KEPT
 from gpulayer.core.gateway.catalog import services_of
 from gpulayer.core.weights.wants import live_specs
 from gpulayer.model.access.closed_services import is_closed
+from gpulayer.model.access.port_switches import is_closed_by_switch
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.access_options import ACCESS_OPTIONS
 from gpulayer.model.jobs.declarations import OPTIONS
-from gpulayer.model.state.features import LEVEL_OF_0_8, LEVEL_OF_0_9
+from gpulayer.model.state.features import LEVEL_OF_0_8, LEVEL_OF_0_9, SUPPORTED_LEVEL
 from tests.core.cluster.exposed_services import WEB, update
 from tests.core.cluster.states import CANCELLED, Cluster, admit, service, submit
 
@@ -42,7 +44,7 @@ def every_access():
 def ways_in(state, job, spec):
     """Return who can call the service, and how."""
     ways = {spec.expose_port} - {None}
-    if not is_closed(state, replace(job, spec=spec)):
+    if not any(rule(state, replace(job, spec=spec)) for rule in (is_closed, is_closed_by_switch)):
         ways.add("the replica's port")
     if spec.expose or spec.models:
         callers = {"owner": True, "team": not spec.private, "users": spec.shared or spec.public, "all": spec.public}
@@ -53,6 +55,35 @@ def ways_in(state, job, spec):
 
 def test_every_option_of_the_gateway_is_known_to_decide_access_or_not():
     assert {name for name, each in OPTIONS.items() if each.group == "gateway"} == {*ACCESS_OPTIONS, *NOT_ACCESS}
+
+
+def test_no_requested_rollback_widens_access_or_opens_a_port():
+    cluster = started(SUPPORTED_LEVEL)
+    for current, earlier in product(every_access(), repeat=2):
+        job = replace(cluster.job(), spec=current)
+        ways = partial(ways_in, cluster.state, job)
+        restored = rollbacks.restored_spec(cluster.state, job, earlier)
+        assert ways(restored) <= ways(current), (current, earlier)
+        assert ways(restored) == ways(earlier) or not ways(earlier) <= ways(current), (current, earlier)
+
+
+@pytest.mark.parametrize(
+    ("earlier", "current", "access", "closes"),
+    [
+        ("sh serve.sh", "sh serve.sh --api-key k1", {"expose_port": 9000}, True),
+        ("sh serve.sh", "sh serve.sh --api-key=k1", {}, True),
+        ("sh serve.sh --api-key k1", "sh serve.sh --api_key k2", {"expose": True, "public": True}, True),
+        ("sh serve.sh --api-key k1 v1", "sh serve.sh --api-key k1 v2", {"expose_port": 9000}, False),
+        ("sh serve.sh --api-key k1", "sh serve.sh", {"expose_port": 9000}, False),
+        ("sh work.sh --api-key k1", "sh work.sh --api-key k2", {}, False),
+    ],
+)
+@pytest.mark.parametrize("as_argv", [str.split, lambda script: ("sh", "-c", script)])
+def test_a_rollback_that_takes_away_any_programs_key_closes_keyless_access(earlier, current, access, closes, as_argv):
+    cluster = started(SUPPORTED_LEVEL)
+    earlier, current = (replace(service(**access), argv=tuple(as_argv(each))) for each in (earlier, current))
+    restored = rollbacks.restored_spec(cluster.state, replace(cluster.job(), spec=current), earlier)
+    assert restored == (replace(earlier, expose=True, public=False, expose_port=None) if closes else earlier)
 
 
 @pytest.mark.parametrize(("is_gateway_only", "closes_exposed"), [(False, False), (True, False), (True, True)])
