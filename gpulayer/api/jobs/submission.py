@@ -45,6 +45,7 @@ from gpulayer.core.cluster.gateway.exposure import check_relayed_port
 from gpulayer.core.cluster.jobs.submission import admitted
 from gpulayer.core.cluster.serving.model_access import old_weights_warning
 from gpulayer.core.cluster.weights.missing_updates import refusal_of_use
+from gpulayer.core.gateway.held_names import clear_of_held_names
 from gpulayer.core.job_rights import as_submitted_by
 from gpulayer.core.placement.explainer import Explainer
 from gpulayer.core.views import idle_reservations
@@ -168,6 +169,8 @@ async def _dry_run(node: NodeFacade, caller: Caller, spec: JobSpec, *, name_is_d
     in_use = None if name_is_derived else name_in_use(node.cluster.state, spec, caller.name, caller.agent)
     if in_use is not None:
         raise error_of(in_use)
+    command = SubmitJob(job=new_job_id(), spec=spec, name_is_derived=name_is_derived, owner=caller.name)
+    clear_of_held_names(node.cluster.state, command, node.cluster.time_utc())
     # The state's own time advances only with a commit, so it may be far in the past.
     if (refusal := refusal_of_use(node.cluster.state, caller.name, spec, node.cluster.time_utc())) is not None:
         raise error_of(refusal)
@@ -201,6 +204,9 @@ async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
     if command.spec.bundle is not None:
         require_level(node, command.spec, node.cluster.state.feature_level)
         await require_stored(node, command.spec.bundle)
+    asked = command.spec
+    if command.idempotency_key not in node.cluster.state.answers:
+        command = clear_of_held_names(node.cluster.state, command, node.cluster.time_utc())
     accepted = await propose_submit(node, command)
     assert accepted.job is not None
     job = node.cluster.state.jobs.get(accepted.job)
@@ -209,6 +215,9 @@ async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
     is_new = not accepted.replayed
     if warning is None and job is not None and is_new:
         warning = _warning_of_idle_gpus(node, job)
+    notes = list(notes_on(node.cluster.state, job, asked.name)) if job and is_new else []
+    if command.spec.private and not asked.private:
+        notes.append(f"{accepted.name} is private, because another owner's service had its URL or model name recently")
     return {
         "id": accepted.job,
         "name": accepted.name,
@@ -217,7 +226,7 @@ async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
         "revision": job.revision if job is not None else 1,
         "replayed": accepted.replayed,
         "warning": warning,
-        "notes": list(notes_on(node.cluster.state, job, command.spec.name)) if job and is_new else [],
+        "notes": notes,
     }
 
 

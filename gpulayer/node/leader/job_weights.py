@@ -31,6 +31,7 @@ from gpulayer.api.serving.waiting_models import default_name
 from gpulayer.api.weights.job_weights import follow_import
 from gpulayer.api.weights.weight_sets import ask, with_pinned_weights
 from gpulayer.core.cluster.commands import SettleWeights, WarnJob
+from gpulayer.core.gateway.held_names import check_names_are_free
 from gpulayer.core.results import plan_of
 from gpulayer.core.weights.job_sources import credited, obstacle_to_weights, source_of
 from gpulayer.model.errors import GpulayerError, Refused, Unreachable
@@ -178,7 +179,8 @@ class _Settlement:
         job = self._job
         spec = self._pending.spec
         patched = set(self._pending.patched)  # the names of those options; `job.spec` has their values
-        if patched & _ACCESS_OPTIONS:  # these options make one choice together
+        # These options make one choice together. A held name makes a placeholder private, whatever its request says.
+        if patched & _ACCESS_OPTIONS or (job.serving.is_placeholder and job.spec.private):
             patched |= _ACCESS_OPTIONS
         if (request := waiting_request(spec)) is not None:
             spec = await self._planned(request, spec_to_json(job.spec, [OPTIONS[name] for name in patched]))
@@ -191,7 +193,9 @@ class _Settlement:
                 weights[position] = (await self._import(reference, is_model=False)).upload
         spec = replace(spec, requirements=replace(spec.requirements, weights=tuple(weights)))
         checked = (*job.spec.requirements.weights, *self._pending.spec.requirements.weights)
-        return await with_pinned_weights(self._node, spec, job.owner, checked)
+        spec = await with_pinned_weights(self._node, spec, job.owner, checked)
+        check_names_are_free(self._node.cluster.state, job.id, job.owner, spec, self._node.cluster.time_utc())
+        return spec
 
     async def _planned(self, request: Json, changes: Json) -> JobSpec:
         """Plan the recorded request of `gpulayer serve`, now that the model's files can be read."""

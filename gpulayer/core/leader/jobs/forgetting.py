@@ -8,6 +8,7 @@ from itertools import islice
 from gpulayer.core.cluster.commands import Command, ForgetJobs
 from gpulayer.core.cluster.jobs.protection import due_ends
 from gpulayer.core.cluster.jobs.retention import may_be_noted_as_empty
+from gpulayer.core.gateway.held_names import holds_names
 from gpulayer.core.views.needed_files import needed_files, nodes_with
 from gpulayer.model.ids import RETRY_KEY_PREFIX, JobId, NodeId
 from gpulayer.model.nodes.node import Node
@@ -111,7 +112,10 @@ def overdue(state: ClusterState) -> ForgetJobs:
 
 
 def _surplus_jobs(state: ClusterState) -> list[JobId]:
-    """Each owner loses the jobs that left no files first, and then the oldest. A job whose files are needed stays."""
+    """Each owner loses the jobs that left no files first, then the oldest, and last those that hold names.
+
+    A job whose files are needed stays.
+    """
     ended = [job for job in state.jobs.values() if job.ended_at_utc is not None and not job.results.is_kept]
     surplus = min(FORGET_BATCH, len(ended) - ENDED_JOBS_MAX)
     if surplus <= 0:
@@ -127,7 +131,7 @@ def _surplus_jobs(state: ClusterState) -> list[JobId]:
         is_among_latest = seen[job.owner] > totals[job.owner] * (1 - LATEST_SHARE)
         if not is_among_latest and job.retention.is_empty and job.reported is None:
             early.add(job.id)
-    ended.sort(key=lambda job: job.id not in early)
+    ended.sort(key=lambda job: (holds_names(job, state.time_utc), job.id not in early))
     # A runaway agent counts as an owner of its own, and so cannot push its person's jobs out.
     return list(islice(eviction_order([(job.id, _holder(job), 1) for job in ended]), surplus))
 

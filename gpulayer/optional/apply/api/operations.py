@@ -33,6 +33,7 @@ from gpulayer.api.transfers.bundle_copies import require_stored
 from gpulayer.core.cluster.applied import error_of
 from gpulayer.core.cluster.applied_sets import obstacle_to_record
 from gpulayer.core.cluster.commands import RecordSet, SubmitJob
+from gpulayer.core.gateway.held_names import check_names_are_free
 from gpulayer.core.root_jobs import check_not_root
 from gpulayer.core.views.earlier_services import notes_on_earlier_files, notes_on_removal
 from gpulayer.core.views.team_changes import notes_on_team, notes_on_work, staying_work, stranded_work
@@ -264,6 +265,9 @@ async def _checked_changes(
         if change is not None:
             with at_path(change.wanted.path):
                 _check_role(state, caller, change)
+                if isinstance(change.after, JobSpec) and caller.role != "admin":
+                    now_utc = node_of(request).cluster.time_utc()
+                    check_names_are_free(state, JobId(change.wanted.id), change.wanted.owner, change.after, now_utc)
                 if not is_dry_run:
                     await _check_bundle(request, change, bundles)
             found.append(change)
