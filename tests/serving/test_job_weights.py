@@ -146,11 +146,11 @@ def test_a_dry_run_records_nothing_and_old_weights_can_be_accepted_or_served_aga
     good = node.job("train")["id"]
     serve(node, "train:out")
     training(node, tmp_path / "2", chat_model())(3)
-    command = ("serve", "--name", "tuned", "--public", "train:out")
+    command = ("serve", "--name", "tuned", "--public", "--priority", "1", "train:out")
     assert (node.cli(*command, "--dry-run").returncode, node.job("tuned")["missing_update"]) == (5, None)
     for way_on in (("model", "accept", "tuned"), (*command[:-1], f"{good}:out")):
         assert node.cli(*command).returncode == 5
-        assert node.cli("job", "update", "tuned", "--priority", "1").returncode == 0
+        assert node.cli("job", "update", "tuned", "--priority", "2").returncode == 0
         assert node.job("tuned")["missing_update"] is not None
         assert node.cli(*way_on).returncode == 0
         status = node.job(score(node)[0])
@@ -375,17 +375,65 @@ def test_a_wrong_reference_is_explained(node, tmp_path, source, expected):
     assert (done.returncode != 0, expected in done.stderr) == (True, True), done.stderr
 
 
+def test_the_guides_command_drops_no_option_and_narrower_access_applies_at_once(node, tmp_path):
+    def guide(*options):
+        return node.cli("serve", "--detach", "--name", "tuned", "train:out", *options)
+
+    def settings():
+        spec = node.client().job("tuned").spec()
+        return [spec[key] for key in ("model", "min_replicas", "shared", "private")]
+
+    end = training(node, tmp_path / "1", chat_model())
+    assert guide("--shared", "--model", "ours", "--min-replicas", "1").returncode == 0
+    omitted = "tuned would lose what this command omits: model, shared, min-replicas"
+    assert omitted in guide().stderr  # while it waits for its first weights
+    end()
+    wait_serving(node, 1)
+    end = training(node, tmp_path / "2", OTHER)
+    refused = guide()
+    assert (refused.returncode, omitted in refused.stderr) == (5, True)
+    assert guide("--update").returncode == 0
+    assert settings() == [["ours"], 1, True, False]
+
+    assert guide("--update", "--private", "--env", "A=1").returncode == 0
+    assert settings() == [["ours"], 1, False, True]
+    assert "omits: env.A" in guide("--model", "ours", "--min-replicas", "1").stderr
+    end()
+    wait_serving(node, 3)
+    assert (settings(), node.client().job("tuned").spec()["env"]["A"]) == ([["ours"], 1, False, True], "1")
+
+
+@pytest.mark.full
+def test_a_trainings_weights_keep_the_name_and_an_option_can_be_removed_while_they_wait(node, tmp_path):
+    serve(node, "org/other", "--min-replicas", "1")
+    end = training(node, tmp_path, OTHER)
+    serve(node, "--detach", "train:out", "--min-replicas", "1")
+    run(node, "serve", "--detach", "--update", "tuned", "--unset", "min-replicas", "--unset", "public")
+    assert not node.client().job("tuned").spec()["public"]
+    end()
+    node.wait_job("tuned", lambda job: job["revision"] == 3)
+    spec = node.client().job("tuned").spec()
+    assert (spec["model"], spec["min_replicas"], spec["public"]) == (["org/other"], 0, False)
+
+
+@pytest.mark.full
+def test_a_plain_serve_drops_no_adapter(node):
+    serve(node, "--detach", "org/other", "--lora", "a=org/templated", "--lora", "b=org/templated")
+    refused = node.cli("serve", "--name", "tuned", "--public", "org/other", "--lora", "a=org/templated")
+    assert (refused.returncode, "adapters that this command omits: b" in refused.stderr) == (5, True)
+
+
 def test_a_wait_can_be_corrected_replaced_and_undone(node, tmp_path):
     end = training(node, tmp_path, chat_model())
     for source in ("train:typo", "train:out"):
         serve(node, "--detach", source)
     assert "without --update" in node.cli("serve", "org/other", "--name", "tuned", "--update").stderr
-    serve(node, "org/other")
-    serve(node, "--detach", "train:out")
+    serve(node, "org/other", "--model", "tuned")
+    serve(node, "--detach", "--update", "train:out")
     assert "next revision: " in node.cli("job", "status", "tuned").stdout
     assert "no longer waits" in node.cli("job", "rollback", "tuned").stderr
     node.client().job("tuned").scale(0)
-    serve(node, "--detach", "train:out")
+    serve(node, "--detach", "--update", "train:out")
     end()
     wait_serving(node, 2)
 
@@ -472,7 +520,7 @@ def test_new_weights_replace_a_revision_that_has_never_worked(node, tmp_path):
     serve(node, "--detach", "train:out", "--setup", "exit 1")
     node.wait_replica("tuned", lambda replica: replica["last_exit"])
     training(node, tmp_path / "2", chat_model())()
-    serve(node, "--detach", "train:out")
+    serve(node, "--detach", "train:out", "--update", "--unset", "setup")
     wait_serving(node, 2)
 
 
@@ -513,7 +561,7 @@ def test_a_job_that_waits_for_a_broken_model_does_not_block_its_repair(node, tmp
     serve(node, "--detach", "train:out", "--setup", "exit 1")
     job = node.batch(["true"], uses="tuned")
     node.wait_replica("tuned", lambda replica: replica["last_exit"])
-    serve(node, "--detach", "train:out")
+    serve(node, "--detach", "train:out", "--update", "--unset", "setup")
     assert node.wait_ended(job)["state"] == "succeeded"
 
 
@@ -551,7 +599,7 @@ def test_a_job_need_not_fit_beside_the_revision_that_is_being_replaced(node, tmp
     training(node, tmp_path / "1", chat_model())()
     serve(node, "train:out", "--gpus", "1")
     end = training(node, tmp_path / "2", chat_model())
-    serve(node, "--detach", "train:out")
+    serve(node, "--detach", "train:out", "--update", "--unset", "gpus")
     evaluate(node, "--detach", "--gpus", "0.5")
     end()
     assert node.wait_ended("score")["state"] == "succeeded"
@@ -737,7 +785,7 @@ def test_an_adapter_from_a_pruned_training_stays_in_a_new_plan(node, tmp_path, i
 
 def test_a_second_rollback_says_that_it_returns_to_the_newer_weights(node, tmp_path):
     for number, files in enumerate((chat_model(), OTHER)):
-        serve(node, str(written(tmp_path / str(number), files)))
+        serve(node, str(written(tmp_path / str(number), files)), "--model", "tuned")
     first, second = (run(node, "job", "rollback", "tuned", "--weights", *FAST).stderr for _ in range(2))
     assert ("are newer than" in first, "are newer than" in second) == (False, True)
 

@@ -30,7 +30,7 @@ def test_the_same_command_keeps_the_service_and_a_changed_one_updates_it(node, h
     assert "public: false -> true" in serve(node, "--public").stderr
     assert (spec_of(node)["public"], pid_of(node)) == (True, pid)
 
-    changed = serve(node, "--env", "A=hidden", "--", "--seed", "7").stderr
+    changed = serve(node, "--public=false", "--env", "A=hidden", "--", "--seed", "7").stderr
     assert ("+ --seed 7" in changed, "env.A" in changed, "hidden" in changed) == (True, True, False)
     now = spec_of(node)
     assert (now["command"][-1], now["public"], now["weights"]) == ("7", False, first["weights"])
@@ -79,7 +79,7 @@ def test_a_job_that_is_not_the_callers_served_model_is_left_alone(node, hub):
         bob.submit(gl.model("org/Tiny-1.5", engine=engine))
     assert bob.submit(gl.model("org/Tiny-1.5", engine=engine, update=True)).id == theirs.id
     assert (theirs.status()["revision"], plain.status()["revision"]) == (1, 1)
-    bob.submit(gl.model("rival/Tiny-1.5", engine=engine, update=True, name=theirs.name))
+    bob.submit(gl.model("rival/Tiny-1.5", engine=engine, update=True, name=theirs.name, model="rival/Tiny-1.5"))
     assert theirs.spec()["model"] == ["rival/Tiny-1.5"]
 
 
@@ -113,8 +113,9 @@ def test_a_command_that_waits_for_an_earlier_update_reports_its_failure(node, tm
 def test_a_service_that_crash_loops_or_never_loads_is_corrected(node, tmp_path):
     serve(node, "--detach", "--", "--too-long")
     node.wait_replica("tiny-1-5", lambda replica: replica["last_exit"])
-    serve(node, "--wait", "3s", "--", "--load-after", str(tmp_path / "never"), code=124)
-    serve(node)
+    never = ("--", "--load-after", str(tmp_path / "never"))
+    serve(node, "--update", "--unset", "engine.too-long", "--wait", "3s", *never, code=124)
+    serve(node, "--update", "--unset", "engine.load-after")
     assert [each["state"] for each in node.call("GET", "/v1/jobs/tiny-1-5/history")].count("failed") == 0
 
 
@@ -286,11 +287,13 @@ def test_access_that_job_update_has_set_outlasts_the_command(node):
         return [key for key in ("public", "shared", "private") if spec[key]]
 
     assert access_after(shared=True) == ["shared"]
-    assert access_after() == []
+    with pytest.raises(gl.Refused, match="omits: shared"):
+        access_after()
+    assert access_after(shared=False) == []
     job = node.client().job("tiny-1-5")
-    job.update(shared=True, priority=7)
+    job.update(shared=True)
     assert "stays shared" in serve(node, "--detach").stderr
-    assert (access_after(), job.spec()["priority"] == 7) == (["shared"], False)
+    assert access_after() == ["shared"]
 
     assert access_after(public=True) == ["public"]
     job.update(public=False)

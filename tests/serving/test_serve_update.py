@@ -1,4 +1,4 @@
-"""`serve --update` and `route set --update` change only what they name, and a plain repeat says what it drops."""
+"""`serve --update` and `route set --update` change only what they name, and a plain `serve` drops nothing."""
 
 import json
 import shlex
@@ -34,18 +34,33 @@ def run_restoring_command(node, stderr):
     assert done.returncode == 0, done.stderr
 
 
-def test_an_update_keeps_the_rest_and_a_repeat_prints_how_to_restore_it(node):
+def test_an_update_keeps_the_rest_and_a_repeat_that_would_drop_it_is_refused(node):
     serve(node, *TEAM, "--env", "A=hunter2")
     update(node, "--", "--seed", "7")
     assert "updating" not in update(node, model="m").stderr
     first = spec_of(node, "llm")
     assert (settings(node), first["command"][-2:], first["env"]["A"]) == ([["m"], 1, True], ["--seed", "7"], "hunter2")
 
-    done = serve(node, "--name", "llm", "--json")
-    assert sorted(json.loads(done.stdout)["dropped"]) == ["engine.seed", "env.A", "min-replicas", "model", "shared"]
-    assert "hunter2" not in done.stderr + done.stdout
-    run_restoring_command(node, done.stderr)
-    assert settings(node, "command") == [["m"], 1, True, first["command"]]
+    refused = serve(node, "--name", "llm", code=5).stderr
+    omitted = refused.partition("omits: ")[2].splitlines()[0].split(", ")
+    assert sorted(omitted) == ["engine.seed", "env.A", "min-replicas", "model", "shared"]
+    assert ("hunter2" in refused, spec_of(node, "llm")) == (False, first)
+
+    advised = shlex.split(refused.rpartition("or add ")[2].partition(" to remove")[0])
+    serve(node, "--name", "llm", "--detach", *advised)
+    assert settings(node) == [["org/Tiny-1.5"], 0, False]
+    serve(node, "--name", "llm", "--detach")
+
+
+def test_a_default_that_a_limit_has_lowered_is_no_dropped_option(node):
+    owner = node.client().whoami()["name"]
+    node.client().set_policy(limits={"max_stop_grace_seconds": 1}, owner=owner)
+    try:
+        for _ in range(2):
+            serve(node, "--detach")
+        assert (spec_of(node)["stop_grace_seconds"], spec_of(node)["revision"]) == (1, 1)
+    finally:
+        node.client().set_policy(limits={"max_stop_grace_seconds": None}, owner=owner)
 
 
 def test_a_model_with_a_scale_down_delay_unloads(node):
@@ -174,19 +189,21 @@ def test_a_merge_keeps_the_plan_only_for_the_same_model_and_name(node, hub):
     def is_kept(plan):
         return plan["explanation"][0].endswith("as planned for the job llm")
 
-    plans = (merge(), merge(name="m"), merge("org/Other"), merge("org/Tiny-1.5@main"))
+    plans = (merge(), merge(name="m"), merge("org/Other", name="m"), merge("org/Tiny-1.5@main"))
     assert [is_kept(each) for each in plans] == [True, False, False, False]
     assert merge("llm")["service"]["id"] == node.job("llm")["id"]
     other = merge("org/Other", options={"name": "new"})
     assert (other["service"], other["notes"][-1]) == (None, "you have no model's job named new, so this is a new one")
 
 
-def test_a_switch_that_renames_the_model_says_how_to_keep_the_name(node, hub):
+@pytest.mark.parametrize("more", [(), ("--update",)])
+def test_other_weights_rename_the_model_only_if_the_command_says_so(node, hub, more):
     hub.add("org/Renamed", chat_model())
     serve(node, "--name", "llm", "--detach")
-    switch = ("--name", "llm", "--detach")
-    switched = update(node, *switch, model="org/Renamed")
-    assert "requests for org/Tiny-1.5 will no longer reach llm" in switched.stderr
-    advised = shlex.split(switched.stderr.partition("repeat the command with ")[2].splitlines()[0])
-    assert "warning" not in update(node, *switch, *advised, model="org/Renamed").stderr
-    assert spec_of(node, "llm")["model"] == ["org/Renamed", "org/Tiny-1.5"]
+    switch = ("--name", "llm", "--detach", *more)
+    refused = serve(node, *switch, model="org/Renamed", code=5).stderr
+    assert "requests for org/Tiny-1.5 would no longer reach llm" in refused
+    advised = shlex.split(refused.partition("add ")[2].partition(" to keep")[0])
+    serve(node, *switch, *advised, model="org/Renamed")
+    spec = spec_of(node, "llm")
+    assert (spec["model"], spec["weights"][0].startswith("hf://org/Renamed")) == (["org/Tiny-1.5"], True)

@@ -11,6 +11,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.serving.model_parts import ModelSource
 from gpulayer.api.serving.model_requests import ModelPlanRequestBody
 from gpulayer.api.serving.stored_models import uploaded_model
+from gpulayer.model.errors import Refused
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.serving.plan_record import record_in
 from gpulayer.model.trees.weights import parse_reference
@@ -45,9 +46,13 @@ async def with_sources(node: NodeFacade, spec: JobSpec, body: ModelPlanRequestBo
     return replace(body, lora=tuple(adapters))
 
 
-def notes_on_lost_adapters(spec: JobSpec, planned: Json) -> list[str]:
+def notes_on_lost_adapters(spec: JobSpec, planned: Json, *, is_merge: bool) -> list[str]:
+    """Raises Refused if a plain `serve` would lose one."""
     record = record_in(planned["env"])
     names = record.given.adapters if record and record.given else planned["model"]  # a placeholder has only these
     lost = ", ".join(name for name in adapters_of(spec) if name not in names)
-    text = f"--lora replaces the whole list, so {spec.name} loses {lost}; with --update, --lora NAME keeps an adapter"
+    if lost and not is_merge:
+        hint = "add --update to replace the list; --lora NAME then keeps an adapter"
+        raise Refused(f"{spec.name} would lose the adapters that this command omits: {lost}", hint=hint)
+    text = f"--lora replaces the whole list, so {spec.name} loses {lost}; --lora NAME keeps an adapter"
     return [text] if lost else []

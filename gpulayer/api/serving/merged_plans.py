@@ -99,7 +99,7 @@ async def merged_plan(
     spec = for_user(spec_from_json(plan["spec"]), caller)
     state = node.cluster.state
     service_for(state, caller, spec, is_named=True)  # raises if another job has one of its new names
-    service = compared(state, job, spec, (), ships_bundle=bool(body.options.get("bundle")), keeps_plan=keeps_plan)
+    service = compared(state, job, spec, ships_bundle=bool(body.options.get("bundle")), keeps_plan=keeps_plan)
     if not service["restarts"]:
         plan["spec"] = with_record_of(job.spec, plan["spec"])
     return {**plan, "model": spec.models[0], "service": service}

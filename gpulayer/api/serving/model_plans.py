@@ -12,8 +12,8 @@ or updates the job that the plan names as its `service`. A request gets one of f
 For example, `gpulayer serve Qwen/Qwen3-8B` always sends `update`. The first time, it gets a new plan without a
 `service`. The second time, it gets the kept plan, and a `service` without changes. With `--update`, it sends `merge`.
 
-So `update` lets the plan replace the specification of the caller's existing job, whereas `merge` keeps the options that
-the request does not name. The *hub* is the model registry, such as Hugging Face.
+So `update` lets the plan replace the specification of the caller's existing job, and is refused if that would drop an
+option. `merge` keeps the options that the request does not name. The *hub* is the model registry, such as Hugging Face.
 """
 
 from collections.abc import Sequence
@@ -42,7 +42,6 @@ from gpulayer.api.serving.model_requests import ModelPlanRequestBody, as_body, e
 from gpulayer.api.serving.model_services import (
     as_owner,
     compared,
-    dropped_settings,
     no_model_of,
     notes_on_access,
     notes_on_copies,
@@ -50,6 +49,7 @@ from gpulayer.api.serving.model_services import (
     service_for,
 )
 from gpulayer.api.serving.new_plans import new_plan
+from gpulayer.api.serving.repeated_plans import check_drops_nothing, check_keeps_name, names_model
 from gpulayer.api.serving.waiting_merges import combined_request, unfulfilled, waiting_model
 from gpulayer.api.serving.waiting_models import default_name, placeholder_plan
 from gpulayer.api.weights.weight_sets import awaits_release
@@ -126,8 +126,10 @@ async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJ
             plan["spec"]["bundle"] = earlier.spec.bundle  # unless the client ships another
     elif body.merge and (service := plan["service"]):
         _check_no_other_update_waits(node.cluster.state.jobs.get(JobId(service["id"])), body)
-    if body.lora and plan["service"] and (job := node.cluster.state.jobs.get(JobId(plan["service"]["id"]))):
-        plan["notes"] += notes_on_lost_adapters(job.spec, plan["spec"])
+    if plan["service"] and (job := node.cluster.state.jobs.get(JobId(plan["service"]["id"]))):
+        check_keeps_name(job, body, plan["spec"])
+        if body.lora:
+            plan["notes"] += notes_on_lost_adapters(job.spec, plan["spec"], is_merge=body.merge)
     return plan
 
 
@@ -187,7 +189,9 @@ async def _plan_for_job_paths(node: NodeFacade, caller: Caller, body: ModelPlanR
     own = own_models(state, caller) if body.update else []
     if is_job_path(body.model) and body.name is None:
         name = body.options.get("name") or default_name(state, body.model)
-        body = replace(body, name=next((job.spec.models[0] for job in own if body.merge and job.name == name), name))
+        if body.merge or not names_model(body):  # new weights keep the name that clients send
+            name = next((job.spec.models[0] for job in own if job.name == name), name)
+        body = replace(body, name=name)
     called = None
     job = job_called(own, body.options.get("name") or str(body.name)) if body.merge else None
     if body.merge and not is_job_path(body.model):
@@ -288,8 +292,8 @@ def _as_update_of(
     spec = replace(spec, **access)
     plan["spec"] |= access
     plan["notes"] += notes_on_access(job, access)
-    dropped = dropped_settings(job, spec, msgspec.to_builtins(body))
-    service = compared(state, job, spec, dropped, ships_bundle=bool(body.options.get("bundle")), keeps_plan=keeps_plan)
+    service = compared(state, job, spec, ships_bundle=bool(body.options.get("bundle")), keeps_plan=keeps_plan)
+    check_drops_nothing(state, job, msgspec.to_builtins(body), spec)
     plan["service"] = service
     if not service["restarts"]:
         plan["spec"] = with_record_of(job.spec, plan["spec"])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 from msgspec.structs import replace
 
@@ -13,11 +13,8 @@ from gpulayer.model.access.principal import Precedence
 from gpulayer.model.errors import NotFound, PermissionDenied, Refused
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.serving.plan_record import record_in
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.trees.weights import Reference, parse_reference
-from gpulayer.wire.api.dropped_settings import Dropped, dropped_by, restoring_arguments
-from gpulayer.wire.api.model_settings import settings_of
 from gpulayer.wire.api.model_updates import changes_between, is_served_model
 from gpulayer.wire.api.responses.models import ServedModelJson
 
@@ -71,7 +68,8 @@ def service_for(state: ClusterState, caller: Caller, spec: JobSpec, *, is_named:
     # Two organizations may each have a model of one name, and so the same job's name.
     if service is not None and not is_named and spec.models[0] not in service.spec.models:
         message = f"the job {service.name} already serves another model, {service.spec.models[0]}"
-        hint = f"to serve both, choose another --name; to replace that model, add --name {service.name}"
+        replacing = f"--name {service.name} --model {spec.models[0]}"
+        hint = f"to serve both, choose another --name; to replace that model, add {replacing}"
         raise Refused(message, hint=hint, code="name_in_use")
     for other in state.live_jobs():
         if service is None or other.id != service.id:
@@ -143,21 +141,7 @@ def _how_to_reach(caller: Caller, other: Job, shared: str | None) -> str:
     return ""
 
 
-def dropped_settings(job: Job, spec: JobSpec, request: Mapping[str, object]) -> list[Dropped]:
-    """Return the settings that a replacement loses. Raises Refused if that would open the model to everyone."""
-    if (record := record_in(dict(job.spec.env))) is None or record.waiting:
-        return []
-    dropped = dropped_by(request, settings_of(job.spec, record), job.spec, spec)
-    key = next((each.name for each in dropped if each.is_engine_key), None)
-    if key is not None and spec.public:
-        hint = f"add --update to keep the key, or --update --unset {key} to remove it"
-        raise Refused(f"without {key}, anyone could call the public model {job.name}", hint=hint)
-    return dropped
-
-
-def compared(
-    state: ClusterState, job: Job, spec: JobSpec, dropped: Sequence[Dropped], *, ships_bundle: bool, keeps_plan: bool
-) -> ServedModelJson:
+def compared(state: ClusterState, job: Job, spec: JobSpec, *, ships_bundle: bool, keeps_plan: bool) -> ServedModelJson:
     """Describe the update of `job` to `spec`. Raises a GpulayerError if no update can do that."""
     for option, old, new in (
         ("nodes", job.spec.ranks, spec.ranks),
@@ -182,7 +166,7 @@ def compared(
         "keeps_plan": keeps_plan,
         "changes": changes,
         "restarts": restarts,
-        "dropped": [each.name for each in dropped],
-        "restore": restoring_arguments(dropped),
-        "not_restored": [each.name for each in dropped if not each.words],
+        "dropped": [],
+        "restore": [],
+        "not_restored": [],
     }

@@ -43,19 +43,24 @@ def _has_local_files(request: Json) -> bool:
     return is_local or any(reference.startswith("file://") for reference in weights)
 
 
-def combined_request(job: Job, request: Json) -> Json:
-    """Return one request with the effect of the waiting one, followed by this one. Raises InvalidRequest."""
+def waiting_settings(job: Job) -> Json | None:
+    """Return the request of the waiting update, with the options that have been changed since."""
     pending = unfulfilled(job)
-    assert pending is not None
-    waiting = waiting_request(pending.spec)
-    assert waiting is not None
+    if pending is None or (waiting := waiting_request(pending.spec)) is None:
+        return None
     patches = spec_to_json(job.spec, [OPTIONS[name] for name in pending.patched])
     del patches["kind"]
-    waiting = merge_settings(waiting, _NO_CHANGE | {"options": patches, "unset": ()})
+    return merge_settings(waiting, _NO_CHANGE | {"options": patches, "unset": ()})
 
-    # A waiting merge builds on the revision that serves, so that one may have a setting too.
+
+def combined_request(job: Job, request: Json) -> Json:
+    """Return one request with the effect of the waiting one, followed by this one. Raises InvalidRequest."""
+    waiting = waiting_settings(job)
+    assert waiting is not None
+
+    # A merge builds on the revision that serves, so that one may have a setting too.
     record = record_in(dict(job.spec.env))
-    serving = settings_of(job.spec, record) if record and waiting["merge"] and not job.serving.is_placeholder else None
+    serving = settings_of(job.spec, record) if record and not job.serving.is_placeholder else None
     of_serving = [item for item in request["unset"] if serving is not None and _has_setting(serving, item)]
     of_waiting = [item for item in request["unset"] if item not in of_serving or _has_setting(waiting, item)]
 
@@ -65,7 +70,7 @@ def combined_request(job: Job, request: Json) -> Json:
 
     combined = merge_settings(waiting, request | {"unset": of_waiting, "lora": adapters})
     combined["options"] = combined["options"] | {"name": job.name}
-    combined["update"] = True  # the waiting request may have created the job
+    combined |= {"update": True, "merge": True}  # the waiting request may have had neither
     combined["unset"] = list(dict.fromkeys((*waiting["unset"], *of_serving)))
     if is_job_path(request["model"]):
         combined["model"] = request["model"]

@@ -12,17 +12,20 @@ from msgspec.structs import replace
 from gpulayer.api.access.user_jobs import for_user
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.serving.model_services import no_model_of, service_for
+from gpulayer.api.serving.repeated_plans import check_drops_nothing
 from gpulayer.core.serving.model_job import name_for
 from gpulayer.model.jobs.access_options import kept_access
-from gpulayer.model.serving.plan_record import VARIABLE, PlanRecord
-from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.serving.plan_record import VARIABLE, PlanRecord, record_in
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.trees.job_paths import job_paths_in, parse_job_path
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.job_spec import spec_from_json
+from gpulayer.wire.api.model_settings import merge_settings, settings_of
 from gpulayer.wire.api.responses.models import ModelPlanJson
 
+_ACCESS_OPTIONS = ("public", "shared", "private", "expose_port")
 # These matter while it waits, or their use must be checked while the caller is there.
-_EARLY_OPTIONS = ("public", "shared", "private", "expose_port", "after", "after_any", "secrets", "notify", "priority")
+_EARLY_OPTIONS = (*_ACCESS_OPTIONS, "after", "after_any", "secrets", "notify", "priority")
 
 
 def default_name(state: ClusterState, reference: str) -> str:
@@ -62,12 +65,12 @@ def placeholder_plan(
     job = service_for(state, caller, spec, is_named=options.get("name") is not None) if request["update"] else None
     if job is not None:
         document |= {"nodes": job.spec.nodes, "on_worker_loss": job.spec.on_worker_loss}
-        if job.serving.is_placeholder:
-            access = kept_access(job.spec, job.declared_access, options)
-            document |= access
+        if not request["merge"]:
+            check_drops_nothing(state, job, request, None)
+        access = _access_after(job, request)
+        document |= access
+        if job.serving.is_placeholder or not request["merge"]:
             request = request | {"options": options | access}
-        elif not request["merge"]:
-            plan["notes"].append(f"this replaces all options of {job.name}; --update would keep those that it omits")
         plan["service"] = {
             "id": job.id,
             "name": job.name,
@@ -83,3 +86,12 @@ def placeholder_plan(
         raise no_model_of(caller.name, spec.name)
     document["env"] = {VARIABLE: replace(record, waiting=request).encoded()}
     return plan
+
+
+def _access_after(job: Job, request: Json) -> Json:
+    """Return the options of access that the update will have, in place of the request's. Narrower ones apply now."""
+    record = record_in(dict(job.spec.env))
+    if not request["merge"] or record is None or record.waiting:
+        return kept_access(job.spec, job.declared_access, request["options"])
+    options = merge_settings(settings_of(job.spec, record), request)["options"]
+    return {key: options[key] for key in _ACCESS_OPTIONS if key in options}

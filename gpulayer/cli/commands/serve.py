@@ -96,7 +96,7 @@ def serve(
     is ready, it prints a request for it. The options below override the choice.
 
     The command can be repeated. If it is the same, it waits for the service and prints its URL. If it has changed, it
-    shows the difference and replaces all options. With --update, it changes only those that you name.
+    shows the difference. It is refused if it omits an option that the model has; --update keeps those.
 
     Parameters
     ----------
@@ -169,7 +169,6 @@ def serve(
     plan = planned(client, replace(request, will_submit=True), wait_seconds)
     _note_plan(plan)
     if plan.get("service"):
-        on_cluster.warn_of_dropped(plan, source, owner)
         on_cluster.serve_again(client, request.job(plan), plan, wait_seconds, detach=detach, json=json)
         return 0
     follow = partial(on_cluster.follow, plan=plan, wait_seconds=wait_seconds, json=json)
@@ -233,8 +232,6 @@ def _plan_of_dry_run(client: Client, request: ModelRequest, wait_seconds: float 
         return plan
     if service["changes"]:
         on_cluster.note_changes(service, "it would update")
-    if dropped := service.get("dropped"):
-        note(f"warning: {service['name']} would lose {', '.join(dropped)}; add --update to keep that")
     if not service["keeps_plan"] or "merge" in request.body:
         return plan
     for text in plan["notes"]:

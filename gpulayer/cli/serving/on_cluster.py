@@ -11,7 +11,6 @@ weights that another job has yet to write.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, NamedTuple
@@ -21,7 +20,7 @@ from gpulayer.cli.gateway.urls import open_port_lines, url_lines
 from gpulayer.cli.jobs.preflight import secret_notes
 from gpulayer.cli.render import note, print_json, print_line
 from gpulayer.cli.serving.model_access import ModelAccess, access_to, access_to_own_models, access_without_key
-from gpulayer.cli.serving.report import dropped_json, print_access
+from gpulayer.cli.serving.report import print_access
 from gpulayer.cli.serving.start import ModelStart, StartFailed, has_been_ready
 from gpulayer.cli.transfers.upload_progress import UploadPrinter
 from gpulayer.cli.weights.pending_weights import wait_for_weights
@@ -70,10 +69,7 @@ def serve_again(
         return
     if json:
         revision = change.revision or service["revision"]
-        print_json(
-            {"id": job.id, "name": job.name, "revision": revision, "replayed": False, "warning": None}
-            | dropped_json(plan)
-        )
+        print_json({"id": job.id, "name": job.name, "revision": revision, "replayed": False, "warning": None})
     else:
         print_line(job.id)
     for line in url_lines(job, wait=True):
@@ -86,33 +82,6 @@ def note_changes(service: ServedModelJson, verb: str) -> None:
         note(f"  {line}")
 
 
-def warn_of_dropped(plan: ModelPlanJson, source: str, owner: str | None) -> None:
-    service = plan["service"]
-    if service is None or not service.get("dropped"):  # an older leader does not say
-        return
-    name = service["name"]
-    note(f"warning: {name} loses what this command omits: {', '.join(service['dropped'])}")
-    if service["restore"]:
-        command = ["gpulayer", "serve", source, "--update", "--name", name]
-        if owner is not None:
-            command += ["--owner", owner]
-        note(f"hint: to restore that: {shlex.join([*command, *service['restore']])}")
-    if service["not_restored"]:
-        rollback = f"gpulayer job rollback {name} --to {service['revision']}"
-        note(f"hint: give {', '.join(service['not_restored'])} again yourself, or undo the whole change: {rollback}")
-
-
-def _warn_of_rename(before: JobStatusJson, service: ServedModelJson, names: tuple[str, ...]) -> None:
-    """A model that was named after its source gets another name with new weights, which its clients do not know."""
-    old_names = before["gateway"]["models"] if before["gateway"] else []
-    is_told = "model" in service.get("dropped", ())
-    if is_told or not old_names or old_names[0] in names:
-        return
-    options = [word for name in (names[0], old_names[0]) for word in ("--model", name)]
-    note(f"warning: requests for {old_names[0]} will no longer reach {before['name']}")
-    note(f"hint: to answer to both names, repeat the command with {shlex.join(options)}")
-
-
 def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request: JobRequest) -> Change:
     """Give a model's existing service the requested options, and start it if it must prove them or was stopped."""
     before = job.status()
@@ -122,7 +91,6 @@ def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request
         note(f"{job.name} stays as it is until the new weights are there")
         job.update(**arguments, min_healthy=0.0)
         return Change(before)
-    _warn_of_rename(before, service, request.spec.models)
     if service["changes"]:
         note_changes(service, "updating")
         for text in secret_notes(dict(request.spec.env)):

@@ -31,7 +31,7 @@ def print_access(access: ModelAccess, plan: ModelPlanJson, status: JobStatusJson
     if json:
         found = {"id": status["id"], "name": status["name"], "base_url": access.base_url, "key": access.key}
         found |= {"model": plan["model"], "engine": plan["engine"], "task": plan["task"]}
-        print_json(found | lacks_json(plan) | dropped_json(plan))
+        print_json(found | lacks_json(plan))
         return
     route, *content = example_request(plan["task"], plan["model"])
     curl = ["curl", f"$OPENAI_BASE_URL/{route}"]
@@ -51,13 +51,6 @@ def lacks_json(plan: ModelPlanJson) -> dict[str, list[str] | None]:
     spec = plan["spec"]
     record = record_in(spec.get("env") or {})
     return {"lacks": None if record is None else lacks_of(record, spec["weights"])}
-
-
-def dropped_json(plan: ModelPlanJson) -> dict[str, list[str]]:
-    service = plan.get("service")
-    if service is None or not service.get("dropped"):
-        return {}
-    return {"dropped": service["dropped"], "restore": service["restore"], "not_restored": service["not_restored"]}
 
 
 def example_request(task: str, model: str) -> list[str]:

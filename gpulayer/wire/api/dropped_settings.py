@@ -18,7 +18,8 @@ from gpulayer.wire.options.table import kind_of
 _UNPRINTED_KEYS = ("check", "notify", "setup", "pre_stop", "bundle", "weights", "volumes")
 _SECRET = re.compile(r"(token|key|password|secret|credentials?|auth\w*|headers?)\b|^-hft\b|\bhf_|://", re.IGNORECASE)
 _AUDIENCES = ("public", "shared", "private")
-_ENGINE_KEYS = re.compile(r"engine\.api[-_]key([-_]file)?|(env|secret)\.(VLLM|LLAMA)_API_KEY")
+# They only find the job, or concern its first start.
+_NO_SETTINGS = ("name", "after", "after_any")
 
 
 class Dropped(NamedTuple):
@@ -27,18 +28,16 @@ class Dropped(NamedTuple):
     words: Sequence[str] = ()
     """The arguments that restore it. Empty if they cannot be printed."""
 
-    @property
-    def is_engine_key(self) -> bool:
-        return _ENGINE_KEYS.fullmatch(self.name) is not None
 
-
-def dropped_by(request: Mapping[str, Any], settings: Json, before: JobSpec, after: JobSpec) -> list[Dropped]:
-    """Return the settings that the request omits, unless the job keeps their values anyway."""
-    dropped = list(_dropped_options(request, settings["options"], spec_to_json(before), spec_to_json(after)))
-    if _program_of(before) != _program_of(after):
+def dropped_by(request: Mapping[str, Any], settings: Json, before: JobSpec, after: JobSpec | None) -> list[Dropped]:
+    """Return the settings that the request omits, unless its planned job, `after`, keeps their values anyway."""
+    old = settings["options"] if after is None else spec_to_json(before)
+    new = request["options"] if after is None else spec_to_json(after)
+    dropped = list(_dropped_options(request, settings["options"], old, new))
+    if after is None or _program_of(before) != _program_of(after):
         dropped += _dropped_inputs(request, settings)
     kept = names_in(request["arguments"])
-    planned = options_in(after.argv[4:])
+    planned = [] if after is None else options_in(after.argv[4:])
     for option in options_in(settings["arguments"]):
         if name_of(option[0]) not in kept and option not in planned:
             dropped.append(_of_engine(option))
@@ -94,21 +93,21 @@ def _dropped_options(request: Mapping[str, Any], options: Json, old: Json, new: 
         named.add("model")
     for option in OPTIONS.values():
         key = option.json
-        if key not in options:
+        value = options.get(key)
+        if value is None or key in _NO_SETTINGS or (key in _AUDIENCES and not value):
             continue
-        value = options[key]
         if key == "env":
-            yield from (Dropped(f"env.{name}") for name in value if name not in new[key])
+            yield from (Dropped(f"env.{name}") for name in value if name not in (new.get(key) or ()))
         elif key == "labels":
-            for name in sorted(value.keys() - new[key].keys()):
+            for name in sorted(value.keys() - set(new.get(key) or ())):
                 yield Dropped(f"label.{name}", ["--label", f"{name}={value[name]}"])
         elif key == "secrets":
-            variables = {secret.rpartition("=")[2] for secret in new[key]}
+            variables = {secret.rpartition("=")[2] for secret in new.get(key) or ()}
             for secret in value:
                 if (variable := secret.rpartition("=")[2]) not in variables:
                     yield Dropped(f"secret.{variable}", ["--secret", secret])
         # Without --replicas, a model is autoscaled, whatever its count is now.
-        elif key not in named and (old[key] != new[key] or key == "replicas"):
+        elif key not in named and (old[key] != new.get(key) or key == "replicas"):
             yield Dropped(option.cli, _words(option, value))
 
 

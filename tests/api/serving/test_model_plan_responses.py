@@ -84,6 +84,7 @@ def test_serving_a_model_again_keeps_its_plan_or_lists_what_would_change(lab, sn
     lab.hub.failure = None
     lab.note("the hub is up")
     plan(lab.alice, update=True)
+    plan(lab.alice, update=True, options={"min_replicas": 2, "env": {"DEBUG": "2"}, "shared": False})
     plan(lab.alice, update=True, name="second", options={"name": "second"})
     assert lab.transcript == snapshot
 
@@ -96,6 +97,7 @@ def test_a_merge_changes_only_the_settings_that_it_names(lab, snapshot):
     merge(lab.alice, arguments=["--seed", "2"])
     merge(lab.alice, unset=["env.DEBUG"])
     merge(lab.alice, "open/other", options={"name": name})
+    merge(lab.alice, "open/other", options={"name": name, "model": ["open/other"]})
     merge(lab.alice, "open/other", options={"name": "new"})
     assert lab.transcript == snapshot
 

@@ -38,7 +38,7 @@ def test_the_options_reach_the_request_for_a_plan(shell):
 
 def test_a_dry_run_says_what_would_happen_to_the_running_service(shell):
     line = "serve Qwen/Qwen3-8B --dry-run"
-    changed = plan(service=SERVICE | {"changes": ["gpus"], "dropped": ["--rpm", "--public"]})
+    changed = plan(service=SERVICE | {"changes": ["gpus"]})
     shell.run(line, {"POST /model-plans": changed})
     kept = InTurn(plan("as before", service=SERVICE | {"keeps_plan": True}, notes=["a newer engine exists"]), plan())
     shell.run_with_json(line, {"POST /model-plans": kept})

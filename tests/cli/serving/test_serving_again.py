@@ -6,7 +6,7 @@ import pytest
 
 from gpulayer.cli.serving import model_access, on_cluster
 from gpulayer.cli.serving.model_access import ModelAccess
-from gpulayer.cli.serving.on_cluster import Change, follow, serve_again, warn_of_dropped
+from gpulayer.cli.serving.on_cluster import Change, follow, serve_again
 from gpulayer.cli.serving.report import print_access
 from gpulayer.cli.serving.start import StartFailed
 from gpulayer.client import requests
@@ -97,7 +97,7 @@ def test_an_existing_model_is_started_only_if_it_must_prove_a_change_or_was_stop
     with shown.case("detached"):
         serve(RUNNING, plan_with(), detach=True)
     with shown.case("detached, as JSON"):
-        serve(RUNNING, plan_with(["a"], dropped=["--b"], restore=["--b"], not_restored=[]), detach=True, json=True)
+        serve(RUNNING, plan_with(["a"]), detach=True, json=True)
     assert shown.text == shown.snapshot
 
 
@@ -205,14 +205,8 @@ def test_a_wide_key_expires_and_one_that_nobody_has_seen_is_revoked(shown, monke
     assert shown.text == shown.snapshot
 
 
-def test_the_example_request_fits_the_task_and_dropped_options_can_be_restored(shown):
+def test_the_example_request_fits_the_task(shown):
     for task in ("chat", "completion", "rerank", "transcription", "of a newer release"):
         with shown.case(task):
             print_access(ModelAccess("http://gpu1/v1"), PLAN | {"task": task}, RUNNING, "qwen is ready", json=False)
-    for restore, not_restored, owner in ((["--gpus", "2"], [], None), (["--a"], [], "bob"), ([], ["--env"], None)):
-        with shown.case(f"{restore=} {not_restored=} {owner=}"):
-            warn_of_dropped(plan_with(dropped=["x", "y"], restore=restore, not_restored=not_restored), "org/q", owner)
-    with shown.case("nothing is dropped"):
-        warn_of_dropped(plan_with(), "org/q", None)
-        warn_of_dropped(PLAN, "org/q", None)
     assert shown.text == shown.snapshot

@@ -56,9 +56,9 @@ class ServedModelJson(TypedDict):
     keeps_plan: Annotated[bool, doc("The request is that of the job's plan, so no new plan was made.")]
     changes: Annotated[list[str], doc("How `spec` differs from the job, apart from the contents of local files.")]
     restarts: Annotated[bool, doc("Whether one of the changes replaces the job's processes.")]
-    dropped: Annotated[list[str], doc("The settings that the job loses because the request omits them.")]
-    restore: Annotated[list[str], doc("The arguments of `gpulayer serve MODEL --update` that restore them.")]
-    not_restored: Annotated[list[str], doc("Those that `restore` omits, because they may hold secrets or files.")]
+    dropped: Annotated[list[str], doc("Always empty, because a request that would drop a setting is refused.")]
+    restore: Annotated[list[str], doc("Always empty.")]
+    not_restored: Annotated[list[str], doc("Always empty.")]
 
 
 class ModelPlanJson(TypedDict):
