@@ -36,6 +36,7 @@ from gpulayer.core.cluster.gateway.exposure import check_relayed_port
 from gpulayer.core.cluster.jobs.submission import BATCH_UPDATES
 from gpulayer.core.cluster.services.rollbacks import restored_spec, with_access_and_scaling, with_other_weights
 from gpulayer.core.cluster.services.updates import runs_alike
+from gpulayer.core.gateway.held_names import check_names_are_free
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.core.weights.job_sources import records_failure, resolve_sources
@@ -202,6 +203,8 @@ async def _commit_update(
     checked.update(filter(is_job_path, spec.requirements.weights))
     spec = await with_pinned_weights(node, spec, job.owner, checked)
     await check_private_weights(node, caller, spec, job.spec)
+    if caller.role != "admin":
+        check_names_are_free(node.cluster.state, job.id, job.owner, spec, node.cluster.time_utc())
     if spec.expose_port != job.spec.expose_port:
         check_relayed_port(spec.expose_port, node.service_ports, node.cluster.state.feature_level)
     if (spec.node, spec.on_nodes) != (job.spec.node, job.spec.on_nodes):
