@@ -139,21 +139,29 @@ class Kubernetes:
             volumes.append({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec})
         self.apply(*volumes)
 
-    def build_images(self, executable: Path) -> None:
-        """Build localhost/gpulayer:test from the Containerfile, on a base of glibc, busybox and the fake driver."""
-        storage = self.directory / "podman"
-        podman = ["podman", "--root", storage, "--runroot", "/run/podman-test", "--storage-driver=vfs"]
-        podman += ["--cgroup-manager=cgroupfs", "--events-backend=none"]
-        base = self._base_archive()
-        self.run(*podman, "import", "--change", 'CMD ["/bin/sleep", "1d"]', base, "localhost/pause:test")
-        (context := self.directory / "context").mkdir()
+    def build_base(self) -> None:
+        """Build localhost/pause:test from glibc, busybox and the fake driver."""
+        self._podman("import", "--change", 'CMD ["/bin/sleep", "1d"]', self._base_archive(), "localhost/pause:test")
+        self._load("localhost/pause:test")
+
+    def build_image(self, executable: Path, tag: str) -> None:
+        """Build localhost/gpulayer:TAG from the Containerfile, on that base."""
+        (context := self.directory / f"context-{tag}").mkdir()
         shutil.copy(executable, context / "gpulayer")
         build = ["--isolation=chroot", "--ulimit=nofile=1024:1024", "--ulimit=nproc=1024:1024", "--layers=false"]
         build += ["--build-arg=BASE=localhost/pause:test", "--file", REPOSITORY / "deploy/Containerfile"]
-        self.run(*podman, "build", *build, "--tag=localhost/gpulayer:test", context)
-        for name in ("pause", "gpulayer"):
-            self.run(*podman, "save", "--output", storage / f"{name}.tar", f"localhost/{name}:test")
-            self.run("ctr", "--namespace=k8s.io", "images", "import", storage / f"{name}.tar")
+        self._podman("build", *build, f"--tag=localhost/gpulayer:{tag}", context)
+        self._load(f"localhost/gpulayer:{tag}")
+
+    def _podman(self, *arguments) -> None:
+        storage = ["--root", self.directory / "podman", "--runroot", "/run/podman-test", "--storage-driver=vfs"]
+        self.run("podman", *storage, "--cgroup-manager=cgroupfs", "--events-backend=none", *arguments)
+
+    def _load(self, image: str) -> None:
+        archive = self.directory / "podman/image.tar"
+        self._podman("save", "--output", archive, image)
+        self.run("ctr", "--namespace=k8s.io", "images", "import", archive)
+        archive.unlink()
 
     def _base_archive(self) -> Path:
         root = self.directory / "podman/base"
