@@ -166,7 +166,4 @@ def compared(state: ClusterState, job: Job, spec: JobSpec, *, ships_bundle: bool
         "keeps_plan": keeps_plan,
         "changes": changes,
         "restarts": restarts,
-        "dropped": [],
-        "restore": [],
-        "not_restored": [],
     }

@@ -78,9 +78,6 @@ def placeholder_plan(
             "keeps_plan": False,
             "changes": [f"weights: {sources}"],
             "restarts": False,  # so that no client stops what runs now
-            "dropped": [],
-            "restore": [],
-            "not_restored": [],
         }
     elif request["owner"] is not None:
         raise no_model_of(caller.name, spec.name)

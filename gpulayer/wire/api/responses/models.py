@@ -56,9 +56,6 @@ class ServedModelJson(TypedDict):
     keeps_plan: Annotated[bool, doc("The request is that of the job's plan, so no new plan was made.")]
     changes: Annotated[list[str], doc("How `spec` differs from the job, apart from the contents of local files.")]
     restarts: Annotated[bool, doc("Whether one of the changes replaces the job's processes.")]
-    dropped: Annotated[list[str], doc("Always empty, because a request that would drop a setting is refused.")]
-    restore: Annotated[list[str], doc("Always empty.")]
-    not_restored: Annotated[list[str], doc("Always empty.")]
 
 
 class ModelPlanJson(TypedDict):
