@@ -216,6 +216,7 @@ HISTORY = """
 0.6.0 POST /v1/notifications/* events=job.files_left events=job.stalled
 0.6.0 POST /v1/origins boot_id nodes open_files uid umask variables
 0.6.0 POST /v1/origins/survey boot_id directory inode machine marker programs uid
+0.6.0 POST /v1/policy gateway_only
 0.6.0 POST /v1/prune free
 0.6.0 POST /v1/resources/fits uses
 0.6.0 POST /v1/routes/update ca fallbacks model name secret shared targets targets.name targets.weight timeout_seconds
@@ -256,6 +257,7 @@ HISTORY = """
 0.7.0 POST /v1/people/*/end-date end_date_utc
 0.7.0 POST /v1/people/*/extend logins until_utc
 0.7.0 POST /v1/people/*/suspend
+0.7.0 POST /v1/policy close_exposed
 0.7.0 POST /v1/resources/fits stateful
 0.7.0 POST /v1/runs origin.code origin.code.basis origin.code.basis=files origin.code.basis=git
 0.7.0 POST /v1/runs origin.code.basis=unknown origin.code.changes origin.code.commit origin.code.program

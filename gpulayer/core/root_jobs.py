@@ -11,7 +11,7 @@ node, which knows the replica's account (api/jobs/sessions.py).
 
 from __future__ import annotations
 
-from gpulayer.core.cluster.serving.model_access import may_be_admin
+from gpulayer.model.access.standing import may_be_admin
 from gpulayer.model.errors import PermissionDenied
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.nodes.accounts import ROOT_HINT

@@ -65,6 +65,8 @@ def model(name="chat", gpus=1, on="", *, options=None, used_at=None, spare=0, **
     """Return a shared model that can scale to zero. Unless it is `on` a place, it is idle."""
     usual = {"models": (name,), "shared": True, "min_replicas": 0, "max_replicas": 2}
     spec = service(name, gpus=gpus, **usual | (options or {}))
+    if spec.has_groups:  # as a plan of `serve` does, so that it needs no packet filter
+        spec = replace(spec, argv=(*spec.argv, "$GPULAYER_ADDRESS"))
     use = Use() if used_at is None else Use(sessions=1, at_utc=used_at)
     idle = {} if on else {"replica": {"retired": True}, "is_idle": True}
     return job(spec, on, **{"autoscaling": Autoscaling(use=use, spare=spare)} | idle | fields)

@@ -322,7 +322,6 @@ def streamed_chat(body):
 def fetch_media(words, variables, kind, url):
     """Load a URL as the server does for a chat. Return the type of the result."""
     import asyncio
-    from unittest.mock import patch
 
     from vllm.connections import HTTPConnection
     from vllm.multimodal.media.connector import MediaConnector
@@ -333,8 +332,12 @@ def fetch_media(words, variables, kind, url):
         allowed_local_media_path=options.allowed_local_media_path,
         allowed_media_domains=options.allowed_media_domains,
     )
-    with patch.dict(os.environ, variables):
+    os.environ.update(variables)
+    try:
         return type(asyncio.run(getattr(connector, f"fetch_{kind}_async")(url))).__name__
+    finally:
+        for name in variables:
+            del os.environ[name]
 
 
 def request_features():

@@ -40,6 +40,7 @@ from gpulayer.wire.api.jobs import (
     full_status,
     reason_to_json,
     with_check_output,
+    without_check_output,
     without_private,
 )
 from gpulayer.wire.api.outlook import jobs_of_rooms, other_job, outlook_to_json
@@ -89,7 +90,10 @@ async def status_of(
         await _add_private_parts(current, job, status, asks_nodes=is_latest_wanted)
     if is_latest_wanted or not job.is_live:
         _mind_namesakes(current.state, job, caller, status)
-    return with_check_output(status) if caller.may_enter(job) else without_private(status)
+    # A check's response may echo a secret, so it is only for those who may read the specification.
+    reads_spec = caller.may_enter(job) and caller.role != "read"
+    status = with_check_output(status) if reads_spec else without_check_output(status)
+    return status if caller.may_enter(job) else without_private(status)
 
 
 async def _add_private_parts(current: ClusterView, job: Job, status: JobStatusJson, *, asks_nodes: bool) -> None:

@@ -34,7 +34,12 @@ from gpulayer.core.cluster.access.agent_rights import within_bounds
 from gpulayer.core.cluster.commands import EndRollout, UpdateBatch, UpdateJob
 from gpulayer.core.cluster.gateway.exposure import check_relayed_port
 from gpulayer.core.cluster.jobs.submission import BATCH_UPDATES
-from gpulayer.core.cluster.services.rollbacks import restored_spec, with_access_and_scaling, with_other_weights
+from gpulayer.core.cluster.services.rollbacks import (
+    restored_spec,
+    with_access_and_scaling,
+    with_narrower_audience,
+    with_other_weights,
+)
 from gpulayer.core.cluster.services.updates import runs_alike
 from gpulayer.core.gateway.held_names import check_names_are_free
 from gpulayer.core.placement.gpu_models import with_gpu_models
@@ -217,11 +222,16 @@ async def _commit_update(
         require_level(node, spec, node.cluster.state.feature_level)
         # A rollback must also work while a holder is down.
         await require_stored(node, spec.bundle, copies=1 if back_to else None)
+    was = job.revision
+    revision = revision or was
+    if spec.requirements.has_job_paths and not job.serving.is_placeholder and revision == was:
+        job = await _with_narrower_access(request, job, spec, pace)
+        revision = job.revision
     await node.cluster.propose(
         UpdateJob(
             job=job.id,
             spec=spec,
-            revision=revision or job.revision,
+            revision=revision,
             max_unavailable=pace.max_unavailable,
             min_healthy_seconds=pace.min_healthy_seconds,
             back_to=back_to,
@@ -238,10 +248,19 @@ async def _commit_update(
         "id": job.id,
         "name": job.name,
         "revision": now.revision,
-        "was": job.revision,
+        "was": was,
         "changed": _changed_keys(job.spec, spec if spec.requirements.has_job_paths else now.spec),
         "warning": warning_of(node, now.spec, job.name, job.owner),
     }
+
+
+async def _with_narrower_access(request: Request, job: Job, waiting: JobSpec, pace: Pace) -> Job:
+    """Close now what an update closes that may wait days for its weights. Return the job after that."""
+    narrowed = with_narrower_audience(job.revisions.intended_spec, waiting)
+    if narrowed != job.revisions.intended_spec:
+        # Any other update would drop an earlier one that waits.
+        await _commit_update(request, job, narrowed, pace, is_patch=job.pending is not None)
+    return node_of(request).cluster.state.jobs.get(job.id, job)
 
 
 @operation("GET", "/v1/jobs/{job}/history", role="submit", users="own", served_by="log_replica", errors=(404,))

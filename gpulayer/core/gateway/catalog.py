@@ -20,7 +20,7 @@ from hashlib import blake2b
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.services.rollbacks import with_access_in_force
-from gpulayer.core.cluster.serving.model_access import calling_owners, may_be_admin
+from gpulayer.core.cluster.serving.model_access import calling_owners
 from gpulayer.core.gateway.gpu_holders import describe_holders
 from gpulayer.core.gateway.tunnels import with_way
 from gpulayer.core.serving.engines import BUILT_IN
@@ -31,7 +31,7 @@ from gpulayer.model.access.keys import KeyRules, UseLimits
 from gpulayer.model.access.logins import follows, logins_by_name
 from gpulayer.model.access.people import Person
 from gpulayer.model.access.port_switches import is_closed_by_switch
-from gpulayer.model.access.standing import record_of, signed_in_person
+from gpulayer.model.access.standing import may_be_admin, record_of, signed_in_person
 from gpulayer.model.access.token_counts import HOUR_SECONDS
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.replica import Endpoint

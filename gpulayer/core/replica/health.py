@@ -125,11 +125,3 @@ def problem(check: HealthCheck, status: CheckStatus) -> Reason | None:
 def restart_reason(check: HealthCheck, status: CheckStatus) -> Reason:
     last = "" if status.last is None else f": {status.last.summary}"
     return UNHEALTHY.reason(f"{check.label} failed {status.failures} times in a row{last}")
-
-
-def failure_notes(check: HealthCheck, before: CheckStatus, after: CheckStatus) -> list[str]:
-    """Return a line for the run's log with the output of a new kind of failure, since reasons omit it."""
-    last = after.last
-    if last is None or last.passed or not last.output or (before.last and before.last.summary == last.summary):
-        return []
-    return [f"{check.label}: {last.summary}: {last.output}"]

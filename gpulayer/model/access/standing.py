@@ -127,3 +127,9 @@ def _standing(person: Person, tokens: list[Token]) -> Standing:
         return standing
     until_utc = max((expiry_of(each) for each in tokens if each.role in ROLES_WITH_JOBS), default=0.0)
     return replace(standing, is_removed=not tokens, account_ends_at_utc=until_utc if until_utc < math.inf else None)
+
+
+def may_be_admin(state: ClusterState, owner: str) -> bool:
+    """The state has the roles only of the people who sign in."""
+    person = signed_in_person(state, owner)
+    return person is None or person.role == "admin"

@@ -769,7 +769,7 @@ def _missing_update_to_json(missing: MissingUpdate | None) -> MissingUpdateJson 
 
 
 def with_check_output(status: JobStatusJson) -> JobStatusJson:
-    """Add a failing check's output to its replica's reason, for a caller who may read the job's logs."""
+    """Add a failing check's output to its replica's reason, for a caller who may read the job's specification."""
     for replica in status["replicas"]:
         reason = replica["reason"]
         check = replica["check"]
@@ -777,6 +777,13 @@ def with_check_output(status: JobStatusJson) -> JobStatusJson:
             continue
         if (last := check["last"]) and last["output"] and not last["passed"]:
             reason["text"] += f": {last['output']}"
+    return status
+
+
+def without_check_output(status: JobStatusJson) -> JobStatusJson:
+    for replica in status["replicas"]:
+        if (check := replica["check"]) and check["last"]:
+            check["last"]["output"] = ""
     return status
 
 
@@ -793,15 +800,8 @@ def without_private(status: JobStatusJson) -> JobStatusJson:
         "set_aside": [],
         "weight_sources": [],
         "uses": [{**each, "got": []} for each in status["uses"]],
-        "replicas": [_without_output(each) for each in status["replicas"]],
+        "replicas": [{**each, "sandbox": None, "kept_files": [], "last_lines": []} for each in status["replicas"]],
     }
-
-
-def _without_output(replica: ReplicaJson) -> ReplicaJson:
-    check = replica["check"]
-    if check is not None and check["last"] is not None:
-        check = {**check, "last": {**check["last"], "output": ""}}
-    return {**replica, "check": check, "sandbox": None, "kept_files": [], "last_lines": []}
 
 
 def _origin_to_json(spec: JobSpec) -> JobOrigin | None:

@@ -96,9 +96,12 @@ def test_an_explanation_names_the_choice_and_the_refusals(shell):
 
 def test_endpoints_are_listed_watched_and_awaited(shell):
     first = {"endpoint": "10.0.0.1:20000", "node": "gpu1", "verified": True, "age_seconds": 0.1}
-    second = {"endpoint": "10.0.0.2:20000", "node": "gpu2", "verified": False, "age_seconds": 0.2, "closed": True}
+    second = {"endpoint": "10.0.0.2:20000", "node": "gpu2", "verified": False, "age_seconds": 0.2}
     shell.run_with_json("job endpoints web", {"GET /jobs/web/endpoints": [first]})
     shell.run("job endpoints web", {"GET /jobs/web/endpoints": [first, second | {"age_seconds": 42.4}]})
+    nodes = [{"name": "gpu1", "is_self": True}, {"name": "gpu2", "is_self": False}]
+    closed = [each | {"closed": True} for each in (first, second)]
+    shell.run("job endpoints web", {"GET /jobs/web/endpoints": closed, "GET /nodes": nodes}, "it needs a key")
     shell.run_with_json("job endpoints web --watch", {"GET /jobs/web/endpoints": Stream([first], [first, second], [])})
     shell.run("job endpoints web --watch", {"GET /jobs/web/endpoints": Stream([], [first])})
     web = status("a running service")

@@ -31,17 +31,14 @@ def test_a_url_comes_with_every_way_around_its_key(shown):
     for title, document in documents.items():
         with shown.case(title):
             shown.lines(url_lines(shown.handle(JOB, url_document=document), wait=False))
-    loopback = {"endpoint": "127.0.0.1:1", "closed": True}
-    others = [loopback | {"closed": False}, loopback | {"endpoint": "10.0.0.1:1"}]
     updates = {
-        "an update of something else": (["gpus"], service(open_port=OPEN), []),
-        "newly exposed": (["model"], service(gateway={"http": True}), []),
-        "no longer exposed": (["expose"], service(), [loopback]),
-        "and reachable": (["expose_port"], service(), others),
-        "without a status": (["expose"], Unreachable("no leader"), []),
+        "an update of something else": (["gpus"], service(open_port=OPEN)),
+        "newly exposed": (["model"], service(gateway={"http": True})),
+        "no longer exposed": (["expose"], service()),
+        "without a status": (["expose"], Unreachable("no leader")),
     }
-    for title, (changed, status, endpoints) in updates.items():
-        job = shown.handle(JOB, status=status, url_document=URL, endpoint_documents=endpoints, quiet=["status"])
+    for title, (changed, status) in updates.items():
+        job = shown.handle(JOB, status=status, url_document=URL, quiet=["status"])
         with shown.case(title):
             shown.lines(lines_after_update(job, changed))
     assert shown.text == shown.snapshot

@@ -36,8 +36,9 @@ def test_no_recorded_entry_is_refused(version, expected):
 def test_the_raise_to_todays_level_only_adds_to_the_state(version):
     for log in read_logs(version):
         *_, (_, last, _) = replay.walk(log)
-        before = apply(last, replay.raise_after(last, LEVELS[REFERENCE])).state
-        after = apply(last, replay.raise_after(last, SUPPORTED_LEVEL)).state
+        # No time passes, or a budget could run out meanwhile.
+        raises = (replay.raise_after(last, level) for level in (LEVELS[REFERENCE], SUPPORTED_LEVEL))
+        before, after = (apply(last, replace(entry, at_utc=last.time_utc)).state for entry in raises)
         check(after)
         assert after.feature_level == SUPPORTED_LEVEL
         assert_contains(replay.stored(after), replay.stored(replace(before, feature_level=SUPPORTED_LEVEL)), log.name)

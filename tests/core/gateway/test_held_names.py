@@ -1,3 +1,5 @@
+"""Who may take the names of an ended service, and when."""
+
 import pytest
 
 from gpulayer.core.cluster.commands import StopJob

@@ -219,7 +219,6 @@ def test_a_key_for_the_engine_is_refused_unless_the_model_is_public_so_that_clie
         with pytest.raises(InvalidRequest, match="API_KEY"):
             plan([node], **options)
     assert plan([node], "--api-key", "k", model="m", public=True).job["command"][-1] == "k"
-    assert "without a key" in " ".join(plan([node], "--host", "0.0.0.0").notes)
 
 
 def test_a_model_waits_for_gpus_that_are_closed_for_now_instead_of_moving_to_a_cpu():

@@ -87,6 +87,7 @@ EXAMPLES = [
     # Health
     web(health.NOT_LISTENING.reason("nothing listens on 10.0.0.1:20000 yet")),
     web(health.listens_on_other_address("127.0.0.1", Endpoint(address="10.0.0.1", port=20000))),
+    web(health.listens_without_key("0.0.0.0:20000")),
     web(health.TOO_BUSY.reason("pid 4242 listens on 10.0.0.1:20000, but a connection to it failed: timed out")),
     web(health.ONLY_SHELL_LEFT.reason("nothing listens on 10.0.0.1:20000; remaining processes: sh, sleep")),
     web(health.silent_for(300, hint="")),

@@ -132,6 +132,14 @@ def restored_spec(state: ClusterState, job: Job, earlier: JobSpec) -> JobSpec:
     return _with_access(restored, _values(restored, ACCESS_OPTIONS) | closed)
 
 
+def with_narrower_audience(spec: JobSpec, other: JobSpec) -> JobSpec:
+    """Return `spec`, closed to everybody whom `other` does not let in at the same URL or port."""
+    if not (_has_url(spec) and _has_url(other)):
+        return spec
+    access = _common_access(spec, other) | _values(spec, ("expose", "models"))
+    return _with_access(spec, access)
+
+
 def _common_access(current: JobSpec, earlier: JobSpec) -> dict[str, object]:
     """Return the options of access that let in only those whom both revisions let in."""
     access = {name: OPTIONS[name].default for name in ACCESS_OPTIONS}

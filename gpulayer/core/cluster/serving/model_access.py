@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Rejected
 from gpulayer.model.access.principal import Precedence, Principal
-from gpulayer.model.access.standing import readmits, signed_in_person
+from gpulayer.model.access.standing import may_be_admin, readmits
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.used_models import UsedModel
@@ -128,12 +128,6 @@ def jobs_keeping(state: ClusterState, model: Job) -> list[Job]:
     pinning = (job for job in state.live_jobs() if job.use_stage == "pinned")
     users = [job for job in pinning if model.id in open_models(state, job)]
     return sorted(users, key=lambda job: job.submitted_at_index)[:_JOBS_SHOWN]
-
-
-def may_be_admin(state: ClusterState, owner: str) -> bool:
-    """The state has the roles only of the people who sign in."""
-    person = signed_in_person(state, owner)
-    return person is None or person.role == "admin"
 
 
 def is_removed(state: ClusterState, owner: str) -> bool:

@@ -77,9 +77,8 @@ def on_check_reported(life: Lifecycle, event: msg.CheckReported, now: Instant) -
     if event.check != life.checking:
         return life, []  # the check was changed, or the run is stopping
     passed = event.status.last is not None and event.status.last.passed
-    notes = [msg.Note(text=text) for text in health.failure_notes(event.check, life.health, event.status)]
     life = replace(life, health=event.status, passed_check=event.check if passed else life.passed_check)
-    return preceded_by([*notes], assess(life, now))
+    return assess(life, now)
 
 
 def on_amended(life: Lifecycle, order: msg.Order, now: Instant) -> Step:

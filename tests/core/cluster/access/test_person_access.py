@@ -4,14 +4,13 @@ import pytest
 
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.apply import apply
-from gpulayer.core.cluster.serving.model_access import may_be_admin
 from gpulayer.core.gateway.catalog import keys_of
 from gpulayer.core.leader.access_ends import AccessEnds
 from gpulayer.core.views.people import LocalAccounts, people_of
 from gpulayer.model.access.keys import KeyRules
 from gpulayer.model.access.logins import logins_by_name, usual_login
 from gpulayer.model.access.people import Person, Provider, SignInSettings
-from gpulayer.model.access.standing import standing_of
+from gpulayer.model.access.standing import may_be_admin, standing_of
 from gpulayer.model.jobs.schedule import Schedule
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from gpulayer.model.state.notification import Destination
