@@ -11,7 +11,8 @@ from gpulayer.model.jobs.access_options import ACCESS_OPTIONS
 from gpulayer.model.jobs.declarations import OPTIONS
 from tests.compat.release import extract
 from tests.integration.conftest import cancel_live_jobs
-from tests.integration.daemon import Daemon
+from tests.integration.daemon import Daemon, wait_for
+from tests.integration.jobs.test_failed_updates import is_open, status_of
 from tests.integration.programs import PYTHON
 from tests.own_ports import free_port
 from tests.serving.trainings import written
@@ -111,6 +112,24 @@ def test_a_rollback_names_a_replaced_key_of_the_engine_without_showing_it(node, 
     assert not job.spec()["public"]
     assert "the engine's own key is that of the earlier revision" in printed
     assert "leaked" not in printed
+
+
+def test_a_rollback_that_takes_a_scripts_key_away_closes_its_relayed_port(node, tmp_path):
+    port = free_port()
+    (script := tmp_path / "serve.sh").write_text(f"exec {shlex.join(PYTHON)} -m http.server --bind $HOST $PORT")
+    job = node.client().submit(gl.service(["sh", str(script)], name="web", expose_port=port))
+    settled(node)
+    assert node.cli("job", "update", "web", *FAST, "--", "sh", str(script), "--api-key", "k1").returncode == 0
+    wait_for(lambda: is_open(port))
+
+    printed = KINDS["plain"](node)
+    wait_for(lambda: not is_open(port))
+    assert status_of(job.url_document()["url"]) == 401
+    assert "k1" not in printed
+
+    command = re.search("to widen it.*?, run gpulayer (.*)", printed)[1]
+    assert node.cli(*shlex.split(command)).returncode == 0
+    wait_for(lambda: is_open(port))
 
 
 def test_the_hint_for_making_a_public_service_private_works(node, tmp_path):
