@@ -90,7 +90,7 @@ def test_a_busy_cluster_closes_what_it_can_filter_without_a_failed_request(lab):
     assert is_open(lab, "on-n2")
     wait_for(lambda: hints(lab).keys() == {"on-n2"}, what=partial(hints, lab))
 
-    advised = hints(lab)["on-n2"].partition(",")[0].removeprefix("run gpulayer ")
+    advised = hints(lab)["on-n2"].partition("run gpulayer ")[2].partition(",")[0]
     lab[1].cli_json(*advised.split(), "--min-healthy", "0")
     assert lab[1].wait_ready("on-n2")[0].startswith("127.0.0.1:")
     wait_for(lambda: not hints(lab))

@@ -1,5 +1,7 @@
 """Release 0.9.0 ran the jobs of the role submit as root. Its services stay up, but only an admin can change them."""
 
+import json
+
 import pytest
 
 import gpulayer as gl
@@ -21,16 +23,21 @@ def test_earlier_services_restart_and_wake_but_their_owner_starts_nothing_new_as
         sam = gl.connect(daemon.url, token=token)
         sam.submit(gl.service(SERVER, name="web"))
         sam.submit(gl.service(SERVER, name="sleeper", expose=True, public=True, **AT_ZERO))
+        env = {"GPULAYER_URL": daemon.url, "GPULAYER_TOKEN": token}
+        assert daemon.cli("submit", "--name=nightly", "--cron=@yearly", "--", "id", env=env).returncode == 0
         daemon.wait_ready("web")
         daemon.wait_job("sleeper", lambda status: status["state"] == "idle" and not status["replicas"])
         pid = daemon.replica("web")["pid"]
 
         upgrade(daemon)
-        env = {"GPULAYER_URL": daemon.url, "GPULAYER_TOKEN": token}
+        env["GPULAYER_URL"] = daemon.url
         wait_for(lambda: "run_as" in daemon.cli("submit", "--dry-run", "--", "id", env=env).stderr)
         for command in ("job update web --env A=1", "job exec web -- id"):
             assert "only an admin" in daemon.cli(*command.split(), env=env).stderr
         assert daemon.replica("web")["pid"] == pid
+
+        assert daemon.cli("schedule", "run", "nightly", env=env).returncode == 0
+        daemon.wait_job("nightly", lambda status: "would run it as root" in json.dumps(status))
 
         assert request(gateway_port(daemon), "GET", "/s/sleeper/", headers={}).status == 200
         daemon.call("POST", "/v1/jobs/web/restart", {})

@@ -102,6 +102,35 @@ def test_an_update_that_cannot_close_a_service_is_rolled_back(nodes, way, tmp_pa
     assert is_open(nodes, way)
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["stateful", "idle"])
+def test_a_public_service_that_cannot_be_closed_runs_on_and_is_a_problem(nodes, name):
+    near, _ = nodes
+    options = (
+        ["--stateful"] if name == "stateful" else ["--min-replicas=0", "--max-replicas=1", "--scale-down-after=3s"]
+    )
+    submit(nodes, name, "0.0.0.0", "--expose", "--public", *options)
+    if name == "idle":
+        near.wait_job(name, lambda job: job["state"] == "idle" and not job["replicas"])
+    near.cli("job", "update", name, "--unset", "public")
+    wait_for_gateways(nodes, name)
+    assert not near.client().job(name).spec()["public"]
+    wait_for(lambda: name in [each["job"] for each in near.status()["problems"] if each["code"] == "open_port"])
+
+    repaired = near.cli("job", "update", name, "--min-healthy", "0", "--", "sh", "-c", SERVER.format("$HOST"))
+    assert repaired.returncode == 0, repaired.stderr
+    wait_for_gateways(nodes, name)
+    assert not is_open(nodes, name)
+    near.cancel(name)
+
+
+@pytest.mark.full
+def test_a_service_that_becomes_public_opens_its_own_port(nodes):
+    submit(nodes, "opened", "$HOST", "--expose")
+    nodes[0].cli_json("job", "update", "opened", "--public", "--min-healthy", "0")
+    assert is_open(nodes, "opened")
+
+
 @pytest.mark.parametrize(
     ("options", "script", "step"),
     [

@@ -55,8 +55,9 @@ def check_names_are_free(state: ClusterState, id: JobId, owner: str, spec: JobSp
         if job.is_live and (conflict := exposure_conflict(state, id, spec)) is not None:
             raise error_of(conflict)
         message = f"{name} is held for {HELD_DAYS} days after the end of {job.owner}'s service {job.name}"
-        prune = f"gpulayer job prune {job.name} --owner {job.owner}"
-        hint = f"choose another, or use --private; {job.owner} or an admin can free it with: {prune}"
+        hint = "choose another, or use --private, which an admin can undo"
+        if not (job.spec.stateful or job.results.is_kept):  # a prune would leave it, or delete its files
+            hint += f"; {job.owner} or an admin can free it with: gpulayer job prune {job.name} --owner {job.owner}"
         raise Refused(message, hint=hint, code="name_in_use")
 
 

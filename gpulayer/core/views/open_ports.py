@@ -64,7 +64,11 @@ def _step_to_close(state: ClusterState, job: Job, instance: Assignment, node: No
     if not is_closed(state, job):
         return "upgrade every node; gpulayer cluster status shows their versions"
     step = f"run gpulayer job update {job.name} --renew"
-    ignores_host = instance.is_on_loopback or "0.0.0.0" in " ".join(job.spec.argv)
+    command = " ".join(job.spec.argv)
+    if "HOST" not in command:
+        step = f"check that it listens on $HOST and {step}"
+    binds_all = "0.0.0.0" in command or ("-m http.server" in command and "HOST" not in command)
+    ignores_host = instance.is_on_loopback or binds_all
     if change := step_before_loopback(job.spec) or (step_to_bind(job.spec) if ignores_host else ""):
         step = f"{change} with gpulayer job update {job.name}"
     return f"{step}, or run the daemon of {node.name} as root, with nftables installed"

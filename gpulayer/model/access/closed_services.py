@@ -7,8 +7,9 @@ Whatever needs a key at the gateway is *closed* at its own port. Gateways reach 
   the port (runtime/process/port_filter.py).
 - A node that cannot filter gives such a command loopback as $HOST, and stops it if it listens anywhere else.
 
-An *open revision* is one from before feature level 9. Its port is filtered where that is possible, but it keeps its
-$HOST, and is never stopped. core/views/open_ports.py reports it. port_switches.py has the rules of the earlier levels.
+An *open revision* is one from before feature level 9, or the rollback of an update that has failed to close a service.
+Its port is filtered where that is possible, but it keeps its $HOST, and is never stopped. core/views/open_ports.py
+reports it. port_switches.py has the rules of the earlier levels.
 """
 
 from __future__ import annotations
@@ -69,16 +70,16 @@ def must_rebind(state: ClusterState, job: Job, spec: JobSpec) -> bool:
     """Return whether an update to `spec` needs new processes, because the running ones listen on the wrong address."""
     if state.feature_level < CLOSING_LEVEL:
         return False
-    for instance in (instance for replica in job.wanted for instance in replica.instances):
-        if (node := state.nodes.get(instance.node)) is None:
-            continue
-        if needs_key(spec) and not needs_key(job.spec) and not can_filter(node):
-            return True
-        # Without the gateway, nobody on another host could reach it.
-        is_on_loopback = instance.is_on_loopback or (instance.may_use_loopback and changes_host(node))
-        if is_on_loopback and job.spec.is_exposed and not spec.is_exposed:
-            return True
-    return False
+    placed = [each for replica in job.wanted for each in replica.instances if each.node in state.nodes]
+    if needs_key(spec) and not needs_key(job.spec):
+        # A service at zero may wake on any node.
+        nodes = [state.nodes[each.node] for each in placed] or list(state.nodes.values())
+        return not all(map(can_filter, nodes))
+    # Others must now reach its own port. A model from `serve` is spared the restart while it has a gateway.
+    opens = needs_key(job.spec) and not needs_key(spec)
+    if opens and any(each.may_use_loopback and changes_host(state.nodes[each.node]) for each in placed):
+        return True
+    return job.spec.is_exposed and not spec.is_exposed and any(each.is_on_loopback for each in placed)
 
 
 def needs_filter(state: ClusterState, spec: JobSpec, owner: str) -> bool:

@@ -568,7 +568,10 @@ _ROWS: tuple[Feature, ...] = (
     Feature(
         level=9,
         name="closing every port that needs a key",
-        formats=("Job.open_revisions", "Placement.closing", "Assignment.must_be_closed", "UpdateJob.rebinds"),
+        formats=(
+            *("Job.open_revisions", "Placement.closing", "Assignment.must_be_closed"),
+            *("UpdateJob.rebinds", "Rollout.rebinds"),
+        ),
     ),
     Feature(level=9, name="root for admins", formats=("Requirements.avoids_root", "Capabilities.runs_jobs_as_root")),
     # Add new features above this line.

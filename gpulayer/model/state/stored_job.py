@@ -65,6 +65,8 @@ class Rollout(Struct, frozen=True, kw_only=True):
     """The nodes that could not pull the new image ahead, although another node has it."""
     postponed: int | None = None
     """The revision that found no room. The update to it resumes once the current one is placed."""
+    rebinds: bool = False
+    """As in `UpdateJob`. If it closes the service, `back_to` may be unable to run on loopback."""
 
     @property
     def other_revisions(self) -> list[int]:

@@ -447,7 +447,8 @@ class ListenerChecks:
         watched.lookups = {
             each.inode: watched.lookups.get(each.inode, 0) + 1 for each in table if each.inode not in owned
         }
-        on_port = (each for each in table if each.port == watched.port and each.inode in owned)
+        on_port = [each for each in table if each.port == watched.port and each.inode in owned]
+        on_port += (each for each in candidates if each.uid == 0)  # Docker's daemon holds the port of `docker run -p`
         if (beyond := [each for each in on_port if not _is_loopback(each.address)]) and watched.needs_loopback():
             return listens_without_key(str(beyond[0]))
         ours = [each for each in candidates if each.inode in owned]

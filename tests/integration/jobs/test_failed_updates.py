@@ -2,14 +2,12 @@
 
 import re
 import shlex
-import socket
 import sys
-from urllib.error import HTTPError
-from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
 from tests.integration.daemon import wait_for
+from tests.integration.probing import is_open, status_of
 from tests.own_ports import free_port
 
 pytestmark = pytest.mark.shared_daemon
@@ -20,19 +18,6 @@ SERVE = f"exec {shlex.quote(sys.executable)} -m http.server --bind $HOST $PORT"
 def ok(node, *arguments):
     done = node.cli(*arguments)
     assert done.returncode == 0, done.stderr
-
-
-def status_of(url):
-    try:
-        with build_opener(ProxyHandler({})).open(url, timeout=30) as response:
-            return response.status
-    except HTTPError as error:
-        return error.code
-
-
-def is_open(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def test_the_working_revision_keeps_its_access_and_the_wait_names_job_hold(daemon):

@@ -12,7 +12,7 @@ from gpulayer.model.jobs.declarations import OPTIONS
 from tests.compat.release import extract
 from tests.integration.conftest import cancel_live_jobs
 from tests.integration.daemon import Daemon, wait_for
-from tests.integration.jobs.test_failed_updates import is_open, status_of
+from tests.integration.probing import is_open, status_of
 from tests.integration.programs import PYTHON
 from tests.own_ports import free_port
 from tests.serving.trainings import written

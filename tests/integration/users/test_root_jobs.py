@@ -62,6 +62,8 @@ def test_a_change_of_run_as_never_makes_the_role_submit_root():
         try:
             daemon.start()
             daemon.wait_ready(daemon.submit(["sleep", "300"], name="web", port=False))
+            appends = ["sh", "-ec", "umask 077; mkdir -p db; id -u >>db/rows; exec sleep 300"]
+            daemon.wait_ready(daemon.submit(appends, name="db", port=False, stateful=True))
             sam = cli_with(daemon, login(daemon, "submit", "sam"))
 
             daemon.stop()
@@ -70,6 +72,8 @@ def test_a_change_of_run_as_never_makes_the_role_submit_root():
             assert "web.0 runs as root" in sam("job", "exec", "web", "--", "id").stderr
             assert sam("job", "update", "web", "--min-healthy", "0s", "--env", "A=sams").returncode == 0
             assert sam("job", "exec", "web", "--", "id", "-u").stdout == f"{uid}\n"
+            assert daemon.cli("job", "update", "db", "--renew", "--min-healthy", "0s").returncode == 0
+            wait_for(lambda: sam("job", "exec", "db", "--", "cat", "db/rows").stdout == f"0\n{uid}\n")
 
             # Sam has changed what the admin's service runs, so it must not become root again.
             daemon.stop()

@@ -88,8 +88,8 @@ class Checks:
         with trio.fail_after(60):
             return (await self.events.wait_for(lambda events: len(events) >= count))[count - 1]
 
-    def watch(self, port: int, *pids: int, run: int = 1) -> None:
-        self.checks.watch(ATTEMPT, run=run, port=port, pids=lambda: pids)
+    def watch(self, port: int, *pids: int, run: int = 1, **options) -> None:
+        self.checks.watch(ATTEMPT, run=run, port=port, pids=lambda: pids, **options)
 
 
 @pytest.fixture
@@ -179,6 +179,13 @@ async def test_a_stranger_on_the_port_is_named(
     assert isinstance(event, ListenerMissing)
     assert event.reason.code == "port_taken"
     assert f"port {port} is held by pid {stranger.pid} (python" in event.reason.text
+
+
+@pytest.mark.root
+async def test_a_port_that_docker_holds_for_a_closed_replica_counts_as_its_own(checks, spawn, port, other_port):
+    spawn("0.0.0.0", port)
+    checks.watch(port, spawn(HERE, other_port).pid, needs_loopback=lambda: True)
+    assert (await checks.wait_for(1)).event.reason.code == "listens_without_key"
 
 
 async def test_listening_on_another_port_or_address_is_said(

@@ -22,6 +22,7 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.access.owner_changes import roles_for_jobs
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.commands import RaiseFeatureLevel
 from gpulayer.core.cluster.gateway.model_routes import BINDINGS_LEVEL
@@ -51,7 +52,7 @@ def raise_level(state: ClusterState, command: RaiseFeatureLevel) -> Applied:
     if state.feature_level < BINDINGS_LEVEL <= command.level:
         raised = with_bound_routes(raised)
     if state.feature_level < CLOSING_LEVEL <= command.level:
-        raised = _with_open_revisions(raised)
+        raised = _with_schedules_off_root(_with_open_revisions(raised))
     text = f"feature level raised from {state.feature_level} to {command.level}; older versions can no longer join"
     return Applied(state=raised, result=Accepted(), events=(event_of(raised, "cluster.feature_level_raised", text),))
 
@@ -63,6 +64,17 @@ def _with_open_revisions(state: ClusterState) -> ClusterState:
         if found := tuple(number for number in numbers if needs_key(job.spec_of(number))):
             state = with_job(state, replace(job, open_revisions=found))
     return state
+
+
+def _with_schedules_off_root(state: ClusterState) -> ClusterState:
+    """A schedule submits new jobs, which are root only for an admin (core/root_jobs.py)."""
+    schedules = dict(state.schedules)
+    for key, schedule in state.schedules.items():
+        needs = schedule.spec.requirements
+        if needs.user is None and roles_for_jobs(state, schedule.owner, state.time_utc) == {"submit"}:
+            spec = replace(schedule.spec, requirements=replace(needs, avoids_root=True))
+            schedules[key] = replace(schedule, spec=spec)
+    return replace(state, schedules=schedules)
 
 
 def members_of(state: ClusterState) -> frozenset[NodeId]:

@@ -58,6 +58,7 @@ from gpulayer.core.cluster.scheduling.teams import obstacle_to_update
 from gpulayer.core.cluster.services import rollbacks
 from gpulayer.core.cluster.services.scaling import changeable, resized
 from gpulayer.core.cluster.weights.missing_updates import after_rollback
+from gpulayer.model.access.closed_services import is_served_model, needs_key
 from gpulayer.model.access.port_switches import closes_by_access
 from gpulayer.model.jobs.access_options import declared_after
 from gpulayer.model.jobs.declarations import OPTIONS
@@ -171,6 +172,7 @@ def _new_rollout(state: ClusterState, job: Job, command: UpdateJob) -> Rollout:
         max_unavailable=command.max_unavailable,
         min_healthy_seconds=command.min_healthy_seconds,
         back_to=back_to,
+        rebinds=command.rebinds or (unfinished is not None and unfinished.rebinds),
     )
 
 
@@ -408,7 +410,11 @@ def rolled_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tup
         data=(("revision", str(number + 1)), ("failed", str(number)), ("reason", failed.code)),
     )
     job = replace(job, missing_update=after_rollback(state, job, spec, failed))
-    return _revised(state, job, spec, rollout, why, owner=job.revisions.owner_after_rollback), (event,)
+    revised = _revised(state, job, spec, rollout, why, owner=job.revisions.owner_after_rollback)
+    # It now needs a key, but has only ever worked without one. On loopback, it might fail with no way back.
+    if rollout.rebinds and needs_key(spec) and not needs_key(job.spec_of(back_to)) and not is_served_model(spec):
+        revised = replace(revised, open_revisions=(*revised.open_revisions, revised.revision))
+    return revised, (event,)
 
 
 def revised_for_owner(state: ClusterState, job: Job, owner: str, spec: JobSpec, rollout: Rollout | None) -> Job:

@@ -93,13 +93,13 @@ def _hold_back(sandbox: Path, names: Iterable[str]) -> None:
         sync_directory(directory)
 
 
-def give_to_account(sandboxes: Iterable[Path], user: str, account: Account) -> None:
+def give_to_account(sandboxes: Iterable[Path], user: str | None, account: Account) -> None:
     """Can be repeated after an interruption. Raises OSError or ValueError."""
     for sandbox in sandboxes:
         _give_sandbox(sandbox, user, account)
 
 
-def _give_sandbox(sandbox: Path, user: str, account: Account) -> None:
+def _give_sandbox(sandbox: Path, user: str | None, account: Account) -> None:
     former = account_in(sandbox)
     former_uid = os.geteuid() if former is None else former.uid
     (sandbox / "tmp").mkdir(mode=0o700, exist_ok=True)  # a job under the daemon's account may have none
