@@ -7,7 +7,7 @@ from gpulayer.model.state.job_views import queueing, results, revisions, scaling
 IDENTITY = ("id", "name", "number", "submitted_at_utc", "submitted_at_index")
 PROGRESS = ("replicas", "tasks", "stopping", "outcome", "ended_at_utc", "skipped_attempts", "outlasts_outages")
 ACCESS = ("owner", "agent", "declared_access", "gets_created_account", "is_under_memory_policy")
-PORTS = ("closes_by_access", "open_revisions")
+PORTS = ("closes_by_access", "open_revisions", "revision_needing_filter")
 
 
 def test_each_field_of_a_job_belongs_to_one_subject():

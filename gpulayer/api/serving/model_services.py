@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from gpulayer.api.http.caller import Caller
 from gpulayer.core.cluster.applied import Rejected, error_of, namesake_of
 from gpulayer.core.cluster.jobs.submission import admitted
+from gpulayer.model.access.closed_services import must_rebind
 from gpulayer.model.access.principal import Precedence
 from gpulayer.model.errors import NotFound, PermissionDenied, Refused
 from gpulayer.model.jobs.declarations import OPTIONS
@@ -165,5 +166,5 @@ def compared(state: ClusterState, job: Job, spec: JobSpec, *, ships_bundle: bool
         "revision": job.revision,
         "keeps_plan": keeps_plan,
         "changes": changes,
-        "restarts": restarts,
+        "restarts": restarts or must_rebind(state, job, allowed),
     }

@@ -54,9 +54,11 @@ def _unfiltered(state: ClusterState, table: Table, job: Job) -> Iterator[_Port]:
         record = None if seen is None else seen.replicas.get(instance.id)
         if record is None or record.filtered != "nothing" or instance.withdrawn is not None:
             continue
+        if instance.node not in state.nodes or (is_closed(state, job) and can_filter(state.nodes[instance.node])):
+            continue  # its rule is on the way. A node whose filter fails stops offering one
         status = record.status
         is_running = status.state in ("starting", "ready", "unready")
-        if is_running and status.listener is not None and status.port is not None and instance.node in state.nodes:
+        if is_running and status.listener is not None and status.port is not None:
             yield _Port(instance, state.nodes[instance.node], status.port, status.listener.is_on_network)
 
 

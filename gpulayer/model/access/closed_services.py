@@ -18,7 +18,7 @@ import re
 from ipaddress import ip_address
 
 from gpulayer.model.errors import Refused
-from gpulayer.model.ids import JobId
+from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Closing
 from gpulayer.model.nodes.node import Node
@@ -84,10 +84,19 @@ def must_rebind(state: ClusterState, job: Job, spec: JobSpec) -> bool:
 
 def needs_filter(state: ClusterState, spec: JobSpec, owner: str) -> bool:
     """Return whether a service must avoid the nodes that would give it loopback as $HOST."""
-    if state.feature_level < CLOSING_LEVEL or not needs_key(spec) or not step_before_loopback(spec):
+    if state.feature_level < CLOSING_LEVEL or not needs_key(spec):
         return False
-    own = (job for job in state.live_jobs_named(spec.name) if job.owner == owner)
-    return not any(job.spec == spec and job.revision in job.open_revisions for job in own)
+    own = [job for job in state.live_jobs_named(spec.name) if job.owner == owner and job.spec == spec]
+    if any(job.revision in job.open_revisions for job in own):
+        return False
+    return any(job.revision == job.revision_needing_filter for job in own) or bool(step_before_loopback(spec))
+
+
+def can_move_to_filter(state: ClusterState, job: Job, stopped_on: NodeId) -> bool:
+    """Return whether a replica that has been stopped for its open port should wait for a node that filters it."""
+    if job.stopping is not None or stopped_on not in state.nodes or not changes_host(state.nodes[stopped_on]):
+        return False
+    return any(can_filter(node) for node in state.nodes.values() if job.spec.may_run_on(node.name))
 
 
 def require_closable(state: ClusterState, spec: JobSpec) -> None:

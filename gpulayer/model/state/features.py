@@ -570,7 +570,7 @@ _ROWS: tuple[Feature, ...] = (
         name="closing every port that needs a key",
         formats=(
             *("Job.open_revisions", "Placement.closing", "Assignment.must_be_closed"),
-            *("UpdateJob.rebinds", "Rollout.rebinds"),
+            *("UpdateJob.rebinds", "Rollout.rebinds", "Job.revision_needing_filter"),
         ),
     ),
     Feature(level=9, name="root for admins", formats=("Requirements.avoids_root", "Capabilities.runs_jobs_as_root")),

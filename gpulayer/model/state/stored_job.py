@@ -214,6 +214,8 @@ class StoredJob(Struct, frozen=True, kw_only=True):
     """It is a service that was submitted or updated at level 6 or later (model/access/port_switches.py)."""
     open_revisions: tuple[int, ...] = ()
     """The revisions that keep their $HOST from before level 9 (model/access/closed_services.py)."""
+    revision_needing_filter: int = 0
+    """This revision has listened beyond loopback, so it runs only on nodes that filter its port."""
     outlasts_outages: bool = False
     """It is a batch from feature level 4 or later, and so has the times of core/cluster/nodes/outages.py."""
     save_seconds_max: float = 0.0

@@ -35,11 +35,13 @@ from gpulayer.core.cluster.jobs.termination import by_policy, finish
 from gpulayer.core.cluster.nodes import node_blocks, registry
 from gpulayer.core.cluster.scheduling.claims import inheriting
 from gpulayer.core.cluster.services import failed_moves, groups, updates
+from gpulayer.model.access.closed_services import can_move_to_filter
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment, Outcome
 from gpulayer.model.nodes.node import Accelerator
 from gpulayer.model.reasons.batches import REPLICA_ENDED, REQUEUED, RETRYING, SUPERSEDED
 from gpulayer.model.reasons.gpus import DEVICE_UNAVAILABLE
+from gpulayer.model.reasons.health import LISTENS_WITHOUT_KEY
 from gpulayer.model.reasons.services import MOVED
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
@@ -57,6 +59,9 @@ def replica_ended(state: ClusterState, command: cmd.ReplicaEnded) -> Applied:
     instance = replica.instance(command.attempt)
     if instance is None or replica.outcome is not None:
         return _apply_end(state, job, replica, command)
+
+    if command.outcome.reason.code == LISTENS_WITHOUT_KEY.code:
+        job = replace(job, revision_needing_filter=instance.revision)
 
     # In a shared directory, the outcome does not count if a later attempt has started.
     has_executed = not relocation.was_never_executed(command.outcome)
@@ -102,6 +107,11 @@ def _apply_end(state: ClusterState, job: Job, replica: Replica, command: cmd.Rep
     # 3. The replica gets another attempt, or ends.
     if (retried := relocation.retry_elsewhere(state, job, replica, command)) is not None:
         return _counted_against_node(retried, job, assignment, command)
+    if command.outcome.reason.code == LISTENS_WITHOUT_KEY.code and can_move_to_filter(state, job, assignment.node):
+        left = () if command.released else (stopped(assignment, command.outcome.reason),)
+        waiting = without_instance(replica, assignment.attempt)
+        event = _ended_event(state, job, replica, assignment, command.outcome)
+        return finish(state, with_replica(job, replace(waiting, others=(*waiting.others, *left))), (event,))
     return _record_outcome(state, job, replica, assignment, command)
 
 

@@ -65,7 +65,7 @@ from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Assignment, Outcome
 from gpulayer.model.jobs.spec_rules import STATEFUL_CONFLICTS
-from gpulayer.model.reasons.health import CHECK_REJECTED
+from gpulayer.model.reasons.health import CHECK_REJECTED, LISTENS_WITHOUT_KEY
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.services import MOVED
 from gpulayer.model.scheduling.autoscaling import within_range
@@ -412,7 +412,8 @@ def rolled_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tup
     job = replace(job, missing_update=after_rollback(state, job, spec, failed))
     revised = _revised(state, job, spec, rollout, why, owner=job.revisions.owner_after_rollback)
     # It now needs a key, but has only ever worked without one. On loopback, it might fail with no way back.
-    if rollout.rebinds and needs_key(spec) and not needs_key(job.spec_of(back_to)) and not is_served_model(spec):
+    may_fail = failed.code == LISTENS_WITHOUT_KEY.code or not is_served_model(spec)
+    if rollout.rebinds and needs_key(spec) and not needs_key(job.spec_of(back_to)) and may_fail:
         revised = replace(revised, open_revisions=(*revised.open_revisions, revised.revision))
     return revised, (event,)
 
