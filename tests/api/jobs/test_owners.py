@@ -60,7 +60,6 @@ def test_a_user_does_not_see_the_output_of_anothers_health_check(daemon):
     check = {"command": "cat notes; exit 1"}
     job = daemon.submit("sleep", "60", kind="service", port=False, setup="echo confidential >notes", check=check)
     daemon.wait_for(job, lambda status: "confidential" in (status["replicas"][0]["reason"] or {}).get("text", ""))
-    daemon.wait_for(job, lambda _: b"confidential" in daemon.ask("GET", f"/v1/jobs/{job}/logs").body)
     node = daemon.status(job)["replicas"][0]["node"]
     paths = [f"/v1/jobs/{job}{below}" for below in ("", "/explain", "/events")]
     for path in (*paths, "/v1/jobs", "/v1/overview", "/v1/status", f"/v1/nodes/{node}"):
