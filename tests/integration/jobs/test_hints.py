@@ -68,10 +68,10 @@ def commands_in(hint):
 def daemon():
     with open_directory() as home:
         accounts = Accounts(home / "accounts")
-        accounts.add("alice"), accounts.add("bob")
+        accounts.add("alice"), accounts.add("bob"), accounts.add("jobs")
         made = Daemon(home, command=accounts.command(), api_port=free_port())
         try:
-            yield made.start()
+            yield made.start("--run-as", "jobs")
         finally:
             made.end()
 
