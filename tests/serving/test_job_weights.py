@@ -116,7 +116,8 @@ def test_the_hints_after_a_failed_training_lead_to_a_score_of_the_new_weights(no
         assert source in node.cli(*view).stdout
     assert "tuned keeps the weights of an earlier run" in node.cli("job", "rerun", "train").stderr
     # `train:out` would now be other weights than those that the model has.
-    assert "without a restart" in node.cli("serve", "tuned", "--update", "--shared").stderr
+    # A node without a packet filter restarts a model to close it.
+    assert "updating tuned" in node.cli("serve", "tuned", "--update", "--shared").stderr
     assert source in node.cli("job", "status", "tuned").stdout
 
 
