@@ -40,6 +40,7 @@ _OPTIMIZER_STATE = ("global_step*[0-9]", "optimizer*.pt", "optimizer*.bin", "opt
 _TRAINING_STATE = ("checkpoint-*[0-9]", *_OPTIMIZER_STATE)
 # A copy can only exclude. These match each name in a subdirectory that departs from the state file's at some letter.
 _BESIDE_STATE_FILES = tuple(f"*/{STATE_FILE[:at]}[!{letter}]*" for at, letter in enumerate(STATE_FILE))
+_CONFIG_BYTES_MAX = 2**20
 _PART_NUMBER = re.compile(r"-[0-9]+-of-")
 
 
@@ -139,7 +140,7 @@ class _Importer:
                 up_to = await trio.to_thread.run_sync(_highest_rank_for_copy, node, arrival)
                 copy, notes, authors = await fetch_one_result(node, arrival, wanted, self._plan, exclude, up_to)
                 try:
-                    if self._order.is_model and authors.own_models:
+                    if self._order.is_model and await trio.to_thread.run_sync(_has_own_model, copy, authors):
                         await trio.to_thread.run_sync(_remove_received_models, copy, authors)
                     lacking = [each for each in notes.skipped if not is_excluded(each.partition("/")[2], exclude)]
                     said = (left_out_text(INPUT, lacking),) if lacking else ()
@@ -156,6 +157,21 @@ def _highest_rank_for_copy(node: NodeFacade, arrival: Arrival) -> Cost:
     arrival.prepare()
     is_same_disk = os.stat(weights.root).st_dev == os.stat(arrival.path).st_dev
     return FOR_A_JOB if is_same_disk else FOR_A_TEMPORARY_COPY
+
+
+def _has_own_model(copy: Path, authors: Authors) -> bool:
+    """A directory such as 2_Dense/ has weights, but is only a part of the model above it."""
+    for path in authors.own_models:
+        directory, name = posixpath.split(path)
+        if not directory or name.startswith("adapter_") or name.endswith(".gguf"):
+            return True
+        # The job decides these paths, and may have left links.
+        config = (copy / directory / "config.json").resolve()
+        if config.is_relative_to(copy.resolve()) and config.is_file():
+            with config.open("rb") as file:
+                if b'"model_type"' in file.read(_CONFIG_BYTES_MAX):
+                    return True
+    return False
 
 
 def _remove_received_models(copy: Path, authors: Authors) -> None:

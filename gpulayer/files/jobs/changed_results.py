@@ -7,6 +7,7 @@ before 0.7.0 ignore. Times and records never show who has written a file, so a r
 | was replaced after the job's end, while an unrelated job ran there           | refused |
 | was written while this task ran alone, and replaced while another task ran   | refused |
 | is such a file of text, unless it is the very file that is asked of one task | warning |
+| has weights that a job will load, and was replaced after the job's end       | refused |
 | was added or changed after the job's end in any other way                    | warning |
 | was written while another task ran, unless its path has that task's index    | warning |
 | is linked, and is older than the task or was written while another job ran   | warning |
@@ -31,6 +32,7 @@ from gpulayer.model.jobs.code import changed_text, is_source
 from gpulayer.model.jobs.job_end import FILE_CLOCK_SECONDS, JobEnd, Span, Sweep, Visit, numbers_in
 from gpulayer.model.jobs.session import Frame, Kind
 from gpulayer.model.jobs.warnings import SEPARATE_TASKS
+from gpulayer.model.jobs.weight_sources import is_model_file
 
 _NAMES_SHOWN_MAX = 5
 _TEXT_SUFFIXES = (".json", ".jsonl", ".csv", ".tsv", ".txt", ".md", ".log", ".out")
@@ -147,7 +149,17 @@ class _Judge:
         # A chmod or a new hard link changes ctime too, so that alone is no reason to refuse.
         if file.written_at_utc > end.at_utc and (visit := _covering(suspects, file.written_at_utc)):
             raise self._of_unrelated_job(file, visit)
+        if end.is_read_as_weights and is_model_file(file.name) and self._is_rewritten(file):
+            raise Refused(
+                f"{changed_text([file.name])} has been replaced since the job {end.name} has ended; "
+                "to use today's files, name their directory instead of the job"
+            )
         return "changed"
+
+    def _is_rewritten(self, file: _File) -> bool:
+        if (left := self._version_left(file)) is not None:
+            return fate_of(file.real_path, left) == "replaced"
+        return file.written_at_utc > self._end.at_utc + _CLOCKS_APART_SECONDS
 
     def _is_added(self, file: _File) -> bool:
         record = self._last_record

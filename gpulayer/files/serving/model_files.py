@@ -276,7 +276,9 @@ class _Files:
         )
 
     def _small_files(self) -> list[str]:
-        return [path for path in self._sizes if "/" not in path and path.endswith(_SMALL)]
+        # An earlier run may have left an adapter's configuration. transformers would then look for its weights.
+        stale = () if self.weights("adapter_model")[1] else ("adapter_config.json",)
+        return [path for path in self._sizes if "/" not in path and path.endswith(_SMALL) and path not in stale]
 
     def _nested_files(self, modules: Sequence[Any], format: Format) -> list[str]:
         # sentence-transformers keeps its pooling and projection in directories.
@@ -357,12 +359,14 @@ class _Files:
         start = 8 + int.from_bytes(self._read(path, 0, 8), "little") if size >= 8 else 8
         if size < start <= HEADER_BYTES_MAX:
             raise _malformed(path, f"it ends inside its header, after {size} bytes")
-        for name, tensor in self._json(path, 8, start).items():
+        header = self._json(path, 8, start)
+        header.pop("__metadata__", None)
+        for name, tensor in header.items():
             self._tensors.add(name)
             match tensor:
                 case {"data_offsets": [int(first), int(last)]} if 0 <= first <= last <= size - start:
                     pass
-                case _ if name != "__metadata__":
+                case _:
                     raise _malformed(path, f"the tensor {name!r:.80} is not inside the file")
 
     def _patterns(self, paths: Collection[str]) -> tuple[str, ...]:

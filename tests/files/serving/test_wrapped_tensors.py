@@ -2,6 +2,7 @@
 
 import json
 import struct
+from fnmatch import fnmatch
 
 import pytest
 
@@ -12,7 +13,7 @@ from tests.fakes.hub import chat_model
 
 def support(tensors, engine="transformers", **config):
     entry = {"dtype": "U8", "shape": [1], "data_offsets": [0, 1]}
-    header = json.dumps(dict.fromkeys(tensors.split(), entry)).encode()
+    header = json.dumps({"__metadata__": {"format": "pt"}} | dict.fromkeys(tensors.split(), entry)).encode()
     weights = struct.pack("<Q", len(header)) + header + b"\0"
     files = chat_model(**config) | {"model.safetensors": weights, "tokenizer.json": b"{}"}
     facts = describe({path: len(each) for path, each in files.items()}, lambda path, a, b: files[path][a:b])
@@ -41,3 +42,9 @@ def test_other_names_engines_and_a_models_own_code_are_left_alone():
 
 def test_a_wrapped_head_beside_a_whole_model_is_left_alone():
     assert not support("model.norm.weight module.value_head.weight").lacks
+
+
+def test_an_earlier_adapters_configuration_is_not_served_with_a_whole_model():
+    files = chat_model() | {"adapter_config.json": b'{"r": 8}'}
+    facts = describe({path: len(each) for path, each in files.items()}, lambda path, a, b: files[path][a:b])
+    assert not any(fnmatch("adapter_config.json", pattern) for pattern in facts.patterns)

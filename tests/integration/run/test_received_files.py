@@ -174,3 +174,19 @@ def test_a_prune_frees_the_tasks_of_a_sweep_that_are_not_kept(private):
     ok(private, "job", "keep", "grid.2")
     assert "are kept" in private.cli("job", "prune", "--free", "grid")[2]
     ok(private, "job", "keep", "grid", "--release")
+
+
+@pytest.mark.full
+def test_a_directory_with_a_head_is_part_of_the_model_that_a_job_has_received(private):
+    sft = saving(private, "sft", chat_model())
+    dense = {"config.json": b'{"in_features": 8}', "model.safetensors": safetensors(4096)}
+    head = saving(private, "head", dense, "--after", sft, to="out/2_Dense")
+    assert [path for _, path in sources_of(private, f"{head}:out")[0]] == ["out"]
+
+
+def test_weights_that_have_been_replaced_since_the_training_are_refused(project):
+    saving(project, "train", chat_model())
+    written(project.directory / "out", chat_model(2048))
+    code, _, errors = project.cli("serve", "train:out")
+    assert (code != 0, "model.safetensors has been replaced since the job train" in errors) == (True, True), errors
+    ok(project, "serve", "./out")
