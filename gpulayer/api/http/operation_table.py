@@ -43,7 +43,7 @@ from gpulayer.api.monitoring import (
 )
 from gpulayer.api.nodes import ca, cluster, internal, join_tokens, leave, liveness, nodes, recovery
 from gpulayer.api.scheduling import explain, policy, quotas, teams, usage
-from gpulayer.api.services import directories, endpoints, moves, updates
+from gpulayer.api.services import directories, endpoints, moves, own_files, updates
 from gpulayer.api.serving import model_plans
 from gpulayer.api.transfers import bundles, new_files, prefetch, results, retention
 from gpulayer.api.weights import missing_updates, weights
@@ -78,6 +78,7 @@ SUBJECT_OPERATIONS = operations_in(
     directories,
     retention,
     new_files,
+    own_files,
     holds,
     missing_updates,
     gateway_sync,

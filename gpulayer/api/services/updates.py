@@ -24,6 +24,7 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.jobs.submission import GIT_HEADERS, warning_of, with_git
 from gpulayer.api.scheduling.explain import require_pinned_node
+from gpulayer.api.services.own_files import check_leaves_no_files
 from gpulayer.api.services.rollback_reports import rollback_report
 from gpulayer.api.serving.kept_names import with_current_names
 from gpulayer.api.transfers.bundle_copies import require_stored
@@ -218,6 +219,8 @@ async def _commit_update(
     rebinds = back_to not in job.open_revisions and must_rebind(node.cluster.state, job, spec)
     if not back_to and (renews or not runs_alike(job.spec, spec) or not needs_key(job.spec)):
         require_closable(node.cluster.state, spec)
+    if not back_to and (renews or rebinds or not runs_alike(job.spec, spec)):
+        await check_leaves_no_files(request, job, spec)
     if spec.bundle is not None and spec.bundle != job.spec.bundle:
         require_level(node, spec, node.cluster.state.feature_level)
         # A rollback must also work while a holder is down.

@@ -82,7 +82,7 @@ def files_lost(replica: str, *, host: str, path: str, resumed: str | None = None
         f"{first}; to start from a save, run `gpulayer job files {replica} --load FILE`, "
         f"or without the files, `gpulayer job move {replica} --empty`"
     )
-    return FILES_LOST.reason(f"its files are missing on {host}: there is no {path}", hint=hint)
+    return FILES_LOST.reason(f"its files are missing on {host}: {path} is gone or empty", hint=hint)
 
 
 FILES_KEPT = ReasonKind(

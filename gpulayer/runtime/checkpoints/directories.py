@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 
 import trio
@@ -20,6 +22,8 @@ from gpulayer.runtime.checkpoints.sources import Sources
 from gpulayer.runtime.checkpoints.transfer import CheckpointOffer
 from gpulayer.runtime.checkpoints.tree import NewTree
 from gpulayer.runtime.storage.removal import remove_tree
+
+_ENVIRONMENT_NAME = re.compile(r"(.*[-_])?(v?env|(mini)?conda)[-_.0-9]*")
 
 
 async def copy_directory(
@@ -73,8 +77,26 @@ def replace_work(work: Path, move_to: Callable[[int, str], None], skipped: Seque
         move_to(sandbox, work.name)
         tops = [_opened(stack, os.open(each, DIRECTORY_FLAGS)) for each in (fresh, work)]
         lacking = [path for path in skipped if not _carry_over(os.fsdecode(path), *tops)]
+        for path in map(os.fsdecode, lacking):
+            if path.endswith(("/pyvenv.cfg", "/conda-meta")):
+                _set_remains_aside(path.rpartition("/")[0], tops[1])
     remove_tree(fresh)
     return lacking
+
+
+def _set_remains_aside(environment: str, work: int) -> None:
+    """Rename a `venv` that has only own files, such as pip's `src`. A start script would take it for the environment.
+
+    Any other name, such as `thesis`, may be that of a project in which somebody has made an environment.
+    """
+    parent, _, name = environment.rpartition("/")
+    if not _ENVIRONMENT_NAME.fullmatch(name) or {"", ".", ".."} & set(environment.split("/")):
+        return
+    with suppress(OSError, ValueError), ExitStack() as stack:
+        directory = _opened(stack, open_below(work, parent))
+        taken = os.listdir(directory)
+        aside = next(each for number in count(1) if (each := f"{name}.saved-{number}") not in taken)
+        os.rename(name, aside, src_dir_fd=directory, dst_dir_fd=directory)
 
 
 def _carry_over(path: str, fresh: int, work: int) -> bool:

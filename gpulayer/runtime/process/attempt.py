@@ -48,6 +48,7 @@ from gpulayer.runtime.process.session_command import KEEPER_SECONDS_MAX, Surroun
 from gpulayer.runtime.process.shim_connection import QUIT_SECONDS_MAX, RECONNECT_PAUSE_SECONDS, UNREACHABLE_SECONDS_MAX
 from gpulayer.runtime.process.shim_link import REPLY_SECONDS_MAX, Json, ShimGone, ShimProcess, ShimSilent
 from gpulayer.runtime.process.start.confinement import confinement_in
+from gpulayer.runtime.process.start.lost_directory import note_directory
 from gpulayer.runtime.process.start.starter import RunStarter
 from gpulayer.runtime.storage.own_files import note_first_ready
 from gpulayer.runtime.watch import Watch
@@ -195,6 +196,8 @@ class AttemptShell:
         run.start_ended.set()
         if spec.may_own_files:
             self._context.start_soon(trio.to_thread.run_sync, note_first_ready, self._context.directory)
+        if spec.stateful:
+            self._context.start_soon(trio.to_thread.run_sync, note_directory, self._context.directory, spec)
         if spec.cache is not None:
             note = self._services.host.sandboxes.caches.note_ready
             self._context.start_soon(trio.to_thread.run_sync, note, self._context.directory, run.number)

@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from itertools import islice
 from pathlib import Path
 
 from gpulayer.files.transfers.environments import is_environment, is_made_by_tool
@@ -23,6 +24,7 @@ from gpulayer.runtime.process.sandbox.inherited_directories import holder_of
 from gpulayer.shim import notes
 
 SEARCH_SECONDS_MAX = 2.0
+NAMED_MAX = 5
 _READY = "ready.done"
 _CACHE_DIRECTORY = re.compile(r"__pycache__|\.?cache|\..+_cache|\.(hub|modules|npm|nv|triton)|node_modules")
 # A job's home may be its working directory. Jupyter writes to these as soon as an open browser tab reconnects.
@@ -52,7 +54,7 @@ def own_files(sandbox: Path, workdir: str | None) -> OwnFiles:
             return "none"
         prepared_at_ns = _prepared_at_ns(sandbox, is_elsewhere=workdir is not None)
         ready_at_ns = _written_at_ns(sandbox / _READY)
-        for changed_at_ns in _changes(directory):
+        for _, changed_at_ns in _changes(directory):
             if 0 < ready_at_ns < changed_at_ns:
                 return "from_use"
             if changed_at_ns > prepared_at_ns:
@@ -62,11 +64,22 @@ def own_files(sandbox: Path, workdir: str | None) -> OwnFiles:
     return found
 
 
+def written_since_ready(sandbox: Path) -> list[str]:
+    """Name a few files that a service has certainly written while it was in use. In any doubt there are none."""
+    holder = holder_of(sandbox)
+    found: list[str] = []
+    with suppress(OSError, GpulayerError):
+        if ready_at_ns := _written_at_ns(holder / _READY):
+            written = (path for path, at_ns in _changes(os.path.realpath(holder / "work")) if at_ns > ready_at_ns)
+            found += islice(written, NAMED_MAX)
+    return found
+
+
 def has_left_no_files(sandbox: Path) -> bool:
     """Return whether an ended batch has added nothing to its bundle and inputs. Its log files count as results."""
     try:
         prepared_at_ns = max(_written_at_ns(sandbox / name) for name in ("bundle.done", "inputs.done"))
-        return all(at_ns <= prepared_at_ns for at_ns in _changes(str(sandbox / "work"), with_logs=True))
+        return all(at_ns <= prepared_at_ns for _, at_ns in _changes(str(sandbox / "work"), with_logs=True))
     except (OSError, GpulayerError):
         return False
 
@@ -88,8 +101,8 @@ def _written_at_ns(path: Path) -> int:
     return path.stat().st_mtime_ns if path.exists() else 0
 
 
-def _changes(directory: str, *, with_logs: bool = False) -> Iterator[int]:
-    """Yield when each file that counts was last changed, from the top down. Raises TimeoutError in a huge tree."""
+def _changes(directory: str, *, with_logs: bool = False) -> Iterator[tuple[str, int]]:
+    """Yield each file that counts and its last change, from the top down. Raises TimeoutError in a huge tree."""
     deadline = time.monotonic() + SEARCH_SECONDS_MAX
     with closing(TreeReader(directory)) as reader:
         pending = deque(reader.names_in(""))
@@ -102,7 +115,7 @@ def _changes(directory: str, *, with_logs: bool = False) -> Iterator[int]:
                 if is_made_by_tool(directory, path):
                     continue
                 if kind == "file" and (with_logs or not _is_log(path)):
-                    yield status.st_ctime_ns
+                    yield path, status.st_ctime_ns
                 if kind == "directory" and not _is_derived(reader.whole_path(path)):
                     pending += [f"{path}/{below}" for below in reader.names_in(path)]
 

@@ -87,3 +87,38 @@ def test_a_service_in_a_workdir_does_not_wait(daemon, tmp_path, is_updated):
         ok(daemon, "job", "update", "db", "--env", "A=1")
     reboot_without_sandboxes(daemon)
     wait_for(lambda: len((tmp_path / "starts").read_text().split()) == 2 + is_updated)
+
+
+@pytest.mark.parametrize("place", ["sandbox", pytest.param("workdir", marks=pytest.mark.full)])
+def test_it_waits_while_its_directory_is_an_empty_mount_point(daemon, tmp_path, place):
+    (workdir := tmp_path / "data").mkdir()
+    with_rows(daemon, *(("--workdir", str(workdir)) if place == "workdir" else ()))
+    directory = workdir if place == "workdir" else next(daemon.data_dir.glob("sandboxes/*/work"))
+    cut_power(daemon)
+    disk = directory.rename(tmp_path / "disk")
+    directory.mkdir()
+    daemon.start()
+    await_the_wait(daemon)
+
+    disk.rename(directory)
+    daemon.wait_replica("db", lambda each: each["state"] == "ready")
+    assert run(daemon, "cat rows") == "mine\n"
+
+
+@pytest.mark.full
+def test_a_service_that_has_emptied_its_own_directory_starts(daemon):
+    with_rows(daemon)
+    run(daemon, "rm rows starts")
+    cut_power(daemon)
+    daemon.start()
+    wait_for(lambda: daemon.cli("job", "exec", "db", "--", "ls").stdout == "starts\n")
+
+
+def test_a_loaded_save_lets_a_start_script_build_its_environment_again(daemon):
+    build = "[ -d venv ] || { mkdir -p venv/bin; touch venv/pyvenv.cfg; ln -s /bin/sleep venv/bin/sleep; }"
+    submit(daemon, ["sh", "-c", f"{build}; exec venv/bin/sleep 300"])
+    run(daemon, "mkdir -p venv/src; echo mine > venv/src/edited.py")
+    ok(daemon, "job", "files", "db", "--save", "db.tar")
+    ok(daemon, "job", "files", "db", "--load", "db.tar")
+    shown = "cat venv.saved-1/src/edited.py; ls venv/bin"
+    wait_for(lambda: daemon.cli("job", "exec", "db", "--", "sh", "-c", shown).stdout == "mine\nsleep\n")

@@ -29,6 +29,7 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.jobs.submission import warning_of
 from gpulayer.api.scheduling.queue_limit import after_next_plan, propose_submit
+from gpulayer.api.services.own_files import check_leaves_no_files
 from gpulayer.api.transfers.bundle_copies import require_stored
 from gpulayer.core.cluster.applied import error_of
 from gpulayer.core.cluster.applied_sets import obstacle_to_record
@@ -268,6 +269,8 @@ async def _checked_changes(
                 if isinstance(change.after, JobSpec) and caller.role != "admin":
                     now_utc = node_of(request).cluster.time_utc()
                     check_names_are_free(state, JobId(change.wanted.id), change.wanted.owner, change.after, now_utc)
+                if isinstance(change.after, JobSpec) and change.restarts:
+                    await check_leaves_no_files(request, state.jobs[JobId(change.wanted.id)], change.after)
                 if not is_dry_run:
                     await _check_bundle(request, change, bundles)
             found.append(change)

@@ -1,0 +1,71 @@
+"""Refuse an update that would leave behind the files which a service has written while it was in use.
+
+For example, `app` stores its rows in its directory, and is not `--stateful`. A new instance would answer without them.
+"""
+
+from contextlib import suppress
+from typing import TypedDict
+
+import msgspec
+import trio
+from msgspec import Struct
+from starlette.requests import Request
+
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.request_context import node_of, view_of
+from gpulayer.api.jobs.replica_owner import LOCAL_PREFIX
+from gpulayer.model.errors import GpulayerError, Refused
+from gpulayer.model.ids import AttemptId
+from gpulayer.model.jobs.code import changed_text
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.replica import Assignment
+from gpulayer.model.state.cluster import Job
+from gpulayer.runtime.process.sandbox.sandboxes import attempt_id
+from gpulayer.runtime.storage.own_files import SEARCH_SECONDS_MAX, written_since_ready
+
+_PEER_PATH = LOCAL_PREFIX + "own-files"
+_WAIT_SECONDS_MAX = SEARCH_SECONDS_MAX + 1
+
+
+class _PeerBody(Struct, frozen=True):
+    of: str
+
+
+class OwnFilesJson(TypedDict):
+    names: list[str]
+
+
+async def check_leaves_no_files(request: Request, job: Job, spec: JobSpec) -> None:
+    """Raise Refused if new processes of `spec` would lack files. A node that does not answer refuses nothing."""
+    keeps_directory = spec.stateful or spec.reuse is not None or job.spec.workdir is not None
+    # `job update --unset stateful` says that the files do not matter.
+    if keeps_directory or job.spec.stateful or not (job.spec.may_own_files and spec.may_own_files):
+        return
+    with trio.move_on_after(_WAIT_SECONDS_MAX):
+        for instance in (replica.assignment for replica in job.wanted):
+            if instance is not None and (names := await _written_by(request, instance)):
+                message = f"the update would start {job.name} without the files that it has written"
+                hint = "add --stateful to keep them, or --movable if they do not matter"
+                raise Refused(f"{message}: {changed_text(names)}", hint=hint)
+
+
+async def _written_by(request: Request, instance: Assignment) -> list[str]:
+    if instance.node == node_of(request).node_id:
+        return await _search(request, instance.id)
+    with suppress(GpulayerError, msgspec.ValidationError):
+        response = await view_of(request).owners.ask(instance.node, _PEER_PATH, str(instance.id), _WAIT_SECONDS_MAX)
+        return msgspec.convert(response.get("names"), list[str])
+    return []
+
+
+@operation("POST", _PEER_PATH, role="peer", served_by="any_node")
+async def peer_own_files(request: Request, body: _PeerBody) -> OwnFilesJson:
+    """Search the directory of an attempt on this node."""
+    attempt = attempt_id(body.of)
+    return {"names": [] if attempt is None else await _search(request, attempt)}
+
+
+async def _search(request: Request, attempt: AttemptId) -> list[str]:
+    sandbox = node_of(request).replicas.supervisor.sandbox_path(attempt)
+    names = await trio.to_thread.run_sync(written_since_ready, sandbox, abandon_on_cancel=True)
+    return [name if name.isprintable() else ascii(name) for name in names]
