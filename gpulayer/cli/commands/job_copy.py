@@ -74,8 +74,7 @@ def job_cp(
     exclude
         Skip the names or relative paths that match, such as '*.tmp'. Repeatable. Virtual environments are skipped too.
     overwrite
-        Let a directory also replace local files that are newer. Without it, only older ones are replaced, and with
-        JOB:. none.
+        Also replace local files that are newer. Without it, only older ones are replaced, and with JOB:. none.
     attempt
         Copy from an earlier attempt of the replica, such as one that was preempted or updated.
     """

@@ -747,6 +747,8 @@ class StopDrained(Struct, frozen=True, kw_only=True):
     by_utc: float | None = None
     grace_seconds_max: float | None = None
     """Limits the stop of every instance on the node, including those that are already stopping."""
+    ends_unrepeatable: bool = False
+    """A batch job fails instead if it would run again over its own files, and has not asked for that."""
 
 
 class UncordonNode(Struct, frozen=True, kw_only=True):

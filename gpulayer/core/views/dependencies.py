@@ -8,7 +8,13 @@ from msgspec.structs import replace
 
 from gpulayer.core.results import plan_of
 from gpulayer.core.root_jobs import check_not_root
-from gpulayer.core.views.resolve import check_is_no_guess, check_replica, dependencies_of_rerun, resolve_job
+from gpulayer.core.views.resolve import (
+    check_is_newest,
+    check_is_no_guess,
+    check_replica,
+    dependencies_of_rerun,
+    resolve_job,
+)
 from gpulayer.model import ranges
 from gpulayer.model.access.principal import submitter_of
 from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied
@@ -27,10 +33,12 @@ def with_dependency_ids(state: ClusterState, spec: JobSpec, owner: str, agent: s
     tasks = set()
     whole = set()
     ids = {}
+    named = {job_and_task(text.partition(":")[0])[0] for text in spec.dependencies}
     for text in spec.dependencies:
         name, _, path = text.partition(":")
         name, task = job_and_task(name)
         job = resolve_job(state, name, asker)
+        check_is_newest(state, name, job, named)
         if task is not None:
             job = _job_of_awaited_task(state, spec, job, task)
             tasks.add((job.id, task))

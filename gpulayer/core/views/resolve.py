@@ -11,7 +11,7 @@ runs. A job is *live* until it has ended. Its *number* is a Slurm-style id, and 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from difflib import get_close_matches
 
 from msgspec.structs import replace
@@ -20,6 +20,7 @@ from gpulayer.model.access.owners import USER_PATTERN
 from gpulayer.model.access.principal import ANYBODY, Precedence, Principal
 from gpulayer.model.errors import InvalidRequest, NotFound
 from gpulayer.model.ids import JobId, NodeId, name_from_host
+from gpulayer.model.jobs.building import derived_name
 from gpulayer.model.jobs.job_numbers import TASK_NUMBER, find_number, parse_number
 from gpulayer.model.nodes.node import Accelerator, Node
 from gpulayer.model.serving.plan_record import record_in
@@ -119,6 +120,23 @@ def check_is_no_guess(state: ClusterState, text: str, job: Job, asker: Principal
     """
     if job.name == text and (clash := name_clash(state, job, asker)) is not None:
         raise clash
+
+
+def check_is_newest(state: ClusterState, text: str, job: Job, also_named: Container[str] = ()) -> None:
+    """Raise InvalidRequest if a later job has had to take a number, as fit-2 does while fit is live.
+
+    Whoever repeats the same two commands means that one. A command that also names it knows about both.
+    """
+    if text != job.name or derived_name(job.spec.argv, job.spec.image) != text:
+        return
+    for other in state.jobs.values():
+        is_later = other.submitted_at_index > job.submitted_at_index and other.principal == job.principal
+        if not is_later or not re.fullmatch(rf"{re.escape(text)}-[0-9]+", other.name) or other.name in also_named:
+            continue
+        has_met = job.ended_at_utc is None or other.submitted_at_utc <= job.ended_at_utc
+        if has_met and derived_name(other.spec.argv, other.spec.image) == text:
+            message = f"{text} may mean the job {job.id}, or the newer {other.name}, which has the same program"
+            raise InvalidRequest(message, hint=f"write {other.name} or {job.id}; --name keeps such jobs apart")
 
 
 def name_clash(state: ClusterState, job: Job, asker: Principal) -> InvalidRequest | None:

@@ -13,7 +13,14 @@ from gpulayer.core.cluster.weights import missing_updates
 from gpulayer.core.cluster.weights.source_jobs import outcome_for
 from gpulayer.core.root_jobs import check_not_root
 from gpulayer.core.views.dependencies import run_with_task
-from gpulayer.core.views.resolve import check_is_no_guess, newest_named, own_named, resolve_job, resolve_number
+from gpulayer.core.views.resolve import (
+    check_is_newest,
+    check_is_no_guess,
+    newest_named,
+    own_named,
+    resolve_job,
+    resolve_number,
+)
 from gpulayer.model import ranges
 from gpulayer.model.access.principal import Principal, submitter_of
 from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused
@@ -45,6 +52,7 @@ def resolve_source(state: ClusterState, reference: str, asker: Principal) -> str
         raise NotFound(f"{shown}: no job is named {path.job}", hint=hint, field="weights")
     job = resolve_job(state, path.job, asker)
     check_is_no_guess(state, path.job, job, asker)
+    check_is_newest(state, path.job, job)
     if not asker.may_change(job.principal):
         who, whose = ("the role user", "your own") if asker.agent is None else ("an agent", "this token")
         message = f"{shown}: {who} can read the files of its own jobs only, and {job.name} is not one"

@@ -142,6 +142,9 @@ class CollectionReceiver:
         self._missing_count = 0
         self.is_cut = self.has_unreachable = False
         self._report(present, total)
+        if not self._overwrite and (left := [index for index in self._leftovers() if index >= total]):
+            message = f"{self._root!r} has tasks that {job_name} lacks: {ranges.formatted(ranges.of(left))}"
+            raise Refused(message, hint="copy to a new directory, or add --overwrite to mix both jobs' results")
 
     def _take_task(self, frame: Frame) -> None:
         tasks, job, problem = frame.fields(tasks=str, job=str, problem=str)
@@ -183,7 +186,6 @@ class CollectionReceiver:
             target,
             name=self._name,
             protect=self._protected(indices[0]),
-            protects_top=True,
             resumes_in=self._staging_for(attempt, target),
             meter=self._meter,
         )
@@ -245,14 +247,11 @@ class CollectionReceiver:
         shutil.rmtree(f"{self._root}/{_PARTIAL}", ignore_errors=True)
         self._journal.close()
 
-    def _warnings_of_leftovers(self) -> list[str]:
-        """Name the tasks that an earlier call has copied from another job, such as a larger sweep."""
+    def _leftovers(self) -> list[int]:
+        """Return the tasks that an earlier call has copied from another job, such as a larger sweep."""
         others = (index for index, copy in self._earlier.items() if copy.job not in self._jobs)
         not_replaced = (index for index in others if index not in self._copied_from)
-        left = [index for index in not_replaced if os.path.lexists(f"{self._root}/{index}/{self._name}")]
-        if not left:
-            return []
-        return [f"{self._root!r} still has tasks of another job: {ranges.formatted(ranges.of(left))}"]
+        return [index for index in not_replaced if os.path.lexists(f"{self._root}/{index}/{self._name}")]
 
     @property
     def result(self) -> Collected:
@@ -269,6 +268,9 @@ class CollectionReceiver:
                 for reason, parts in self._missing.items()
             ],
         }
-        if warnings := [*self._warnings, *self._warnings_of_leftovers()]:
+        warnings = list(self._warnings)
+        if left := self._leftovers():
+            warnings.append(f"{self._root!r} still has tasks of another job: {ranges.formatted(ranges.of(left))}")
+        if warnings:
             collected["warnings"] = warnings
         return collected

@@ -123,7 +123,6 @@ class TreeReceiver:
         must_be_directory: bool = False,
         name: str | None = None,
         protect: Literal["none", "newer", "all"] = "none",
-        protects_top: bool = False,
         is_for_its_job: bool = False,
         resumes_in: str | None = None,
         meter: Meter | None = None,
@@ -132,9 +131,8 @@ class TreeReceiver:
     ) -> None:
         """`name` is the only name that the sender may give the tree.
 
-        `protect` selects the existing files that the files of a directory may not replace if they differ. With
-        `protects_top`, it also applies to a tree that is a single file. `is_for_its_job` means that a requeued job
-        gets its own files back, so the tree stays as it is, with links that lead outside it.
+        `protect` selects the existing files that the tree may not replace if they differ. `is_for_its_job` means that a
+        requeued job gets its own files back, so the tree stays as it is, with links that lead outside it.
 
         `resumes_in` is a staging directory on the destination's file system, which stays if the copy is interrupted.
         `passed` gets the files that the sender passes.
@@ -151,7 +149,6 @@ class TreeReceiver:
         self._replaced_links: list[str] = []
         self._replaced_files: list[str] = []
         self._protect = protect
-        self._protects_top = protects_top
         self._destination = os.path.abspath(destination)
         self._is_destination_directory = os.path.isdir(destination)
         parent = directory_for(destination, must_be_directory=must_be_directory)
@@ -368,7 +365,7 @@ class TreeReceiver:
             os.replace(source, target)
 
     def _is_protected(self, source: str, target: str) -> bool:
-        if self._protect == "none" or (source == self._tree and not self._protects_top) or not os.path.isfile(target):
+        if self._protect == "none" or not os.path.isfile(target):
             return False
         is_covered = self._protect == "all" or os.stat(target).st_mtime_ns > os.lstat(source).st_mtime_ns
         return is_covered and not (os.path.isfile(source) and filecmp.cmp(source, target, shallow=False))

@@ -103,7 +103,7 @@ NODE_DRAINED = ReasonKind(
     code="node_drained",
     headline="Its node is under maintenance",
     meaning="A drain's deadline stopped the replica.",
-    states=("waiting", "unready", "stopping", "ended"),
+    states=("waiting", "unready", "stopping", "ended", "job"),
     hint="a batch job starts over on another node; `gpulayer node uncordon NODE` reopens this one",
     next_steps={"waiting": WHEN_HOST_IS_BACK, "unready": WHEN_HOST_IS_BACK},
 )

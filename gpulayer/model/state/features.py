@@ -574,6 +574,7 @@ _ROWS: tuple[Feature, ...] = (
         ),
     ),
     Feature(level=9, name="root for admins", formats=("Requirements.avoids_root", "Capabilities.runs_jobs_as_root")),
+    Feature(level=9, name="drains that repeat no run", formats=("StopDrained.ends_unrepeatable",)),
     # Add new features above this line.
 )
 

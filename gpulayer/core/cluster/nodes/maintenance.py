@@ -13,13 +13,16 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import CordonNode, DrainNode, StopDrained, UncordonNode
-from gpulayer.core.cluster.instances import stopped_there, with_grace_limit, without_drain
-from gpulayer.core.cluster.jobs.termination import with_instances_on
+from gpulayer.core.cluster.instances import stopped_there, with_grace_limit, with_replica, without_drain
+from gpulayer.core.cluster.jobs.shared_directory import is_shared
+from gpulayer.core.cluster.jobs.termination import by_policy, finish, with_instances_on
 from gpulayer.core.cluster.nodes.eviction import with_leaving
 from gpulayer.model.ids import NodeId
-from gpulayer.model.jobs.replica import Assignment
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.replica import Assignment, Outcome
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.reasons.nodes import NODE_DRAINED
+from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
@@ -76,11 +79,9 @@ def stop_drained(state: ClusterState, command: StopDrained) -> Applied:
         return rejected(state, "refused", f"the drain deadline of node {node.name} has changed")
     going_on = _live_instances(state, (node.id,))
     why = NODE_DRAINED.reason(f"the drain deadline of node {node.name} has passed")
-    requeued = tuple(
-        _drained_event(state, instance, node)
-        for instance in going_on
-        if state.jobs[instance.replica.job].spec.kind == "batch"
-    )
+    batches = [instance for instance in going_on if state.jobs[instance.replica.job].spec.kind == "batch"]
+    failing = [each for each in batches if command.ends_unrepeatable and _runs_once(state.jobs[each.replica.job].spec)]
+    events = tuple(_drained_event(state, instance, node) for instance in batches if instance not in failing)
     state = with_instances_on(
         state,
         (node.id,),
@@ -90,9 +91,26 @@ def stop_drained(state: ClusterState, command: StopDrained) -> Applied:
         state = with_instances_on(
             state, (node.id,), lambda _, replica, instance: with_grace_limit(replica, instance.attempt, seconds)
         )
+    for instance in failing:
+        applied = _failed(state, instance, replace(why, hint="run it again, or give such a job --retries"))
+        state = applied.state
+        events += applied.events
     text = f"the drain deadline of node {node.name} has passed: stopping {counted(len(going_on), 'replica')}"
     done = _marked(state, node, "node.drain_ended", text)
-    return replace(done, events=(*done.events, *requeued))
+    return replace(done, events=(*done.events, *events))
+
+
+def _runs_once(spec: JobSpec) -> bool:
+    may_repeat = spec.retries or spec.retry_max_attempts or spec.preemptible or spec.can_resume
+    return is_shared(spec) and not may_repeat
+
+
+def _failed(state: ClusterState, instance: Assignment, why: Reason) -> Applied:
+    job = state.jobs[instance.replica.job]
+    outcome = Outcome(result="failed", reason=why)
+    replica = job.replica(instance.replica.index)
+    job = with_replica(job, replace(replica, outcome=replica.outcome or outcome))
+    return finish(state, *by_policy(state, job, replica.index, outcome))
 
 
 def _live_instances(state: ClusterState, nodes: Collection[NodeId]) -> list[Assignment]:
@@ -147,8 +165,9 @@ def overdue_drains(state: ClusterState, now_utc: float) -> list[StopDrained]:
             instance for job in state.job_table.active.values() for each in job.replicas for instance in each.instances
         )
         left |= {instance.node for instance in instances if instance.node in due and _outlasts_deadline(instance)}
+    ends = state.feature_level >= level_of("StopDrained.ends_unrepeatable")
     return [
-        StopDrained(node=node, by_utc=state.nodes[node].drained_by_utc, grace_seconds_max=grace)
+        StopDrained(node=node, by_utc=state.nodes[node].drained_by_utc, grace_seconds_max=grace, ends_unrepeatable=ends)
         for node in sorted(left)
     ]
 
