@@ -48,12 +48,13 @@ def test_an_update_names_the_files_that_it_leaves_behind(daemon, tmp_path):
     assert "job cp" not in update("--env", "A=1")
     job.exec(["sh", "-c", "echo work > thesis.ipynb"])
     assert "job cp" not in update("--priority", "60")
-    (line,) = (line for line in update("--env", "A=2").splitlines() if "thesis.ipynb" in line)
+    assert daemon.cli("job", "update", "lab", "--env", "A=2").returncode == 5
+    (line,) = (line for line in update("--env", "A=2", "--movable").splitlines() if "thesis.ipynb" in line)
     command = shlex.split(line.partition("gpulayer ")[2].replace("lab-files", str(tmp_path / "saved")))
     assert daemon.cli(*command).returncode == 0
     assert (tmp_path / "saved/thesis.ipynb").read_text() == "work\n"
     assert job.id in line, "another owner may have a job of that name"
-    update("--reuse", "lab")
+    update("--reuse", "lab", "--unset", "movable")
     job.exec(["touch", "kept"])
     assert "job cp" not in update("--env", "A=3")
 

@@ -46,6 +46,7 @@ TASKS_PER_FRAME_MAX = 20_000
 NODES_AT_A_TIME_MAX = 32
 LIST_SECONDS_MAX = 25.0
 _threads = trio.CapacityLimiter(2)
+_INDICES_CHARS_MAX = 10_000
 
 
 class PlanRequest(Struct, frozen=True):
@@ -124,7 +125,11 @@ async def collect(
     total = len(succeeded) + ranges.count(plan.unsuccessful)
     had = {index for index, run in succeeded.items() if ranges.contains((present or {}).get(run.job, ()), index)}
     jobs = {run.job: ranges.formatted(run.succeeded)[:200] for run in plan.runs if run.succeeded}
-    await sink.emit([Frame.of(Kind.PLAN, {"name": plan.name, "tasks": total, "present": len(had), "jobs": jobs})])
+    announced = {"name": plan.name, "tasks": total, "present": len(had), "jobs": jobs}
+    indices = ranges.formatted(ranges.joined([plan.unsuccessful, *(run.succeeded for run in plan.runs)]))
+    if len(indices) <= _INDICES_CHARS_MAX:
+        announced["indices"] = indices
+    await sink.emit([Frame.of(Kind.PLAN, announced)])
 
     # 2. Find the sandboxes, and report the tasks that have none.
     kept, silent = await _list_everywhere(node, frozenset(run.job for run in plan.runs))

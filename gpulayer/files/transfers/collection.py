@@ -123,6 +123,7 @@ class CollectionReceiver:
         with explained("write", self._root):
             if frame.kind == Kind.PLAN:
                 self._begin_session(*frame.fields(name=str, tasks=int, present=int, jobs=dict))
+                self._refuse_mixture(json.loads(frame.payload).get("indices", ""))
             elif frame.kind == Kind.TASK:
                 self._take_task(frame)
             elif self._tree is not None:
@@ -142,9 +143,14 @@ class CollectionReceiver:
         self._missing_count = 0
         self.is_cut = self.has_unreachable = False
         self._report(present, total)
-        if not self._overwrite and (left := [index for index in self._leftovers() if index >= total]):
-            message = f"{self._root!r} has tasks that {job_name} lacks: {ranges.formatted(ranges.of(left))}"
-            raise Refused(message, hint="copy to a new directory, or add --overwrite to mix both jobs' results")
+
+    def _refuse_mixture(self, indices: str) -> None:
+        """Refuse a directory with tasks that this job cannot replace. `indices` is empty if the sender omits them."""
+        if indices and not self._overwrite:
+            tasks = ranges.parsed(indices)
+            if left := [index for index in self._leftovers() if not ranges.contains(tasks, index)]:
+                message = f"{self._root!r} has tasks that {self._job_name} lacks: {ranges.formatted(ranges.of(left))}"
+                raise Refused(message, hint="copy to a new directory, or add --overwrite to mix both jobs' results")
 
     def _take_task(self, frame: Frame) -> None:
         tasks, job, problem = frame.fields(tasks=str, job=str, problem=str)

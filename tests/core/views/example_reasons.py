@@ -183,7 +183,7 @@ EXAMPLES = [
     web(nodes.node_shut_down("gpu1", how="shut down at 07:55 UTC", wait_seconds=900)),
     web(nodes.SHUTDOWN.reason("the host is shutting down")),
     web(nodes.awaits_end_of_maintenance("gpu1", hint="run `gpulayer node uncordon gpu1`"), "waiting", "unready"),
-    train(nodes.NODE_DRAINED.reason("the drain deadline of node gpu1 has passed"), "stopping", "ended"),
+    train(nodes.NODE_DRAINED.reason("the drain deadline of node gpu1 has passed"), "stopping", "ended", "job"),
     web(nodes.address_lost("gpu1", "10.0.0.1")),
     web(nodes.NO_CURRENT_ORDERS.reason("found at daemon startup; waiting for assignments from the leader")),
 ]

@@ -89,7 +89,8 @@ def test_a_stateful_service_keeps_its_files_through_a_drain_an_update_and_a_move
 def test_the_command_in_the_status_puts_back_the_files_that_an_update_has_left(daemon):
     submit(daemon, *bundle(daemon, app="1"))
     run(daemon, "echo mine > notebook")
-    ok(daemon, "job", "update", "nb", *bundle(daemon, app="2"), "--min-healthy", "0s")
+    ok(daemon, "job", "update", "nb", *bundle(daemon, app="2"), "--min-healthy", "0s", "--movable")
+    ok(daemon, "job", "update", "nb", "--unset", "movable")
     run(daemon, "echo later > other")
     command = wait_for(lambda: [each["restore_command"] for each in daemon.job("nb")["left_files"] if each["bytes"]])[0]
     assert "--attempt 2" in ok(daemon, *command.split()[1:]).stderr
