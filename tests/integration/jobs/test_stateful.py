@@ -245,7 +245,8 @@ def test_an_interrupted_setup_leaves_nothing_in_the_way_of_the_next(daemon):
 def test_files_are_put_back_although_the_setup_cannot_run_twice(daemon):
     submit(daemon, "--setup", SETUP)
     run(daemon, "echo mine > notebook")
-    ok(daemon, "job", "update", "nb", "--env", "A=1", "--min-healthy", "0s")
+    ok(daemon, "job", "update", "nb", "--env", "A=1", "--min-healthy", "0s", "--movable")
+    ok(daemon, "job", "update", "nb", "--unset", "movable")
     wait_for(lambda: daemon.cli("job", "files", "nb", "--restore", "1").returncode == 0)
     assert run(daemon, "cat notebook") == "mine\n"
 
