@@ -89,7 +89,6 @@ def awaited_code_notes(transport: Transport, spec: JobSpec, own: Code, *, has_sa
     from gpulayer.files.snapshots.manifest import read_manifest
 
     project = own.project
-    has_task_directories = own.snapshot is not None and own.snapshot.has_task_directories
     for text in spec.dependencies:
         with suppress(NotFound, InvalidRequest, OSError):  # the submit, or the job's start, reports these
             status = _status_of(transport, text)
@@ -102,13 +101,9 @@ def awaited_code_notes(transport: Transport, spec: JobSpec, own: Code, *, has_sa
             if not has_same_code and (differing := differing_code(snapshot, manifest, project)):
                 yield f"{OTHER_CODE_WARNING} {name}: {changed_text(differing)}"
                 yield f"  add --same-code to run it in the code of {name}"
-            if job_and_task(text)[1] is not None and manifest.role != "sweep":
-                yield f"note: the tasks of {name} share one directory, so this job gets what any of them has written"
             follows_each_task = text in spec.after_each and spec.completions is not None
-            are_both_private = has_task_directories and manifest.role == "sweep"
-            if follows_each_task and own.snapshot is not None and not are_both_private:
-                yield f"warning: it gets the outputs of {name} only once, as they are when its first task starts"
-                yield "  for each task to get those of its own, add --private-copy to both sweeps"
+            if manifest.role != "sweep" and (follows_each_task or job_and_task(text)[1] is not None):
+                yield f"warning: the tasks of {name} share one directory, so this job gets what any of them has written"
 
 
 def warn_of_other_code(job: str, notes: Iterable[str]) -> None:

@@ -30,7 +30,6 @@ from gpulayer.model.jobs.code import Code
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.origin import MARKER_PREFIX, VARIABLES_BYTES_MAX
 from gpulayer.model.jobs.shell_variables import passed_on
-from gpulayer.model.jobs.snapshot_paths import run_directory
 from gpulayer.system.host import NAME
 
 if TYPE_CHECKING:
@@ -102,15 +101,15 @@ def with_snapshot_options(
     """Each of the last five asks for a snapshot. Raises InvalidRequest."""
     directory = os.path.realpath(run.request.spec.workdir or "")
     copied = tuple(os.path.normpath(os.path.join(directory, path)) for path in copy_outputs)
-    sharing = sharing_of(directory, private, links, outputs)._replace(copied_outputs=copied)
+    sharing = sharing_of(directory, links, outputs)._replace(copied_outputs=copied)
     if same_code and not run.request.spec.dependencies:
         raise InvalidRequest("--same-code takes the code of an earlier job", hint="name that job with --after")
     if same_code and (snapshot is False or sharing != NO_OPTIONS):
         message = "--same-code repeats the earlier job's snapshot, with its links and outputs"
-        raise InvalidRequest(message, hint="remove --no-snapshot, --private-copy, --link, --outputs and --copy-output")
+        raise InvalidRequest(message, hint="remove --no-snapshot, --link, --outputs and --copy-output")
     if same_code:
         return run._replace(snapshot=True, same_code=True)
-    if sharing == NO_OPTIONS:
+    if sharing == NO_OPTIONS and not private:
         return run._replace(snapshot=snapshot)
     if snapshot is False:
         message = "a private copy, links and outputs describe a snapshot, and the job is to have none"
@@ -277,9 +276,8 @@ def submit(
         from gpulayer.client.weight_upload import with_weights
 
         call = with_weights(call, transport, on_upload)
-    of_agent = variables_of_agent(transport)
-    variables = shell_variables(run.forced_variables) | of_agent
-    prepared = _prepared(transport, run, nodes, variables, is_for_agent=bool(of_agent))
+    variables = shell_variables(run.forced_variables) | variables_of_agent(transport)
+    prepared = _prepared(transport, run, nodes, variables)
     prepared = with_linked_record(prepared)
     notes = [*prepared.notes, *missed_outputs_notes(transport, prepared)]
     if prepared.record is not None and prepared.spec.dependencies:
@@ -305,9 +303,7 @@ def submit(
     return send_job(transport, run, prepared, variables, nodes, send, on_note, is_new_snapshot=True)
 
 
-def _prepared(
-    transport: Transport, run: Run, nodes: Sequence[SurveyedNode], variables: dict[str, str], *, is_for_agent: bool
-) -> Prepared:
+def _prepared(transport: Transport, run: Run, nodes: Sequence[SurveyedNode], variables: dict[str, str]) -> Prepared:
     from gpulayer.client import run_code
     from gpulayer.client.environment_check import require_environment
     from gpulayer.client.repeated_notes import Detail
@@ -316,8 +312,8 @@ def _prepared(
     cause = run_code.wants_snapshot(transport, spec) if run.snapshot is None else None
     if not (run.snapshot or cause):
         return run_code.in_place(spec, variables) if records_code(nodes) else run_code.Prepared(spec, variables)
-    if not records_code(nodes):
-        message = "a snapshot needs release 0.7.0 on every node"
+    if not _has_private_snapshots(nodes):
+        message = "a snapshot needs release 0.8.0 on every node"
         raise Refused(message, hint="upgrade and restart the daemons, or add --no-snapshot", field="snapshot")
     # A setup may install what the command needs.
     of_environment = (
@@ -329,10 +325,10 @@ def _prepared(
         name, code, earlier = awaited_code(transport, spec)
         prepared = run_code.in_earlier_code(spec, variables, code, earlier, gets_its_outputs=True)
         return prepared._replace(notes=[f"it has the code of {name}", *prepared.notes, *of_environment])
-    is_following = run.sharing._replace(copied_outputs=()) == NO_OPTIONS and bool(spec.dependencies)
-    options = run_code.awaited_options(transport, spec) if is_following else run.sharing
-    options = options._replace(copied_outputs=run.sharing.copied_outputs)
-    prepared = run_code.in_snapshot(spec, variables, run.checkpoint, options, is_for_agent=is_for_agent)
+    awaited = run_code.awaited_options(transport, spec)
+    links = tuple(dict.fromkeys(awaited.links + run.sharing.links))
+    options = run.sharing._replace(links=links, outputs=tuple(dict.fromkeys(awaited.outputs + run.sharing.outputs)))
+    prepared = run_code.in_snapshot(spec, variables, run.checkpoint, options)
     why = [Detail(f"the job gets a snapshot, because {cause}")] if cause is not None and spec.dependencies else []
     return prepared._replace(notes=[*why, *prepared.notes, *of_environment])
 
@@ -354,7 +350,7 @@ def send_job(
     if code is not None and prepared.spec.completions:
         code = replace(code, variables=recorded_variables.keyed_digest(variables))
     try:
-        document = None if code is None else _code_to_json(code, is_for_release_7=not _has_private_snapshots(nodes))
+        document = None if code is None else _code_to_json(code)
         stored = store_shell(transport, prepared, nodes)
         origin = {"id": stored["id"], "nodes": stored["nodes"], "streams": run.streams}
         # Before every node has 0.8.0, the cluster cannot store these.
@@ -399,18 +395,12 @@ def _listed_jobs(transport: Transport) -> set[str]:
             return listed
 
 
-def _code_to_json(code: Code, *, is_for_release_7: bool) -> dict[str, Any]:
-    """Raises Refused."""
+def _code_to_json(code: Code) -> dict[str, Any]:
     document: dict[str, Any] = to_builtins(code)
-    if (snapshot := code.snapshot) is None:
+    if code.snapshot is None:
         return document
     # The cluster adds the jobs that this one runs after.
-    keys = ["directory", "has_environment"]
-    if not is_for_release_7:
-        keys += ["is_private", "has_task_directories", "left_out", "left_out_count"]
-    elif snapshot.is_private or snapshot.directory != run_directory(snapshot.directory):
-        message = "a private snapshot, or a link outside the project, needs release 0.8.0 on every node"
-        raise Refused(message, hint="upgrade and restart the daemons, or add --no-snapshot", field="snapshot")
+    keys = ("directory", "has_environment", "is_private", "has_task_directories", "left_out", "left_out_count")
     return {**document, "snapshot": {key: document["snapshot"][key] for key in keys}}
 
 

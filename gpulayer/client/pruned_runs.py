@@ -39,6 +39,8 @@ class Spared(NamedTuple):
     """These were written after the job's end."""
     model: str | None
     """The live model that the job has trained."""
+    is_interactive: bool = False
+    """Nobody can tell a person's work from outputs, so nothing is deleted."""
 
 
 class Report(NamedTuple):
@@ -93,7 +95,8 @@ def clean_up(
         from gpulayer.client import recorded_variables
 
         recorded_variables.forget(job["id"] for job in jobs)
-    inner_first = snapshots_of([*jobs, *listed])[::-1] if free else []
+    untouched = {snapshot: Removal() for snapshot, each in spared.items() if each.is_interactive}
+    inner_first = [each for each in snapshots_of([*jobs, *listed])[::-1] if free and each not in untouched]
     ids = {job["id"] for job in (*jobs, *listed)}
     linked = _linked_from_others(inner_first)
     removals = {each: linked.get(each) or _remove(each, ids, spared.get(each), dry_run=dry_run) for each in inner_first}
@@ -101,7 +104,7 @@ def clean_up(
         removal = removals.get(job.get("snapshot") or "")
         if removal is not None and removal.obstacle is None:
             job["snapshot_bytes"] = removal.bytes
-    return removals
+    return removals | untouched
 
 
 def _pruned_jobs(response: Any) -> Any:
@@ -118,7 +121,7 @@ def _spared_in(jobs: Sequence[PrunedJobJson], named: Container[str]) -> dict[str
     """Return the snapshots that have something to spare. A leader before 0.9.0 gives no end, and keeps no job."""
     if sys.platform != "linux":
         return {}
-    from gpulayer.files.snapshots.sparing import edited_sources, written_after
+    from gpulayer.files.snapshots.sparing import edited_sources, own_files, written_after
 
     users = defaultdict[str, list["PrunedJobJson"]](list)  # a job that resumes another works in the same snapshot
     for job in jobs:
@@ -130,12 +133,13 @@ def _spared_in(jobs: Sequence[PrunedJobJson], named: Container[str]) -> dict[str
         with suppress(OSError):  # its removal reports that
             if any(id in named for id in ids) or _obstacle(snapshot, ids) is not None:
                 continue
-            edited = edited_sources(snapshot)
+            is_interactive = any("interactive" in job for job in alike)
+            edited = own_files(snapshot) if is_interactive else edited_sources(snapshot)
             late = written_after(snapshot, max(job["ended_at_utc"] for job in alike))
             model = next((job["model"] for job in alike if "model" in job), None)
             has_spared_inside = any(inner.startswith(f"{run_directory(snapshot)}/") for inner in found)
             if edited or late or model or has_spared_inside:
-                found[snapshot] = Spared(edited, late, model)
+                found[snapshot] = Spared(edited, late, model, is_interactive)
     return found
 
 

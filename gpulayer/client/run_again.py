@@ -46,7 +46,6 @@ class Earlier(NamedTuple):
     """As recorded, without its snapshot."""
     snapshot: str | None
     checkpoint: str | None
-    is_private: bool = False
 
 
 def earlier_run(transport: Transport, job: str, call: Call[RerunJobJson]) -> Earlier:
@@ -57,8 +56,7 @@ def earlier_run(transport: Transport, job: str, call: Call[RerunJobJson]) -> Ear
     checkpoint = status["origin"]["checkpoint"]
     if not (found := status["origin"].get("code")):  # absent before 0.7.0
         return Earlier(status["id"], spec, None, None, checkpoint)
-    is_private = found.get("private", False)  # absent before 0.8.0
-    return Earlier(status["id"], spec, code_in(status), found["snapshot"], checkpoint, is_private)
+    return Earlier(status["id"], spec, code_in(status), found["snapshot"], checkpoint)
 
 
 def _spec_of(transport: Transport, job_id: str) -> JobSpec:
@@ -79,8 +77,7 @@ def rerun(
     """Repeat a rerun that was refused for want of an origin."""
     body = cast(dict[str, Any], call.body)
     recorded = recorded_variables.read(earlier.id)
-    of_agent = origin.variables_of_agent(transport)
-    callers = origin.shell_variables(()) | of_agent
+    callers = origin.shell_variables(()) | origin.variables_of_agent(transport)
     takes_recorded = choices.recorded_variables or earlier.snapshot is not None
     if choices.recorded_variables and recorded is None:
         message = f"the variables of {earlier.spec.name} are not in {recorded_variables.directory()}"
@@ -88,7 +85,7 @@ def rerun(
     variables = repeated(recorded.variables, callers) if takes_recorded and recorded else callers
 
     spec = _spec_to_run(earlier, choices)
-    if earlier.is_private and earlier.snapshot is not None and not _continues(body):
+    if earlier.snapshot is not None and not _continues(body):
         _require_givers(transport, earlier.id, earlier.spec, earlier.snapshot)
     if _is_variant(body):
         spec = replace(spec, name=variant_name(spec.name, body.get("task")), argv=tuple(body.get("command", spec.argv)))
@@ -100,7 +97,7 @@ def rerun(
         raise
     prepared = Prepared(spec, variables)
     if origin.records_code(nodes):
-        prepared = _prepared(earlier, spec, variables, choices, body, is_for_agent=bool(of_agent))
+        prepared = _prepared(earlier, spec, variables, choices, body)
     changes = {"command": list(prepared.spec.argv), "workdir": prepared.spec.workdir} if _is_variant(body) else {}
 
     def send(given: dict[str, Any]) -> RerunJobJson:
@@ -158,27 +155,19 @@ def _require_givers(transport: Transport, job: str, spec: JobSpec, snapshot: str
 
 
 def _prepared(
-    earlier: Earlier,
-    spec: JobSpec,
-    variables: Mapping[str, str],
-    choices: Choices,
-    body: Mapping[str, Any],
-    *,
-    is_for_agent: bool,
+    earlier: Earlier, spec: JobSpec, variables: Mapping[str, str], choices: Choices, body: Mapping[str, Any]
 ) -> Prepared:
     if earlier.snapshot is None or earlier.code is None:
         if not _is_variant(body):
             return run_code.in_place(spec, variables)
-        prepared = run_code.in_snapshot(spec, variables, earlier.checkpoint, is_for_agent=is_for_agent)
+        prepared = run_code.in_snapshot(spec, variables, earlier.checkpoint)
         cause = f"the job gets a snapshot, so that it does not overwrite the results of {earlier.spec.name}"
         return prepared._replace(notes=[cause, *prepared.notes])
     continues = _continues(body)
     if choices.current_code:
-        options = options_of(earlier.snapshot, is_private=earlier.is_private)
+        options = options_of(earlier.snapshot)
         continued = earlier.snapshot if continues else None
-        return run_code.in_snapshot(
-            spec, variables, earlier.checkpoint, options, is_for_agent=is_for_agent, continues=continued
-        )
+        return run_code.in_snapshot(spec, variables, earlier.checkpoint, options, continues=continued)
     if "command" in body:
         # The new command stays as it was typed, since it may name an output in the earlier snapshot.
         in_project = replace(moved(spec, earlier.snapshot, earlier.code.project), argv=spec.argv)

@@ -72,7 +72,7 @@ def awaited_options(transport: Transport, spec: JobSpec) -> Sharing:
 
     root = project_of(os.path.realpath(spec.workdir or "")).root
     for _, code in _awaited_snapshots(transport, spec, root):
-        return options_of(code["snapshot"], is_private=code.get("private", False))  # absent before 0.8.0
+        return options_of(code["snapshot"])
     return NO_OPTIONS
 
 
@@ -96,7 +96,6 @@ def in_snapshot(
     checkpoint: str | None,
     options: Sharing = NO_OPTIONS,
     *,
-    is_for_agent: bool = False,
     continues: str | None = None,
 ) -> Prepared:
     """Make a snapshot of the project around the job's directory. Raises GpulayerError.
@@ -111,14 +110,14 @@ def in_snapshot(
 
     directory = os.path.realpath(spec.workdir or "")
     try:
-        project, plan = planned(spec, variables, checkpoint, options, is_for_agent=is_for_agent)
+        project, plan = planned(spec, variables, checkpoint, options)
         original = _recorded(spec, variables, project, directory)
         assert original.record is not None
         code = original.record.code
         if code.basis == "unknown" and project.is_git:  # otherwise Git would answer with the project's later commits
             with suppress(Unknown):
                 code = replace(code, commit=Examiner(project.root, variables).commit())
-        is_divided = plan.is_private and has_independent_tasks(spec)
+        is_divided = has_independent_tasks(spec)
         snapshot, manifest = make_snapshot(project.root, spec.name, plan, code.commit, options, is_divided=is_divided)
         cause = _record_way_back(spec, variables, project.root, snapshot, manifest)
         if continues is not None:
@@ -128,7 +127,7 @@ def in_snapshot(
     code = with_untracked_copies(code, original.record.fingerprints, snapshot, manifest)
     notes = [*original.notes, _place_note(snapshot, manifest)]
     notes += plan_notes(plan, has_earlier_jobs=bool(spec.dependencies))
-    if continues is None and not options.copied_outputs:
+    if continues is None:
         notes += resume_notes(spec, project.root, plan)
     if cause is not None:
         notes.append(escaped(f"warning: {cause}, so later edits may reach the job; its status will then say so"))
@@ -140,7 +139,6 @@ def in_earlier_code(
 ) -> Prepared:
     """Prepare a new command in a copy of the `earlier` snapshot. `spec` is in the project. Raises GpulayerError."""
     from gpulayer.files.snapshots.frozen_code import differing_code, with_further_files
-    from gpulayer.files.snapshots.making import repeat_snapshot
     from gpulayer.files.snapshots.manifest import edited_files, read_manifest
     from gpulayer.files.snapshots.named_files import add_named_files
 
@@ -156,7 +154,7 @@ def in_earlier_code(
         if gets_its_outputs:  # the project's own out/ckpt.pt must not stand in for one that the job has failed to write
             named = [path for path in named if not is_among_outputs(path, tuple(manifest.outputs))]
         outdated = sorted(set(named).intersection(differing_code(earlier, manifest, root)))
-        snapshot = repeat_snapshot(root, spec.name, earlier, code.commit, is_divided=has_independent_tasks(spec))
+        snapshot = _repeated(spec, variables, code, earlier)
         manifest, added = add_named_files(root, snapshot, read_manifest(snapshot), named)
         edited = edited_files(snapshot)
     except OSError as error:
@@ -180,9 +178,7 @@ def _moved_into(
     argv = _moved(spec.argv, directory, code, snapshot, manifest)
     if redirected := [typed for typed, word in zip(spec.argv, argv, strict=True) if snapshot in word]:
         notes = [*notes, Detail(f"  these now lead into the snapshot: {changed_text(redirected)}")]
-    env = spec.env
-    if manifest.is_private:
-        env = tuple(_moved_variables(dict(env), code, snapshot, manifest).items())
+    env = tuple(_moved_variables(dict(spec.env), code, snapshot, manifest).items())
     spec = replace(spec, argv=argv, env=env, workdir=snapshot + directory.removeprefix(code.project))
     return _frozen(spec, variables, code, snapshot, manifest)._replace(notes=notes)
 
@@ -202,17 +198,13 @@ def _record_way_back(
 
 def in_same_code(spec: JobSpec, variables: Mapping[str, str], code: Code, earlier: str, *, continues: bool) -> Prepared:
     """Prepare the rerun of a snapshot. Unless it `continues` the earlier job's work, it gets a new directory."""
-    from gpulayer.files.snapshots.making import repeat_snapshot
     from gpulayer.files.snapshots.manifest import edited_files, read_manifest
 
     if continues and os.path.exists(f"{run_directory(earlier)}/{PRUNED_PATH}"):
         message = f"job prune --free has deleted the outputs of {spec.name}"
         raise Refused(message, hint="rerun it from the start, without --resume and --failed")
     try:
-        snapshot = earlier
-        if not continues:
-            is_divided = has_independent_tasks(spec)
-            snapshot = repeat_snapshot(code.project, spec.name, earlier, code.commit, is_divided=is_divided)
+        snapshot = earlier if continues else _repeated(moved(spec, earlier, code.project), variables, code, earlier)
         manifest = read_manifest(snapshot)
         edited = edited_files(snapshot)
     except OSError as error:
@@ -222,6 +214,22 @@ def in_same_code(spec: JobSpec, variables: Mapping[str, str], code: Code, earlie
     if edited:
         notes.append(f"warning: these files have changed in the earlier snapshot: {changed_text(edited)}")
     return prepared._replace(notes=notes)
+
+
+def _repeated(spec: JobSpec, variables: Mapping[str, str], code: Code, earlier: str) -> str:
+    """Return a private snapshot with the code of an `earlier` one. `spec` is in the project."""
+    from gpulayer.client.run_sharing import planned
+    from gpulayer.files.snapshots.making import repeat_snapshot, without_guesses
+    from gpulayer.files.snapshots.manifest import read_manifest
+    from gpulayer.files.snapshots.named_files import add_named_files
+
+    manifest = read_manifest(earlier)._replace(role="sweep" if has_independent_tasks(spec) else "job")
+    copies: list[str] = []
+    if not manifest.is_private:
+        manifest, copies = without_guesses(manifest, planned(spec, variables, None, manifest.options)[1])
+    snapshot = repeat_snapshot(code.project, spec.name, earlier, manifest, code.commit)
+    add_named_files(code.project, snapshot, manifest, copies)
+    return snapshot
 
 
 def _recorded(spec: JobSpec, variables: Mapping[str, str], project: Project, directory: str) -> Prepared:
@@ -247,7 +255,8 @@ def _frozen(spec: JobSpec, variables: Mapping[str, str], code: Code, snapshot: s
     from gpulayer.files.records.linked_data import TABLE_SUFFIXES
 
     variables = _with_environments(spec, variables, code, snapshot, manifest)
-    variables = _moved_variables(variables, code, snapshot, manifest)
+    if manifest.is_private:  # a job that continues in a snapshot of 0.9.0 must find its files where it wrote them
+        variables = _moved_variables(variables, code, snapshot, manifest)
     named = named_files(spec.argv, spec.workdir or "", snapshot)
     scripts = [path for path in named if os.path.isabs(path) and is_input(path.removeprefix(f"{code.project}/"))]
     # A linked results.csv is not code. The record of the linked data covers it.

@@ -9,13 +9,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 
-from gpulayer.files.jobs.code_record import named_files
-from gpulayer.files.jobs.project import Project, Sharing, is_output, parents_of, project_of, settings_of
+from gpulayer.files.jobs.project import NO_OPTIONS, Project, Sharing, is_output, parents_of, project_of, settings_of
 from gpulayer.files.snapshots.declaration import declared_links, declared_outputs, named_paths
 from gpulayer.files.snapshots.manifest import read_manifest
-from gpulayer.files.snapshots.plan import ENTRIES_MAX, Plan, plan_of
+from gpulayer.files.snapshots.plan import ENTRIES_MAX, Plan
 from gpulayer.files.snapshots.private_plan import private_plan_of, take_copied_outputs
-from gpulayer.files.snapshots.protection import copy_likely_outputs
 from gpulayer.files.transfers.git_tree import is_ignored_by_git
 from gpulayer.model.errors import escaped
 from gpulayer.model.jobs.code import changed_text
@@ -28,28 +26,26 @@ _RESUMED_MAX = 4
 
 
 def planned(
-    spec: JobSpec, variables: Mapping[str, str], checkpoint: str | None, options: Sharing, *, is_for_agent: bool
+    spec: JobSpec, variables: Mapping[str, str], checkpoint: str | None, options: Sharing
 ) -> tuple[Project, Plan]:
     """Raises InvalidRequest and OSError."""
     directory = os.path.realpath(spec.workdir or "")
     project = project_of(directory)
-    sharing = settings_of(project, directory).with_options(options)
+    settings = settings_of(project, directory)
+    sharing = settings.with_options(options)
 
     def plan_in(root: str) -> Plan:
         saves = None if checkpoint is None else os.path.relpath(os.path.join(directory, checkpoint), root)
         outputs = declared_outputs(root, sharing.outputs)
         links = declared_links(root, sharing.links)
-        if sharing.is_private:
-            values = [value for name, value in (*variables.items(), *spec.env) if name not in _PLACES]
-            words = [*spec.argv, *(value for value in values if value.startswith(f"{root}/"))]
-            plan = private_plan_of(root, outputs, named_paths(words, directory, root), saves, links)
-        else:
-            plan = plan_of(root, outputs, named_files(spec.argv, directory, root), saves, links)
-            copy_likely_outputs(root, plan, is_for_agent=is_for_agent)
+        values = [value for name, value in (*variables.items(), *spec.env) if name not in _PLACES]
+        words = [*spec.argv, *(value for value in values if value.startswith(f"{root}/"))]
+        named = named_paths(words, directory, root)
+        plan = private_plan_of(root, outputs, named, saves, links, settings.path or f"{root}/pyproject.toml")
         take_copied_outputs(root, plan, options.copied_outputs)
         return plan
 
-    if not (sharing.is_private and directory != project.root and is_ignored_by_git(directory)):
+    if directory == project.root or not is_ignored_by_git(directory):
         plan = plan_in(project.root)
         copied_directories = set(plan.directories) - {each.rstrip("/") for each in plan.left_out}
         if directory == project.root or os.path.relpath(directory, project.root) in copied_directories:
@@ -59,26 +55,25 @@ def planned(
 
 
 def resume_notes(spec: JobSpec, root: str, plan: Plan) -> Iterator[str]:
-    """Warn if a job would silently train from scratch, because what it resumes from has been left out."""
-    if not any(map(_RESUME.search, spec.argv)):
-        return
+    """Name the outputs that start empty, at each submit. Any program may look for its checkpoint there."""
     lineages = ([*parents_of(path), path] for path in (each.removesuffix("/") for each in plan.left_out))
     tops = {next((each for each in lineage if is_output(each, plan.outputs)), None) for lineage in lineages}
     paths = sorted(f"{root}/{top}" for top in tops if top and _has_files(f"{root}/{top}"))
     shown = [os.path.relpath(path, os.path.realpath(spec.workdir or "")) for path in paths]
     if shown:
         options = shlex.join(word for path in shown[:_RESUMED_MAX] for word in ("--copy-output", path))
-        yield f"warning: the command says resume, but the job lacks earlier outputs in {changed_text(shown)}"
-        yield escaped(f"  to start it with a copy of them, add: {options}")
+        kind = "warning" if any(map(_RESUME.search, spec.argv)) else "note"
+        text = f"it starts without the earlier outputs in {changed_text(shown)}"
+        yield escaped(f"{kind}: {text}; to resume from them, give gpulayer run: {options}")
 
 
 def _has_files(path: str) -> bool:
     return os.path.isfile(path) or any(names for _, _, names in islice(os.walk(path), ENTRIES_MAX))
 
 
-def options_of(snapshot: str | None, *, is_private: bool) -> Sharing:
-    """Return the options that an earlier job's snapshot was made with. It stays private even if it is gone."""
+def options_of(snapshot: str | None) -> Sharing:
+    """Return the options that an earlier job's snapshot was made with."""
     if snapshot is not None:
         with suppress(OSError):
             return read_manifest(snapshot).options
-    return Sharing(is_private)
+    return NO_OPTIONS

@@ -30,6 +30,7 @@ LAYOUTS = {
 
 def make_project(directory, files, images, layout):
     code = {f"package{index // 50}/module{index}.py": f"{index:4095}\n" for index in range(files)}
+    code["pyproject.toml"] = '[tool.gpulayer]\nlinks = ["data", "image*"]\n'
     commit(directory, code | {".gitignore": "data/\nimages/\n.venv/\n"})
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", directory / ".venv"], check=True)
     write(directory, {f".venv/lib/package{index // 50}/module{index}.py": "" for index in range(files)})

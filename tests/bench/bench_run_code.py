@@ -42,7 +42,7 @@ def main():
                 commands[f"{source.label}: run true"] = [*run, "true"]
             env = os.environ | {"XDG_CONFIG_HOME": f"{home}/config", "PYTHONDONTWRITEBYTECODE": ""}
             taken = measure(commands, RUNS, env)
-            taken |= measure({"run --snapshot true": [*run, "--snapshot", "true"]}, RUNS, env)
+            taken |= measure({"run --snapshot true": [*run, "--link", "data", "true"]}, RUNS, env)
         finally:
             for daemon in daemons:
                 daemon.end()

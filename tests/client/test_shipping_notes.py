@@ -55,7 +55,7 @@ def test_an_editable_install_of_the_bundle_is_reported_unless_the_job_avoids_it(
     assert warnings() == []
 
 
-def test_a_snapshot_names_its_guesses(snapshot):
+def test_a_snapshot_names_what_it_shares_and_lacks(snapshot):
     def notes(**fields):
         return [line for note in plan_notes(Plan(outputs=(), **fields)) for line in note.split("\n")]
 
@@ -65,8 +65,7 @@ def test_a_snapshot_names_its_guesses(snapshot):
         {
             "plain": notes(),
             "copies": notes(**copies),
-            "private": notes(**copies, is_private=True, left_out=["runs"], too_large=["big"]),
-            "outputs": notes(left_out=["runs", "a\nb", "résumé"]),
-            "links": notes(shared=["model.pt", "data"], guessed_links=["model.pt"], declared_links=["data"]),
+            "too large": notes(too_large=["big"]),
+            "links": notes(shared=["model.pt", "data"]),
         },
     )

@@ -7,12 +7,11 @@ import pytest
 
 from tests.compat.release import extract
 from tests.integration.daemon import Daemon
-from tests.integration.run.repository import commit, git, write
+from tests.integration.run.repository import commit, declare_as_advised, git, write
 from tests.integration.running import Project
 
-pytestmark = pytest.mark.full
 
-
+@pytest.mark.full
 def test_the_code_of_an_old_snapshot_comes_back_through_an_old_daemon(tmp_path):
     release = extract("0.7.0")
     daemon = release.start(Daemon(tmp_path))
@@ -26,11 +25,35 @@ def test_the_code_of_an_old_snapshot_comes_back_through_an_old_daemon(tmp_path):
             git(root, "checkout", "model.py")
 
             assert b"+new" in project.cli("job", "diff", "grid.0")[1]
-            assert project.run("--after", "grid", "--same-code", "cat", "model.py")[:2] == (0, b"new")
-            assert "needs gpulayer 0.8.0" in project.run("--after", "grid.0", "true")[2]
-            assert "needs gpulayer 0.8.0" in project.cli("job", "rerun", "grid.0")[2]
-            for job in ("grid.0", "cat"):
-                assert project.cli("job", "cp", "--overwrite", f"{job}:.", ".")[0] == 0
-                assert git(root, "status", "--short", "--branch") == "## main\n M model.py"
+            assert "needs release 0.8.0" in project.run("--after", "grid", "--same-code", "true")[2]
+            assert project.cli("job", "cp", "--overwrite", "grid.0:.", ".")[0] == 0
+            assert git(root, "status", "--short", "--branch") == "## main\n M model.py"
+    finally:
+        daemon.end()
+
+
+def test_a_guessed_snapshot_is_repeated_and_followed_in_private_and_can_be_pruned(tmp_path):
+    release = extract("0.9.0")
+    daemon = Daemon(tmp_path).start()
+    try:
+        with closing(Project(daemon, tmp_path / "project")) as project:
+            root = project.directory
+            script = (
+                "cat models/best.pt; echo -n + >> models/best.pt; echo -n + >> study.db; mkdir -p out; echo > out/w"
+            )
+            commit(root, {"train.sh": script, ".gitignore": "models/\n*.db\n"})
+            write(root, {"models/best.pt": "base", "study.db": ""})
+            run = [*release.command, "run", "--snapshot", "--name", "old", "sh", "train.sh"]
+            subprocess.run(run, cwd=root, env=project.env, stdin=subprocess.DEVNULL, check=True)
+            [snapshot] = root.glob(".gpulayer/runs/old-*")
+
+            assert 'links = ["study.db"]' in project.cli("job", "rerun", "old")[2]
+            declare_as_advised(project.run("--after", "old", "true")[2])
+            assert project.run("--after", "old", "cat", "models/best.pt", "out/w")[:2] == (0, b"base+\n")
+            write(root, {"train.sh": "exit 1"})
+            assert project.cli("job", "rerun", "old")[:2] == (0, b"base+")
+            assert [(root / path).read_text() for path in ("models/best.pt", "study.db")] == ["base+", "++"]
+            assert project.cli("job", "prune", "--free")[0] == 0
+            assert not (snapshot / "out").exists()
     finally:
         daemon.end()

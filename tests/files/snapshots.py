@@ -5,11 +5,13 @@ from pathlib import Path
 
 import gpulayer as gl
 from gpulayer.client.run_code import in_snapshot
+from gpulayer.files.jobs.project import sharing_of
 from gpulayer.files.snapshots.plan import LARGE_BYTES
 
 
-def snapshot_of(directory):
-    prepared = in_snapshot(gl.batch(["true"], name="train", workdir=str(directory)).spec, os.environ, None)
+def snapshot_of(directory, *links):
+    spec = gl.batch(["true"], name="train", workdir=str(directory)).spec
+    prepared = in_snapshot(spec, os.environ, None, sharing_of(str(directory), links, ()))
     return Path(prepared.record.code.snapshot.directory), prepared
 
 

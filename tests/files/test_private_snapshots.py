@@ -8,20 +8,20 @@ import pytest
 
 import gpulayer as gl
 from gpulayer.client.run_code import in_snapshot
-from gpulayer.files.snapshots import private_plan, task_directories
+from gpulayer.files.snapshots import private_plan, task_directories, undeclared
 from gpulayer.files.snapshots.lineage import record_continuation
 from gpulayer.files.snapshots.outputs import take_outputs
 from gpulayer.files.snapshots.task_directories import TaskDirectory, fill, remove_unchanged
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.code import Snapshot
 from gpulayer.model.jobs.snapshot_paths import task_directory
-from tests.integration.run.repository import commit, write
+from tests.integration.run.repository import commit, declare_as_advised, write
 
 
-def snapshot_of(root, settings, *argv, checkpoint=None, is_for_agent=False, **options):
+def snapshot_of(root, settings, *argv, checkpoint=None, **options):
     write(root, {"pyproject.toml": f"[tool.gpulayer]\n{settings}\n"})
     spec = gl.batch(argv or ["true"], name="train", workdir=str(root), **options).spec
-    prepared = in_snapshot(spec, os.environ, checkpoint, is_for_agent=is_for_agent)
+    prepared = in_snapshot(spec, os.environ, checkpoint)
     return Path(prepared.record.code.snapshot.directory), prepared
 
 
@@ -40,7 +40,7 @@ def content_of(snapshot):
 
 
 def test_a_link_wins_over_an_output_and_a_tracked_file_is_never_emptied(tmp_path):
-    commit(tmp_path, {"checkpoints/README": "", "data/prepare.py": "", ".gitignore": "*.db\n*.log\nwandb\n"})
+    commit(tmp_path, {"checkpoints/README": "", "data/prepare.py": "", ".gitignore": "*.log\nwandb\n"})
     others = ("checkpoints/base/w", "checkpoints/mine/w", "env/pyvenv.cfg", "__pycache__/a.pyc", "a.log", "study.db")
     write(tmp_path, dict.fromkeys((*others, "wandb/x", "outline.txt", "a/out1/x", "a/runs/x", "runs/x", "b.pth"), ""))
     os.mkfifo(tmp_path / "pipe")
@@ -48,26 +48,29 @@ def test_a_link_wins_over_an_output_and_a_tracked_file_is_never_emptied(tmp_path
     snapshot, prepared = snapshot_of(tmp_path, settings + 'outputs = ["checkpoints", "out*", "/runs", "*.pth"]')
     copies = ["a.log", "a/runs/x", "checkpoints/README", "outline.txt", "study.db", "wandb/x"]
     assert content_of(snapshot) == sorted([*copies, "cache ->", "checkpoints/base ->", "data ->", "env ->"])
-    assert prepared.notes[2] == "  copied as they are now: a.log, study.db, wandb/"
+    assert prepared.notes[2] == "  copied as they are now: a.log, wandb/"
     assert (tmp_path / "cache").is_dir()
-
-
-def test_links_alone_only_add_to_the_guesses(tmp_path):
-    commit(tmp_path, {".gitignore": "checkpoints\ndata\n*.pt\n"})
-    write(tmp_path, dict.fromkeys(("checkpoints/base/w", "checkpoints/mine/w", "data/x", "a.pt", "b.pt"), ""))
-    snapshot, _ = snapshot_of(tmp_path, 'links = ["checkpoints/base", "data/x", "a.*"]', "cat", "a.pt")
-    assert content_of(snapshot) == ["a.pt ->", "b.pt", "checkpoints/base ->", "data ->"]
 
 
 def test_a_named_output_is_copied_whole_or_not_at_all(tmp_path, monkeypatch):
     monkeypatch.setattr(private_plan, "NAMED_BYTES_MAX", 10)
-    write(tmp_path, {"out/a/1.pt": "123", "out/a/base/w": "", "out/b/2.pt": "123", "out/b/3.pt": "", "saves/1": ""})
+    write(
+        tmp_path,
+        {
+            "out/a/1.pt": "123",
+            "out/a/base/w": "",
+            "out/b/2.pt": "123",
+            "out/b/3.pt": "",
+            "out/b/args.json": "",
+            "saves/1": "",
+        },
+    )
     write(tmp_path, {"out/c/small": "1", "out/c/large": "x" * 10})
     (tmp_path / "out/b/last.pt").symlink_to(tmp_path / "out/b/2.pt")
     settings = 'private = true\noutputs = ["out"]\nlinks = ["out/a/base"]'
     words = ("--from=out/a/", f"{tmp_path}/out/b/last.pt", "out/c", "saves")
     snapshot, prepared = snapshot_of(tmp_path, settings, "true", *words, checkpoint="saves")
-    assert content_of(snapshot) == ["out/a/1.pt", "out/a/base ->", "out/b/2.pt", "out/b/last.pt"]
+    assert content_of(snapshot) == ["out/a/1.pt", "out/a/base ->", "out/b/2.pt", "out/b/args.json", "out/b/last.pt"]
     assert any(note.startswith("warning: the job lacks out/c/") for note in prepared.notes)
 
 
@@ -86,7 +89,6 @@ def test_no_path_of_the_command_leads_to_a_private_file(tmp_path):
 @pytest.mark.parametrize(
     ("settings", "said"),
     [
-        ("", "would copy over 10 B; the largest are data/train/ (20 B), "),
         ('links = ["dat"]', "the link dat does not exist"),
         ('links = [".."]', "would share the whole project"),
         ('links = [".git"]', "cannot be a link"),
@@ -94,22 +96,44 @@ def test_no_path_of_the_command_leads_to_a_private_file(tmp_path):
         ('links = "data"', "must be a list of strings"),
     ],
 )
-def test_a_declaration_that_cannot_work_is_refused_with_its_cause(tmp_path, monkeypatch, settings, said):
-    monkeypatch.setattr(private_plan, "COPIED_BYTES_MAX", 10)
+def test_a_declaration_that_cannot_work_is_refused_with_its_cause(tmp_path, settings, said):
     commit(tmp_path, {"data/README": ""})
     write(tmp_path, {"data/train/1": "x" * 20})
     with pytest.raises(InvalidRequest) as refused:
         snapshot_of(tmp_path, f"private = true\n{settings}")
-    assert said in refused.value.message.replace("pyproject.toml (32 B), ", "") + ", "
+    assert said in refused.value.message
     assert not (tmp_path / ".gpulayer").exists()
 
 
-def test_an_agent_gets_a_copy_of_a_directory_of_weights(tmp_path):
-    commit(tmp_path, {".gitignore": "models\nsaves\nweights\ndata\n"})
-    write(tmp_path, dict.fromkeys(("models/a/w", "saves/w", "data/x", "weights/w"), ""))
-    os.truncate(tmp_path / "saves/w", 2**30 + 1)
-    snapshot, _ = snapshot_of(tmp_path, 'links = ["weights"]', is_for_agent=True)
-    assert content_of(snapshot) == ["data ->", "models/a/w", "saves ->", "weights ->"]
+@pytest.mark.parametrize(
+    ("paths", "declaration"),
+    [
+        (["data/train/1"], 'links = ["data/train"]'),
+        (["data/1.bin", "data/2.bin"], 'links = ["data/*.bin"]'),
+        ([f"data/{number}/1" for number in range(30)], 'links = ["data"]'),
+        (["saves/a/w.pt", "runs/a", "w.pt"], 'outputs = ["/*.pt", "/runs", "/saves"]'),
+        (["sets/index.db", "study.db"], 'links = ["*.db", "sets"]'),
+    ],
+)
+def test_a_project_that_is_too_large_gets_a_declaration_that_works(tmp_path, monkeypatch, paths, declaration):
+    monkeypatch.setattr(undeclared, "COPIED_BYTES_MAX", 500)
+    commit(tmp_path, {"data/README": "", ".gitignore": "*.db\n"})
+    write(tmp_path, dict.fromkeys(paths, "x" * 1000) | {"Thumbs.db": "", ".cache/index.db": ""})
+    spec = gl.batch(["true"], name="train", workdir=str(tmp_path)).spec
+    with pytest.raises(InvalidRequest) as refused:
+        in_snapshot(spec, os.environ, None)
+    assert f"add {declaration} to" in refused.value.hint
+    declare_as_advised(refused.value.hint)
+    in_snapshot(spec, os.environ, None)
+
+
+def test_a_project_with_too_many_files_gets_a_declaration_that_works(tmp_path, monkeypatch):
+    for module in (undeclared, private_plan):
+        monkeypatch.setattr(module, "ENTRIES_MAX", 10)
+    write(tmp_path, {f"images/{number}.jpg": "" for number in range(20)})
+    with pytest.raises(InvalidRequest, match="over 10 files, mostly in images"):
+        snapshot_of(tmp_path, "")
+    snapshot_of(tmp_path, 'links = ["images"]')
 
 
 def task_of(root, frozen, index, attempt="1"):
@@ -162,8 +186,8 @@ def test_outputs_pass_through_a_sweep_and_only_different_files_collide(tmp_path)
     assert content_of(last) == ["out/1", "out/base", "out/model", "out/vocabulary"]
 
 
-@pytest.mark.parametrize("settings", ["private = true", ""])
-def test_a_relative_path_into_an_earlier_snapshot_means_that_snapshot(tmp_path, settings):
+def test_a_relative_path_into_an_earlier_snapshot_means_that_snapshot(tmp_path):
+    settings = "private = true"
     earlier, _ = snapshot_of(tmp_path, settings)
     write(earlier, {"out/ckpt.pt": ""})
     path = str((earlier / "out/ckpt.pt").relative_to(tmp_path))

@@ -7,6 +7,7 @@ import subprocess
 import pytest
 
 from gpulayer.files.snapshots.making import remove_snapshot, repeat_snapshot
+from gpulayer.files.snapshots.manifest import read_manifest
 from tests.files.snapshots import large, snapshot_of
 from tests.integration.run.repository import commit, git, write
 
@@ -33,9 +34,11 @@ def test_a_commit_in_a_snapshot_has_only_the_users_changes(root, kind):
         git(root, "worktree", "add", "../linked")
         subprocess.run("cp -a project/* linked; rm linked/gone.py", shell=True, cwd=root.parent, check=True)
     project = root.parent / "linked" if kind == "linked work tree" else root
-    snapshot, prepared = snapshot_of(project)
+    snapshot, prepared = snapshot_of(project, "*.bin", "data", "odd*", "shards")
     if kind == "repeated":
-        snapshot = root / repeat_snapshot(str(root), "again", str(snapshot), prepared.record.code.commit)
+        snapshot = root / repeat_snapshot(
+            str(root), "again", str(snapshot), read_manifest(str(snapshot)), prepared.record.code.commit
+        )
     made = commit(snapshot, {})
     assert git(root, "diff", "--name-status", "main", made).split() == ["M", "a.py", "D", "gone.py"]
     assert (root / ".git/info/exclude").read_text() == "mine"
@@ -43,7 +46,7 @@ def test_a_commit_in_a_snapshot_has_only_the_users_changes(root, kind):
 
 def test_a_snapshot_shares_the_repository_and_cannot_harm_it(root):
     git(root, "remote", "add", "origin", "/nowhere")
-    snapshot, _ = snapshot_of(root)
+    snapshot, _ = snapshot_of(root, "shards")
     write(root, {"staged.py": "staged later"})
     git(root, "add", "staged.py")
     git(snapshot, "tag", "best")

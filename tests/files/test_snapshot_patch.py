@@ -15,8 +15,8 @@ from tests.integration.run.repository import commit, git, write
 ODD_NAMES = ("with space.py", "-dash", ":colon", 'quote".py', "tab\tline\n.py", "ümlaut*", os.fsdecode(b"\xff"))
 
 
-def frozen_of(root):
-    snapshot, prepared = snapshot_of(root)
+def frozen_of(root, *links):
+    snapshot, prepared = snapshot_of(root, *links)
     return Frozen(prepared.record.code, str(snapshot))
 
 
@@ -64,7 +64,7 @@ def test_every_kind_of_change_comes_back_whatever_the_users_settings(tmp_path, h
     (tmp_path / "run.sh").chmod(0o755)
     (tmp_path / "current").symlink_to("run.sh")
     (tmp_path / "to_link").symlink_to("new")
-    frozen = frozen_of(tmp_path)
+    frozen = frozen_of(tmp_path, "data")
     wanted = tree_of(tmp_path)
     undo_changes(tmp_path)
 
@@ -84,7 +84,7 @@ def test_what_a_snapshot_has_linked_or_left_out_is_never_deleted(tmp_path, tmp_p
     commit(tmp_path, files | {".gitignore": "local.yaml\ndata/\n", ".gpulayerignore": "shards/\nout/\n"})
     git(tmp_path, "submodule", "add", str(library), "lib")
     commit(tmp_path, {})
-    assert patch_of(frozen_of(tmp_path), None) == (b"", [], [], [], ["shards"], [], [])
+    assert patch_of(frozen_of(tmp_path, "shards"), None) == (b"", [], [], [], ["shards"], [], [])
 
     git(tmp_path, "rm", "-q", "--cached", "cached.py")
     git(tmp_path, "update-index", "--skip-worktree", "sparse.py")
@@ -92,7 +92,7 @@ def test_what_a_snapshot_has_linked_or_left_out_is_never_deleted(tmp_path, tmp_p
     large(tmp_path / "grown.bin")
     large(tmp_path / "new.bin")
     write(tmp_path, dict.fromkeys(("lib/lib.py", "shards/a", "local.yaml", "best.pt", "logs/1.txt", "data/x"), "new"))
-    patch = patch_of(frozen_of(tmp_path), None)
+    patch = patch_of(frozen_of(tmp_path, "shards", "data"), None)
     assert patch.text == b""
     assert patch.not_included == [
         "best.pt",

@@ -15,8 +15,8 @@ from gpulayer.client.run_code import in_snapshot
 from gpulayer.files.jobs.code_check import check_code
 from gpulayer.files.snapshots import outputs
 from gpulayer.files.snapshots.making import make_snapshot, record_job, repeat_snapshot
-from gpulayer.files.snapshots.manifest import edited_files
-from gpulayer.files.snapshots.plan import LARGE_BYTES, plan_of
+from gpulayer.files.snapshots.manifest import edited_files, read_manifest
+from gpulayer.files.snapshots.plan import Plan
 from gpulayer.files.transfers.bundle_scan import scan
 from gpulayer.model.jobs.code import Snapshot
 from gpulayer.runtime.process.start.code import with_snapshot_variables
@@ -29,36 +29,21 @@ def snapshot_of(directory, *argv, checkpoint=None):
     return Path(prepared.record.code.snapshot.directory), prepared
 
 
-def large(path):
-    with open(path, "wb") as file:
-        file.truncate(LARGE_BYTES)
-
-
-def test_code_is_copied_data_is_linked_and_outputs_are_left_out(tmp_path, tmp_path_factory):
+def test_without_a_declaration_only_environments_are_shared(tmp_path, tmp_path_factory):
     library = tmp_path_factory.mktemp("library")
     commit(library, {"lib.py": ""})
-    commit(
-        tmp_path,
-        {"a.py": "", "logs/.keep": "", ".gitignore": "data/\nout-*\nlogs/*\n!.keep\nckpt\n__pycache__\nnew.*\n"},
-    )
+    commit(tmp_path, {"a.py": "", ".gitignore": "data/\nout\nckpt\n__pycache__\n"})
     git(tmp_path, "submodule", "add", str(library), "lib")
-    old = ("out-a/named.pt", "out-a/other.pt", "logs/1.txt", "ckpt/1.pt", "__pycache__/a.pyc", "runs/small")
-    write(tmp_path, dict.fromkeys((*old, "data/x", "env/pyvenv.cfg", "new.py", "new.db", "new.json"), ""))
-    large(tmp_path / "tokens.bin")
-    large(tmp_path / "w.pt")
-    large(tmp_path / "runs/large")
+    write(tmp_path, dict.fromkeys(("out/a.pt", "ckpt/1.pt", "__pycache__/a.pyc", "data/x", "env/pyvenv.cfg"), ""))
     (tmp_path / "alias.py").symlink_to(tmp_path / "a.py")
     snapshot_of(tmp_path)
-    snapshot, _ = snapshot_of(tmp_path, "cat", "out-a/named.pt", "new.json", "new.db", checkpoint="ckpt")
+    snapshot, _ = snapshot_of(tmp_path, checkpoint="ckpt")
 
     found = [path for path in snapshot.rglob("*") if not path.relative_to(snapshot).parts[0].startswith(".")]
     links = {path.name: os.readlink(path) for path in found if path.is_symlink()}
-    assert links == {
-        "alias.py": "a.py",
-        **{name: f"{tmp_path}/{name}" for name in ("data", "env", "new.db", "tokens.bin")},
-    }
+    assert links == {"alias.py": "a.py", "env": f"{tmp_path}/env"}
     copies = sorted(str(path.relative_to(snapshot)) for path in found if path.is_file() and not path.is_symlink())
-    assert copies == ["a.py", "lib/lib.py", "logs/.keep", "new.json", "new.py", "out-a/named.pt", "runs/small", "w.pt"]
+    assert copies == ["a.py", "data/x", "lib/lib.py", "out/a.pt"]
     assert not (snapshot / ".gpulayer/runs").exists()
     assert [each.path for each in scan(str(tmp_path)) if each.path.startswith(".gpulayer/runs/")] == []
     assert git(snapshot, "diff", "--name-only") == ""
@@ -73,7 +58,7 @@ def test_a_command_leads_to_the_copied_code_and_keeps_its_other_paths(tmp_path):
     commit(root, commit_files)
     (tmp_path / "alias").symlink_to(root)
     alias = f"{tmp_path}/alias"
-    kept = ("python", f"{root}/results", "../conf", "http://h/x", "s/a/b/", "cd x && cat ../../conf/x.yaml")
+    kept = ("python", "../conf", "http://h/x", "s/a/b/", "cd x && cat ../../conf/x.yaml")
     paths = (f"{root}/sub/a.py", f"--conf={alias}/conf", "../../data", "../../my project/sub/a.py")
     snapshot, prepared = snapshot_of(root / "sub", *kept, *paths)
     moved = (f"{snapshot}/sub/a.py", f"--conf={snapshot}/conf", f"{tmp_path}/data", f"{snapshot}/sub/a.py")
@@ -96,7 +81,7 @@ def test_outputs_are_handed_on_once_and_never_through_a_link(tmp_path, monkeypat
     monkeypatch.setattr(outputs, "COPIED_BYTES_MAX", 1000)
     (first / "out/last").symlink_to(first / "scores/r")
     wanted = Snapshot(directory=str(second), after=(str(first),))
-    assert outputs.take_outputs(str(tmp_path), wanted) == (["out/large"], ["a.py"], [], [], "", [], [])
+    assert outputs.take_outputs(str(tmp_path), wanted) == (["out/large"], ["a.py"], [], [], "", [])
     assert [(each / "scores/r").read_text() for each in (tmp_path, second)] == ["of the project", "of the first"]
     assert (edited_files(str(second)), (second / "best.yaml").read_text()) == ([], "tuned")
     write(second, {"out/last": "of the second"})
@@ -109,18 +94,8 @@ def test_a_repeated_snapshot_has_the_original_of_a_file_that_its_job_has_overwri
     first, _ = snapshot_of(tmp_path)
     write(first, {"count": "11", "both": "11"})
     write(tmp_path, {"both": "222"})
-    second = repeat_snapshot(str(tmp_path), "train", str(first), None)
+    second = repeat_snapshot(str(tmp_path), "train", str(first), read_manifest(str(first)), None)
     assert (Path(second, "count").read_text(), edited_files(second)) == ("0", ["both"])
-
-
-def test_an_ignored_package_is_copied_and_its_data_is_linked(tmp_path):
-    commit(tmp_path, {".gitignore": "local/\ndata/\n"})
-    code = ("local/__init__.py", "local/net.py", "local/table.bin", "local/cache/x")
-    write(tmp_path, dict.fromkeys((*code, "data/__init__.py", "data/1.bin", "data/2.bin"), ""))
-    snapshot, _ = snapshot_of(tmp_path)
-    links = sorted(str(path.relative_to(snapshot)) for path in snapshot.rglob("*") if path.is_symlink())
-    assert [path for path in links if not path.startswith(".gpulayer/")] == ["data", "local/cache", "local/table.bin"]
-    assert (snapshot / "local/net.py").is_file()
 
 
 @pytest.mark.parametrize(
@@ -211,20 +186,8 @@ def test_a_named_model_of_any_format_is_renewed_and_a_rotated_checkpoint_is_name
 def test_a_snapshot_that_fails_is_removed_without_the_files_that_it_links(tmp_path):
     commit(tmp_path, {"train.py": "", ".gitignore": "data/\n", "data/train.bin": "tokens"})
     earlier, _ = snapshot_of(tmp_path)
-    plan = plan_of(str(tmp_path), (), (), None)
-    plan.copies.append("train.py")  # the second copy fails
+    plan = Plan((), copies=["train.py"] * 2, links={"data": f"{tmp_path}/data"})  # the second copy fails
     with pytest.raises(FileExistsError):
         make_snapshot(str(tmp_path), "train", plan, None)
     assert list(earlier.parent.glob("train-*")) == [earlier]
     assert (tmp_path / "data/train.bin").read_text() == "tokens"
-
-
-def test_logs_and_outputs_are_not_linked_unless_git_tracks_them(tmp_path):
-    (tmp_path / "runs").mkdir()
-    large(tmp_path / "runs/tracked")
-    commit(tmp_path, {".gitignore": "*.log\nruns/old\n"})
-    write(tmp_path, {"train.log": "", "runs/old/1.txt": ""})
-    large(tmp_path / "runs/untracked")
-    plan = plan_of(str(tmp_path), ("runs",), (), None)
-    assert (plan.shared, plan.directories) == (["runs/tracked"], ["runs"])
-    assert sorted(plan.left_out) == ["runs/old/", "runs/untracked", "train.log"]

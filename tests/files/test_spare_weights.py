@@ -18,20 +18,34 @@ from tests.integration.run.repository import commit, git, write
 
 @pytest.mark.parametrize(
     "obstacle",
-    [None, "a person", "failed", "background", "sweep", "rewritten", "project changed", "tracked", "linked to"],
+    [
+        None,
+        "a person",
+        "failed",
+        "background",
+        "gang",
+        "beside",
+        "rewritten",
+        "project changed",
+        "tracked",
+        "linked to",
+    ],
 )
 def test_only_a_finished_trial_loses_weights_that_the_project_still_has(tmp_path, obstacle):
     commit(tmp_path, {".gitignore": "*.pt\n"})
     write(tmp_path, {"base.pt": "base"})
     if obstacle == "tracked":
         git(tmp_path, "add", "--force", "base.pt")
-    spec = replace(batch(), workdir=str(tmp_path), completions=2 if obstacle == "sweep" else None)
-    prepared = in_snapshot(spec, os.environ, None, is_for_agent=True)
+    spec = replace(batch(), workdir=str(tmp_path), **({"replicas": 2, "nodes": 2} if obstacle == "gang" else {}))
+    prepared = in_snapshot(spec, os.environ, None)
     snapshot = tmp_path / prepared.spec.workdir
     if obstacle in ("rewritten", "project changed"):
         write(snapshot if obstacle == "rewritten" else tmp_path, {"base.pt": "trained"})
+    if obstacle == "beside":
+        write(snapshot, {"head.pt": ""})
     if obstacle == "linked to":
-        (snapshot / "best.pt").symlink_to("base.pt")
+        (snapshot / "out").mkdir()
+        (snapshot / "out/best.pt").symlink_to("../base.pt")
 
     spec = replace(prepared.spec, origin=Origin(id="o-1", nodes=("n1",), code=prepared.record.code))
     ended = Ended(

@@ -266,6 +266,8 @@ def _details(
         )
         if details[-1]["snapshot"] is not None:
             details[-1]["ended_at_utc"] = job.ended_at_utc
+            if listed is not None and listed.spec.interactive:
+                details[-1]["interactive"] = True
             if job.id in models:
                 details[-1]["model"] = models[job.id]
     return details

@@ -346,7 +346,9 @@ def _note_spared(report: Report, *, dry_run: bool) -> None:
             note(f"  written after its end: {changed_text(spared.late)}")
         if spared.model:
             note(f"  its code has trained the live model {spared.model}")
-        note(f"  {'would delete' if dry_run else 'deleted'} its outputs, with {_size_of([report.removals[snapshot]])}")
+        if not spared.is_interactive:
+            size = _size_of([report.removals[snapshot]])
+            note(f"  {'would delete' if dry_run else 'deleted'} its outputs, with {size}")
         ids = " ".join(each["id"] for each in report.listed if each["snapshot"] == snapshot)
         note(f"  to delete the rest: gpulayer job prune --free {ids}")
 

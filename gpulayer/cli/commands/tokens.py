@@ -262,7 +262,7 @@ def _is_in_private_project() -> bool:
 
     with suppress(GpulayerError, OSError):  # the token exists, so the command has succeeded
         directory = os.getcwd()
-        return settings_of(project_of(directory), directory).sharing.is_private
+        return settings_of(project_of(directory), directory).snapshot
     return False
 
 

@@ -80,7 +80,7 @@ def run(
     file
         Read the job from a TOML file, whose keys are the option names and `command`. Options given here override it.
     snapshot
-        Like --private-copy, but guess from their names which files to share. The job can overwrite those.
+        The same as --private-copy.
     no_snapshot
         Run it in this directory, although pyproject.toml or --after asks for a snapshot.
     private_copy

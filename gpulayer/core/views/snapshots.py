@@ -13,7 +13,6 @@ from gpulayer.model.jobs.code import RUNS_DIRECTORY, Snapshot
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.snapshot_paths import divided_snapshot, moved, run_directory, task_directory
 from gpulayer.model.state.cluster import ClusterState, Job
-from gpulayer.model.state.features import level_of
 from gpulayer.model.state.job_views.revisions import Revisions
 
 
@@ -24,24 +23,14 @@ def with_earlier_snapshots(state: ClusterState, spec: JobSpec) -> JobSpec:
     awaited = [state.jobs[JobId(id)] for id in spec.dependencies if id in state.jobs]
     alike = [job for job in sorted(awaited, key=lambda job: job.submitted_at_index) if _is_alike(job.spec, spec)]
     directories = [directory for job in alike for directory in _directories_of(job, spec)]
-    since_utc = min((job.submitted_at_utc for job in alike if job.spec.snapshot is None), default=None)
+    # A snapshot of release 0.9.0 may write to the project too, through the links that were guessed.
+    in_project = (job for job in alike if job.spec.snapshot is None or not job.spec.snapshot.is_private)
+    since_utc = min((job.submitted_at_utc for job in in_project), default=None)
     after = tuple(dict.fromkeys((*directories, *spec.snapshot.after)))
     followed = [divided_snapshot(job.spec) for job in alike if job.id in spec.after_each]
     after_each = tuple(filter(None, followed)) if spec.snapshot.has_task_directories else ()
     snapshot = replace(spec.snapshot, after=after, after_each=after_each, project_outputs_since_utc=since_utc)
-    if state.feature_level >= level_of("Snapshot.shared_by_tasks"):
-        shared = (_shared_by_tasks(job, spec) for job in alike)
-        snapshot = replace(snapshot, shared_by_tasks=tuple(filter(None, shared)))
     return _with_snapshot(spec, snapshot)
-
-
-def _shared_by_tasks(earlier: Job, spec: JobSpec) -> str | None:
-    """Return the snapshot of a sweep whose tasks share it, if `spec` follows single tasks of that sweep."""
-    snapshot = earlier.spec.snapshot
-    if snapshot is None or snapshot.has_task_directories or (earlier.spec.completions or 1) == 1:
-        return None
-    follows_tasks = earlier.id in spec.after_each or bool(spec.awaited_tasks_of(earlier.id))
-    return snapshot.directory if follows_tasks else None
 
 
 def _directories_of(earlier: Job, spec: JobSpec) -> list[str]:

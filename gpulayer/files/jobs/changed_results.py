@@ -218,10 +218,8 @@ class _Judge:
             # A job that fails for its inputs shows no hint, and must not show the directory to other owners.
             "name only the files that you need, or read this one directly from that directory"
         )
-        option = "--private-copy" if self._source.is_linked else "--snapshot"
-        return Refused(
-            message, hint=f"{self._ways_round(file)}; `gpulayer run {option}` keeps the outputs of jobs apart"
-        )
+        remedy = "a snapshot without that link" if self._source.is_linked else "`gpulayer run --snapshot`"
+        return Refused(message, hint=f"{self._ways_round(file)}; {remedy} keeps the outputs of jobs apart")
 
     def _of_other_task(self, file: _File, task: Span) -> Refused:
         message = (

@@ -29,7 +29,6 @@ class Project(NamedTuple):
 class Sharing(NamedTuple):
     """What a project or the options of `run` declare about a snapshot."""
 
-    is_private: bool = False
     links: tuple[str, ...] = ()
     """Absolute paths or patterns. One that ends with a slash is a directory, which may not exist yet."""
     outputs: tuple[str, ...] = ()
@@ -46,16 +45,13 @@ class Settings(NamedTuple):
 
     snapshot: bool = False
     sharing: Sharing = NO_OPTIONS
-    has_outputs: bool = False
-    """It has the key `outputs`, which replaces the usual names even if it is empty."""
     torchrun_variables: TorchrunVariables | None = None
+    path: str | None = None
 
     def with_options(self, given: Sharing) -> Sharing:
         """Return what applies to a job. Options add to the project's lists."""
         own = self.sharing
-        is_private = own.is_private or given.is_private
-        guessed = () if is_private or self.has_outputs else OUTPUTS
-        return Sharing(is_private, (*own.links, *given.links), (*guessed, *own.outputs, *given.outputs))
+        return Sharing((*own.links, *given.links), (*own.outputs, *given.outputs))
 
 
 def project_of(directory: str) -> Project:
@@ -83,10 +79,9 @@ def declared_torchrun_variables(directory: str) -> TorchrunVariables | None:
     return settings_of(project_of(directory), directory).torchrun_variables
 
 
-def sharing_of(directory: str, is_private: bool, links: Iterable[str], outputs: Iterable[str]) -> Sharing:
+def sharing_of(directory: str, links: Iterable[str], outputs: Iterable[str]) -> Sharing:
     """Take paths as they were written in `directory`. Raises InvalidRequest."""
     return Sharing(
-        is_private,
         tuple(_link_of(directory, _checked("link", each)) for each in links),
         tuple(_output_of(directory, _checked("output", each)) for each in outputs),
     )
@@ -179,13 +174,11 @@ def _settings_in(path: str, table: object) -> Settings:
     if table.get(_TORCHRUN) not in (None, *get_args(TorchrunVariables)):
         message = f'{path}: tool.gpulayer.{_TORCHRUN} must be "all" or "pet"'
         raise InvalidRequest(message, hint=f'write {_TORCHRUN} = "pet" to do without MASTER_ADDR and NNODES')
-    is_private = table.get("private", False)
     # Release 0.7.0 accepts an empty pattern, which matches nothing.
     outputs = filter(None, table.get("outputs", ()))
     try:
-        sharing = sharing_of(os.path.dirname(path), is_private, table.get("links", ()), outputs)
+        sharing = sharing_of(os.path.dirname(path), table.get("links", ()), outputs)
     except InvalidRequest as error:
         raise InvalidRequest(f"{path}: {error.message}", hint=error.hint) from None
-    # Only a snapshot can keep the promise of `private`.
-    has_snapshot = bool(table.get("snapshot", is_private))
-    return Settings(has_snapshot, sharing, has_outputs="outputs" in table, torchrun_variables=table.get(_TORCHRUN))
+    has_snapshot = bool(table.get("snapshot", table.get("private")))
+    return Settings(has_snapshot, sharing, table.get(_TORCHRUN), path)

@@ -11,18 +11,15 @@ import os
 import time
 from collections.abc import Iterable
 from contextlib import suppress
-from fnmatch import fnmatch
 from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.files.jobs.project import project_of, settings_of
 from gpulayer.files.records.listing import FILES_MAX, Limits, Listing, add_files, list_data
 from gpulayer.files.records.versions import Version, version_of
 from gpulayer.files.snapshots.manifest import read_manifest
-from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.code import OWN_DIRECTORY, changed_text
 
 T = TypeVar("T")
@@ -45,7 +42,7 @@ class Linked(Struct, frozen=True):
     at_ns: int
     is_of_earlier_run: bool = False
     tables: dict[str, Version] = {}
-    """The text files of declared links, to which jobs may append their results."""
+    """The text files of the links, to which jobs may append their results."""
 
 
 def shared_links(snapshot: str) -> list[str]:
@@ -86,18 +83,6 @@ def with_tables(project: str, linked: Linked, paths: Iterable[str]) -> Linked:
     return replace(linked, tables=tables)
 
 
-def _declared_files(project: str, snapshot: str, files: Iterable[str]) -> Iterable[str]:
-    """A private snapshot has no other links. Raises OSError."""
-    manifest = read_manifest(snapshot)
-    if manifest.is_private:
-        return files
-    links = manifest.options.links
-    with suppress(InvalidRequest):  # a rerun does not depend on the project's present settings
-        links += settings_of(project_of(project), project).sharing.links
-    patterns = [os.path.relpath(link, project) for link in links]
-    return [path for path in files if any(fnmatch(path, each) or fnmatch(path, f"{each}/*") for each in patterns)]
-
-
 def record_at_submit(project: str, snapshot: str, named: Iterable[str], earlier: str | None) -> list[str]:
     """Record a new snapshot's linked files, and return notes for the user. Raises OSError.
 
@@ -109,7 +94,7 @@ def record_at_submit(project: str, snapshot: str, named: Iterable[str], earlier:
         return []
     linked = list_linked(project, links)
     add_files(linked.listing, project, _as_linked(project, linked.listing, named), time.monotonic() + SECONDS_MAX)
-    linked = with_tables(project, linked, _declared_files(project, snapshot, linked.listing.files))
+    linked = with_tables(project, linked, linked.listing.files)
     notes = [f"  {text}" for text in unknown_notes(linked.listing)]
     if earlier is not None:
         of_earlier = load(f"{earlier}/{AT_FIRST_START}", Linked) or load(f"{earlier}/{AT_SUBMIT}", Linked)

@@ -6,9 +6,9 @@ import os
 import re
 from collections.abc import Sequence
 
-from gpulayer.files.jobs.project import is_among_outputs, parents_of
+from gpulayer.files.jobs.project import parents_of
 from gpulayer.files.snapshots.manifest import Manifest
-from gpulayer.model.jobs.code import OWN_DIRECTORY, RUNS_DIRECTORY, is_source
+from gpulayer.model.jobs.code import OWN_DIRECTORY, RUNS_DIRECTORY
 
 _PATH_END = r"""[^\s'":;,&|<>()]*"""
 _PATH_START = r"""(?<![^\s'"=:,(])"""
@@ -16,15 +16,10 @@ _RUNS = rf"(?:\./)?{re.escape(RUNS_DIRECTORY)}/"
 
 
 def moved_command(argv: Sequence[str], directory: str, root: str, snapshot: str, manifest: Manifest) -> tuple[str, ...]:
-    """An absolute path to the project's code leads to the copy. A relative path out of the project becomes absolute.
+    """Each path into the project leads to the snapshot, unless it leads to a link or into an earlier snapshot.
 
-    Any other absolute path stays, so `--out /home/me/project/results` still writes there. Only a private snapshot
-    takes every path into the project that does not lead to a link. A path into an earlier snapshot means that one.
+    A relative path out of the project becomes absolute.
     """
-    code = set() if manifest.is_private else _code_paths(root, manifest)
-
-    def is_moved(path: str) -> bool:
-        return _is_private_path(path, root, manifest) if manifest.is_private else path in code
 
     def moved(path: str) -> str:
         whole_path = os.path.normpath(os.path.join(directory, path))
@@ -40,13 +35,11 @@ def moved_command(argv: Sequence[str], directory: str, root: str, snapshot: str,
             path = whole_path + ("/" if path.endswith("/") else "")
         # The user's $PWD may lead through a link. The last name is kept, because a script may itself be one.
         parent, name = os.path.split(whole_path)
-        spellings = [os.path.join(os.path.realpath(parent), name), os.path.realpath(whole_path)]
-        if manifest.is_private:
-            spellings.append(whole_path)  # an output may be a link to another disk
-        for real in filter(is_moved, spellings):
-            # A program may append a name to the slash.
-            slash = "/" if manifest.is_private and path.endswith("/") else ""
-            return snapshot + real.removeprefix(root) + slash
+        # The third spelling is for an output that is a link to another disk.
+        for real in (os.path.join(os.path.realpath(parent), name), os.path.realpath(whole_path), whole_path):
+            if _is_private_path(real, root, manifest):
+                # A program may append a name to the slash.
+                return snapshot + real.removeprefix(root) + ("/" if path.endswith("/") else "")
         return path
 
     def moved_word(word: str) -> str:
@@ -66,21 +59,3 @@ def _is_private_path(path: str, root: str, manifest: Manifest) -> bool:
     is_shared = any(os.path.isabs(manifest.links.get(each, "")) for each in (*parents_of(inside), inside))
     # A path into an earlier snapshot means that one.
     return not is_shared and inside.partition("/")[0] not in (OWN_DIRECTORY, ".git")
-
-
-def _is_saved_setting(path: str, manifest: Manifest) -> bool:
-    return is_among_outputs(path, tuple(manifest.outputs)) and not path.endswith((".py", ".sh"))
-
-
-def _code_paths(root: str, manifest: Manifest) -> set[str]:
-    """Return the copied sources and programs, and the directories that have them."""
-    found = set()
-    for path in manifest.files:
-        is_program = "." not in os.path.basename(path) and os.access(f"{root}/{path}", os.X_OK)
-        # Hydra and Lightning leave configurations among their outputs.
-        if (is_source(path) or is_program) and not _is_saved_setting(path, manifest):
-            found.add(root)
-            while path and f"{root}/{path}" not in found:
-                found.add(f"{root}/{path}")
-                path = os.path.dirname(path)
-    return found

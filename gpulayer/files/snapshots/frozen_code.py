@@ -12,7 +12,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from gpulayer.files.jobs.code_record import digest_of
-from gpulayer.files.jobs.project import DATABASE_SUFFIXES, is_among_outputs
+from gpulayer.files.jobs.project import DATABASE_SUFFIXES, OUTPUTS, is_among_outputs
 from gpulayer.files.snapshots.git_program import GitFailed, ignored_among
 from gpulayer.files.snapshots.manifest import Manifest, stamp_of
 from gpulayer.files.snapshots.plan import WEIGHTS_SUFFIXES
@@ -28,7 +28,7 @@ def is_result(path: str, manifest: Manifest) -> bool:
     """Return whether an untracked file is an output or weights. A script is code wherever it lies."""
     if path.endswith((".log", *DATABASE_SUFFIXES, *WEIGHTS_SUFFIXES)):
         return True
-    return is_among_outputs(path, tuple(manifest.outputs)) and not path.endswith((".py", ".sh"))
+    return is_among_outputs(path, tuple(manifest.outputs) or OUTPUTS) and not path.endswith((".py", ".sh"))
 
 
 def with_untracked_copies(code: Code, recorded: Container[str], snapshot: str, manifest: Manifest) -> Code:
@@ -39,7 +39,7 @@ def with_untracked_copies(code: Code, recorded: Container[str], snapshot: str, m
     if code.basis == "unknown":
         return code
     tracked = tracked_paths(code.project) if code.basis == "git" else set()
-    paths = {path for path in manifest.files.keys() - tracked if not is_result(path, manifest)}
+    paths = {path for path in manifest.files.keys() - tracked if not is_result(path, manifest)} - set(manifest.data)
     if code.basis == "git":
         try:
             paths -= ignored_among(code.project, paths)

@@ -16,7 +16,6 @@ from gpulayer.files.snapshots.manifest import (
     PYTHON_DIRECTORY,
     Manifest,
     edited_files,
-    read_manifest,
     stamp_of,
     write_manifest,
 )
@@ -42,7 +41,6 @@ def make_snapshot(
         data=tuple(plan.data),
         # Directories come first, because a status names only a few.
         left_out=tuple(sorted(plan.left_out, key=lambda path: (not path.endswith("/"), path))),
-        is_private=plan.is_private,
         role="sweep" if is_divided else "job",
         options=options,
         copied_for=plan.copied_for,
@@ -56,15 +54,13 @@ def make_snapshot(
     return directory, manifest
 
 
-def repeat_snapshot(root: str, name: str, earlier: str, commit: str | None, *, is_divided: bool = False) -> str:
+def repeat_snapshot(root: str, name: str, earlier: str, manifest: Manifest, commit: str | None) -> str:
     """Return a new directory with the code of an earlier snapshot, and without its outputs.
 
     A file that has been changed there is taken from the project, if that still has the original. Changed data is an
     output of the earlier job, so it comes from the project in any case. Each file keeps its first stamp, so that the
-    new job reports a difference. If it `is_divided` and private, each task of the new job will work in a copy.
+    new job reports a difference.
     """
-    manifest = read_manifest(earlier)
-    manifest = manifest._replace(role="sweep" if is_divided and manifest.is_private else "job")
     edited_code_of_project = set(edited_files(earlier, within=root)) - set(manifest.data)
     restorable = set(edited_files(earlier)) - edited_code_of_project
     with _new_snapshot(root, name, manifest) as directory:
@@ -74,6 +70,20 @@ def repeat_snapshot(root: str, name: str, earlier: str, commit: str | None, *, i
         if commit is not None:
             add_git_directory(directory, root, commit, manifest, source=earlier)
     return directory
+
+
+def without_guesses(manifest: Manifest, plan: Plan) -> tuple[Manifest, list[str]]:
+    """Replace the links that release 0.9.0 has guessed by what today's `plan` has there. Return the files to copy."""
+    guessed = {path for path, target in manifest.links.items() if os.path.isabs(target)}
+
+    def is_replaced(path: str) -> bool:
+        return not guessed.isdisjoint((*parents_of(path), path))
+
+    links = {path: target for path, target in manifest.links.items() if path not in guessed}
+    links |= {path: target for path, target in plan.links.items() if is_replaced(path)}
+    directories = [*manifest.directories, *filter(is_replaced, plan.directories)]
+    private = manifest._replace(links=links, directories=directories, is_private=True)
+    return private, list(filter(is_replaced, plan.copies))
 
 
 def is_snapshot(directory: str) -> bool:

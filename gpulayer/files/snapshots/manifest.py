@@ -37,7 +37,8 @@ class Manifest(NamedTuple):
     """The copies that are not code, such as weights. A job in the project may write newer ones."""
     left_out: tuple[str, ...] = ()
     """What the project had, and the snapshot lacks. A directory ends with a slash."""
-    is_private: bool = False
+    is_private: bool = True
+    """False if release 0.9.0 or an earlier one has guessed its links."""
     role: Role = "job"
     inherited: Mapping[str, str] = MappingProxyType({})
     """In a task's directory: the stamp of each output that it has received from earlier jobs."""
@@ -68,7 +69,7 @@ def read_manifest(snapshot: str) -> Manifest:
             is_private=bool(content.get("is_private")),
             role=content.get("role", "job"),
             inherited=dict(content.get("inherited", {})),
-            options=convert([*content.get("options", NO_OPTIONS[:3]), content.get("copied_outputs", ())], Sharing),
+            options=convert([*content.get("options", (True, (), ()))[1:], content.get("copied_outputs", ())], Sharing),
             copied_for=dict(content.get("copied_for", {})),
         )
     except (ValueError, LookupError, TypeError, ValidationError):
@@ -77,8 +78,11 @@ def read_manifest(snapshot: str) -> Manifest:
 
 def write_manifest(snapshot: str, manifest: Manifest) -> None:
     path = f"{snapshot}/{MANIFEST_PATH}"
-    # Release 0.8.0 refuses a fourth option.
-    options = {"options": manifest.options[:3], "copied_outputs": manifest.options.copied_outputs}
+    # Earlier releases expect `is_private` first, and 0.8.0 refuses a fourth option.
+    options = {
+        "options": (manifest.is_private, *manifest.options[:2]),
+        "copied_outputs": manifest.options.copied_outputs,
+    }
     with open(f"{path}.new", "w") as file:
         file.write(json.dumps(manifest._asdict() | options, default=dict))
     os.replace(f"{path}.new", path)

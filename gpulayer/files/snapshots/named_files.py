@@ -22,7 +22,7 @@ def add_named_files(root: str, snapshot: str, manifest: Manifest, named: Iterabl
         raise OSError(errno.EFBIG, f"the files that its command names have over {format_bytes(NAMED_BYTES_MAX)}")
     for path in added:
         for parent in parents_of(path):
-            if parent not in manifest.directories:
+            if not os.path.isdir(f"{snapshot}/{parent}"):
                 os.mkdir(f"{snapshot}/{parent}", os.stat(f"{root}/{parent}").st_mode & 0o777 | 0o700)
                 manifest.directories.append(parent)
         manifest.files[path] = stamp_of(copy_file(f"{root}/{path}", f"{snapshot}/{path}"))

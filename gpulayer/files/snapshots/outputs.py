@@ -4,21 +4,22 @@ They are copied, because a job may overwrite what it reads: three fine-tunings t
 that name. Only what exceeds COPIED_BYTES_MAX is linked.
 
 The tasks of a private sweep have written to separate directories. A path that has different contents in two of them is
-left out, because any choice would pass off one task's file as the sweep's. A task that follows or continues one task
-gets the outputs of only that task, when its own directory is made.
+left out, because any choice would pass off one task's file as the sweep's. If it has weights, the job fails instead. A
+task that follows or continues one task gets the outputs of only that task, when its own directory is made.
 """
 
 from __future__ import annotations
 
 import filecmp
 import os
+import re
 import stat
 import sys
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
-from gpulayer.files.jobs.project import is_output, parents_of
+from gpulayer.files.jobs.project import OUTPUTS, is_output, parents_of
 from gpulayer.files.snapshots.git_directory import hide_links
 from gpulayer.files.snapshots.lineage import continued_snapshot, lineage_of
 from gpulayer.files.snapshots.making import copy_file, job_name_of
@@ -30,10 +31,10 @@ from gpulayer.files.snapshots.manifest import (
     stamp_of,
     write_manifest,
 )
-from gpulayer.files.snapshots.plan import LARGE_BYTES, WEIGHTS_SUFFIXES
+from gpulayer.files.snapshots.plan import LARGE_BYTES, is_never_taken, is_weights
 from gpulayer.files.snapshots.received import is_continued_by, record_received
-from gpulayer.model.jobs.code import OWN_DIRECTORY, Snapshot, is_source
-from gpulayer.model.jobs.job_end import numbers_in
+from gpulayer.files.transfers.environments import is_environment
+from gpulayer.model.jobs.code import OWN_DIRECTORY, Snapshot, changed_text, is_source
 from gpulayer.model.jobs.snapshot_paths import PRUNED_PATH, TASK_PREFIX, frozen_directory, run_directory
 
 if sys.platform != "win32":
@@ -43,7 +44,6 @@ COPIED_BYTES_MAX = 16 * 2**30
 OUTPUTS_DONE_PATH = f"{OWN_DIRECTORY}/outputs.done"
 # A file server has a clock of its own.
 _CLOCK_SLACK_SECONDS = 300.0
-_NOTED_BYTES_MAX = 2**20
 _NO_OUTPUTS = (".git", OWN_DIRECTORY, "__pycache__")
 
 
@@ -73,28 +73,30 @@ class Taken(NamedTuple):
     """Several tasks of an earlier sweep have written these, so the job gets none of them."""
     sweep: str
     """The name of that sweep."""
-    of_any_task: list[str]
-    """The job follows single tasks, but any task of their sweep may have written these."""
     pruned: Sequence[str] = ()
     """The tasks of an earlier sweep whose outputs are deleted."""
 
 
-NOTHING_TAKEN = Taken([], [], [], [], "", [])
+NOTHING_TAKEN = Taken([], [], [], [], "")
 
 
-def take_outputs(project: str, wanted: Snapshot, awaited_end_utc: float | None = None) -> Taken:
+def take_outputs(
+    project: str, wanted: Snapshot, awaited_end_utc: float | None = None, *, has_inputs: bool = False
+) -> Taken:
     """`awaited_end_utc` is when the last of the earlier jobs has ended. Raises OSError.
 
+    A job that `has_inputs`, as from --after grid:out, reads the weights of each task there.
     The first task of a sweep does the work, and a retry keeps what its earlier attempt has written.
     """
     snapshot = frozen_directory(wanted.directory) if wanted.has_task_directories else wanted.directory
     with locked(f"{snapshot}/{OWN_DIRECTORY}/outputs.lock"):
         if os.path.exists(f"{snapshot}/{OUTPUTS_DONE_PATH}"):
-            return NOTHING_TAKEN._replace(of_any_task=_noted_for_later_tasks(snapshot))
+            return NOTHING_TAKEN
         manifest = read_manifest(snapshot)
         latest = {}
         if (since_utc := wanted.project_outputs_since_utc) is not None:
-            latest = {output.path: output for output in _outputs_in_project(project, manifest, since_utc)}
+            found = _outputs_in_project(project, manifest, since_utc, awaited_end_utc or since_utc)
+            latest = {output.path: output for output in found}
         collided: set[str] = set()
         sweep = ""
         paired = paired_sweeps(snapshot, wanted.after_each) if wanted.has_task_directories else []
@@ -105,35 +107,24 @@ def take_outputs(project: str, wanted: Snapshot, awaited_end_utc: float | None =
             latest = {path: output for path, output in (latest | outputs).items() if path not in ambiguous}
             collided |= ambiguous
             sweep = job_name_of(directory) if ambiguous else sweep
+        if not has_inputs and (weights := sorted(filter(is_weights, collided - latest.keys()))):
+            raise OSError(
+                f"several tasks of {sweep} have written {changed_text(weights, 4)}; run it --after one task, such as "
+                f"{sweep}.0, or with --after {sweep}:PATH for each task's files, or with --no-snapshot for none"
+            )
         taken = _place_beside_own_code(snapshot, manifest, latest, collided)
-        # The project's older weights must not pass for those of the sweep.
+        # The project's older data must not pass for those of the sweep.
         for path in collided.intersection(manifest.data, manifest.files):
             del manifest.files[path]
             with suppress(FileNotFoundError):
                 os.unlink(f"{snapshot}/{path}")
         write_manifest(snapshot, manifest)
-        of_any_task = sorted(path for path, output in latest.items() if _may_be_of_any_task(output, wanted))
-        with open(f"{snapshot}/{OUTPUTS_DONE_PATH}", "wb") as done:
-            done.writelines(os.fsencode(path) + b"\0" for path in of_any_task)
+        with open(f"{snapshot}/{OUTPUTS_DONE_PATH}", "wb"):
+            pass
     late = [path for path, output in latest.items() if awaited_end_utc and output.written_at_utc > awaited_end_utc]
     marks = (f"{each}/{PRUNED_PATH}" for each in wanted.after if each not in paired)
     taken = taken._replace(pruned=sorted(name for each in filter(os.path.isdir, marks) for name in os.listdir(each)))
-    return taken._replace(
-        late=sorted(late), collided=sorted(collided - latest.keys()), sweep=sweep, of_any_task=of_any_task
-    )
-
-
-def _noted_for_later_tasks(snapshot: str) -> list[str]:
-    """Return the first task's `of_any_task`. The other tasks read the same files, and need the same warning."""
-    with open(f"{snapshot}/{OUTPUTS_DONE_PATH}", "rb") as done:
-        *paths, _cut_off = done.read(_NOTED_BYTES_MAX).split(b"\0")
-    return [os.fsdecode(path) for path in paths]
-
-
-def _may_be_of_any_task(output: Output, wanted: Snapshot) -> bool:
-    """A path such as out/3/model.pt says itself whose it is."""
-    is_shared = output.source.startswith(tuple(f"{directory}/" for directory in wanted.shared_by_tasks))
-    return is_shared and not numbers_in(output.path)
+    return taken._replace(late=sorted(late), collided=sorted(collided - latest.keys()), sweep=sweep)
 
 
 def paired_sweeps(frozen: str, after_each: Sequence[str]) -> list[str]:
@@ -175,17 +166,38 @@ def _place_beside_own_code(
 
 
 def _remove_projects_outputs(snapshot: str, manifest: Manifest, written: Sequence[str]) -> None:
-    """If the command names a directory into which an earlier job has written, it means that job's files alone."""
+    """In a directory that the command names, an earlier job's checkpoint-100/ replaces the project's checkpoint-900/.
+
+    The project's other files stay, unless the program would then find the weights of both.
+    """
+    kinds = {_without_numbers(each) for path in written for each in (*parents_of(path), path)}
     directories = {parent for path in written for parent in parents_of(path)}
-    outdated = {path for path, named in manifest.copied_for.items() if named in directories}
+    copies = {path: named for path, named in manifest.copied_for.items() if named in directories}
+    outdated = {path for path in copies if _without_numbers(path) in kinds}
+    # The job's out/model.safetensors also replaces out/checkpoint-900/model.safetensors, with the rest of that save.
+    names = {_without_numbers(os.path.basename(path)) for path in filter(is_weights, written)}
+    saves = {os.path.dirname(path) for path in copies if _without_numbers(os.path.basename(path)) in names}
+    saves -= set(copies.values())
+    outdated |= {path for path in copies if not saves.isdisjoint((*parents_of(path), path))}
+    with_weights = {parent for path in filter(is_weights, written) for parent in parents_of(path)}
+    for path in sorted(copies.keys() & manifest.files.keys() - outdated):
+        if is_weights(path) and (named := copies[path]) in with_weights:
+            raise OSError(
+                f"the command names {named}/, which has that job's weights, and also the project's {path}; "
+                f"name only the file that you mean, or run it with --copy-output {named} for both"
+            )
     for path in outdated.intersection(manifest.files):
         del manifest.files[path]
         with suppress(FileNotFoundError):
             os.unlink(f"{snapshot}/{path}")
     for path in sorted(outdated.intersection(manifest.directories), reverse=True):
-        with suppress(OSError):  # it has a tracked or a named file
+        with suppress(OSError):  # it has a file that stays
             os.rmdir(f"{snapshot}/{path}")
             manifest.directories.remove(path)
+
+
+def _without_numbers(path: str) -> str:
+    return re.sub(r"\d+", "0", path)
 
 
 @contextmanager
@@ -271,32 +283,33 @@ def written_in(snapshot: str) -> Iterator[Output]:
                 yield Output(found.st_size, path, entry.path, manifest.files.get(path, ""))
 
 
-def _outputs_in_project(project: str, manifest: Manifest, since_utc: float) -> Iterator[Output]:
-    """Yield newer weights, and the recent files in directories of outputs. Any other change may be the user's edit."""
+def _outputs_in_project(project: str, manifest: Manifest, since_utc: float, until_utc: float) -> Iterator[Output]:
+    """Yield newer data, recent outputs, and files that are new. Any other change may be the user's edit."""
     for path in outdated_data(manifest, project):
         if path in manifest.copied_for and path not in manifest.files:
             continue  # the job that this one repeats has dropped it
         with suppress(FileNotFoundError):  # the check of the code names a removed one
             found = os.lstat(f"{project}/{path}")
             yield Output(found.st_size, path, f"{project}/{path}", written_at_utc=found.st_mtime)
-    directories = set(manifest.directories)
+    patterns = (*manifest.outputs, *OUTPUTS)
     unvisited = [("", False)]
     while unvisited:
         prefix, is_below_output = unvisited.pop()
         with os.scandir(f"{project}/{prefix}") as listing:
-            entries = [entry for entry in listing if entry.name not in _NO_OUTPUTS]
+            entries = [entry for entry in listing if not is_never_taken(entry.name)]
         for entry in entries:
             path = prefix + entry.name
-            is_new_weights = path.endswith(WEIGHTS_SUFFIXES) and not (path in manifest.files or path in manifest.links)
-            if manifest.links.get(path) == entry.path:
-                continue  # the job sees the project's own
+            if path in manifest.links or not os.access(entry.path, os.R_OK):
+                continue
             if entry.is_dir(follow_symlinks=False):
-                is_in_output = is_below_output or is_output(path, manifest.outputs)
-                if is_in_output or path in directories:
-                    unvisited.append((f"{path}/", is_in_output))
-            elif (is_below_output or is_new_weights) and (entry.is_file() or entry.is_symlink()):
+                if not is_environment(entry.path):
+                    unvisited.append((f"{path}/", is_below_output or is_output(path, patterns)))
+            elif entry.is_file() or entry.is_symlink():
                 found = entry.stat(follow_symlinks=False)
-                if found.st_mtime > since_utc - _CLOCK_SLACK_SECONDS:
+                is_in_time = is_weights(path) or found.st_mtime <= until_utc
+                is_new = path not in manifest.files and not is_source(path) and is_in_time
+                is_recent = found.st_mtime >= since_utc - _CLOCK_SLACK_SECONDS
+                if is_recent and (is_new or is_below_output) and stamp_of(found) != manifest.files.get(path):
                     yield Output(found.st_size, path, entry.path, written_at_utc=found.st_mtime)
 
 
@@ -314,7 +327,7 @@ def _place(snapshot: str, manifest: Manifest, outputs: Sequence[Output]) -> list
         manifest.files.pop(path, None)
         copied_bytes += size
         # Through a link, the job could change the project's file.
-        must_be_copied = manifest.is_private and written_at_utc != 0.0
+        must_be_copied = written_at_utc != 0.0
         if os.path.islink(source):
             os.symlink(_link_target(source, path), target)
         elif copied_bytes <= COPIED_BYTES_MAX or must_be_copied:

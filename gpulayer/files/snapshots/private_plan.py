@@ -1,40 +1,33 @@
-"""Decide what a private snapshot has. The project's declaration decides that, and no name or size does.
+"""Decide what a snapshot has. The project's declaration decides that, and no name or size does.
 
 | in the project                                          | in the snapshot    |
 | a declared link, also inside an output; an environment  | a link             |
 | a file that Git tracks                                  | a copy             |
 | a part of an output that the command names              | a copy, if it fits |
+| a small file beside such a part, or above it            | a copy             |
 | the rest of an output                                   | nothing            |
 | a cache, such as __pycache__                            | nothing            |
 | anything else                                           | a copy             |
 
-A *snapshot* is the copy of a project in which a job of `gpulayer run` works. An ordinary one (plan.py) links ignored
-directories and large files, so a job can change the originals. A *private* one copies those too. The *declaration* is
-`links` and `outputs` in pyproject.toml, or --link and --outputs: the paths to share, and the patterns of results.
+A *snapshot* is the copy of a project in which a job of `gpulayer run` works. The *declaration* is `links` and `outputs`
+in pyproject.toml, or --link and --outputs: the paths to share, and the patterns of results.
 
 For example, with the link `data` and the output `runs`, `train.py --resume runs/7` gets a link to `data`, a copy of
 `runs/7` but of no other run, and a copy of everything else. client/run_sharing.py calls `private_plan_of`, which writes
-nothing. It refuses a project that needs over 1 GiB or 100,000 entries, apart from the named parts of outputs.
+nothing. undeclared.py refuses a project that needs a declaration.
 """
 
 from __future__ import annotations
 
 import os
-from collections import Counter
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import NamedTuple
 
-from gpulayer.files.jobs.project import is_output, parents_of
-from gpulayer.files.snapshots.plan import (
-    COPIED_BYTES_MAX,
-    ENTRIES_MAX,
-    WEIGHTS_SUFFIXES,
-    Plan,
-    is_never_taken,
-    is_setting,
-    marked,
-)
+from gpulayer.files.jobs.project import is_among_outputs, is_output, parents_of
+from gpulayer.files.snapshots.plan import ENTRIES_MAX, LARGE_BYTES, Plan, is_never_taken, is_setting, is_weights, marked
+from gpulayer.files.snapshots.undeclared import Copies, pattern_for
 from gpulayer.files.snapshots.whole_copy import whole_copy
 from gpulayer.files.transfers.environments import is_environment
 from gpulayer.files.transfers.git_tree import tracked_paths
@@ -43,15 +36,22 @@ from gpulayer.model.errors import InvalidRequest, escaped
 from gpulayer.model.units import format_bytes
 
 NAMED_BYTES_MAX = 16 * 2**30
-_LARGEST_SHOWN_MAX = 5
+_SMALL_BYTES_MAX = 2**20
+_SMALL_FILES_MAX = 1000
 
 
 def private_plan_of(
-    root: str, outputs: tuple[str, ...], named: Sequence[str], checkpoint: str | None, links: Collection[str]
+    root: str,
+    outputs: tuple[str, ...],
+    named: Sequence[str],
+    checkpoint: str | None,
+    links: Collection[str],
+    settings_path: str,
 ) -> Plan:
     """`named` are the files and directories of the command line. Raises InvalidRequest and OSError."""
     planner = _Planner(root, outputs, checkpoint, links)
     planner.walk()
+    planner.copies.check(root, settings_path)
     planner.plan.add_declared(root, links)
     take_outputs_named(root, planner.plan, named, checkpoint)
     return planner.plan
@@ -78,10 +78,31 @@ def take_outputs_named(root: str, plan: Plan, named: Sequence[str], checkpoint: 
         for each in (*copy.files, *copy.directories):
             if each not in names:
                 plan.copied_for[each] = next(parent for parent in reversed(parents_of(each)) if parent in names)
+    _take_small_files(root, plan, [path for path in named if path != checkpoint])
+
+
+def _take_small_files(root: str, plan: Plan, named: Sequence[str]) -> None:
+    """A program that resumes from runs/7/weights/last.pt may also read runs/7/opt.yaml."""
+    taken = {*plan.copies, *plan.links, *plan.directories}
+    parents = sorted({parent for path in taken.intersection(named) for parent in parents_of(path)}, reverse=True)
+    small = []
+    for parent in parents:
+        if is_among_outputs(f"{parent}/", plan.outputs):
+            with suppress(OSError), os.scandir(f"{root}/{parent}") as listing:
+                small += [f"{parent}/{entry.name}" for entry in islice(listing, ENTRIES_MAX) if _is_small(entry)]
+    added = [path for path in small if path not in taken][:_SMALL_FILES_MAX]
+    plan.copies += added
+    plan.data += added
+    plan.left_out = [path for path in plan.left_out if path not in added]
+
+
+def _is_small(entry: os.DirEntry[str]) -> bool:
+    is_copyable = entry.is_file(follow_symlinks=False) and _can_be_copied(entry)
+    return is_copyable and not is_weights(entry.name) and entry.stat().st_size <= _SMALL_BYTES_MAX
 
 
 def take_copied_outputs(root: str, plan: Plan, paths: Sequence[str]) -> None:
-    """Copy the absolute paths of --copy-output, into a snapshot of either kind. Raises InvalidRequest."""
+    """Copy the absolute paths of --copy-output. Raises InvalidRequest."""
     for path in paths:
         inside = os.path.relpath(path, root)
         if not path.startswith(f"{root}/") or not os.path.exists(path):
@@ -120,39 +141,38 @@ class _Directory(NamedTuple):
     is_ignored: bool = False
     is_in_output: bool = False
     untracked_top: str | None = None
-    """The outermost directory above the entries that has no tracked file."""
+    """The outermost directory above the entries that has neither a tracked file nor a script."""
     is_in_copied_whole: bool = False
     """It lies in a directory of `Plan.copied_whole`."""
 
 
 class _Planner:
     def __init__(self, root: str, outputs: tuple[str, ...], checkpoint: str | None, links: Collection[str]) -> None:
-        self.plan = Plan(outputs, is_private=True)
+        self.plan = Plan(outputs)
+        self.copies = Copies()
         self._root = root
         self._checkpoint = checkpoint
         self._links = links
         self._tracked = tracked_paths(root)
         # Only a pattern such as *.pth matches files, so that out* leaves outline.txt alone.
         self._file_patterns = [each for each in outputs if "." in os.path.basename(each)]
-        self._sizes = Counter[str]()
-        self._counts = Counter[str]()
         self._entry_count = 0
 
     def walk(self) -> None:
         unvisited = [_Directory("", [])]
-        while unvisited:
+        while unvisited and self._entry_count <= ENTRIES_MAX:
             directory = unvisited.pop()
             whole_path = f"{self._root}/{directory.prefix}"
             directory = directory._replace(rules=directory.rules + rules_in(whole_path))
             with os.scandir(whole_path) as listing:
                 entries = sorted(islice(listing, ENTRIES_MAX + 1), key=lambda entry: entry.name)
+            if any(entry.name.endswith(".py") for entry in entries):
+                directory = directory._replace(untracked_top=None)
             for entry in entries:
                 if (below := self._take(directory, entry)) is not None:
                     unvisited.append(below)
-            if self._entry_count > ENTRIES_MAX or len(entries) > ENTRIES_MAX:
-                raise self._too_many()
-        if self._sizes.total() > COPIED_BYTES_MAX:
-            raise self._too_large()
+            if len(entries) > ENTRIES_MAX:  # the listing is incomplete, even if most of its entries are left out
+                self.copies.counts[directory.untracked_top or directory.prefix.rstrip("/") or "."] += len(entries)
 
     def _take(self, directory: _Directory, entry: os.DirEntry[str]) -> _Directory | None:
         """Return the entry if it is a directory that has to be visited."""
@@ -167,7 +187,7 @@ class _Planner:
         elif is_in_output and not is_tracked:
             self._leave_out_output(path, entry, is_top=not directory.is_in_output)
         elif entry.is_symlink():
-            self._entry_count += 1
+            self._count(directory, path, 0, is_ignored=False)
             self.plan.take_link(self._root, path, _destination_of(entry.path, self._root))
         elif not _can_be_copied(entry):
             self.plan.left_out.append(marked(path, is_directory))
@@ -193,41 +213,32 @@ class _Planner:
         is_excluded = is_matched and not is_spared(whole_path, is_tracked, directory.rules)
         if is_excluded and not directory.is_in_copied_whole:
             self.plan.copied_whole.append(marked(path, is_directory))
-        untracked_top = directory.untracked_top or (None if is_tracked else marked(path, is_directory))
-        # An error names this, as the path that the user would put into a list.
-        group = untracked_top or marked(path.partition("/")[0], is_directory or "/" in path)
-        self._entry_count += 1
-        self._counts[group] += 1
         if is_directory:
+            untracked_top = directory.untracked_top or (None if is_tracked else path)
+            self._count(directory._replace(untracked_top=untracked_top), path, 0, is_ignored=False)
             self.plan.directories.append(path)
             is_in_copied_whole = directory.is_in_copied_whole or is_excluded
             return _Directory(
                 f"{path}/", directory.rules, is_matched, directory.is_in_output, untracked_top, is_in_copied_whole
             )
         try:
-            self._sizes[group] += entry.stat().st_size
+            size_bytes = entry.stat().st_size
         except FileNotFoundError:
             return None  # an editor's temporary file, for example, has just been removed
+        self._count(directory, path, size_bytes, is_ignored=is_excluded)
         self.plan.copies.append(path)
-        if path.endswith(WEIGHTS_SUFFIXES) or (is_excluded and not is_setting(path)):
+        if is_weights(path) or size_bytes >= LARGE_BYTES or (is_excluded and not is_setting(path)):
             self.plan.data.append(path)
         return None
 
-    def _too_many(self) -> InvalidRequest:
-        largest = [f"{path} ({count} or more)" for path, count in self._counts.most_common(_LARGEST_SHOWN_MAX)]
-        return self._refusal(f"{ENTRIES_MAX} files", largest)
-
-    def _too_large(self) -> InvalidRequest:
-        largest = [f"{path} ({format_bytes(size)})" for path, size in self._sizes.most_common(_LARGEST_SHOWN_MAX)]
-        return self._refusal(format_bytes(COPIED_BYTES_MAX), largest)
-
-    def _refusal(self, limit: str, largest: Sequence[str]) -> InvalidRequest:
-        message = f"a private snapshot of {self._root} would copy over {limit}; the largest are {', '.join(largest)}"
-        hint = (
-            "in [tool.gpulayer] of pyproject.toml, list inputs under `links` and earlier results under `outputs`; "
-            "or use --link and --outputs"
-        )
-        return InvalidRequest(escaped(message), hint=hint, field="private")
+    def _count(self, directory: _Directory, path: str, size_bytes: int, *, is_ignored: bool) -> None:
+        is_tracked = path in self._tracked
+        if is_tracked and size_bytes < LARGE_BYTES:
+            group = path.partition("/")[0]
+        else:
+            group = directory.untracked_top or pattern_for(path)
+        self._entry_count += 1
+        self.copies.add(group, path, size_bytes, is_tracked=is_tracked, is_ignored=is_ignored)
 
 
 def _destination_of(link: str, root: str) -> str:

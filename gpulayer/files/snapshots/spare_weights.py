@@ -37,12 +37,14 @@ def remove_spare_weights(snapshot: str) -> None:
     # A configuration, such as an adapter's or args.yaml, may have the absolute path of its base.
     texts = (Path(each.source).read_bytes() for each in results if _is_small_file(each.source))
     configurations = {text for text in texts if os.fsencode(snapshot) in text}
+    # A trial that has saved only a new head needs the body beside it.
+    written_tops = {_top_of(each.path) for each in results}
     spare = []
     for path in sorted(ignored_among(project, weights) - tracked_paths(project)):
         copy = f"{snapshot}/{path}"
         is_linked_to = any(f"{snapshot}/{each}" in targets for each in (*parents_of(path), path))
         top = os.fsencode(f"{snapshot}/{path.partition('/')[0]}")
-        if any(top in each for each in configurations):
+        if _top_of(path) in written_tops or any(top in each for each in configurations):
             continue
         # The job may have replaced a directory by a link to the project's own.
         is_own_copy = os.path.realpath(copy) == copy and not is_linked_to
@@ -54,6 +56,10 @@ def remove_spare_weights(snapshot: str) -> None:
             json.dump(spare, file)
     for path in spare:
         os.unlink(f"{snapshot}/{path}")
+
+
+def _top_of(path: str) -> str:
+    return os.path.dirname(path).partition("/")[0]
 
 
 def _is_small_file(path: str) -> bool:

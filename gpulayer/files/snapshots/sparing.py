@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import filecmp
 import os
+import re
 import sys
 from collections.abc import Collection, Iterator
 from contextlib import suppress
@@ -20,25 +21,44 @@ from gpulayer.files.jobs.project import is_among_outputs, project_of, settings_o
 from gpulayer.files.snapshots.frozen_code import has_stamp, is_result
 from gpulayer.files.snapshots.git_directory import remove_repository_links
 from gpulayer.files.snapshots.making import is_snapshot, remove_snapshot
-from gpulayer.files.snapshots.manifest import MANIFEST_PATH, Manifest, read_manifest
+from gpulayer.files.snapshots.manifest import MANIFEST_PATH, Manifest, read_manifest, stamp_of
+from gpulayer.files.snapshots.outputs import written_in
+from gpulayer.files.snapshots.received import received_in
 from gpulayer.files.transfers.environments import is_environment
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.code import OWN_DIRECTORY, is_source
 from gpulayer.model.jobs.snapshot_paths import PRUNED_PATH, TASK_PREFIX, project_around, run_directory
 
 _NOT_WORK = (OWN_DIRECTORY, ".git", "__pycache__")
+_CONFIGURATION_SUFFIXES = (".yaml", ".yml", ".toml", ".cfg", ".ini", ".gin")
+_PACKAGES = re.compile(r"(^|/)(site-packages|node_modules)/")
 
 
 def edited_sources(snapshot: str) -> list[str]:
     """Return the source files that were changed or added in a snapshot, unless the project has the same by now."""
     manifest = read_manifest(snapshot)
     edited = [path for path in _code_of(manifest) if not has_stamp(f"{snapshot}/{path}", manifest.files[path])]
-    for directory in (".", *manifest.directories):
-        # Trainings save their configurations all over, so only a new script counts.
-        scripts = map(os.path.normpath, glob(f"{escape(directory)}/*.py", root_dir=snapshot))
-        added = (path for path in scripts if path not in manifest.files and path not in manifest.links)
-        edited += [path for path in added if not is_among_outputs(path, tuple(manifest.outputs))]
-    return sorted(path for path in edited if is_source(path) and _is_only_in(snapshot, path))
+    for path in _written_paths(snapshot):
+        is_new = path not in manifest.files and not is_among_outputs(path, tuple(manifest.outputs))
+        # Trainings save their configurations all over, and tools fill hidden directories.
+        if is_new and not path.endswith(_CONFIGURATION_SUFFIXES) and "/." not in f"/{path}":
+            edited.append(path)
+    sources = (path for path in edited if is_source(path) or path.endswith(".ipynb"))
+    return sorted(path for path in sources if _is_only_in(snapshot, path))
+
+
+def own_files(snapshot: str) -> list[str]:
+    """Return all files that were changed or added in a snapshot, unless the project has the same by now."""
+    return sorted(path for path in _written_paths(snapshot) if _is_only_in(snapshot, path))
+
+
+def _written_paths(snapshot: str) -> Iterator[str]:
+    received = received_in(snapshot)
+    for each in written_in(snapshot):
+        is_received = received.writer_of(each.path, stamp_of(os.lstat(each.source))) is not None
+        # uv, for example, installs an environment in the snapshot if the project has none.
+        if not is_received and not _PACKAGES.search(each.path):
+            yield each.path
 
 
 def written_after(snapshot: str, end_utc: float) -> list[str]:
@@ -114,7 +134,7 @@ def _declared_links(snapshot: str) -> set[str]:
 
 
 def _link_patterns(snapshot: str, manifest: Manifest) -> list[str]:
-    """A private snapshot has guessed none of its links. For any other, the project's present settings tell."""
+    """For a snapshot whose links release 0.9.0 has guessed, the project's present settings tell."""
     if manifest.is_private:
         return ["/*"]
     project = project_around(snapshot)

@@ -31,7 +31,10 @@ def serve(request: dict[str, Any]) -> dict[str, Any]:
         os.umask(request["umask"])
         if request["action"] == "outputs":
             assert code.snapshot is not None
-            return take_outputs(code.project, code.snapshot, request["awaited_end_utc"])._asdict()
+            has_inputs = request.get("has_inputs", True)
+            taken = take_outputs(code.project, code.snapshot, request["awaited_end_utc"], has_inputs=has_inputs)
+            # A daemon of 0.9.0, whose package has been upgraded, needs one more key.
+            return taken._asdict() | ({} if "has_inputs" in request else {"of_any_task": []})
     except OSError as error:
         return {"problem": f"{error.filename}: {error.strerror}" if error.filename else str(error)}
     except ValueError as error:

@@ -1,8 +1,10 @@
 """A Git repository in which jobs are queued behind one that waits."""
 
 import json
+import re
 import subprocess
 import sys
+from pathlib import Path
 
 from tests.integration.running import UNTIL_GO
 
@@ -40,3 +42,9 @@ def ended(project, job):
     code, output, errors = project.cli("job", "wait", "--json", job)
     assert code == 0, (errors, project.cli("job", "logs", job))
     return json.loads(output), errors
+
+
+def declare_as_advised(refusal):
+    """Put the declaration that a refusal proposes into the file that it names, which has none yet."""
+    lists, path = re.search(r"add (.*) to \[tool.gpulayer] in (.*?);", refusal).groups()
+    Path(path).write_text("[tool.gpulayer]\n" + lists.replace("] and ", "]\n") + "\n")

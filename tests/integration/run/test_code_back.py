@@ -20,7 +20,7 @@ def trial(project):
     write(project.directory, {"data/train.bin": "tokens"})
     commit(project.directory, {"model.py": "WIDTH = 1\n", ".gitignore": "data/\nout/\n"})
     write(project.directory, {"model.py": "WIDTH = 2\n"})
-    job = project.queue("--snapshot", "sh", "-c", "mkdir -p out; cp model.py out/weights")
+    job = project.queue("--link", "data", "sh", "-c", "mkdir -p out; cp model.py out/weights")
     git(project.directory, "checkout", "model.py")
     return ended(project, job)[0]
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.run.repository import PYTHON, commit, ended, write
+from tests.integration.run.repository import PYTHON, commit, declare_as_advised, ended, write
 
 pytestmark = pytest.mark.shared_daemon
 
@@ -34,10 +34,8 @@ def test_each_task_of_a_private_sweep_has_its_own_files(project):
     command = ("--name", "grid", "--completions", "3", PYTHON, "train.py", f"{root}/scores")
     code, output, errors = project.run("--detach", *command, env={"LOG": f"{root}/log"})
     assert code == 0, errors
-    assert (
-        "also for writing: data/\n  copied as they are now: best.bin\n  left out as earlier outputs: out/ (see"
-        in errors
-    )
+    assert "also for writing: data/\n  copied as they are now: best.bin\n" in errors
+    assert "give gpulayer run: --copy-output out\n" in errors
     grid = output.decode().strip()
     status, said = ended(project, grid)
     assert (status["warnings"], said) == ([], "")
@@ -55,8 +53,8 @@ def test_each_task_of_a_private_sweep_has_its_own_files(project):
     )
 
     code, output, errors = project.run("--after", "grid", "ls", "out")
-    assert (code, output.split()) == (0, [b"0.json", b"1.json", b"2.json"])
-    assert "several tasks of grid have written these files" in errors
+    assert (code != 0, output) == (True, b"")
+    assert "several tasks of grid have written out/model.pt" in errors
     assert "with --after grid:" in errors
     code, output, errors = project.run("--after", "grid:out", "sh", "-c", "cat $GPULAYER_INPUTS/grid/1/out/model.pt")
     assert (code, output, "warning" in errors) == (0, b"old rows 1", False)
@@ -84,26 +82,19 @@ def test_options_declare_the_same_and_hold_for_followers_and_reruns(project):
     assert (os.path.exists(snapshot), (root / "../sets/a").read_text()) == (False, "A")
 
 
-def test_a_guessed_snapshot_prints_a_declaration_that_works(project):
+def test_a_refusal_has_a_declaration_that_works_also_for_a_rerun(project):
     root = project.directory
-    commit(root, {".gitignore": "checkpoints/\nmodels/\n"})
-    write(root, {"checkpoints/base/w": "base", "models/m": "old"})
-    script = "echo new > models/m; cat checkpoints/*/w"
-    code, _, errors = project.run("--snapshot", "--name", "cat", "sh", "-c", "cat checkpoints/*/w")
-    assert code == 1
-    printed = [line.strip() for line in errors.splitlines() if line.startswith("    ")]
-    assert printed == [
-        "[tool.gpulayer]",
-        "private = true",
-        '# links = ["models/"]  # shared, also for writing',
-        '# outputs = ["checkpoints/"]  # empty in each job',
-    ]
-    failed = json.loads(project.cli("job", "status", "--json", "cat")[1])
-    assert "`links` in [tool.gpulayer]" in failed["reason"]["hint"]
-
-    write(root, {"pyproject.toml": "\n".join(printed)})
-    assert project.run("sh", "-c", script)[:2] == (0, b"base")
-    assert (root / "models/m").read_text() == "old"
+    commit(root, {".gitignore": "*.db\ndata/\nmodels/\n"})
+    write(root, {"models/best.pt": "old"})
+    job = project.queue("--snapshot", "sh", "-c", "echo new > models/best.pt; echo -n trial >> study.db")
+    ended(project, job)
+    write(root, {"study.db": "", "data/tokens.bin": ""})
+    os.truncate(root / "data/tokens.bin", 2**31)
+    code, _, errors = project.cli("job", "rerun", "--current-code", job)
+    assert (code != 0, 'add links = ["data", "study.db"] to' in errors) == (True, True), errors
+    declare_as_advised(errors)
+    assert project.cli("job", "rerun", "--current-code", job)[0] == 0
+    assert [(root / path).read_text() for path in ("models/best.pt", "study.db")] == ["old", "trial"]
     code, _, errors = project.run("--no-snapshot", "--link", "models", "true")
     assert (code, "the job is to have none" in errors) == (125, True)
 

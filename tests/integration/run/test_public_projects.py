@@ -1,12 +1,14 @@
-"""In the layouts of public projects, a declared snapshot is right, and the status of a guessed one says what is not."""
+"""In the layouts of public projects, a snapshot is right with a declaration, and also by its printed advice."""
 
 import json
+import re
+import shlex
 import shutil
 
 import pytest
 
 from tests.integration.run.public_projects import PROJECTS
-from tests.integration.run.repository import PYTHON, commit, git, write
+from tests.integration.run.repository import PYTHON, commit, declare_as_advised, ended, git, write
 
 pytestmark = pytest.mark.shared_daemon
 
@@ -15,7 +17,7 @@ PROGRAM = """\
 import json, os
 os.chdir(os.path.dirname(os.path.abspath(__file__)))
 reads, writes, renames = json.load(open("use.json"))
-read = {path: open(path).readline().strip() if os.path.exists(path) else None for path in reads}
+read = {path: open(path).readline().strip() for path in reads}
 if renames and os.path.exists(renames[0]):
     os.rename(*renames)
 for path in writes:
@@ -32,57 +34,62 @@ CASES = [
 ]
 
 
-def run_in(project, name, use_name, *, is_declared):
-    """Return the job's status, the files that it has read wrongly, and those of the project that it has replaced."""
+def laid_out(project, name, use, files):
+    """Return the project's root, and the arguments of `run`."""
     public = PROJECTS[name]
-    use = getattr(public, use_name)
     root = project.directory / name
-    reads = [*public.inputs, *use.reads]
-    settings = f"private = true\n{public.declaration}" if is_declared else "snapshot = true"
-    files = {"program.py": PROGRAM, "use.json": json.dumps([reads, use.writes, use.renames])}
-    commit(root, {**files, **dict.fromkeys(public.tracked, ""), "pyproject.toml": f"[tool.gpulayer]\n{settings}\n"})
+    files |= {"program.py": PROGRAM, "use.json": json.dumps([[*public.inputs, *use.reads], use.writes, use.renames])}
+    commit(root, files | dict.fromkeys(public.tracked, ""))
     commit(root, {".gitignore": public.ignored})
     originals = public.inputs | public.earlier_outputs
     write(root, {path: f"{path}\n" for path in originals})
     for path, size in originals.items():
         with open(root / path, "r+") as file:
             file.truncate(size)
-    changes = git(root, "status", "--porcelain")
-
     program = "program.py" if public.directory == "." else "../program.py"
-    command = ("--workdir", str(root / public.directory), PYTHON, program, *use.arguments)
-    if is_declared and use.copy_output:
-        code, output, notes = project.run("--detach", *command)
-        assert (code, "--copy-output" in notes, use.copy_output in notes) == (0, True, True)
-        assert (f"add: --copy-output {use.copy_output}\n" in notes) == ("resume" in " ".join(use.arguments))
-        project.daemon.wait_ended(output.decode().strip())
+    return root, ("--workdir", str(root / public.directory), PYTHON, program, *use.arguments)
+
+
+def check_files(name, use, root, output):
+    public = PROJECTS[name]
+    read = next(json.loads(line) for line in output.splitlines() if line.startswith(b"{"))
+    assert read == {path: path for path in (*public.inputs, *use.reads)}
+    for path in public.inputs | public.earlier_outputs:
+        with open(root / path) as file:
+            assert file.readline().strip() == path
+    shutil.rmtree(root / ".gpulayer")  # it may have a large copy
+
+
+@pytest.mark.parametrize(("name", "use_name"), CASES)
+def test_with_a_declaration_the_job_reads_the_right_bytes_and_replaces_nothing(project, name, use_name):
+    use = getattr(PROJECTS[name], use_name)
+    settings = f"[tool.gpulayer]\nprivate = true\n{PROJECTS[name].declaration}\n"
+    root, command = laid_out(project, name, use, {"pyproject.toml": settings})
+    changes = git(root, "status", "--porcelain")
+    if use.copy_output:
+        code, _, notes = project.run(*command)
+        assert (code, f"--copy-output {use.copy_output}" in notes) == (1, True)
+        assert ("warning: it starts without" in notes) == ("resume" in " ".join(use.arguments))
         command = ("--copy-output", use.copy_output, *command)
     job = project.queue(*command)
-    code, output, errors = project.cli("job", "wait", "--json", job)
-    assert code == 0, (errors, project.cli("job", "logs", job))
-    read = next(json.loads(line) for line in project.cli("job", "logs", job)[1].splitlines() if line.startswith(b"{"))
-    replaced = [path for path in originals if first_line(root / path) != path]
-    assert not is_declared or git(root, "status", "--porcelain") == changes
-    shutil.rmtree(root / ".gpulayer")  # it may have a large copy
-    return json.loads(output), [path for path in reads if read[path] != path], replaced
+    assert ended(project, job)[0]["warnings"] == []
+    assert git(root, "status", "--porcelain") == changes
+    check_files(name, use, root, project.cli("job", "logs", job)[1])
 
 
-def first_line(path):
-    with open(path) as file:
-        return file.readline().strip()
-
-
-@pytest.mark.parametrize(("name", "use"), CASES)
-def test_with_a_declaration_the_job_reads_the_right_bytes_and_replaces_nothing(project, name, use):
-    status, misread, replaced = run_in(project, name, use, is_declared=True)
-    assert (misread, replaced, status["warnings"]) == ([], [], [])
-
-
-@pytest.mark.parametrize(("name", "use"), CASES)
-def test_without_one_the_status_names_what_was_replaced_or_left_out(project, name, use):
-    status, misread, replaced = run_in(project, name, use, is_declared=False)
-    said = " ".join(each["text"] for each in status["warnings"] if each["code"] == "project_changed")
-    assert [path for path in replaced if path not in said] == []
-    left_out = tuple(status["origin"]["code"]["left_out"])
-    # What lies beside the project is never in a snapshot. The hint of a failure says so.
-    assert [path for path in misread if not path.startswith((*left_out, "../"))] == []
+@pytest.mark.parametrize(("name", "use_name"), CASES)
+def test_without_one_the_printed_advice_leads_to_the_same(project, name, use_name):
+    use = getattr(PROJECTS[name], use_name)
+    root, command = laid_out(project, name, use, {})
+    code, output, errors = project.run("--snapshot", *command)
+    if code == 125:
+        declare_as_advised(errors)
+        code, output, errors = project.run("--snapshot", *command)
+    if code != 0 and "'../datasets/" in errors:
+        assert "--link" in errors + project.cli("job", "status", "program")[1].decode()
+        code, output, errors = project.run("--link", "../datasets", *command)
+    elif code != 0:
+        options = re.search("give gpulayer run: (.*)", errors)[1]
+        code, output, errors = project.run(*shlex.split(options), *command)
+    assert code == 0, errors
+    check_files(name, use, root, output)

@@ -98,11 +98,24 @@ def test_the_projects_old_outputs_do_not_mix_with_those_of_the_earlier_job(priva
     assert "checkpoint-900/w" in printed(private, "--after", done(private, "true"), *LIST)[0]
 
 
+def test_a_named_checkpoint_stays_beside_an_earlier_jobs_data_and_is_never_mixed_with_its_weights(private):
+    write(private.directory, {"out/last.ckpt": ""})
+    prep = saving(private, "prep", {"tokens.bin": b""})
+    assert printed(private, "--after", prep, "ls", "out")[0].split() == ["last.ckpt", "tokens.bin"]
+    train = saving(private, "train", {"best.pt": b""})
+    code, _, errors = private.run("--after", train, "ls", "out")
+    assert (code != 0, "run it with --copy-output out" in errors) == (True, True), errors
+    assert printed(private, "--after", train, "--copy-output", "out", "ls", "out")[0].split() == [
+        "best.pt",
+        "last.ckpt",
+    ]
+
+
 def test_a_resume_is_told_the_option_that_gives_it_a_copy_of_the_outputs(private):
     write(private.directory, {"out/last.pt": "old\n", "train.sh": "cat out/last.pt; echo new > out/last.pt"})
     output, errors = printed(private, "sh", "train.sh", "--resume")
-    assert (output, "warning: the command says resume" in errors) == ("", True)
-    option = errors.partition("add: ")[2].splitlines()[0].split()
+    assert (output, "warning: it starts without" in errors) == ("", True)
+    option = errors.partition("gpulayer run: ")[2].splitlines()[0].split()
     output, errors = printed(private, "--name", "resumed", *option, "sh", "train.sh", "--resume")
     assert (output, "warning" in errors) == ("old", False)
     assert (private.directory / "out/last.pt").read_text() == "old\n"

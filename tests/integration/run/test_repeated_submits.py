@@ -1,8 +1,6 @@
 """In an ordinary week, a user reads only what is new."""
 
 import json
-import re
-import tomllib
 
 import pytest
 
@@ -12,7 +10,7 @@ pytestmark = pytest.mark.shared_daemon
 
 
 def submit(project, *options):
-    code, output, errors = project.run("--snapshot", "--detach", *options, "true")
+    code, output, errors = project.run("--link", "data", "--outputs", "checkpoints", "--detach", *options, "true")
     assert code == 0, errors
     return output.decode().strip(), errors
 
@@ -21,19 +19,16 @@ def test_the_tenth_submit_of_an_unchanged_project_prints_only_its_job_its_direct
     commit(project.directory, {".gitignore": "checkpoints/\nmodels/\ndata/\nmore/\n"})
     write(project.directory, {"checkpoints/w": "", "data/a.csv": ""})
     first = submit(project)[1]
-    assert ("data/" in first, "checkpoints/" in first, "[tool.gpulayer]" in first) == (True, True, True)
+    assert ("data/" in first, "--copy-output checkpoints" in first) == (True, True)
     job, tenth = [submit(project) for _ in range(9)][-1]
-    assert len([job, *tenth.splitlines()]) <= 3, tenth
+    assert len([job, *tenth.splitlines()]) <= 4, tenth
+    assert "--copy-output checkpoints" in tenth
     status = project.cli("job", "status", job)[1].decode()
     assert all(line.strip() in status for line in first.splitlines() if line.startswith("  ")), status
 
     write(project.directory, {"models/m": ""})
     changed = submit(project)[1]
-    assert ("shared with the project" in changed, "left out" in changed) == (True, False), changed
-    assert "warning: a job that saves to models/" in submit(project)[1]
-
-    declaration = tomllib.loads("\n".join(re.findall(r"^    (?:# )?(.*)", changed, re.MULTILINE)))["tool"]["gpulayer"]
-    assert (declaration["links"], declaration["outputs"]) == (["data/", "models/"], ["checkpoints/"])
+    assert ("shared with the project" in changed, "are now: models/" in changed) == (False, True), changed
 
 
 @pytest.mark.parametrize(("script", "is_blamed"), [("undefined_name", False), ("open('../data/a')", True)])
@@ -45,9 +40,8 @@ def test_a_crash_is_blamed_on_the_snapshot_only_if_its_log_names_a_missing_file(
     assert ("`links` in [tool.gpulayer]" in hint) == is_blamed
 
 
-@pytest.mark.parametrize("private", ["true", "false"])
-def test_appending_to_a_declared_link_is_no_warning_but_rewriting_it_is(project, private):
-    declaration = f'[tool.gpulayer]\nsnapshot = true\nprivate = {private}\nlinks = ["results.csv", "data"]\n'
+def test_appending_to_a_declared_link_is_no_warning_but_rewriting_it_is(project):
+    declaration = '[tool.gpulayer]\nsnapshot = true\nlinks = ["results.csv", "data"]\n'
     commit(project.directory, {"pyproject.toml": declaration, ".gitignore": "*.csv\ngo\n"})
     write(project.directory, {"results.csv": "score\n", "data/train.csv": "1\n"})
     after = blocker(project)

@@ -39,9 +39,11 @@ def test_an_edit_while_queued_is_named_everywhere_and_does_not_reach_a_snapshot(
     assert "--private-copy freezes the code" in errors
     plain = output.decode().strip()
     after = ("--after", plain)
-    code, output, errors = project.run("--detach", "--snapshot", *after, PYTHON, f"{project.directory}/train.py", "a")
+    code, output, errors = project.run(
+        "--detach", "--link", "data/*", *after, PYTHON, f"{project.directory}/train.py", "a"
+    )
     assert "also for writing: data/train.bin\n" in errors
-    assert "left out as earlier outputs: out/ (see --copy-output)\n" in errors
+    assert "copied as they are now: out/\n" in errors
     assert "freezes" not in errors
     frozen = output.decode().strip()
     reader = project.queue("--snapshot", "--after", plain, "grep", "plain", "out/result")
@@ -74,7 +76,7 @@ def test_a_snapshot_is_repeated_followed_and_pruned(project, first_commit):
     code, output, errors = project.run("--after", train, "sh", "-c", f"{script}; cat seen")
     assert (code, output.split()[:3]) == (0, [b"first", b"a", b"0.01"])
     assert "the job gets a snapshot, because it runs after" in errors
-    assert "but an absolute path leads" in project.run("--after", train, "cat", f"{project.directory}/out/result")[2]
+    assert project.run("--after", train, "cat", f"{project.directory}/out/result")[1].startswith(b"first")
     first = ended(project, train)[0]
     recorded = Path(project.env["XDG_CONFIG_HOME"], "gpulayer/runs")
     assert (recorded / f"{train}.json").stat().st_mode & 0o777 == 0o600
@@ -178,20 +180,23 @@ def test_a_refused_submit_leaves_no_snapshot(project, first_commit):
     assert [each for each in (project.directory / ".gpulayer/runs").iterdir() if each.is_dir()] == []
 
 
-def test_a_snapshot_does_not_overwrite_the_projects_weights_and_warns_where_it_could(project):
+def test_a_snapshot_does_not_overwrite_the_projects_weights(project):
     files = {".gitignore": "*.pt\nmodels", "model.pt": "mine", "models/best.pt": "mine"}
-    write(project.directory, files | {"train.sh": "printf $1 > model.pt", "score.sh": "cat model.pt"})
+    write(
+        project.directory, files | {"train.sh": "printf $1 | tee model.pt models/best.pt", "score.sh": "cat model.pt"}
+    )
     for name in ("one", "two"):
-        code, _, errors = project.run("--snapshot", "--name", name, "sh", "train.sh", name)
+        code = project.run("--snapshot", "--name", name, "sh", "train.sh", name)[0]
         assert (code, (project.directory / "model.pt").read_text()) == (0, "mine")
-        assert "warning: a job that saves to models/ " in errors
+        assert (project.directory / "models/best.pt").read_text() == "mine"
     assert project.run("--after", "one", "sh", "score.sh")[:2] == (0, b"one")
 
 
 def test_a_snapshot_gets_the_weights_of_a_training_that_it_follows_and_is_warned_about_any_other(project):
     files = {".gitignore": "model.pt", "model.pt": "old", "small.pt": "old", "go": ""}
     write(project.directory, files | {"tune.sh": "cat *.pt; echo; printf tuned > model.pt"})
-    train = "until test -s go; do sleep 0.05; done; printf newer | tee first.pt model.pt small.pt"
+    train = "until test -s go; do sleep 0.05; done; mkdir new; echo > new/tokens; "
+    train += "printf newer | tee first.pt model.pt small.pt"
     project.queue("--name", "train", "sh", "-c", train)
     following = project.queue("--snapshot", "--after", "train", "sh", "tune.sh")
     project.daemon.batch(
@@ -201,6 +206,7 @@ def test_a_snapshot_gets_the_weights_of_a_training_that_it_follows_and_is_warned
     (project.directory / "go").write_text("now")
 
     assert project.daemon.wait_ended(following)["warnings"] == []
+    assert Path(project.daemon.wait_ended(following)["workdir"], "new/tokens").exists()
     assert project.daemon.output(following) == ["newer" * 3]
     [warning] = project.daemon.wait_ended(queued)["warnings"]
     assert warning["code"] == "input_changed"
@@ -217,7 +223,7 @@ def test_weights_that_a_job_has_saved_are_neither_changed_code_nor_the_start_of_
     write(project.directory, {"model.pt": "base", "train.sh": "cat model.pt; echo; printf +step >> model.pt"})
     sweep = project.queue("--snapshot", "--completions", "2", "--parallelism", "1", "sh", "train.sh")
     codes = [warning["code"] for warning in project.daemon.wait_ended(sweep)["warnings"]]
-    assert codes == ["input_changed", "tasks_overwrite"]
+    assert codes == []
 
     assert project.run("--snapshot", "--name", "once", "sh", "train.sh")[:2] == (0, b"base\n")
     (project.directory / "model.pt").write_text("newer")

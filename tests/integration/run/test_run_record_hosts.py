@@ -26,7 +26,7 @@ def test_a_task_is_recorded_after_a_restart_of_the_daemon(project, ends_without_
     commit(project.directory, {".gitignore": "data/\n"})
     write(project.directory, {"data/train.txt": "first\n"})
     script = f"echo > data/started; cd data; {UNTIL_GO}; echo second > train.txt"
-    job = project.queue("--snapshot", "sh", "-c", script)
+    job = project.queue("--link", "data", "sh", "-c", script)
     project.wait_file("data/started")
     project.daemon.kill9()
     if not ends_without_daemon:
@@ -48,7 +48,7 @@ def test_tasks_on_two_nodes_are_told_apart(tmp_path):
                 "touch started-$GPULAYER_INDEX; until test -e started-0 -a -e started-1; do sleep 0.05; done; "
                 "mkdir -p out/$GPULAYER_INDEX; echo $GPULAYER_INDEX | tee out/model.pt > out/$GPULAYER_INDEX/n.txt"
             )
-            grid = project.queue("--snapshot", "--completions", "2", "--gpus", "1", "sh", "-c", script)
+            grid = project.queue("--completions", "2", "--gpus", "1", "sh", "-c", script)
             status = ended(project, grid)[0]
             assert all(list(host.data_dir.glob("sandboxes/*/files.z")) for host in hosts.all)
             assert codes_of(status) == ["tasks_overwrite"]
@@ -82,7 +82,7 @@ def test_a_root_daemon_lists_and_follows_links_with_the_users_rights_alone():
                 command = [*switch, sys.executable, "-m", "gpulayer", *arguments]
                 return subprocess.run(command, cwd=project, env=env, input="", capture_output=True, text=True)
 
-            sweep = "--name", "grid", "--snapshot", "--completions", "2", "--parallelism", "1"
+            sweep = "--name", "grid", "--link", "data", "--completions", "2", "--parallelism", "1"
             as_alice("run", "--detach", *sweep, "sh", "-c", "echo $GPULAYER_INDEX > data/train.txt")
             waited = as_alice("job", "wait", "grid").stderr
             assert "while it ran: data/train.txt" in waited

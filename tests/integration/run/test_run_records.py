@@ -25,13 +25,13 @@ def warnings_of(status):
 
 
 def with_data(project):
-    commit(project.directory, {".gitignore": "data/\nsaves/\nout/\ngo\n"})
+    settings = '[tool.gpulayer]\nlinks = ["data", "saves"]\n'
+    commit(project.directory, {"pyproject.toml": settings, ".gitignore": "data/\nsaves/\nout/\ngo\n"})
     write(project.directory, {"data/train.txt": "first\n", "saves/old/adapter.bin": "old\n"})
 
 
-@pytest.mark.parametrize("place", ["--no-snapshot", pytest.param("--snapshot", marks=pytest.mark.full)])
-def test_a_file_that_another_task_has_replaced_is_refused(project, tmp_path, place):
-    status = finished(project, place, *ONE_BY_ONE, "sh", "-c", SAVE)
+def test_a_file_that_another_task_has_replaced_is_refused(project, tmp_path):
+    status = finished(project, *ONE_BY_ONE, "sh", "-c", SAVE)
     grid = status["id"]
     code, output, errors = project.cli("job", "cp", f"{grid}.1:out/model.pt", "-")
     assert (code != 0, output) == (True, b"")
@@ -42,9 +42,8 @@ def test_a_file_that_another_task_has_replaced_is_refused(project, tmp_path, pla
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("place", ["--no-snapshot", "--snapshot"])
-def test_every_reader_refuses_another_tasks_file(project, tmp_path, place):
-    grid = finished(project, place, *ONE_BY_ONE, "sh", "-c", SAVE)["id"]
+def test_every_reader_refuses_another_tasks_file(project, tmp_path):
+    grid = finished(project, *ONE_BY_ONE, "sh", "-c", SAVE)["id"]
     code, output, _ = project.cli("job", "cp", f"{grid}.*:out", str(tmp_path / "all"), "--json")
     assert (code, json.loads(output)["copied"]) == (1, 1)
     assert [path.parts[-3] for path in tmp_path.glob("all/*/out/model.pt")] == ["2"]
@@ -76,7 +75,7 @@ def test_a_correct_sweep_is_neither_refused_nor_warned(project, tmp_path, tasks)
         "i=$GPULAYER_INDEX; mkdir -p out/$i saves/$i; echo $i > out/$i/model.pt; echo $i > saves/$i/model.pt; "
         "echo $i >> out/all.csv; echo $i > out/study.db; echo same > out/vocab.json; echo $i > data/cache-$i.pkl"
     )
-    status = finished(project, "--snapshot", *tasks, "sh", "-c", script + ("" if tasks is ONE_BY_ONE else TOGETHER))
+    status = finished(project, *tasks, "sh", "-c", script + ("" if tasks is ONE_BY_ONE else TOGETHER))
     assert status["warnings"] == []
     for directory in ("out", "saves"):
         assert project.cli("job", "cp", f"{status['id']}.1:{directory}/1/model.pt", "-") == (0, b"1\n", "")
@@ -134,7 +133,7 @@ def test_a_status_names_overwritten_files_and_they_can_be_read_through_the_link(
     with_data(project)
     script = "mkdir saves/lora; echo new > saves/lora/adapter.bin; echo b > data/train.txt; ln -s $PWD/../.. own"
     status = finished(project, "--snapshot", "sh", "-c", script)
-    assert "while it ran: data/train.txt;" in warnings_of(status)["project_changed"]
+    assert "while it ran: data/train.txt" in warnings_of(status)["project_changed"]
     job = status["id"]
     assert project.cli("job", "cp", f"{job}:saves/lora/adapter.bin", "-") == (0, b"new\n", "")
     assert "older than" in project.cli("job", "cp", f"{job}:saves/old/adapter.bin", "-")[2]

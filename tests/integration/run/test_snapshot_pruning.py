@@ -24,7 +24,7 @@ def train(project):
     """Return the id and the snapshot of an ended training."""
     write(project.directory, {"data/large.bin": "x" * 2**21})
     commit(project.directory, {".gitignore": "data/\nout/\ngo\nbest\n.venv/\n"})
-    job = project.queue("--snapshot", "--name", "train", *SAVE)
+    job = project.queue("--link", "data", "--name", "train", *SAVE)
     return job, ended(project, job)[0]["workdir"]
 
 
@@ -51,7 +51,7 @@ def test_it_stays_while_a_queued_job_names_it_in_a_variable_and_the_dry_run_has_
     ended(project, reader)
 
     [pruned] = json.loads(project.cli("job", "prune", "--free", "--json", job)[1])
-    assert (pruned["snapshot_bytes"] // 2**20, os.path.exists(snapshot)) == (3, False)
+    assert (pruned["snapshot_bytes"] // 2**20, os.path.exists(f"{snapshot}/out")) == (3, False)
 
 
 @pytest.mark.full

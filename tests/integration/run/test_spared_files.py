@@ -97,16 +97,24 @@ def test_what_a_later_job_has_written_stays_until_the_id_is_named(project):
 
 def test_a_shell_names_its_edits_and_a_prune_spares_them(project):
     declare(project, [], {"model.py": "WIDTH = 1", "other.py": ""})
-    edits = "echo WIDTH = 2 > model.py; echo > new.py; touch other.py; mkdir out; echo > out/config.yaml"
+    edits = "echo WIDTH = 2 > model.py; echo > new.py; touch other.py; echo > notes.txt"
     errors = project.run("-it", "--name", "shell", "sh", "-c", edits)[2]
     assert "edited in the snapshot, and not in the project: model.py, new.py\n" in errors
     removed, errors = prune(project, "shell")
-    assert (removed, "model.py, new.py" in errors) == ([], True)
+    assert (removed, "model.py, new.py, notes.txt" in errors, "its outputs" in errors) == ([], True, False)
 
     [snapshot] = project.directory.glob(".gpulayer/runs/shell-*")
-    write(project.directory, {name: (snapshot / name).read_text() for name in ("model.py", "new.py")})
+    write(project.directory, {name: (snapshot / name).read_text() for name in ("model.py", "new.py", "notes.txt")})
     assert prune(project, "shell")[0] == ["shell"]
     assert not snapshot.exists()
+
+
+def test_new_sources_are_spared_wherever_they_lie(project):
+    declare(project, [], {})
+    script = "mkdir pkg out; touch pkg/new.py new.sh a.ipynb out/config.yaml out/ckpt.pt"
+    snapshot = ran(project, "writer", "sh", "-c", script)[1]
+    assert "edited there: a.ipynb, new.sh, pkg/new.py\n" in prune(project, "writer")[1]
+    assert [(snapshot / path).exists() for path in ("pkg/new.py", "out")] == [True, False]
 
 
 @pytest.mark.full
@@ -131,9 +139,9 @@ def test_a_late_file_of_one_task_is_spared_and_the_sweep_cannot_be_continued(pro
 
 def test_what_a_cancelled_job_saves_while_it_stops_is_its_own(project):
     commit(project.directory, {})
-    script = f"trap 'sleep 0.3; echo > last.pt; exit 1' TERM; echo 1 > {project.directory}/up; sleep 600 & wait"
+    script = f"trap 'sleep 0.3; echo > last.pt; exit 1' TERM; echo 1 > {project.directory.parent}/up; sleep 600 & wait"
     job = project.queue("--snapshot", "--name", "stopped", "sh", "-c", script)
-    project.wait_file("up")
+    project.wait_file("../up")
     assert project.cli("job", "cancel", job, "--wait", "1m")[0] == 0
     assert prune(project, "stopped")[0] == ["stopped"]
 
@@ -162,20 +170,21 @@ def test_the_artifacts_of_kept_mlflow_runs_open(project, links):
 
 
 def test_an_agents_trial_gives_up_the_weights_that_the_project_still_has(project):
-    write(project.directory, {"models/base.pt": "base", "models/head.pt": "old", "models/net.py": ""})
+    write(project.directory, {"models/base.pt": "base", "enc/body.pt": "body", "models/net.py": ""})
     large(project.directory / "models/pytorch_model.bin")
-    commit(project.directory, {".gitignore": "models/\n"})
+    commit(project.directory, {".gitignore": "models/\nenc/\n"})
     token = project.cli("token", "create", "--role", "agent", "--gpu-hours", "1", "--for", "1h")[1]
     agent = {"GPULAYER_TOKEN": token.decode().strip()}
-    train = ("--snapshot", "sh", "-c", "cat models/base.pt; echo new > models/head.pt")
+    train = ("--snapshot", "sh", "-c", "cat models/base.pt; echo new > enc/head.pt")
     job, snapshot = ran(project, "trial", *train, env=agent)
-    assert sorted(os.listdir(snapshot / "models")) == ["head.pt", "net.py"]
+    assert sorted(os.listdir(snapshot / "models")) == ["net.py"]
+    assert sorted(os.listdir(snapshot / "enc")) == ["body.pt", "head.pt"]
     assert (ran(project, "mine", "--private-copy", *train[1:])[1] / "models/base.pt").exists()
     failed = project.daemon.wait_ended(project.queue("--snapshot", "false", env=agent))
     assert os.path.exists(f"{failed['workdir']}/models/base.pt")
 
     assert project.cli("job", "cp", f"{job}:models", "copy")[0] == 0
-    assert [(project.directory / "copy" / name).read_text() for name in ("base.pt", "head.pt")] == ["base", "new\n"]
+    assert (project.directory / "copy/base.pt").read_text() == "base"
     code, output, errors = project.cli("job", "rerun", job, env=agent)
     assert (code, output, "base.pt" in errors) == (0, b"base", False), errors
 

@@ -81,15 +81,6 @@ def test_a_rerun_warns_if_the_job_before_it_was_repaired_with_other_code_or_has_
     assert (code, "has been pruned" in errors) == (5, True)
 
 
-def test_a_rerun_without_private_only_warns_if_the_job_before_it_has_been_pruned(project):
-    training = project.queue("--snapshot", "touch", "weights")
-    evaluation = project.queue("--after", training, "true")
-    assert project.cli("job", "wait", evaluation)[0] == 0
-    assert project.cli("job", "prune", training)[0] == 0
-    (text,) = rerun_warnings(project, evaluation)
-    assert "has been pruned" in text
-
-
 def test_a_rerun_that_gets_the_same_inputs_has_no_warning(project):
     commit(project.directory, {"evaluate.sh": ""})
     download = project.queue("--no-snapshot", "true")
@@ -101,26 +92,3 @@ def test_a_rerun_that_gets_the_same_inputs_has_no_warning(project):
     assert rerun_warnings(project, evaluation) == []
     assert rerun_warnings(project, training) == []
     assert rerun_warnings(project, evaluation) == []
-
-
-def test_a_job_keeps_a_warning_if_it_gets_files_that_any_task_of_a_shared_directory_may_have_written(project):
-    commit(project.directory, {"train.py": ""})
-    script = "mkdir -p out/$GPULAYER_INDEX; echo $GPULAYER_INDEX | tee out/model.pt > out/$GPULAYER_INDEX/own.pt"
-    grid = project.queue("--snapshot", "--completions", "2", "sh", "-c", script)
-    of_one = project.queue("--after", f"{grid}.0", "true")
-    of_each = project.queue("--completions", "2", "--after-each", grid, "true")
-    of_all = project.queue("--after", grid, "true")
-    for job in (of_one, of_each):
-        (warning,) = ended(project, job)[0]["warnings"]
-        assert warning["code"] == "input_changed"
-        assert "may be from another task: out/model.pt;" in warning["text"]
-    assert ended(project, of_each)[0]["warnings"][0]["replicas"] == "0-1"
-    assert ended(project, of_all)[0]["warnings"] == []
-
-
-@pytest.mark.full
-def test_sweeps_that_share_a_directory_are_warned_that_outputs_come_only_once(project):
-    commit(project.directory, {"train.py": ""})
-    grid = project.queue("--snapshot", "--completions", "1", "true")
-    code, _, errors = project.run("--completions", "1", "--after-each", grid, "true")
-    assert (code, "only once, as they are when its first task starts" in errors) == (0, True)

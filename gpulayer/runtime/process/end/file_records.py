@@ -20,7 +20,6 @@ from gpulayer.runtime.process.local_end import record_in
 from gpulayer.runtime.process.start.data import START_RECORD_NAME, lists_directory
 
 SWEEPS_MAX = 64
-_KEEP_PRIVATE = "`gpulayer run --private-copy` gives a job its own copies"
 
 
 class FileRecords:
@@ -35,8 +34,7 @@ class FileRecords:
         spec = ended.order.spec
         findings = []
         if record.overwritten:
-            remedy = "" if spec.snapshot is not None and spec.snapshot.is_private else _KEEP_PRIVATE
-            text = naming("files of the project have changed while it ran", record.overwritten, remedy)
+            text = naming("files of the project have changed while it ran", record.overwritten)
             findings.append(Finding("project_changed", text))
         if has_independent_tasks(spec) and (collisions := await self._collisions(ended, record)):
             text = naming("its tasks seem to overwrite each other's files", collisions, SEPARATE_TASKS)

@@ -16,7 +16,6 @@ from gpulayer.files.snapshots.manifest import PYTHON_DIRECTORY
 from gpulayer.files.snapshots.outputs import Taken
 from gpulayer.model.errors import escaped
 from gpulayer.model.jobs.code import Code, changed_text
-from gpulayer.model.jobs.warnings import SEPARATE_TASKS, naming
 from gpulayer.model.reasons.files import FETCHING, INPUTS_UNAVAILABLE
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
@@ -59,7 +58,7 @@ async def _prepare(
 ) -> Reason | None:
     if code.snapshot is not None and (code.snapshot.after or code.snapshot.project_outputs_since_utc is not None):
         context.emit(StartDelayed(run=run, reason=FETCHING.reason("copying the outputs of earlier jobs")))
-        request = {"action": "outputs", "awaited_end_utc": order.awaited_end_utc}
+        request = {"action": "outputs", "awaited_end_utc": order.awaited_end_utc, "has_inputs": bool(order.spec.inputs)}
         result = await _ask_child(context, code, shell, request)
         context.emit(StartDelayed(run=run, reason=None))
         if problem := result.get("problem"):
@@ -95,9 +94,6 @@ async def _report_outputs(context: AttemptContext, order: Order, taken: Taken, n
     if taken.skipped:
         text = f"it keeps its own version of files that an earlier job has written: {changed_text(taken.skipped)}"
         await record_warning(context, "input_changed", text, notes)
-    if taken.of_any_task:
-        fact = "the earlier tasks share one directory, so these files may be from another task"
-        await record_warning(context, "input_changed", naming(fact, taken.of_any_task, SEPARATE_TASKS), notes)
     if taken.pruned:
         text = f"job prune --free has deleted the outputs of these earlier tasks: {changed_text(list(taken.pruned))}"
         await record_warning(context, "input_changed", text, notes)

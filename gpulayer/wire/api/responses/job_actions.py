@@ -87,6 +87,7 @@ class PrunedJobJson(Named):
     ]
     ended_at_utc: NotRequired[Annotated[Utc, doc("Set with `snapshot`. Later files there are not the job's own.")]]
     model: NotRequired[Annotated[str, doc("Set with `snapshot`, if this live model has the job's weights.")]]
+    interactive: NotRequired[Annotated[bool, doc("Set with `snapshot`, if a person has worked there in a terminal.")]]
     snapshot_bytes: NotRequired[
         Annotated[Count, doc("Added by the client, with `free`: the size of a snapshot that it deletes, or would.")]
     ]
