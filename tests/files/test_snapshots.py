@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -191,3 +192,12 @@ def test_a_snapshot_that_fails_is_removed_without_the_files_that_it_links(tmp_pa
         make_snapshot(str(tmp_path), "train", plan, None)
     assert list(earlier.parent.glob("train-*")) == [earlier]
     assert (tmp_path / "data/train.bin").read_text() == "tokens"
+
+
+def test_a_data_set_that_a_plain_job_has_made_is_not_copied_without_bounds(tmp_path, monkeypatch):
+    snapshot, _ = snapshot_of(tmp_path)
+    write(tmp_path, {"data/tokens.bin": "x" * 100})
+    monkeypatch.setattr(outputs, "COPIED_BYTES_MAX", 10)
+    wanted = Snapshot(directory=str(snapshot), project_outputs_since_utc=0.0)
+    with pytest.raises(OSError, match="too much to data; run this job with --link"):
+        outputs.take_outputs(str(tmp_path), wanted, time.time())

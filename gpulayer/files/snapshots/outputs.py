@@ -17,6 +17,7 @@ import stat
 import sys
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import islice
 from typing import NamedTuple
 
 from gpulayer.files.jobs.project import OUTPUTS, is_output, parents_of
@@ -31,7 +32,7 @@ from gpulayer.files.snapshots.manifest import (
     stamp_of,
     write_manifest,
 )
-from gpulayer.files.snapshots.plan import LARGE_BYTES, is_never_taken, is_weights
+from gpulayer.files.snapshots.plan import ENTRIES_MAX, LARGE_BYTES, is_never_taken, is_weights
 from gpulayer.files.snapshots.received import is_continued_by, record_received
 from gpulayer.files.transfers.environments import is_environment
 from gpulayer.model.jobs.code import OWN_DIRECTORY, Snapshot, changed_text, is_source
@@ -96,7 +97,11 @@ def take_outputs(
         latest = {}
         if (since_utc := wanted.project_outputs_since_utc) is not None:
             found = _outputs_in_project(project, manifest, since_utc, awaited_end_utc or since_utc)
-            latest = {output.path: output for output in found}
+            latest = {output.path: output for output in islice(found, ENTRIES_MAX + 1)}
+            data_bytes = sum(each.size for each in latest.values() if not is_weights(each.path))
+            if len(latest) > ENTRIES_MAX or data_bytes > COPIED_BYTES_MAX:
+                tops = changed_text(sorted({path.partition("/")[0] for path in latest}))
+                raise OSError(f"it has written too much to {tops}; run this job with --link for the data among those")
         collided: set[str] = set()
         sweep = ""
         paired = paired_sweeps(snapshot, wanted.after_each) if wanted.has_task_directories else []
@@ -299,7 +304,7 @@ def _outputs_in_project(project: str, manifest: Manifest, since_utc: float, unti
             entries = [entry for entry in listing if not is_never_taken(entry.name)]
         for entry in entries:
             path = prefix + entry.name
-            if path in manifest.links or not os.access(entry.path, os.R_OK):
+            if path in manifest.links or not os.access(entry.path, os.R_OK | (os.X_OK if entry.is_dir() else 0)):
                 continue
             if entry.is_dir(follow_symlinks=False):
                 if not is_environment(entry.path):

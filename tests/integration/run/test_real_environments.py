@@ -158,6 +158,7 @@ def test_after_an_explicit_install_the_printed_command_repairs_the_environment(p
         ("uv", ["sh", "-c", "uv run --all-extras python -c 'import six' > log"]),
         ("pixi", ["pixi", "run", "-e", "gpu", "python", "-c", "import six"]),
         ("pixi", ["pixi", "run", "train"]),
+        ("pixi", ["env", "SEED=1", "pixi", "r", "-e", "gpu", "python", "-c", "import six"]),
     ],
 )
 def test_an_environment_that_is_not_installed_is_refused_with_the_command_that_installs_it(
@@ -175,3 +176,15 @@ def test_an_environment_that_is_not_installed_is_refused_with_the_command_that_i
     installed.shell(advice[1])
     code, _, errors = project.run("--snapshot", *command)
     assert (code, "warning" in errors) == (0, False), errors
+
+
+def test_a_package_that_a_pull_has_added_to_pixis_lock_file_must_be_installed_first(project, cache):
+    installed = Installed(project, "pixi", ".", cache)
+    installed.shell("touch pixi.lock")
+    assert project.run("--snapshot", "pixi", "run", "true")[0] == 0
+    installed.shell("pixi add --no-install jq")
+    command = ("--snapshot", "pixi", "run", "which", "jq")
+    code, _, errors = project.run(*command)
+    assert code == 125, errors
+    installed.shell(re.search("run `(.*)`", errors)[1])
+    assert b"/.pixi/envs/default/bin/jq" in project.run(*command)[1]

@@ -34,7 +34,7 @@ def write_wheel(directory, version):
         wheel.writestr(f"{info}/RECORD", "fast.py,,\n")
 
 
-def test_a_missing_extra_is_refused_and_a_missing_dependency_warned_of_until_the_printed_command_has_run(project):
+def test_a_missing_extra_or_dependency_is_refused_until_the_printed_command_has_run(project):
     root = project.directory
     project.env.pop("VIRTUAL_ENV", None)
     project.env |= {"PATH": f"{os.path.dirname(PYTHON)}:{project.env['PATH']}", "UV_NO_CACHE": "1"}
@@ -45,7 +45,7 @@ def test_a_missing_extra_is_refused_and_a_missing_dependency_warned_of_until_the
     def shell(line):
         subprocess.run(["sh", "-c", line], cwd=root, env=project.env, check=True)
 
-    with_extra = ("--snapshot", "uv", "run", "--extra", "fast", "python", "-c", "import fast")
+    with_extra = ("--snapshot", "env", "SEED=1", "uv", "run", "--extra", "fast", "python", "-c", "import fast")
     code, _, errors = project.run(*with_extra)
     assert (code, "warning: uv" in errors) == (0, False), errors  # without an environment, uv makes one
 
@@ -55,7 +55,7 @@ def test_a_missing_extra_is_refused_and_a_missing_dependency_warned_of_until_the
 
     commit(root, {"pyproject.toml": PYPROJECT.replace("dependencies = []", 'dependencies = ["fast"]')})
     code, _, errors = project.run("--snapshot", "uv", "run", "true")
-    assert (code, "run `uv sync --inexact`" in errors) == (0, True), errors
+    assert (code, "run `uv sync --inexact`" in errors) == (125, True), errors
 
     shell(re.search("run `(.*)`", refusal)[1])
     code, _, errors = project.run(*with_extra)
@@ -63,7 +63,8 @@ def test_a_missing_extra_is_refused_and_a_missing_dependency_warned_of_until_the
 
     write_wheel(root.parent, 2)  # as a build for another CUDA version, which is installed by hand
     shell("uv pip install --python .venv ../fast-2-py3-none-any.whl")
-    code, _, errors = project.run(*with_extra)
+    assert "or set UV_NO_SYNC=1" in project.run(*with_extra)[2]
+    code, _, errors = project.run(*with_extra, env={"UV_NO_SYNC": "1"})
     assert code == 0, errors
 
     shell("uv sync --no-install-package fast")
