@@ -49,16 +49,11 @@ def wants_snapshot(transport: Transport, spec: JobSpec) -> str | None:
 def missed_outputs_notes(transport: Transport, prepared: Prepared) -> list[str]:
     """Warn if a job may read old files of the project, while the outputs that it waits for are in a snapshot."""
     code = None if prepared.record is None else prepared.record.code
-    if code is None or not prepared.spec.dependencies:
+    if code is None or code.snapshot is not None:
         return []
-    if code.snapshot is not None:
-        arguments = " ".join(prepared.spec.argv[1:]).replace(code.snapshot.directory, "")
-        if f"{code.project}/" not in arguments:
-            return []
     if (name := awaited_snapshot(transport, prepared.spec, code.project)) is None:
         return []
-    how = "this job works in the project" if code.snapshot is None else "an absolute path leads to the project"
-    return [f"warning: the outputs of {name} are in its snapshot, but {how}"]
+    return [f"warning: the outputs of {name} are in its snapshot, but this job works in the project"]
 
 
 def awaited_snapshot(transport: Transport, spec: JobSpec, root: str) -> str | None:

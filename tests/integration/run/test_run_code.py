@@ -124,7 +124,7 @@ def test_a_project_makes_snapshots_its_default_also_in_a_subdirectory_and_from_p
     write(project.directory, {"tools/results/old": "", "out/kept": "", "../outside": "beside"})
     commit(project.directory, {"pyproject.toml": settings, ".gitignore": "out\nresults\n", "tools/a.sh": ""})
     project.directory /= "tools"
-    code, output, _ = project.run("sh", "-c", "pwd; ls results; ls ../out; cat ../../outside")
+    code, output, _ = project.run("sh", "-c", "pwd; ls result?; ls ../out; cat ../../outside")
     assert (code, output.split()[1:]) == (0, [b"kept", b"beside"])
     assert Path(output.split()[0].decode()).match(".gpulayer/runs/*/tools")
     assert project.run("--no-snapshot", "pwd")[1] == bytes(project.directory) + b"\n"

@@ -45,10 +45,10 @@ def test_tasks_on_two_nodes_are_told_apart(tmp_path):
         with closing(Project(hosts.start()[2], tmp_path / "project")) as project:
             # Each node has one GPU, and task 0 holds its own until task 1 has started on the other.
             script = (
-                "touch started-$GPULAYER_INDEX; until test -e started-0 -a -e started-1; do sleep 0.05; done; "
+                "touch out/on-$GPULAYER_INDEX; until test -e out/on-0 -a -e out/on-1; do sleep 0.05; done; "
                 "mkdir -p out/$GPULAYER_INDEX; echo $GPULAYER_INDEX | tee out/model.pt > out/$GPULAYER_INDEX/n.txt"
             )
-            grid = project.queue("--completions", "2", "--gpus", "1", "sh", "-c", script)
+            grid = project.queue("--link", "out/", "--completions", "2", "--gpus", "1", "sh", "-c", script)
             status = ended(project, grid)[0]
             assert all(list(host.data_dir.glob("sandboxes/*/files.z")) for host in hosts.all)
             assert codes_of(status) == ["tasks_overwrite"]
