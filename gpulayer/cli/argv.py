@@ -44,7 +44,7 @@ SUBMIT_FLAGS = frozenset(
         "--version",
     )
 )
-_RUN_FLAGS = ("--snapshot", "--no-snapshot", "--private-copy", "--same-code")
+_RUN_FLAGS = ("--snapshot", "--no-snapshot", "--private-copy", "--same-code", "--current-code", "--resume")
 # Docker's spellings of --interactive.
 _TERMINAL_FLAGS = ("-it", "-ti", "-i", "-t")
 # With one of these, the user has decided about the job's GPUs, or a job file may have.

@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from gpulayer.model.jobs.session import Collected, Copied, CopyProgress, LoadedDirectory, SavedDirectory
     from gpulayer.wire.api.jobs import JobJson, JobStatusJson
     from gpulayer.wire.api.responses.code_diff import CodeDiffJson
-    from gpulayer.wire.api.responses.job_actions import CancelledJson, RerunJobJson, SubmittedJson
+    from gpulayer.wire.api.responses.job_actions import CancelledJson, HeldJson, RerunJobJson, SubmittedJson
     from gpulayer.wire.api.responses.reported_results import ResultRowJson
     from gpulayer.wire.api.responses.specification import Specification
 
@@ -266,6 +266,8 @@ class Client(ClientBase):
         outputs: str | Sequence[str] = (),
         same_code: bool = False,
         copy_outputs: str | Sequence[str] = (),
+        current_code: bool = False,
+        resume: bool = False,
     ) -> Job:
         """Queue a batch job with this process's directory, variables and account, as `gpulayer run --detach` does.
 
@@ -276,6 +278,9 @@ class Client(ClientBase):
         `private_copy`, `links` and `outputs` add to what that file declares, and each of them asks for a snapshot.
         `copy_outputs` are outputs of the project, of which the job gets a copy, so that it can resume from them.
         With `same_code`, it has the frozen code of the job in its `after`. Otherwise, other code raises a UserWarning.
+
+        Without a snapshot, an edit of its code holds the job, unless you give `current_code`. With `resume`, it may
+        continue from the saves that another experiment has left in its `checkpoint`.
         """
         from gpulayer.client.origin import run_here
 
@@ -291,6 +296,8 @@ class Client(ClientBase):
             outputs,
             same_code,
             copy_outputs,
+            current_code,
+            resume,
         )
         calls.warn_if_blocked(response)
         return Job(self, response["id"], response["name"])
@@ -563,6 +570,12 @@ class Job:
         choices = Choices(recorded_variables, current_code)
         transport = self._client._transport.blocking()
         return await anyio.to_thread.run_sync(rerun_with_warnings, transport, call, self.id, choices)
+
+    async def release_as_submitted(self) -> HeldJson:
+        """Run the submitted code of a job that is held for an edit, in a snapshot. Its followers move too."""
+        from gpulayer.client.release_as_submitted import release_as_submitted
+
+        return await anyio.to_thread.run_sync(release_as_submitted, self._client._transport.blocking(), self.id)
 
     async def diff(self, other: Job | str | None = None) -> CodeDiffJson:
         """Return the frozen code of this job from `run`, as a `patch` against its commit or the `other` job's code.

@@ -270,7 +270,10 @@ def hold(self: Handle, replica: int | None = None) -> Call[HeldJson]:
 
 
 def release(self: Handle, replica: int | None = None) -> Call[HeldJson]:
-    """Start the command of a held replica (default: of every held one) again, or queue a held batch job again."""
+    """Start the command of a held replica (default: of every held one) again, or queue a held batch job again.
+
+    A job that is held because its code has changed runs today's code from now on.
+    """
     return post(f"{job_path(self.id)}/release", {} if replica is None else {"replica": replica})
 
 

@@ -63,6 +63,10 @@ class Run(NamedTuple):
     sharing: Sharing = NO_OPTIONS
     same_code: bool = False
     """Its snapshot has the code of the job that it runs after."""
+    current_code: bool = False
+    """An edit does not hold it."""
+    resume: bool = False
+    """It may continue from the saves of another experiment."""
 
 
 def run_of(request: JobRequest) -> Run:
@@ -115,6 +119,15 @@ def with_snapshot_options(
         message = "a private copy, links and outputs describe a snapshot, and the job is to have none"
         raise InvalidRequest(message, hint="remove them, or --no-snapshot")
     return run._replace(snapshot=True, sharing=sharing)
+
+
+def with_consent(run: Run, *, current_code: bool, resume: bool) -> Run:
+    """Raises InvalidRequest."""
+    if current_code and run.snapshot:
+        raise InvalidRequest("--current-code takes later edits, and a snapshot does not", hint="remove one of them")
+    if resume and run.checkpoint is None:
+        raise InvalidRequest("--resume continues from the saves of another job", hint="name them with --checkpoint")
+    return run._replace(current_code=current_code, resume=resume)
 
 
 def require_linux() -> None:
@@ -195,6 +208,10 @@ def _refusal(directory: str, nodes: Sequence[SurveyedNode]) -> Refused:
 
 def records_code(nodes: Iterable[SurveyedNode]) -> bool:
     return all(node.get("records_code") for node in nodes if node["lacks"] is None)  # absent before 0.7.0
+
+
+def _holds_on_changes(nodes: Iterable[SurveyedNode]) -> bool:
+    return all(node.get("holds_on_changes") for node in nodes if node["lacks"] is None)  # absent before 0.10.0
 
 
 def _has_private_snapshots(nodes: Iterable[SurveyedNode]) -> bool:
@@ -288,14 +305,16 @@ def submit(
         spec = {**spec, "command": list(prepared.spec.argv), "workdir": prepared.spec.workdir}
     if prepared.spec.env != run.request.spec.env:
         spec = {**spec, "env": dict(prepared.spec.env)}
+    body = {"spec": spec, "checkpoint": run.checkpoint}
+    if run.checkpoint is not None and not run.resume and _holds_on_changes(nodes):
+        saves = os.walk(os.path.join(prepared.spec.workdir or "", run.checkpoint))
+        body["saves"] = "some" if any(names for _, _, names in saves) else "none"
 
     def send(origin: dict[str, Any]) -> SubmittedJson:
         retries = calls.SubmitRetries()
         while True:
             try:
-                return transport.call(
-                    replace(call, body={"spec": spec, "origin": origin, "checkpoint": run.checkpoint})
-                )
+                return transport.call(replace(call, body={**body, "origin": origin}))
             except Unreachable as error:
                 pause_seconds = retries.pause_after(error)
             time.sleep(pause_seconds)
@@ -345,7 +364,10 @@ def send_job(
 ) -> _Submitted:
     """Store the shell, call `send` with the `origin` of a submit or a rerun, and record `variables` for a rerun."""
     from gpulayer.client import recorded_variables
+    from gpulayer.client.submitted_code import with_guard
 
+    if _holds_on_changes(nodes):
+        prepared = with_guard(transport, prepared, current_code=run.current_code)
     code = None if prepared.record is None else prepared.record.code
     if code is not None and prepared.spec.completions:
         code = replace(code, variables=recorded_variables.keyed_digest(variables))
@@ -397,6 +419,8 @@ def _listed_jobs(transport: Transport) -> set[str]:
 
 def _code_to_json(code: Code) -> dict[str, Any]:
     document: dict[str, Any] = to_builtins(code)
+    if code.sources is None:  # a release before 0.10.0 refuses these keys
+        del document["guard"], document["sources"], document["holds_on_overwrite"]
     if code.snapshot is None:
         return document
     # The cluster adds the jobs that this one runs after.
@@ -421,6 +445,8 @@ def run_here(
     outputs: str | Sequence[str] = (),
     same_code: bool = False,
     copy_outputs: str | Sequence[str] = (),
+    current_code: bool = False,
+    resume: bool = False,
 ) -> SubmittedJson:
     """Take all steps."""
     from gpulayer.client.earlier_code import warn_of_other_code
@@ -429,6 +455,7 @@ def run_here(
     outputs = [outputs] if isinstance(outputs, str) else outputs
     copy_outputs = [copy_outputs] if isinstance(copy_outputs, str) else copy_outputs
     run = with_snapshot_options(run_of(request), snapshot, private_copy, links, outputs, same_code, copy_outputs)
+    run = with_consent(run, current_code=current_code, resume=resume)
     notes: list[str] = []
     response = submit(transport, run, find_nodes(transport, run.request.spec), begin, on_upload, notes.append)
     warn_of_other_code(response["name"], notes)

@@ -36,7 +36,7 @@ def directory() -> str:
 
 def save(job: str, cluster: str, variables: Mapping[str, str]) -> None:
     """Raises OSError."""
-    _make_directory()
+    make_directory()
     with open(os.open(_path(job), os.O_WRONLY | os.O_CREAT | os.O_TRUNC | O_NOFOLLOW, 0o600), "w") as file:
         file.write(json.dumps(Recorded(cluster, of_experiment(variables), credential_checksums(variables))._asdict()))
 
@@ -72,7 +72,7 @@ def _key() -> bytes:
     path = f"{directory()}/.key"
     key = os.urandom(_KEY_BYTES)
     with suppress(OSError):
-        _make_directory()
+        make_directory()
         with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | O_NOFOLLOW, 0o600), "r+b", buffering=0) as file:
             if len(file.read(_KEY_BYTES)) < _KEY_BYTES:
                 file.write(key)  # of two that append at once, the first wins
@@ -81,7 +81,7 @@ def _key() -> bytes:
     return key
 
 
-def _make_directory() -> None:
+def make_directory() -> None:
     os.makedirs(os.path.dirname(directory()), PRIVATE_DIRECTORY_MODE, exist_ok=True)
     os.makedirs(directory(), PRIVATE_DIRECTORY_MODE, exist_ok=True)
 

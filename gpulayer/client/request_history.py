@@ -293,4 +293,41 @@ HISTORY = """
 0.9.0 POST /v1/policy limit_memory
 0.9.0 POST /v1/prune spared
 0.9.0 POST /v1/teams/* members nodes
+0.10.0 POST /v1/jobs/*/hold snapshot snapshot.command snapshot.env snapshot.origin snapshot.origin.code
+0.10.0 POST /v1/jobs/*/hold snapshot.origin.code.basis snapshot.origin.code.basis=files snapshot.origin.code.basis=git
+0.10.0 POST /v1/jobs/*/hold snapshot.origin.code.basis=unknown snapshot.origin.code.changes snapshot.origin.code.commit
+0.10.0 POST /v1/jobs/*/hold snapshot.origin.code.guard snapshot.origin.code.holds_on_overwrite
+0.10.0 POST /v1/jobs/*/hold snapshot.origin.code.program snapshot.origin.code.project snapshot.origin.code.snapshot
+0.10.0 POST /v1/jobs/*/hold snapshot.origin.code.snapshot.directory snapshot.origin.code.snapshot.has_environment
+0.10.0 POST /v1/jobs/*/hold snapshot.origin.code.snapshot.has_task_directories snapshot.origin.code.snapshot.is_private
+0.10.0 POST /v1/jobs/*/hold snapshot.origin.code.snapshot.left_out snapshot.origin.code.snapshot.left_out_count
+0.10.0 POST /v1/jobs/*/hold snapshot.origin.code.sources snapshot.origin.code.variables snapshot.origin.id
+0.10.0 POST /v1/jobs/*/hold snapshot.origin.named_snapshots snapshot.origin.nodes snapshot.origin.streams
+0.10.0 POST /v1/jobs/*/hold snapshot.origin.streams.columns snapshot.origin.streams.rows snapshot.origin.streams.stderr
+0.10.0 POST /v1/jobs/*/hold snapshot.origin.streams.stderr=pipe snapshot.origin.streams.stderr=stdout
+0.10.0 POST /v1/jobs/*/hold snapshot.origin.streams.stderr=terminal snapshot.origin.streams.stdin
+0.10.0 POST /v1/jobs/*/hold snapshot.origin.streams.stdin=none snapshot.origin.streams.stdin=pipe
+0.10.0 POST /v1/jobs/*/hold snapshot.origin.streams.stdin=terminal snapshot.origin.streams.stdout
+0.10.0 POST /v1/jobs/*/hold snapshot.origin.streams.stdout=pipe snapshot.origin.streams.stdout=terminal snapshot.workdir
+0.10.0 POST /v1/jobs/*/release snapshot snapshot.command snapshot.env snapshot.origin snapshot.origin.code
+0.10.0 POST /v1/jobs/*/release snapshot.origin.code.basis snapshot.origin.code.basis=files
+0.10.0 POST /v1/jobs/*/release snapshot.origin.code.basis=git snapshot.origin.code.basis=unknown
+0.10.0 POST /v1/jobs/*/release snapshot.origin.code.changes snapshot.origin.code.commit snapshot.origin.code.guard
+0.10.0 POST /v1/jobs/*/release snapshot.origin.code.holds_on_overwrite snapshot.origin.code.program
+0.10.0 POST /v1/jobs/*/release snapshot.origin.code.project snapshot.origin.code.snapshot
+0.10.0 POST /v1/jobs/*/release snapshot.origin.code.snapshot.directory snapshot.origin.code.snapshot.has_environment
+0.10.0 POST /v1/jobs/*/release snapshot.origin.code.snapshot.has_task_directories
+0.10.0 POST /v1/jobs/*/release snapshot.origin.code.snapshot.is_private snapshot.origin.code.snapshot.left_out
+0.10.0 POST /v1/jobs/*/release snapshot.origin.code.snapshot.left_out_count snapshot.origin.code.sources
+0.10.0 POST /v1/jobs/*/release snapshot.origin.code.variables snapshot.origin.id snapshot.origin.named_snapshots
+0.10.0 POST /v1/jobs/*/release snapshot.origin.nodes snapshot.origin.streams snapshot.origin.streams.columns
+0.10.0 POST /v1/jobs/*/release snapshot.origin.streams.rows snapshot.origin.streams.stderr
+0.10.0 POST /v1/jobs/*/release snapshot.origin.streams.stderr=pipe snapshot.origin.streams.stderr=stdout
+0.10.0 POST /v1/jobs/*/release snapshot.origin.streams.stderr=terminal snapshot.origin.streams.stdin
+0.10.0 POST /v1/jobs/*/release snapshot.origin.streams.stdin=none snapshot.origin.streams.stdin=pipe
+0.10.0 POST /v1/jobs/*/release snapshot.origin.streams.stdin=terminal snapshot.origin.streams.stdout
+0.10.0 POST /v1/jobs/*/release snapshot.origin.streams.stdout=pipe snapshot.origin.streams.stdout=terminal
+0.10.0 POST /v1/jobs/*/release snapshot.workdir
+0.10.0 POST /v1/jobs/*/rerun origin.code.guard origin.code.holds_on_overwrite origin.code.sources
+0.10.0 POST /v1/runs origin.code.guard origin.code.holds_on_overwrite origin.code.sources saves saves=none saves=some
 """

@@ -28,6 +28,7 @@ from gpulayer.model.jobs.snapshot_paths import moved
 from gpulayer.model.jobs.variant_names import variant_name
 
 if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import JobStatusJson
     from gpulayer.wire.api.responses.job_actions import RerunJobJson
 
 _NAMES_SHOWN_MAX = 12
@@ -50,7 +51,10 @@ class Earlier(NamedTuple):
 
 def earlier_run(transport: Transport, job: str, call: Call[RerunJobJson]) -> Earlier:
     """Return the run that `call` repeats."""
-    status = status_of_run(transport, job, cast(dict[str, Any], call.body).get("task"))
+    return earlier_of(transport, status_of_run(transport, job, cast(dict[str, Any], call.body).get("task")))
+
+
+def earlier_of(transport: Transport, status: JobStatusJson) -> Earlier:
     spec = _spec_of(transport, status["id"])
     assert status["origin"] is not None
     checkpoint = status["origin"]["checkpoint"]
@@ -103,7 +107,7 @@ def rerun(
     def send(given: dict[str, Any]) -> RerunJobJson:
         return transport.call(replace(call, body={**body, **changes, "origin": given}))
 
-    run = origin.Run(JobRequest(spec=prepared.spec, is_named=True), None, streams)
+    run = origin.Run(JobRequest(spec=prepared.spec, is_named=True), None, streams, current_code=choices.current_code)
     is_new_snapshot = prepared.spec.workdir != earlier.spec.workdir
     if is_new_snapshot:
         prepared = with_linked_record(prepared, earlier.snapshot)
@@ -158,11 +162,15 @@ def _prepared(
     earlier: Earlier, spec: JobSpec, variables: Mapping[str, str], choices: Choices, body: Mapping[str, Any]
 ) -> Prepared:
     if earlier.snapshot is None or earlier.code is None:
-        if not _is_variant(body):
+        # What has failed or stopped is continued in its place, whatever the command.
+        if not _is_variant(body) or ("task" not in body and (body["failed"] or body.get("resume"))):
             return run_code.in_place(spec, variables)
         prepared = run_code.in_snapshot(spec, variables, earlier.checkpoint)
         cause = f"the job gets a snapshot, so that it does not overwrite the results of {earlier.spec.name}"
-        return prepared._replace(notes=[cause, *prepared.notes])
+        notes = [cause, *prepared.notes]
+        if earlier.checkpoint is not None and "task" not in body:
+            notes.append(f"it lacks the earlier saves; to continue them: {_command(earlier, body, '--resume')}")
+        return prepared._replace(notes=notes)
     continues = _continues(body)
     if choices.current_code:
         options = options_of(earlier.snapshot)

@@ -32,6 +32,7 @@ from gpulayer.api.components.replicas import LocalReplicas
 from gpulayer.api.http.application import make_app, make_job_app, make_peer_app
 from gpulayer.api.http.server import BoundSockets, serve, serve_job_socket
 from gpulayer.api.http.to_leader import ask_node
+from gpulayer.api.jobs.code_checks import watch_code
 from gpulayer.api.scheduling.usage_gaps import keep_filling_gaps
 from gpulayer.api.transfers.inputs import provide_inputs
 from gpulayer.api.transfers.requeued_files import provide_requeued_files
@@ -469,6 +470,7 @@ class Daemon:
         nursery.start_soon(self._use.run)
         nursery.start_soon(restore_copies, self.facade)
         nursery.start_soon(remove_needless_origins, self.facade)
+        nursery.start_soon(watch_code, self.facade)
         nursery.start_soon(self._disk.run)
         nursery.start_soon(keep_filling_gaps, self.facade)
         nursery.start_soon(announce_standstills, self.facade)

@@ -1,7 +1,7 @@
 """Measure what the record of the code and a snapshot add to `gpulayer run`: `python -m tests.bench.bench_run_code`.
 
 The repository has 5,000 files of 4 KiB, one of them changed, and 100 GB of ignored data in sparse files. The latest
-release and `git status` run in the same rounds.
+release runs in the same rounds, there and in a home directory outside Git.
 """
 
 import os
@@ -27,30 +27,39 @@ def make_repository(directory):
     os.sync()
 
 
+def make_home(directory):
+    """Sixty scripts at the top, and forty projects of a hundred files each, without Git."""
+    write(directory, {f"script{index}.py": f"{index:4095}\n" for index in range(60)})
+    write(directory, {f"project{index // 100}/module{index}.py": f"{index:4095}\n" for index in range(4000)})
+
+
 def main():
-    with tempfile.TemporaryDirectory(prefix="gpulayer-bench-") as home, sources(None) as both:
-        project = Path(home, "project")
+    with tempfile.TemporaryDirectory(prefix="gpulayer-bench-") as top, sources(None) as both:
+        project = Path(top, "project")
+        home = Path(top, "home")
         make_repository(project)
-        os.chdir(project)
+        make_home(home)
+        env = os.environ | {"HOME": str(home), "XDG_CONFIG_HOME": f"{top}/config", "PYTHONDONTWRITEBYTECODE": ""}
         daemons = []
-        commands = {"git status": ["git", "status", "--porcelain"]}
+        commands = {}
         try:
             for source in both:
-                python = source.command
-                daemons.append(Daemon(Path(home, source.label), command=python).start())
-                run = [*python, "run", "--data-dir", str(daemons[-1].data_dir)]
+                daemons.append(Daemon(Path(top, source.label), command=source.command).start())
+                run = [*source.command, "run", "--data-dir", str(daemons[-1].data_dir)]
                 commands[f"{source.label}: run true"] = [*run, "true"]
-            env = os.environ | {"XDG_CONFIG_HOME": f"{home}/config", "PYTHONDONTWRITEBYTECODE": ""}
-            taken = measure(commands, RUNS, env)
-            taken |= measure({"run --snapshot true": [*run, "--link", "data", "true"]}, RUNS, env)
+            for place, directory in (("a repository", project), ("a home directory", home)):
+                os.chdir(directory)
+                taken = measure(commands, RUNS, env)
+                show(taken, RUNS)
+                before, now = map(statistics.median, taken.values())
+                print(f"in {place}, now takes {now / before:.2f} times as long as the release")
+            os.chdir(project)
+            show(measure({"run --snapshot true": [*run, "--snapshot", "--link", "data", "true"]}, RUNS, env), RUNS)
         finally:
             for daemon in daemons:
                 daemon.end()
         snapshot = next(project.glob(".gpulayer/runs/true-*"))
         copied = sum(path.lstat().st_size for path in snapshot.rglob("*") if not path.is_dir())
-    show(taken, RUNS)
-    status, before, now, _ = map(statistics.median, taken.values())
-    print(f"now minus the release: {now - before:.1f} ms; two git status take {2 * status:.1f} ms")
     print(f"a snapshot has {copied / 10**6:.1f} MB of files")
 
 

@@ -80,11 +80,11 @@ def test_each_result_is_of_what_its_status_names(project, tmp_path):
         return project.queue("--name", name, *options, "python", "train.py", rate, env={"SEED": seed})
 
     queue("a", "--snapshot", rate="0.01", seed="1")
-    queue("b", rate="0.02", seed="2")
+    queue("b", "--current-code", rate="0.02", seed="2")
     git(project.directory, "switch", "-qc", "wider")
     second = commit(project.directory, {"model.py": "WIDTH = 16"})
     queue("c", "--snapshot", rate="0.01", seed="3")
-    queue("d", rate="0.02", seed="4")
+    queue("d", "--current-code", rate="0.02", seed="4")
     screen = project.screen("SEED=5 $GL run --name e --snapshot python train.py 0.03")
     screen.expect("waiting")
     screen.hang_up()

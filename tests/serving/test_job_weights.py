@@ -242,7 +242,7 @@ def test_weights_that_are_older_than_their_training_are_in_doubt(node, tmp_path)
 def test_the_weights_of_a_training_whose_code_has_changed_are_in_doubt(node, tmp_path):
     (script := tmp_path / "train.sh").write_text("exit 1")
     options = ("--detach", "--gpus", "0", "--name", "train", "--workdir", str(tmp_path), "--begin", "+3s")
-    node.cli("run", *options, "sh", "train.sh", env={"XDG_CONFIG_HOME": str(tmp_path)})
+    node.cli("run", *options, "--current-code", "sh", "train.sh", env={"XDG_CONFIG_HOME": str(tmp_path)})
     script.write_text(f"cp -r {written(tmp_path / 'made', chat_model())} out")
     serve(node, "train:out")
     assert "in train, the code has changed since the submit: train.sh" in evaluate(node)

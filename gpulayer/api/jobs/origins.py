@@ -14,7 +14,7 @@ import os
 from base64 import b64decode
 from collections.abc import Awaitable, Callable, Iterable
 from secrets import token_hex
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 import trio
@@ -30,6 +30,7 @@ from gpulayer.api.http.request_context import body_of, caller_of_request, node_o
 from gpulayer.api.jobs.submission import KEY_HEADER, SUBMIT_RESPONSES, SubmitQuery, submit_job
 from gpulayer.api.weights.weight_sets import ask
 from gpulayer.core.cluster.jobs.origins import uses_of
+from gpulayer.core.cluster.jobs.rerun_warnings import require_own_checkpoint
 from gpulayer.core.views.snapshots import with_snapshot_of_rerun
 from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused, StorageFailed, Unreachable
 from gpulayer.model.jobs.job import JobSpec
@@ -83,6 +84,10 @@ class RunBody(Struct, frozen=True):
         Annotated[str, Meta(max_length=PATH_BYTES_MAX, pattern="^[^\\x00]+$")] | None,
         doc("The directory in which the job saves, and from which it resumes. It is never copied."),
     ] = None
+    saves: Annotated[
+        Literal["none", "some"] | None,
+        doc("What `checkpoint` has now. With it, the job is refused if it would resume from another experiment."),
+    ] = None
 
 
 @operation("POST", "/v1/origins/survey", role="submit", users="all", agents=True, served_by="any_node")
@@ -130,6 +135,7 @@ async def _survey_here(node: NodeFacade, asked: _PeerSurvey) -> SurveyedNode:
         "cluster": node.cluster.state.cluster_id,
         "records_code": node.cluster.state.feature_level >= level_of("Origin.code"),
         "has_private_snapshots": node.cluster.state.feature_level >= level_of("Snapshot.is_private"),
+        "holds_on_changes": node.cluster.state.feature_level >= level_of("Code.guard"),
     }
 
 
@@ -203,7 +209,10 @@ def _decode_entries(field: str, encoded: str) -> list[tuple[str, str]]:
 async def submit_run(request: Request, query: SubmitQuery, body: RunBody) -> DryRunJson | Response:
     """Submit a batch job that gets the variables from POST /v1/origins, and runs only on the nodes that have them."""
     asked = submit_from_json(body.spec)
-    spec = _with_origin(asked.spec, body.origin, body.checkpoint)
+    spec = with_origin(asked.spec, body.origin, body.checkpoint)
+    if body.saves is not None:
+        owner = caller_of_request(request).name
+        require_own_checkpoint(node_of(request).cluster.state, spec, owner, has_saves=body.saves == "some")
     return await submit_job(request, query, replace(asked, spec=spec))
 
 
@@ -221,10 +230,10 @@ def with_callers_origin(spec: JobSpec, given: OriginBody | None, caller: Caller,
         # It completes the earlier sweep from any terminal. The client names the variables that differ.
         variables = None if spec.code is None else spec.code.variables
         given = replace(given, code=replace(given.code, variables=variables))
-    return with_snapshot_of_rerun(spec, _with_origin(spec, given, spec.origin.checkpoint), continues=continues)
+    return with_snapshot_of_rerun(spec, with_origin(spec, given, spec.origin.checkpoint), continues=continues)
 
 
-def _with_origin(spec: JobSpec, given: OriginBody, checkpoint: str | None) -> JobSpec:
+def with_origin(spec: JobSpec, given: OriginBody, checkpoint: str | None) -> JobSpec:
     spec = replace(spec, origin=given.origin(checkpoint), requirements=replace(spec.requirements, is_from_shell=True))
     validate_spec(spec)  # older versions of msgspec skip it in `replace`
     return spec

@@ -37,7 +37,13 @@ from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.views.dependencies import run_with_task, spec_of_rerun
 from gpulayer.core.views.resolve import dependencies_of_rerun, resolve_job
 from gpulayer.core.views.snapshots import with_earlier_snapshots
-from gpulayer.core.views.variants import as_variant, check_variant, other_revision_notes, shared_directory_notes
+from gpulayer.core.views.variants import (
+    as_variant,
+    check_variant,
+    other_revision_notes,
+    require_no_kept_results,
+    shared_directory_notes,
+)
 from gpulayer.model import ranges
 from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused
 from gpulayer.model.jobs.batch import COMPLETIONS_MAX
@@ -79,8 +85,12 @@ class RerunBody(Struct, frozen=True):
         doc("With `command` and `origin`: the new job's directory, in its snapshot."),
     ] = None
 
-    @property
-    def is_variant(self) -> bool:
+    def is_variant_of(self, job: Job) -> bool:
+        """A job that works in its project is continued there, whatever the command."""
+        is_in_project = job.spec.origin is not None and job.spec.snapshot is None
+        stays_in_project = self.origin is None or self.origin.code is None or self.origin.code.snapshot is None
+        if self.task is None and self.is_only_for_failed and is_in_project and stays_in_project:
+            return False
         return self.command is not None or self.task is not None
 
     @property
@@ -124,13 +134,13 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
         owner=owner,
         agent=caller.agent,
     )
-    command = _linked_to(state, job, command, is_variant=body.is_variant)
+    command = _linked_to(state, job, command, is_variant=body.is_variant_of(job))
     if resumes_service:
         command = _resuming_service(state, job, command)
     document = await (_commit_resumption(node, job, command) if copies_checkpoint else commit_job(node, command))
     if revision != job.revision:
         document["notes"].append(f"it has the options of revision {revision}, because its update had not succeeded")
-    if body.is_variant:
+    if body.is_variant_of(job):
         document["notes"] += shared_directory_notes(job, spec)
     document["notes"] += [each.text for each in rerun_warnings(state, job, spec)]
 
@@ -151,7 +161,7 @@ def _check_rerun(job: Job, body: RerunBody, *, copies_checkpoint: bool) -> None:
     if is_given_notebook(job):
         message = f"{job.name} was given to {job.owner}, and a rerun would take the name of its former owner's notebook"
         raise Refused(message, hint=f"copy its files: {copy_command(job.id, job.name, job.owner)}")
-    if body.is_variant:
+    if body.is_variant_of(job):
         check_variant(job, body.task, failed=body.failed, resume=body.resume)
     if body.workdir is not None and None in (body.command, body.origin, job.spec.origin):
         message = "workdir is only for a job from gpulayer run, together with command and origin"
@@ -181,7 +191,7 @@ def _unfinished_tasks(job: Job) -> ranges.Ranges:
 async def _new_spec(request: Request, state: ClusterState, job: Job, body: RerunBody, owner: str) -> JobSpec:
     """Return the ended job's specification with the request's changes, checked like that of a new submission."""
     caller = caller_of_request(request)
-    continues = body.is_only_for_failed and not body.is_variant
+    continues = body.is_only_for_failed and not body.is_variant_of(job)
     spec = as_rerun_by(state, caller.agent, job, spec_of_rerun(state, job, owner), continues=continues)
     if caller.avoids_root and spec.requirements.user is None:
         spec = for_user(spec, caller)
@@ -194,9 +204,14 @@ async def _new_spec(request: Request, state: ClusterState, job: Job, body: Rerun
             raise Refused(f"job {job.name} runs in a --workdir, so it cannot have a bundle", hint="omit --bundle")
         spec = with_git(request, replace(spec, bundle=body.bundle))
         await check_bundle(request, spec)
+    if body.command is not None and not body.is_variant_of(job):
+        spec = replace(spec, argv=body.command)
     spec = with_callers_origin(spec, body.origin, caller, continues=continues)
-    if body.is_variant:
+    if body.is_variant_of(job):
         spec = as_variant(state, replace(spec, workdir=body.workdir or spec.workdir), body.command, body.task)
+    has_succeeded = job.outcome is not None and job.outcome.result == "succeeded"
+    if has_succeeded or not continues:
+        require_no_kept_results(job, spec)
 
     spec = with_earlier_snapshots(state, spec)
     spec = with_model_rights(spec, caller, owner, job.spec)

@@ -33,6 +33,7 @@ from gpulayer.api.http.request_context import (
     json_response,
     node_of,
 )
+from gpulayer.api.jobs.code_checks import held_jobs_notes
 from gpulayer.api.scheduling.explain import dry_run, resolved, with_checked_models
 from gpulayer.api.scheduling.queue_limit import propose_submit
 from gpulayer.api.transfers.bundle_copies import require_stored
@@ -161,6 +162,7 @@ async def submit_job(request: Request, query: SubmitQuery, asked: SubmitRequest)
     document = await commit_job(node, command)
     if may_have_failed:
         await refuse_if_failed(node, JobId(document["id"]), spec)
+    document["notes"] += await held_jobs_notes(node, spec, caller.name)
     return json_response(document, 200 if document["replayed"] else 201, {"Location": f"/v1/jobs/{document['id']}"})
 
 

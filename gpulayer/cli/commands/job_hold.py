@@ -10,8 +10,10 @@ from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import JobOrReplica, Json, job_and_replica
 from gpulayer.cli.render import note, print_json, reason_code
+from gpulayer.client.internal import transport_of
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused, WaitTimeout
+from gpulayer.model.jobs.name_patterns import is_pattern
 from gpulayer.model.reasons.commands import HELD
 from gpulayer.model.units import format_duration, parse_duration
 
@@ -44,10 +46,10 @@ def job_hold(
         Wait up to this long for the command to stop. Exits with 124 on a timeout.
     """
     seconds = parse_duration(wait, "wait")
-    _for_each([job, *more], lambda each: _hold(each, seconds, connection, json=json), json=json)
+    _for_each([job, *more], lambda each: _hold(each, seconds, connection, json=json), json=json, is_list=bool(more))
 
 
-def _for_each(jobs: Sequence[str], act: Callable[[str], HeldJson], *, json: bool) -> None:
+def _for_each(jobs: Sequence[str], act: Callable[[str], HeldJson], *, json: bool, is_list: bool) -> None:
     """As in `job cancel`, a job that fails does not keep the others from their turn."""
     responses = []
     failed = []
@@ -56,8 +58,8 @@ def _for_each(jobs: Sequence[str], act: Callable[[str], HeldJson], *, json: bool
             responses.append(act(job))
         except (InvalidRequest, NotFound, PermissionDenied, Refused, WaitTimeout) as error:
             failed.append(error)
-    if json and (len(jobs) > 1 or responses):
-        print_json(responses if len(jobs) > 1 else responses[0])
+    if json and (is_list or responses):
+        print_json(responses if is_list else responses[0])
     for other in failed[1:]:
         note(f"gpulayer: {other.message}")
     if failed:
@@ -90,24 +92,55 @@ def _is_held(job: Job, index: int) -> bool:
     return any(each["state"] == "unready" and reason_code(each["reason"]) == HELD.code for each in replicas)
 
 
-@Help(examples={"Start it again.": "gpulayer job release web.1"}, arguments="[JOB…]")
-def job_release(job: JobOrReplica, /, *more: str, json: Json = False, connection: Connection = LOCAL) -> None:
+@Help(
+    examples={
+        "Start it again.": "gpulayer job release web.1",
+        "After an edit, run each held job with its own code.": "gpulayer job release --as-submitted '*'",
+    },
+    arguments="[JOB…]",
+)
+def job_release(
+    job: JobOrReplica, /, *more: str, as_submitted: bool = False, json: Json = False, connection: Connection = LOCAL
+) -> None:
     """Return a held batch job to the queue, or start the command of a held replica again.
 
-    A replica's shells are ended first. For a service, JOB means every held replica. --json prints one object, or an
-    array for several jobs.
+    A job that is held because its code has changed runs today's code from now on. A pattern such as 'lr-*' takes your
+    jobs that gpulayer has held, and none that a person has. A replica's shells are ended first. For a service, JOB
+    means every held replica. --json prints one object, or an array for several jobs or a pattern.
 
     Parameters
     ----------
     more
-        Further jobs or replicas.
+        Further jobs, replicas or patterns.
+    as_submitted
+        Run the code of the submit instead, in a snapshot. The jobs that run after it get snapshots too.
     """
-    _for_each([job, *more], lambda each: _release(each, connection, json=json), json=json)
+    given = [job, *more]
+    jobs: list[str] = [each for each in given if not is_pattern(each)]
+    if patterns := list(filter(is_pattern, given)):
+        matching = [each for each in reversed(connection.client().jobs(names=patterns)) if each.get("held_for")]
+        if not matching:
+            note(f"gpulayer holds no job of yours that matches {' '.join(patterns)}")
+        jobs += [each["id"] for each in matching]
+    released: set[str] = set()
+
+    def release(each: str) -> HeldJson:
+        name, index = job_and_replica(each, connection)
+        handle = connection.client().job(name)
+        if handle.id in released:  # as a follower of an earlier one
+            return {"id": handle.id, "name": handle.name, "replicas": [0], "whole_job": True}
+        if not as_submitted:
+            return _released(handle.release(index), json=json)
+        from gpulayer.client.release_as_submitted import release_as_submitted
+
+        response = release_as_submitted(transport_of(connection.client()), handle.id, note)
+        released.update(response.get("followers", ()))
+        return _released(response, json=json)
+
+    _for_each(jobs, release, json=json, is_list=len(given) > 1 or bool(patterns))
 
 
-def _release(job: str, connection: Connection, *, json: bool) -> HeldJson:
-    name, index = job_and_replica(job, connection)
-    response = connection.client().job(name).release(index)
+def _released(response: HeldJson, *, json: bool) -> HeldJson:
     if not json:
         which = ", ".join(f"{response['name']}.{each}" for each in response["replicas"])
         which = response["name"] if response.get("whole_job") else which

@@ -21,6 +21,7 @@ from gpulayer.model.jobs.options import GROUP_TITLES
     sections={
         "Follow the job": "--detach --wait --dry-run --json",
         GROUP_TITLES["job"]: "--file",
+        "Allow a change": "--current-code --resume",
         "Freeze the code": "--private-copy --link --outputs --copy-output --same-code --snapshot --no-snapshot",
         GROUP_TITLES["queue"]: "--begin --timezone",
     },

@@ -12,7 +12,7 @@ from gpulayer.cli.render import note, note_hint
 from gpulayer.cli.run.own_release import upgrade_advice
 from gpulayer.client.origin import NOT_SHARED, OTHER_ACCOUNT
 from gpulayer.client.requests import JobRequest
-from gpulayer.client.sync import Client, Job
+from gpulayer.client.sync import Client
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.locations import CONFIG_PATH, USER_SOCKET
@@ -79,18 +79,6 @@ def gpu_notes(spec: JobSpec, nodes: Sequence[SurveyedNode], *, wants_any_gpu: bo
     elif chosen is not None and is_overridden and spec.requirements.gpus_milli:
         instead = "one free GPU, and --gpus N changes that" if wants_any_gpu else "free GPUs, as many as --gpus says"
         yield f"this shell's CUDA_VISIBLE_DEVICES={chosen:.80} does not apply; the job gets {instead}"
-
-
-def waits_in_project(job: Job) -> bool:
-    """Return whether a job that has just been submitted has no snapshot, and cannot start now."""
-    try:
-        status = job.status()
-    except GpulayerError:
-        return False  # it is only advice
-    code = status["origin"].get("code") if status["origin"] else None  # absent before 0.7.0
-    outlook = status.get("outlook")
-    is_about_to_start = outlook is not None and outlook["start"] == "now"
-    return code is not None and not code["snapshot"] and status["state"] == "waiting" and not is_about_to_start
 
 
 class OtherNodes:

@@ -12,7 +12,6 @@ a command that could never start beside that job *borrows* its GPU instead of qu
 # No `from __future__ import annotations`: both parsers would evaluate each annotation as text, which is slow.
 import os
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
@@ -23,7 +22,7 @@ from gpulayer.cli.jobs.job_options import given_keys, request_from_keys
 from gpulayer.cli.jobs.preflight import has_waiting_input, run_notes
 from gpulayer.cli.jobs.submission import print_detached, print_dry_run, print_idle_gpus, print_notes, wait_seconds_of
 from gpulayer.cli.render import note, note_hint
-from gpulayer.cli.run.advice import OtherNodes, advise, gpu_notes, waits_in_project
+from gpulayer.cli.run.advice import OtherNodes, advise, gpu_notes
 from gpulayer.cli.run.options import ONLY_FOR_SUBMIT, only_for_submit
 from gpulayer.cli.transfers.upload_progress import UploadPrinter
 from gpulayer.client import origin
@@ -56,6 +55,8 @@ def run(
     outputs: tuple[str, ...] = (),
     copy_output: tuple[str, ...] = (),
     same_code: bool = False,
+    current_code: bool = False,
+    resume: bool = False,
     wait: str | None = None,
     detach: bool = False,
     dry_run: bool = False,
@@ -93,6 +94,10 @@ def run(
         Start with a private copy of this output directory, in order to resume from it. Repeatable.
     same_code
         Run it in the frozen code of the job that --after names, so that an evaluation fits that job's weights.
+    current_code
+        Run the files as they are when it starts. Otherwise, an edit of its code holds the job until job release.
+    resume
+        Continue from the saves in --checkpoint, although a job with another command or other code has made them.
     wait
         Wait up to this long, such as 5m, for the job to end. On a timeout, exit with 124 and leave it running.
     detach
@@ -119,15 +124,11 @@ def run(
     if snapshot and no_snapshot:
         raise InvalidRequest("--snapshot and --no-snapshot contradict each other", hint="remove one of them")
     chosen = snapshot if snapshot or no_snapshot else None
-    with_snapshot = partial(
-        origin.with_snapshot_options,
-        snapshot=chosen,
-        private=private_copy,
-        links=link,
-        outputs=outputs,
-        same_code=same_code,
-        copy_outputs=copy_output,
-    )
+
+    def with_snapshot(wanted: Run) -> Run:
+        wanted = origin.with_snapshot_options(wanted, chosen, private_copy, link, outputs, same_code, copy_output)
+        return origin.with_consent(wanted, current_code=current_code, resume=resume)
+
     try:
         return _run(keys, connection, wait_seconds, with_snapshot, is_attached=is_attached, dry_run=dry_run, json=json)
     except GpulayerError as error:
@@ -219,7 +220,7 @@ def _run(
         return follow(client, job, wanted, wait_seconds, while_queued=others.report_free_gpus)
     print_detached(response, json=json)
     if not json:
-        _note_queued(job, has_snapshot=snapshot is not None)
+        note(f"queued as {job.name}; see its output with: gpulayer job logs -f {job.name}")
     return 0
 
 
@@ -241,12 +242,6 @@ def _with_input(run: Run, *, is_attached: bool) -> Run:
     if not spec.interactive and has_waiting_input():
         note("note: a sweep or a detached job gets no standard input; for a file, use sh -c 'CMD < FILE'")
     return run
-
-
-def _note_queued(job: Job, *, has_snapshot: bool) -> None:
-    note(f"queued as {job.name}; see its output with: gpulayer job logs -f {job.name}")
-    if not has_snapshot and waits_in_project(job):
-        note("note: it has to wait, and will run the code as it is then; --private-copy freezes the code")
 
 
 def _run_from(keys: Mapping[str, Any]) -> Run:

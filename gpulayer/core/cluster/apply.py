@@ -47,6 +47,7 @@ from gpulayer.core.cluster.jobs import (
     requeues,
     retention,
     schedules,
+    start_holds,
     submission,
 )
 from gpulayer.core.cluster.monitoring import changes, notifications
@@ -220,6 +221,8 @@ HANDLERS = dict(
         _handles(cmd.RestartReplicas, job_control.restart_replicas),
         _handles(cmd.HoldReplica, holds.hold_replica),
         _handles(cmd.HoldJob, holds.hold_job),
+        _handles(cmd.ReportCode, start_holds.report_code),
+        _handles(cmd.ReleaseStart, start_holds.release_start),
         _handles(cmd.ScaleJob, scaling.scale_job),
         _handles(cmd.ParkJob, scaling.park_job),
         _handles(cmd.Autoscale, autoscaling.autoscale),

@@ -37,6 +37,7 @@ from gpulayer.model.jobs.restores import FoundDirectory
 from gpulayer.model.jobs.retention import Removal
 from gpulayer.model.jobs.schedule import Schedule, Span
 from gpulayer.model.jobs.secret import Sealed
+from gpulayer.model.jobs.start_hold import StartHold
 from gpulayer.model.jobs.used_models import ModelPin, UseStage
 from gpulayer.model.jobs.warnings import KeptCode
 from gpulayer.model.jobs.weight_sources import WeightSource
@@ -217,6 +218,21 @@ class HoldJob(Struct, frozen=True, kw_only=True):
 
     job: JobId
     held: bool
+
+
+class ReportCode(Struct, frozen=True, kw_only=True):
+    """Hold a waiting job whose code has changed, or lift that hold because the edit has been undone."""
+
+    job: JobId
+    hold: StartHold | None
+
+
+class ReleaseStart(Struct, frozen=True, kw_only=True):
+    """Let a job start in spite of its `start_hold`, from now on."""
+
+    job: JobId
+    spec: JobSpec | None = None
+    """Moves the job to a snapshot."""
 
 
 class ScaleJob(Struct, frozen=True, kw_only=True):
@@ -712,6 +728,8 @@ class WarnJob(Struct, frozen=True, kw_only=True):
     attempt: int
     code: KeptCode
     text: str
+    holds: bool = False
+    """Two tasks have written the same weights, so the remaining ones must not start."""
 
 
 class KeepInstance(Struct, frozen=True, kw_only=True):
@@ -1311,6 +1329,8 @@ Command: TypeAlias = (
     | RestartReplicas
     | HoldReplica
     | HoldJob
+    | ReportCode
+    | ReleaseStart
     | AcceptWeights
     | ScaleJob
     | ParkJob

@@ -15,7 +15,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.reasons.batches import DEPENDENCY, REQUEUED, RETRYING
 from gpulayer.model.reasons.checkpoints import CHECKPOINT_UNAVAILABLE
-from gpulayer.model.reasons.commands import CANCELLED, HELD_BY_USER, held_for_owner
+from gpulayer.model.reasons.commands import CANCELLED, HELD_BY_USER, held_at_start, held_for_owner
 from gpulayer.model.reasons.queue import GPU_HOURS_SPENT, PREEMPTED, deferred_until
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.serving.notebooks import is_notebook
@@ -115,6 +115,8 @@ def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
             return held_for_owner(job.owner)
         case "by_user":
             return HELD_BY_USER
+    if job.start_hold is not None:
+        return held_at_start(job.start_hold)
     if job.spent_budget is not None and not replica.attempts:
         return reason_of_budget(job)
     if job.begin_utc:

@@ -50,7 +50,7 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.replica import ReplicaStatus
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.nodes.node_view import NodeView
-from gpulayer.model.reasons.commands import CANCELLED
+from gpulayer.model.reasons.commands import CANCELLED, held_at_start
 from gpulayer.model.reasons.engines import BUILD_REPLACED
 from gpulayer.model.reasons.files import SYNCING
 from gpulayer.model.reasons.health import NOT_LISTENING, hold_instead_of_update
@@ -140,6 +140,7 @@ def job_view(
         use=job.use,
         agent=job.agent,
         spent_budget=job.spent_budget,
+        held_for=job.start_hold.cause if job.start_hold and not job.is_on_hold and not job.stopping else None,
         reservation=job.reservation if job.reservation is not None and job.queueing.waiting_replicas() else None,
     )
 
@@ -261,7 +262,8 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
     if job.stopping is not None:
         return job.stopping.reason
     if state == "running":
-        return reason_of_budget(job)  # for the further tasks of an array
+        # These are about the further tasks of an array.
+        return reason_of_budget(job) if job.start_hold is None else held_at_start(job.start_hold)
     if state == "stopping":
         return _reason_of_sync(replicas)
     if state == "parked":

@@ -11,7 +11,7 @@ from gpulayer.model.errors import Refused
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.code import RUNS_DIRECTORY, Snapshot
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.snapshot_paths import divided_snapshot, moved, run_directory, task_directory
+from gpulayer.model.jobs.snapshot_paths import divided_snapshot, is_same_project, moved, run_directory, task_directory
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.job_views.revisions import Revisions
 
@@ -21,7 +21,7 @@ def with_earlier_snapshots(state: ClusterState, spec: JobSpec) -> JobSpec:
     if spec.code is None or spec.snapshot is None:
         return spec
     awaited = [state.jobs[JobId(id)] for id in spec.dependencies if id in state.jobs]
-    alike = [job for job in sorted(awaited, key=lambda job: job.submitted_at_index) if _is_alike(job.spec, spec)]
+    alike = [job for job in sorted(awaited, key=lambda job: job.submitted_at_index) if is_same_project(job.spec, spec)]
     directories = [directory for job in alike for directory in _directories_of(job, spec)]
     # A snapshot of release 0.9.0 may write to the project too, through the links that were guessed.
     in_project = (job for job in alike if job.spec.snapshot is None or not job.spec.snapshot.is_private)
@@ -40,12 +40,6 @@ def _directories_of(earlier: Job, spec: JobSpec) -> list[str]:
         return []
     tasks = spec.awaited_tasks_of(earlier.id) if snapshot.has_task_directories else []
     return [task_directory(snapshot.directory, task) for task in tasks] or [snapshot.directory]
-
-
-def _is_alike(other: JobSpec, spec: JobSpec) -> bool:
-    if other.code is None or spec.code is None:
-        return False
-    return (other.code.project, other.requirements.user) == (spec.code.project, spec.requirements.user)
 
 
 def with_snapshot_of_rerun(earlier: JobSpec, spec: JobSpec, *, continues: bool) -> JobSpec:

@@ -24,6 +24,7 @@ from gpulayer.model.jobs.replica import DeviceShare, Endpoint, Exit, SetAside
 from gpulayer.model.jobs.replica_state import ReplicaState
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
+from gpulayer.model.jobs.start_hold import HoldCause
 from gpulayer.model.jobs.warnings import JobWarning
 from gpulayer.model.jobs.weight_sources import GotRevision, WeightSource
 from gpulayer.model.reasons.reason import Reason
@@ -175,6 +176,7 @@ class JobView(Struct, frozen=True, kw_only=True):
     use: ResourceUse | None = None
     agent: str | None = None
     spent_budget: LowBudget | None = None
+    held_for: HoldCause | None = None
     reservation: Reservation | None = None
     number: int = 0
 

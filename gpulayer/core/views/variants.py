@@ -6,6 +6,7 @@ own, so that `grid.2` still means the original, and no model or later job takes 
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 
 from msgspec.structs import replace
@@ -56,6 +57,15 @@ def as_variant(state: ClusterState, spec: JobSpec, command: Sequence[str] | None
     )
     validate_spec(spec)  # older versions of msgspec skip it in `replace`
     return spec
+
+
+def require_no_kept_results(earlier: Job, spec: JobSpec) -> None:
+    """Raise Refused if a rerun would write over the files of a kept job, which are in the user's own directory."""
+    if earlier.results.is_kept and spec.origin is not None and spec.snapshot is None:
+        message = f"{earlier.name} is kept, and a rerun would overwrite its results in {spec.workdir}"
+        raise Refused(
+            message, hint=f"run it in a private copy: gpulayer job rerun {earlier.id} -- {shlex.join(spec.argv)}"
+        )
 
 
 def other_revision_notes(earlier: JobSpec, spec: JobSpec) -> list[str]:

@@ -8,9 +8,12 @@ from collections.abc import Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.files.jobs.code_record import Record, Unknown, changed_files
+from gpulayer.files.jobs.code_guard import holding_changes
+from gpulayer.files.jobs.code_record import FOUND, Record, Unknown, changed_files
 from gpulayer.files.snapshots.manifest import edited_files, outdated_data, read_manifest
 from gpulayer.model.jobs.code import changed_text, is_source
+from gpulayer.model.jobs.start_hold import is_program
+from gpulayer.model.jobs.warnings import TEXT_LENGTH_MAX
 
 
 class Verdict(Struct, frozen=True):
@@ -19,6 +22,8 @@ class Verdict(Struct, frozen=True):
     """Why the code could not be examined."""
     data_warning: str = ""
     """Why a snapshot's copies of data, such as weights, may not be the ones that its owner means."""
+    hold_text: str = ""
+    """Why the job must not start."""
 
 
 def check_code(recorded: Record, name: str, environ: Mapping[str, str]) -> Verdict:
@@ -26,11 +31,18 @@ def check_code(recorded: Record, name: str, environ: Mapping[str, str]) -> Verdi
     snapshot = recorded.code.snapshot
     try:
         changed = changed_files(recorded, environ)
+        holding = holding_changes(recorded, changed, environ) if recorded.code.guard else []
         verdict = Verdict() if snapshot is None else _check_snapshot(snapshot.directory, recorded.code.project)
     except Unknown as error:
         return Verdict(problem=str(error))
     except OSError as error:
         return Verdict(problem=f"its snapshot cannot be read: {error.strerror}")
+    if holding:
+        return Verdict(hold_text=f"its code has changed since the submit: {changed_text(holding, 4)}"[:TEXT_LENGTH_MAX])
+    # What only the search for code has found is probably another job's result.
+    changed = [
+        path for path in changed if is_program(path) or not recorded.fingerprints.get(path, "").startswith(FOUND)
+    ]
     changed += verdict.changed
     program = recorded.code.program
     if program is not None and (now := _found_on_path(name, environ)) not in (None, program):

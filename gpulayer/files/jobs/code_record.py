@@ -24,6 +24,11 @@ from gpulayer.model.jobs.code import FINGERPRINTS_BYTES_MAX, FINGERPRINTS_MAX, C
 
 SECONDS_MAX = 2.0
 MISSING = "missing"
+# A fingerprint may begin with one of these (code_guard.py): the command reads the file, a command writes it, or only
+# the search for code beside Git has found it.
+INPUT = "input:"
+OUTPUT = "output:"
+FOUND = "found:"
 # A larger file is known by its size and its time.
 _HASHED_BYTES_MAX = 4 * 2**20
 # An untracked directory with more entries holds data.
@@ -33,6 +38,7 @@ _NO_SOURCES = (*OUTPUTS, "lightning_logs", "mlruns", "node_modules", "__pycache_
 _WORDS_MAX = 1000
 # The number of fields before the path, by the first character of a line of `git status --porcelain=v2`.
 _STATUS_FIELDS = {"1": 8, "u": 10}
+_STATUS_ID_FIELD = 6
 _SHA256_LENGTH = 64
 
 
@@ -48,8 +54,8 @@ class Record(NamedTuple):
 
 class _Status(NamedTuple):
     commit: str | None
-    tracked: list[str]
-    """The files and submodules that differ from the commit."""
+    tracked: dict[str, str]
+    """The files and submodules that differ from the commit, with their ids in it."""
     untracked: list[str]
 
 
@@ -77,7 +83,11 @@ class Examiner:
         return {path: self._fingerprint(path, commit) for path in paths}
 
     def differing(self, fingerprints: Mapping[str, str], commit: str | None) -> list[str]:
-        return [path for path, known in fingerprints.items() if self._fingerprint(path, commit) != known]
+        ids = {path: id_in(known) for path, known in fingerprints.items() if known != OUTPUT}
+        return [path for path, id in ids.items() if self._fingerprint(path, commit) != id]
+
+    def tracked(self) -> list[str]:
+        return self._git("ls-files", "-z")
 
     def changed_in_git(self, commit: str | None, fingerprints: Mapping[str, str]) -> list[str]:
         """Return the files that were as in `commit`, and no longer are."""
@@ -85,20 +95,17 @@ class Examiner:
         committed: dict[str, str] = {}
         if commit is not None and status.commit != commit:
             committed = self._ids_before(commit, status.commit)
-        changed = []
-        for path in {*status.tracked, *committed} - fingerprints.keys():
-            if path not in committed:
-                changed.append(path)
-            elif committed[path] == MISSING and not is_source(path):
-                continue  # it may have been there, untracked
-            elif path not in status.tracked or self._fingerprint(path, commit) != committed[path]:
-                changed.append(path)
-        return changed
+        before = {path: id for path, id in (status.tracked | committed).items() if path not in fingerprints}
+        # A file that the commit lacks is new, or was there as an untracked one.
+        existing = (path for path, id in before.items() if id != MISSING)
+        return [
+            path for path in existing if path not in status.tracked or self._fingerprint(path, commit) != before[path]
+        ]
 
     def _status(self) -> _Status:
         options = ("--porcelain=v2", "-z", "--branch", "--no-ahead-behind", "--no-renames", "--untracked-files=normal")
         commit = None
-        tracked = []
+        tracked = {}
         untracked = []
         for line in self._git("status", *options, "--ignore-submodules=untracked"):
             if found := re.fullmatch(r"# branch\.oid ([0-9a-f]+)", line):
@@ -106,7 +113,8 @@ class Examiner:
             elif line[0] == "?":
                 untracked.append(line[2:])
             elif line[0] in _STATUS_FIELDS:
-                tracked.append(line.split(" ", _STATUS_FIELDS[line[0]])[-1])
+                fields = line.split(" ", _STATUS_FIELDS[line[0]])
+                tracked[fields[-1]] = _id_or_missing(fields[_STATUS_ID_FIELD])
         return _Status(commit, tracked, untracked)
 
     def _ids_before(self, commit: str, now: str | None) -> dict[str, str]:
@@ -115,7 +123,7 @@ class Examiner:
             raise Unknown("the repository has no commit")
         lines = self._git("diff-tree", "-r", "-z", "--no-renames", "--no-abbrev", commit, now, "--")
         ids = (description.split()[2] for description in lines[::2])
-        return {path: id if id.strip("0") else MISSING for path, id in zip(lines[1::2], ids, strict=True)}
+        return {path: _id_or_missing(id) for path, id in zip(lines[1::2], ids, strict=True)}
 
     def _untracked_sources(self, untracked: Sequence[str]) -> Iterator[str]:
         """Git names a directory in place of its files. Those nearest to the root are searched first."""
@@ -125,24 +133,12 @@ class Examiner:
             if not unvisited:
                 return
             directory = unvisited.popleft()
-            for entry in self._entries_with_sources(directory):
+            self._seconds_left()
+            for entry in entries_with_sources(self._root, directory):
                 if entry.is_dir(follow_symlinks=False):
                     unvisited.append(f"{directory}{entry.name}/")
                 elif is_source(entry.name):
                     yield directory + entry.name
-
-    def _entries_with_sources(self, directory: str) -> list[os.DirEntry[str]]:
-        self._seconds_left()
-        path = os.path.join(self._root, directory).rstrip("/")
-        is_output = has_output_name(os.path.basename(path), _NO_SOURCES) and not os.path.exists(f"{path}/__init__.py")
-        if is_output or is_environment(path):
-            return []
-        try:
-            with os.scandir(path) as listing:
-                entries = list(islice(listing, _UNTRACKED_ENTRIES_MAX + 1))
-        except OSError:
-            return []
-        return [] if len(entries) > _UNTRACKED_ENTRIES_MAX else sorted(entries, key=lambda entry: entry.name)
 
     def _fingerprint(self, path: str, commit: str | None) -> str:
         self._seconds_left()
@@ -150,16 +146,17 @@ class Examiner:
         try:
             found = os.lstat(whole_path)
             if stat.S_ISLNK(found.st_mode):
-                return _blob_id(os.fsencode(os.readlink(whole_path)), commit)
+                return blob_id(os.fsencode(os.readlink(whole_path)), commit)
             if stat.S_ISDIR(found.st_mode) and os.path.exists(f"{whole_path}/.git"):
                 inner_commit, fingerprints = Examiner(whole_path, self._env, self._deadline).uncommitted()
-                return f"{inner_commit}{digest_of(fingerprints) or ''}"
+                sources = {path: each for path, each in fingerprints.items() if is_source(path)}
+                return f"{inner_commit}{digest_of(sources) or ''}"
             if not stat.S_ISREG(found.st_mode):
                 return MISSING
             if found.st_size > _HASHED_BYTES_MAX:
                 return f"{found.st_size}-{found.st_mtime_ns}"
             with open(whole_path, "rb") as file:
-                return _blob_id(file.read(_HASHED_BYTES_MAX), commit)
+                return blob_id(file.read(_HASHED_BYTES_MAX), commit)
         except OSError:
             return MISSING
 
@@ -193,8 +190,7 @@ def record(project: Project, named: Sequence[str], program: str | None, environ:
     else:
         commit = None
         fingerprints = changes = examiner.fingerprints(named, None)
-    size = sum(len(ascii(path)) + len(each) for path, each in fingerprints.items())
-    if len(fingerprints) > FINGERPRINTS_MAX or size > FINGERPRINTS_BYTES_MAX:
+    if not fits_a_request(fingerprints):
         raise Unknown("too many files are not committed")
     code = Code(
         basis="git" if project.is_git else "files",
@@ -204,6 +200,19 @@ def record(project: Project, named: Sequence[str], program: str | None, environ:
         program=program,
     )
     return Record(code, fingerprints)
+
+
+def fits_a_request(fingerprints: Mapping[str, str]) -> bool:
+    size = sum(len(ascii(path)) + len(INPUT) + len(each) for path, each in fingerprints.items())
+    return len(fingerprints) <= FINGERPRINTS_MAX and size <= FINGERPRINTS_BYTES_MAX
+
+
+def id_in(fingerprint: str) -> str:
+    return fingerprint.rpartition(":")[2]
+
+
+def _id_or_missing(id: str) -> str:
+    return id if id.strip("0") else MISSING
 
 
 def changed_files(recorded: Record, environ: Mapping[str, str]) -> list[str]:
@@ -236,6 +245,20 @@ def named_files(argv: Sequence[str], directory: str, root: str) -> list[str]:
     return list(found)
 
 
+def entries_with_sources(root: str, directory: str) -> list[os.DirEntry[str]]:
+    """Return nothing for outputs, environments and data. The root itself may have any name."""
+    path = os.path.join(root, directory).rstrip("/") or "/"
+    is_output = has_output_name(os.path.basename(path), _NO_SOURCES) and not os.path.exists(f"{path}/__init__.py")
+    if directory and (is_output or is_environment(path)):
+        return []
+    try:
+        with os.scandir(path) as listing:
+            entries = list(islice(listing, _UNTRACKED_ENTRIES_MAX + 1))
+    except OSError:
+        return []
+    return [] if len(entries) > _UNTRACKED_ENTRIES_MAX else sorted(entries, key=lambda entry: entry.name)
+
+
 def is_input(path: str) -> bool:
     """Return whether a file that a command names is unlikely to be written by other jobs."""
     is_written = path.endswith((".log", *DATABASE_SUFFIXES)) or is_among_outputs(path, OUTPUTS)
@@ -249,7 +272,7 @@ def digest_of(fingerprints: Mapping[str, str]) -> str | None:
     return hashlib.sha256(os.fsencode(listing)).hexdigest()
 
 
-def _blob_id(content: bytes, commit: str | None) -> str:
+def blob_id(content: bytes, commit: str | None) -> str:
     algorithm = "sha256" if len(commit or "") == _SHA256_LENGTH else "sha1"
     return hashlib.new(algorithm, b"blob %d\0%b" % (len(content), content), usedforsecurity=False).hexdigest()
 

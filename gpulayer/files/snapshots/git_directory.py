@@ -75,6 +75,14 @@ def add_git_directory(directory: str, root: str, commit: str, manifest: Manifest
             _write(f"{directory}/{_CHANGES}", json.dumps(changes._asdict()))
 
 
+def reset_to(snapshot: str, commit: str) -> None:
+    """Give another commit to a snapshot whose files have been put back as they were then. Raises OSError."""
+    with suppress(FileNotFoundError):
+        os.unlink(f"{snapshot}/{_CHANGES}")
+    if os.path.isfile(f"{snapshot}/.git"):  # otherwise Git would find the project's own repository
+        run_git(snapshot, "reset", "--quiet", commit)
+
+
 def hide_links(snapshot: str, paths: Iterable[str]) -> None:
     """Add paths to the snapshot's own excludes, if it has any. Raises OSError."""
     patterns = "".join(f"\n/{_as_pattern(path)}" for path in paths if not path.startswith("../"))

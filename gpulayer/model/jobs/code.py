@@ -60,6 +60,12 @@ class Code(Struct, frozen=True, kw_only=True):
     snapshot: Snapshot | None = None
     variables: str | None = None
     """Equal for two sweeps with the same variables. It is a digest with a key that only the user's machine has."""
+    guard: str | None = None
+    """A digest of the fingerprints. While it is set, a change of the code holds the job (files/jobs/code_guard.py)."""
+    sources: str | None = None
+    """Without a snapshot: a digest of the programs and settings that the commit lacks. No document changes it."""
+    holds_on_overwrite: bool = False
+    """The remaining tasks are held when two have written the same weights."""
 
     @property
     def identity(self) -> tuple[object, ...]:

@@ -50,6 +50,13 @@ def has_independent_tasks(spec: JobSpec) -> bool:
     return spec.completions is not None or (spec.replicas > 1 and spec.nodes is None)
 
 
+def is_same_project(one: JobSpec, other: JobSpec) -> bool:
+    """Return whether two jobs from `gpulayer run` have the same project and the same account."""
+    if one.code is None or other.code is None:
+        return False
+    return (one.code.project, one.requirements.user) == (other.code.project, other.requirements.user)
+
+
 def divided_snapshot(spec: JobSpec) -> str | None:
     """Return the job's snapshot, if each task works in a copy of it."""
     snapshot = spec.snapshot

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from gpulayer.model.jobs.start_hold import StartHold
 from gpulayer.model.reasons.kind import NO_ACTION, ReasonKind
 from gpulayer.model.reasons.reason import Reason
 
@@ -43,6 +44,18 @@ def held_for_owner(owner: str) -> Reason:
     """Return the reason of a batch job that stays out of the queue until its owner has access again."""
     hint = f"an admin sees why with `gpulayer cluster people {owner}`"
     return HELD.reason(f"held while {owner} has no access", hint=hint)
+
+
+_AS_SUBMITTED = "`gpulayer job release --as-submitted JOB` runs the submitted code in a snapshot"
+_START_HOLD_HINTS = {
+    "code": f"undo the edit; or `gpulayer job release JOB` runs today's code; or {_AS_SUBMITTED}",
+    "weights": "cancel it, and submit it with --snapshot; or `gpulayer job release JOB` lets the tasks go on",
+    "predecessor": f"{_AS_SUBMITTED} with those outputs",
+}
+
+
+def held_at_start(hold: StartHold) -> Reason:
+    return HELD.reason(f"held: {hold.text}", hint=_START_HOLD_HINTS[hold.cause])
 
 
 HELD_BY_USER = HELD.reason("held by a user", hint="`gpulayer job release JOB` returns it to the queue")

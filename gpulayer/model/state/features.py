@@ -575,6 +575,15 @@ _ROWS: tuple[Feature, ...] = (
     ),
     Feature(level=9, name="root for admins", formats=("Requirements.avoids_root", "Capabilities.runs_jobs_as_root")),
     Feature(level=9, name="drains that repeat no run", formats=("StopDrained.ends_unrepeatable",)),
+    Feature(
+        level=9,
+        name="holding a job whose code has changed",
+        formats=(
+            *("ReportCode", "ReleaseStart", "Job.start_hold", "WarnJob.holds"),
+            *("Code.guard", "Code.sources", "Code.holds_on_overwrite"),
+            *("StartHold.cause=code", "StartHold.cause=weights", "StartHold.cause=predecessor"),
+        ),
+    ),
     # Add new features above this line.
 )
 

@@ -40,6 +40,8 @@ LATER_TROUBLE = (
 )
 KINDS = (*TROUBLE, "job.succeeded", "job.cancelled", *LATER_TROUBLE, "results.expired", "job.interrupted")
 TEST = "notification.test"
+# A job that is held at its start gives no result either, so this goes wherever job.failed goes.
+NEEDS_RELEASE = "job.needs_release"
 
 
 class Destination(Struct, frozen=True, kw_only=True):
@@ -55,6 +57,8 @@ class Destination(Struct, frozen=True, kw_only=True):
     """The kinds that it gets from the whole cluster. It also gets all events of the jobs that name it."""
 
     def wants(self, kind: str) -> bool:
+        if kind == NEEDS_RELEASE:
+            kind = "job.failed"
         return kind in self.events or (self.events == TROUBLE and kind in LATER_TROUBLE)
 
     @property

@@ -25,6 +25,7 @@ from gpulayer.model.jobs.replica import Assignment, DeviceShare, Outcome, SetAsi
 from gpulayer.model.jobs.reported import StoredResults
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
+from gpulayer.model.jobs.start_hold import StartHold
 from gpulayer.model.jobs.used_models import ModelPin, UseStage
 from gpulayer.model.jobs.warnings import JobWarning
 from gpulayer.model.jobs.weight_sources import GotRevision, WeightSource
@@ -276,6 +277,8 @@ class StoredJob(Struct, frozen=True, kw_only=True):
     """For a service: the teams' hosts that it may go on using, because it was there before (guests.py)."""
     is_under_memory_policy: bool = False
     """It was submitted while the cluster limited memory (model/scheduling/memory_policy.py)."""
+    start_hold: StartHold | None = None
+    """While it is set, nothing more of it is placed (core/cluster/jobs/start_holds.py)."""
 
     @property
     def principal(self) -> Principal:

@@ -21,12 +21,15 @@ from gpulayer.files.jobs.code_record import Record
 from gpulayer.files.snapshots.outputs import take_outputs
 from gpulayer.model.jobs.code import Code
 from gpulayer.runtime.process.sandbox.sandbox_account import enter_sandbox
+from gpulayer.shim.account import enter, parse_account
 
 
 def serve(request: dict[str, Any]) -> dict[str, Any]:
     code = msgspec.convert(request["code"], Code)
     try:
-        if request["sandbox"] is not None:
+        if (account := parse_account(request.get("account"))) is not None:  # the job is still waiting
+            enter(account, request["sandbox"])
+        elif request["sandbox"] is not None:
             enter_sandbox(Path(request["sandbox"]))
         os.umask(request["umask"])
         if request["action"] == "outputs":
@@ -40,7 +43,8 @@ def serve(request: dict[str, Any]) -> dict[str, Any]:
     except ValueError as error:
         return {"problem": str(error)}
     verdict = check_code(Record(code, request["fingerprints"]), request["name"], request["variables"])
-    return {"changed": verdict.changed, "problem": verdict.problem, "data_warning": verdict.data_warning}
+    response: dict[str, Any] = msgspec.to_builtins(verdict)
+    return response
 
 
 def main() -> None:

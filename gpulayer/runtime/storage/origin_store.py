@@ -82,6 +82,13 @@ class OriginStore:
         except (OSError, ValueError, LookupError, TypeError):
             return None
 
+    def empty_sandbox(self) -> Path:
+        """Return a sandbox for a process that acts for a job which has none yet. Raises OSError."""
+        sandbox = self._directory / "sandbox"
+        for name in ("work", "tmp"):
+            (sandbox / name).mkdir(parents=True, exist_ok=True)
+        return sandbox
+
     def remove(self, ids: Container[str]) -> None:
         """Raises OSError."""
         with self._changing:

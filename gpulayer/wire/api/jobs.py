@@ -26,6 +26,7 @@ from gpulayer.model.jobs.replica import DeviceShare, Exit, SandboxState
 from gpulayer.model.jobs.replica_state import ReplicaState
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
+from gpulayer.model.jobs.start_hold import HoldCause
 from gpulayer.model.jobs.used_models import UsedModel
 from gpulayer.model.jobs.warnings import WarningCode
 from gpulayer.model.jobs.weight_sources import WeightSource
@@ -221,6 +222,7 @@ class JobFields(Named):
     owner: Annotated[str | None, doc("Who submitted it; null if that was not recorded.")]
     agent: Annotated[str | None, doc("The id of the agent's token that has submitted it for its owner.")]
     budget_renews_at_utc: Annotated[Utc | None, doc("While it waits for its owner's GPU-hours: when they renew.")]
+    held_for: Annotated[HoldCause | None, doc("Why gpulayer holds it. null while a person holds it too.")]
     user_job: Annotated[bool, doc("It was submitted with the role user, and runs under an unprivileged account.")]
     kind: Kind
     state: JobState
@@ -327,6 +329,7 @@ class JobCode(TypedDict):
     commit: str | None
     changes: Annotated[str | None, doc("A digest of the uncommitted changes, or of the command's files outside Git.")]
     program: Annotated[str | None, doc("The full path of the command's program.")]
+    guard: Annotated[str | None, doc("A digest of the recorded files. null if a change does not hold the job.")]
     snapshot: Annotated[str | None, doc("The copy of the project in which the job runs.")]
     private: Annotated[bool, doc("The snapshot shares only the links that its project has declared.")]
     task_directories: Annotated[bool, doc("Task N works in a copy of the snapshot, beside it and named task-N.")]
@@ -557,6 +560,7 @@ def _job_fields(view: JobView, spec: JobSpec) -> JobFields:
         "owner": view.owner or None,
         "agent": view.agent,
         "budget_renews_at_utc": budget.renews_at_utc if budget is not None and budget.hours else None,
+        "held_for": view.held_for,
         "user_job": spec.requirements.user is not None,
         "kind": view.kind,
         "state": view.state,
@@ -823,6 +827,7 @@ def _code_to_json(code: Code) -> JobCode:
         "commit": code.commit,
         "changes": code.changes,
         "program": code.program,
+        "guard": code.guard,
         "snapshot": None if snapshot is None else snapshot.directory,
         "private": snapshot is not None and snapshot.is_private,
         "task_directories": snapshot is not None and snapshot.has_task_directories,

@@ -21,6 +21,7 @@ from gpulayer.model.redaction import WithSecrets
 from gpulayer.wire.api.schema import doc
 
 _Id: TypeAlias = Annotated[str, Meta(pattern="^[0-9a-f]{32}$")]
+_Digest: TypeAlias = Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]
 _Word: TypeAlias = Annotated[str, Meta(pattern="^[!-~]{1,64}$")]
 _Path: TypeAlias = Annotated[str, Meta(max_length=PATH_BYTES_MAX, pattern="^/[^\\x00]*$")]
 _Size: TypeAlias = Annotated[int, Meta(ge=0, le=65535)]
@@ -55,6 +56,7 @@ class SurveyedNode(TypedDict):
     cluster: NotRequired[Annotated[str, doc("The id of its cluster.")]]
     records_code: NotRequired[Annotated[bool, doc("Its cluster accepts `code` and `fingerprints`.")]]
     has_private_snapshots: NotRequired[Annotated[bool, doc("Its cluster accepts all keys of `code.snapshot`.")]]
+    holds_on_changes: NotRequired[Annotated[bool, doc("Its cluster accepts `code.guard` and what goes with it.")]]
 
 
 class SurveyedJson(TypedDict):
@@ -112,13 +114,16 @@ class CodeBody(Struct, frozen=True, kw_only=True):
     basis: Basis
     project: _Path
     commit: Annotated[str, Meta(pattern="^[0-9a-f]{40}([0-9a-f]{24})?$")] | None = None
-    changes: Annotated[str, Meta(pattern="^[0-9a-f]{64}$")] | None = None
+    changes: _Digest | None = None
     program: _Path | None = None
     snapshot: SnapshotBody | None = None
     variables: Annotated[
         Annotated[str, Meta(pattern="^[0-9a-f]{32}$")] | None,
         doc("A keyed digest of the shell's variables. Arrays that differ in it are not collected together."),
     ] = None
+    guard: Annotated[_Digest | None, doc("A digest of the `fingerprints`. With it, changed code holds the job.")] = None
+    sources: Annotated[_Digest | None, doc("A digest of the programs and settings that the commit lacks.")] = None
+    holds_on_overwrite: Annotated[bool, doc("Hold a sweep when two tasks have written the same weights.")] = False
 
     def code(self) -> Code:
         return convert(self, Code, from_attributes=True)

@@ -7,13 +7,13 @@ import uuid
 import pytest
 
 from gpulayer.cli.run import advice
-from gpulayer.cli.run.advice import OtherNodes, account_setup, advise, gpu_notes, waits_in_project
+from gpulayer.cli.run.advice import OtherNodes, account_setup, advise, gpu_notes
 from gpulayer.cli.run.borrowing import Lender, find_lender, run_borrowing
 from gpulayer.client import requests
 from gpulayer.client.origin import NOT_SHARED, OTHER_ACCOUNT
-from gpulayer.model.errors import InvalidRequest, NotFound, Refused, Unreachable
+from gpulayer.model.errors import InvalidRequest, NotFound, Refused
 from tests.cli import transcripts
-from tests.cli.statuses import batch, outlook, replica
+from tests.cli.statuses import batch, replica
 
 shown = transcripts.shown
 
@@ -96,24 +96,6 @@ def test_a_job_that_gets_other_gpus_than_expected_has_a_note(shown, monkeypatch)
             others.report_free_gpus()
             others.report_free_gpus()
     assert shown.text == shown.snapshot
-
-
-@pytest.mark.parametrize(
-    ("changes", "expected"),
-    [
-        ({}, True),
-        ({"outlook": outlook()}, True),
-        ({"outlook": outlook("now")}, False),
-        ({"state": "running"}, False),
-        ({"origin": None}, False),
-        ({"origin": {"code": {"snapshot": "/s/1"}}}, False),
-        (None, False),
-    ],
-)
-def test_only_a_queued_job_without_a_snapshot_waits_in_its_project(shown, changes, expected):
-    queued = batch(state="waiting", origin={"code": {"snapshot": None}})
-    status = Unreachable("no leader") if changes is None else queued | changes
-    assert waits_in_project(shown.handle(status=status)) is expected
 
 
 def test_a_command_borrows_only_if_its_enclosing_job_is_in_the_way(shown, monkeypatch):

@@ -29,7 +29,6 @@ def run(shown, monkeypatch, tmp_path):
     monkeypatch.setattr(
         follow, "follow", lambda client, job, run, seconds, **_: shown.remark(f"follows {seconds}") or 7
     )
-    monkeypatch.setattr(command, "waits_in_project", lambda job: True)
     monkeypatch.setattr(origin, "dry_run", lambda *_: {"fits": True, "replicas": [], "summary": "it fits"})
 
     def show(line="train", *, nodes=(HERE,), response=None, has_input=False, remark="", **options):

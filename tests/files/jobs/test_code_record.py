@@ -45,9 +45,9 @@ def test_an_edit_a_stash_a_removal_and_another_branch_are_found(repository):
     git(repository, "stash")
     assert (changes(clean), changes(dirty)) == ([], ["b c.py"])
     git(repository, "mv", "a.py", "z.py")
-    assert changes(clean) == ["a.py", "z.py"]
+    assert changes(clean) == ["a.py"]
     commit(repository, {})
-    assert changes(clean) == ["a.py", "z.py"]
+    assert changes(clean) == ["a.py"]
 
 
 def test_the_results_of_other_jobs_are_not_code_but_an_ignored_configuration_of_the_command_is(repository):

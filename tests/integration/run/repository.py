@@ -48,3 +48,10 @@ def declare_as_advised(refusal):
     """Put the declaration that a refusal proposes into the file that it names, which has none yet."""
     lists, path = re.search(r"add (.*) to \[tool.gpulayer] in (.*?);", refusal).groups()
     Path(path).write_text("[tool.gpulayer]\n" + lists.replace("] and ", "]\n") + "\n")
+
+
+def ended_anyway(project, job):
+    """Like `ended`, but release the job if gpulayer holds it."""
+    if project.daemon.wait_job(job, lambda status: status["held_for"] or status["ended_at_utc"])["held_for"]:
+        project.cli("job", "release", job)
+    return ended(project, job)

@@ -34,9 +34,8 @@ def result_of(status):
 
 def test_an_edit_while_queued_is_named_everywhere_and_does_not_reach_a_snapshot(project, first_commit):
     after = blocker(project)
-    code, output, errors = project.run("--detach", *after, PYTHON, "train.py", "plain")
+    code, output, errors = project.run("--detach", "--current-code", *after, PYTHON, "train.py", "plain")
     assert code == 0
-    assert "--private-copy freezes the code" in errors
     plain = output.decode().strip()
     after = ("--after", plain)
     code, output, errors = project.run(
@@ -44,7 +43,6 @@ def test_an_edit_while_queued_is_named_everywhere_and_does_not_reach_a_snapshot(
     )
     assert "also for writing: data/train.bin\n" in errors
     assert "copied as they are now: out/\n" in errors
-    assert "freezes" not in errors
     frozen = output.decode().strip()
     reader = project.queue("--snapshot", "--after", plain, "grep", "plain", "out/result")
     second_commit = commit(project.directory, {"model.py": "NAME = 'second'"})
@@ -141,7 +139,9 @@ def test_a_project_makes_snapshots_its_default_also_in_a_subdirectory_and_from_p
 @pytest.mark.full
 def test_a_sweep_outside_git_names_the_tasks_that_ran_other_code(project):
     write(project.directory, {"a.sh": 'test "$GPULAYER_INDEX" != 1 || echo >> a.sh\n'})
-    status, said = ended(project, project.queue("--completions", "4", "--parallelism", "1", "sh", "a.sh"))
+    status, said = ended(
+        project, project.queue("--completions", "4", "--parallelism", "1", "--current-code", "sh", "a.sh")
+    )
     assert "the code has changed since the submit: a.sh (tasks 2-3)" in said
     assert status["origin"]["code"]["basis"] == "files"
 

@@ -55,6 +55,11 @@ def test_tasks_on_two_nodes_are_told_apart(tmp_path):
             for task in "01":
                 assert "may be from another task" in project.cli("job", "cp", f"{grid}.{task}:out/model.pt", "-")[2]
                 assert project.cli("job", "cp", f"{grid}.{task}:out/{task}/n.txt", "-")[::2] == (0, "")
+            write(project.directory, {"a.sh": "true"})
+            waiting = [project.queue("--begin", "+1h", "--node", each, "sh", "a.sh") for each in ("n1", "n2")]
+            write(project.directory, {"a.sh": "false"})
+            for job in waiting:
+                project.daemon.wait_job(job, lambda status: status["held_for"] == "code")
     finally:
         hosts.end()
 
@@ -82,11 +87,13 @@ def test_a_root_daemon_lists_and_follows_links_with_the_users_rights_alone():
                 command = [*switch, sys.executable, "-m", "gpulayer", *arguments]
                 return subprocess.run(command, cwd=project, env=env, input="", capture_output=True, text=True)
 
+            as_alice("run", "--detach", "--name", "later", "--begin", "+1h", "cat", "data/train.txt")
             sweep = "--name", "grid", "--link", "data", "--completions", "2", "--parallelism", "1"
             as_alice("run", "--detach", *sweep, "sh", "-c", "echo $GPULAYER_INDEX > data/train.txt")
             waited = as_alice("job", "wait", "grid").stderr
             assert "while it ran: data/train.txt" in waited
             assert "overwrite each other's files: data/train.txt" in waited
+            daemon.wait_job("later", lambda status: status["held_for"] == "code")  # the sweep has replaced its input
             assert as_alice("job", "cp", "grid.1:data/train.txt", "-").stdout == "1\n"
             assert "has replaced it" in as_alice("job", "cp", "grid.0:data/train.txt", "-").stderr
             refused = as_alice("job", "cp", "grid.1:elsewhere/roots.txt", "-")

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from tests.integration.run.repository import blocker, commit, ended, write
+from tests.integration.run.repository import blocker, commit, ended, ended_anyway, write
 
 pytestmark = pytest.mark.shared_daemon
 
@@ -17,7 +17,7 @@ TOGETHER = "; touch saved-$GPULAYER_INDEX; until test -e saved-0 -a -e saved-1; 
 
 
 def finished(project, *arguments):
-    return ended(project, project.queue("--gpus", "0", *arguments))[0]
+    return ended_anyway(project, project.queue("--gpus", "0", *arguments))[0]
 
 
 def warnings_of(status):

@@ -12,9 +12,11 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, rejected
 from gpulayer.core.cluster.commands import WarnJob
+from gpulayer.core.cluster.jobs.start_holds import held
 from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.model import ranges
 from gpulayer.model.ids import JobId
+from gpulayer.model.jobs.start_hold import StartHold
 from gpulayer.model.jobs.warnings import TEXT_LENGTH_MAX, JobWarning, KeptCode
 from gpulayer.model.state.cluster import ClusterState, Job
 
@@ -27,7 +29,10 @@ def warn_job(state: ClusterState, command: WarnJob) -> Applied:
     job = state.jobs.get(command.job)
     if job is None or not job.is_live:
         return rejected(state, "refused", f"job {command.job} has ended")
-    return finish(state, with_warning(job, command.code, command.text, command.replica), ())
+    job = with_warning(job, command.code, command.text, command.replica)
+    if command.holds and job.spec.code is not None and job.spec.code.holds_on_overwrite and job.queueing.unplaced:
+        return finish(state, *held(state, job, StartHold(cause="weights", text=command.text.partition("; ")[0])))
+    return finish(state, job, ())
 
 
 def with_warning(job: Job, code: KeptCode, text: str, replica: int) -> Job:

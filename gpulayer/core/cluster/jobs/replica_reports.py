@@ -29,7 +29,7 @@ from gpulayer.core.cluster.instances import (
     with_replica,
     without_instance,
 )
-from gpulayer.core.cluster.jobs import images, relocation, rival_attempts, shared_directory
+from gpulayer.core.cluster.jobs import images, relocation, rival_attempts, shared_directory, start_holds
 from gpulayer.core.cluster.jobs.job_control import unknown_job
 from gpulayer.core.cluster.jobs.termination import by_policy, finish
 from gpulayer.core.cluster.nodes import node_blocks, registry
@@ -38,8 +38,10 @@ from gpulayer.core.cluster.services import failed_moves, groups, updates
 from gpulayer.model.access.closed_services import can_move_to_filter
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment, Outcome
+from gpulayer.model.jobs.start_hold import StartHold
 from gpulayer.model.nodes.node import Accelerator
 from gpulayer.model.reasons.batches import REPLICA_ENDED, REQUEUED, RETRYING, SUPERSEDED
+from gpulayer.model.reasons.commands import HELD
 from gpulayer.model.reasons.gpus import DEVICE_UNAVAILABLE
 from gpulayer.model.reasons.health import LISTENS_WITHOUT_KEY
 from gpulayer.model.reasons.services import MOVED
@@ -270,6 +272,9 @@ def replica_refused(state: ClusterState, command: cmd.ReplicaRefused) -> Applied
         job = inheriting(state, job)
     if command.reason.code in checkpoints.REFUSALS:
         job, more = checkpoints.after_refusal(state, job, assignment, command.reason)
+    if command.reason.code == HELD.code and start_holds.is_watched(job):
+        hold = StartHold(cause="code", text=command.reason.text, node=node_name(state, assignment.node))
+        job, more = start_holds.held(state, job, hold)
     applied = finish(state, job, events + more)
     return replace(applied, events=applied.events + observed_events)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Iterator
 
+from gpulayer.model.errors import Refused
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.snapshot_paths import run_directory
@@ -72,6 +73,25 @@ def _of_shared_checkpoint(state: ClusterState, earlier: Job, spec: JobSpec) -> I
         fact = "its saves may be those of another job that has used the same checkpoint directory"
         names = [f"{job.name} ({job.id})" for job in others]
         yield naming(fact, names, "give each experiment a --checkpoint of its own")
+
+
+def require_own_checkpoint(state: ClusterState, spec: JobSpec, owner: str, *, has_saves: bool) -> None:
+    """Raise Refused if a new job would resume from the saves of a job with another command or other code."""
+    if (directory := _directory_of(spec)) is None:
+        return
+    sharing = (job for job in state.jobs.values() if _shares_directory(job.spec, spec))
+    writers = (job for job in sharing if job.is_live or (has_saves and job.attempts))
+    latest = max(writers, key=lambda job: job.submitted_at_index, default=None)
+    if latest is None or (latest.spec.argv, _version_of(latest.spec)) == (spec.argv, _version_of(spec)):
+        return
+    name = latest.name if latest.owner == owner else "another owner's job"
+    difference = "other code" if latest.spec.argv == spec.argv else "another command"
+    message = f"the job would resume from the saves of {name} in {directory}, which has {difference}"
+    raise Refused(message, hint="give it a --checkpoint of its own; or add --resume to continue from those saves")
+
+
+def _version_of(spec: JobSpec) -> object:
+    return None if spec.code is None else (spec.code.commit, spec.code.sources or spec.code.changes)
 
 
 def _directory_of(spec: JobSpec) -> str | None:

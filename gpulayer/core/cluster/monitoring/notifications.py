@@ -26,6 +26,7 @@ from gpulayer.model.state.features import level_of
 from gpulayer.model.state.notification import (
     DESTINATIONS_MAX,
     KINDS,
+    NEEDS_RELEASE,
     PER_KIND_MAX,
     TEST,
     TEXT_MAX,
@@ -163,7 +164,7 @@ def _news(before: ClusterState, after: ClusterState, event: Event) -> Iterator[_
     kind = _ENDS.get(data["result"], "job.failed") if event.kind == "job.ended" else event.kind
     if is_interruption(after, event):
         kind = "job.interrupted"
-    if kind not in (*KINDS, TEST, "node.changed"):
+    if kind not in (*KINDS, NEEDS_RELEASE, TEST, "node.changed"):
         return
     notice = _notice_of(after, event, kind, event.text)
     trouble = trouble_begun(after, event)

@@ -28,6 +28,7 @@ FIELDS = (
     "begin_utc",
     "is_on_hold",
     "is_held_for_owner",
+    "start_hold",
     "kept_hosts",
     "spent_budget",
     "claims",
@@ -56,7 +57,7 @@ class Queueing(Struct, frozen=True):
         """Whether other jobs, a start time, a hold or its owner's budget keep all of it out of the queue."""
         job = self.job
         awaits_budget = job.spent_budget is not None and (job.tasks is None or not job.replicas)
-        return bool(job.awaited or job.begin_utc or job.is_on_hold or awaits_budget)
+        return bool(job.awaited or job.begin_utc or job.is_on_hold or job.start_hold or awaits_budget)
 
     def waiting_replicas(self) -> list[int]:
         """Return the indexes of the replicas that need a placement and are not blocked."""

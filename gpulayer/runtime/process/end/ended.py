@@ -28,3 +28,5 @@ class Finding(NamedTuple):
 
     code: KeptCode
     text: str
+    holds: bool = False
+    """The remaining tasks must not start."""

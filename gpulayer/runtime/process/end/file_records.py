@@ -10,6 +10,7 @@ import trio
 from gpulayer.files.records.collisions import Comparison, Written, find_collisions
 from gpulayer.files.records.linked_data import load
 from gpulayer.files.records.task_files import RECORD_NAME, EndRequest, LinkedAtStart, TaskFiles, record_task, unpacked
+from gpulayer.files.snapshots.plan import WEIGHTS_SUFFIXES
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.code import OWN_DIRECTORY
 from gpulayer.model.jobs.snapshot_paths import has_independent_tasks
@@ -38,7 +39,9 @@ class FileRecords:
             findings.append(Finding("project_changed", text))
         if has_independent_tasks(spec) and (collisions := await self._collisions(ended, record)):
             text = naming("its tasks seem to overwrite each other's files", collisions, SEPARATE_TASKS)
-            findings.append(Finding("tasks_overwrite", text))
+            are_weights = any(path.endswith(WEIGHTS_SUFFIXES) for path in collisions)
+            holds = are_weights and spec.code is not None and spec.code.holds_on_overwrite
+            findings.append(Finding("tasks_overwrite", text, holds))
         return findings
 
     async def _collisions(self, ended: Ended, record: TaskFiles) -> list[str]:

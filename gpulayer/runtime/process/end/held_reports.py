@@ -62,7 +62,14 @@ class HeldReports:
 
     def _warning(self, id: AttemptId, finding: Finding) -> LogReport:
         text = finding.text[:TEXT_LENGTH_MAX]
-        report = WarnJob(job=id.replica.job, replica=id.replica.index, attempt=id.attempt, code=finding.code, text=text)
+        report = WarnJob(
+            job=id.replica.job,
+            replica=id.replica.index,
+            attempt=id.attempt,
+            code=finding.code,
+            text=text,
+            holds=finding.holds,
+        )
         return readable_at(self._feature_level(), report)
 
     def _pass_on(self, ending: _Ending) -> None:

@@ -16,6 +16,7 @@ from gpulayer.files.snapshots.manifest import PYTHON_DIRECTORY
 from gpulayer.files.snapshots.outputs import Taken
 from gpulayer.model.errors import escaped
 from gpulayer.model.jobs.code import Code, changed_text
+from gpulayer.model.reasons.commands import HELD
 from gpulayer.model.reasons.files import FETCHING, INPUTS_UNAVAILABLE
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
@@ -74,6 +75,8 @@ async def _prepare(
     if code.basis == "unknown" and code.snapshot is None:
         return None
     verdict = await _check(context, order, code, shell)
+    if verdict.hold_text:
+        return HELD.reason(verdict.hold_text)
     if verdict.changed:
         text = f"the code has changed since the submit: {changed_text(list(verdict.changed))}"
         await record_warning(context, "code_changed", text, notes)

@@ -17,6 +17,7 @@ import trio
 from gpulayer.core.agent.shared_memory import sharing_notes
 from gpulayer.core.cluster.checkpoints.checkpoints import REFUSALS
 from gpulayer.core.replica.messages import Order, StartRefused, StartRun
+from gpulayer.model.reasons.commands import HELD
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.runtime.checkpoints.work_path import MOUNTED
 from gpulayer.runtime.containers.client import LocalImage
@@ -78,7 +79,7 @@ class RunFiles:
 
         # 2. What the job has brought along.
         if failure := await self._place_code_and_inputs(effect, order, lines):
-            return failure
+            return StartRefused(run=effect.run, reason=failure) if HELD.matches(failure) else failure
         await self._write(link, lines)
         if context.content.get("work_path") == MOUNTED:
             await trio.to_thread.run_sync(make_temporary_directory, context)

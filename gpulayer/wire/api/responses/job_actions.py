@@ -110,6 +110,7 @@ class PrunedJson(TypedDict):
 class HeldJson(Named):
     replicas: list[Count]
     whole_job: Annotated[bool, doc("It is a batch job, which is held as a whole. `replicas` is then [0].")]
+    followers: NotRequired[Annotated[list[str], doc("After a move to a snapshot: the jobs that need to move too.")]]
 
 
 class MovedJson(Named):

@@ -1,0 +1,132 @@
+"""Compare the code of waiting jobs with their records, so that their owner hears of an edit long before the start.
+
+The leader asks one of a job's nodes, and commits the answer (core/cluster/jobs/start_holds.py). Jobs with the same
+record share one comparison. The node compares again just before the start, so a late answer here does no harm.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import suppress
+
+import msgspec
+import trio
+from msgspec import Struct
+from starlette.requests import Request
+
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.operations import BINARY, operation
+from gpulayer.api.http.request_context import body_of, node_of
+from gpulayer.api.weights.weight_sets import ask
+from gpulayer.core.cluster.commands import ReportCode
+from gpulayer.core.cluster.jobs.start_holds import is_watched
+from gpulayer.model.errors import GpulayerError
+from gpulayer.model.jobs.code import Code, changed_text
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.snapshot_paths import is_same_project
+from gpulayer.model.jobs.start_hold import StartHold
+from gpulayer.model.state.cluster import Job
+from gpulayer.runtime.process.code_watch import hold_text
+from gpulayer.runtime.ticks import next_tick
+
+POLL_SECONDS = 1.0
+# A slow project is compared less often, so that this takes at most a tenth of the time.
+_REST_FACTOR = 9
+_REST_SECONDS_MAX = 60.0
+_SUBMIT_SECONDS_MAX = 1.0
+_GROUPS_AT_SUBMIT_MAX = 3
+_PATH = "/v1/local/origins/code"
+
+
+class _Check(Struct, frozen=True):
+    user: str | None
+    origin: str
+    code: Code
+
+
+class _Changes(Struct, frozen=True):
+    text: str | None
+    """Empty if nothing holds the job, and None if that is unknown."""
+
+
+async def watch_code(node: NodeFacade) -> None:
+    """Run until cancelled."""
+    while True:
+        await next_tick(POLL_SECONDS)
+        started_at = trio.current_time()
+        if groups := _groups(node.cluster.state.live_jobs() if node.cluster.leads else ()):
+            for group in groups:
+                await _compare(node, group)
+            await trio.sleep(min(_REST_SECONDS_MAX, _REST_FACTOR * (trio.current_time() - started_at)))
+
+
+async def held_jobs_notes(node: NodeFacade, spec: JobSpec, owner: str) -> list[str]:
+    """Tell the user who submits `spec` which of the project's jobs are held. The edit may be a moment old."""
+
+    def of_project() -> list[Job]:
+        return [job for job in node.cluster.state.live_jobs() if job.owner == owner and is_same_project(job.spec, spec)]
+
+    if spec.code is None:
+        return []
+    unheld = (job for job in of_project() if job.start_hold is None and _key(job.spec) != _key(spec))
+    with trio.move_on_after(_SUBMIT_SECONDS_MAX):
+        for group in _groups(unheld)[:_GROUPS_AT_SUBMIT_MAX]:
+            await _compare(node, group)
+    names = [job.name for job in of_project() if job.start_hold is not None and job.start_hold.cause == "code"]
+    if not names:
+        return []
+    which = names[0] if len(names) == 1 else "'*'"
+    return [
+        f"held, because the code has changed since their submit: {changed_text(names)}",
+        f"`gpulayer job release --as-submitted {which}` runs the submitted code, and without that option today's",
+    ]
+
+
+def _key(spec: JobSpec) -> tuple[object, ...]:
+    assert spec.code is not None
+    assert spec.origin is not None
+    return spec.requirements.user, spec.origin.nodes, spec.code.project, spec.code.commit, spec.code.guard
+
+
+def _groups(jobs: Iterable[Job]) -> list[list[Job]]:
+    """The newest come first."""
+    groups = defaultdict(list)
+    for job in sorted(filter(is_watched, jobs), key=lambda job: -job.submitted_at_index):
+        if not job.is_held_for_owner:  # Git runs a repository's own programs
+            groups[_key(job.spec), job.start_hold and job.start_hold.node].append(job)
+    return list(groups.values())
+
+
+async def _compare(node: NodeFacade, group: list[Job]) -> None:
+    first = group[0]
+    origin = first.spec.origin
+    assert origin is not None
+    assert origin.code is not None
+    alive = {each.name: each for each in node.peers.table().nodes.values() if each.is_self or each.state == "alive"}
+    # Two hosts may see different files. The one that has found a change decides, or the hold would come and go.
+    names = [first.start_hold.node] if first.start_hold is not None else []
+    if (name := next(filter(alive.__contains__, (*names, *origin.nodes)), None)) is None:
+        return
+    check = _Check(first.spec.requirements.user, origin.id, origin.code)
+    with suppress(GpulayerError):  # the next round tries again
+        member = alive[name]
+        changes = await (
+            _check(node, check) if member.is_self else ask(node, member.id, "POST", _PATH, _Changes, check)
+        )
+        if changes.text is None:
+            return
+        hold = StartHold(cause="code", text=changes.text, node=name) if changes.text else None
+        for job in group:
+            if job.start_hold != hold:
+                await node.cluster.propose(ReportCode(job=job.id, hold=hold))
+
+
+@operation("POST", _PATH, role="peer", served_by="any_node", raw_body=BINARY)
+async def peer_check_code(request: Request) -> dict[str, str | None]:
+    """Report which changed files hold a waiting job."""
+    changes = await _check(node_of(request), msgspec.json.decode(body_of(request), type=_Check))
+    return {"text": changes.text}
+
+
+async def _check(node: NodeFacade, check: _Check) -> _Changes:
+    supervisor = node.replicas.supervisor
+    return _Changes(await hold_text(supervisor.accounts, supervisor.origins, check.user, check.origin, check.code))

@@ -1,0 +1,157 @@
+"""Move a held job to a snapshot of today's project, with the files that have changed put back as submitted. Blocks."""
+
+from __future__ import annotations
+
+import json
+import os
+import stat
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from gpulayer.client import calls, origin, recorded_variables, run_code, submitted_code
+from gpulayer.client.linked_record import with_linked_record
+from gpulayer.client.requests import JobRequest
+from gpulayer.client.run_again import Earlier, earlier_of
+from gpulayer.client.run_code import Prepared
+from gpulayer.client.transport import Transport
+from gpulayer.files.jobs.code_guard import holding_changes
+from gpulayer.files.jobs.code_record import FOUND, MISSING, Record, Unknown, blob_id, changed_files, id_in
+from gpulayer.files.jobs.project import NO_OPTIONS, parents_of
+from gpulayer.files.snapshots.git_directory import reset_to
+from gpulayer.files.snapshots.git_program import GitFailed, run_git
+from gpulayer.files.snapshots.making import remove_snapshot
+from gpulayer.files.snapshots.manifest import Manifest, read_manifest, stamp_of, write_manifest
+from gpulayer.model.errors import Refused, escaped
+from gpulayer.model.jobs.code import changed_text
+from gpulayer.model.jobs.repeated_variables import repeated
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.job_actions import HeldJson
+
+
+def release_as_submitted(transport: Transport, job: str, on_note: Callable[[str], None] = lambda _: None) -> HeldJson:
+    """Also release the jobs that run after it, which need its outputs. Raises GpulayerError."""
+    response = _release(transport, job, on_note)
+    # In the order of their submits, each follows all of its predecessors.
+    followers = set(response.get("followers", ()))
+    released: list[str] = []
+    while remaining := followers.difference(released):
+        statuses = (transport.call(calls.find_job(id)) for id in remaining)
+        first = min(statuses, key=lambda status: status["submitted_at_utc"])
+        on_note(f"{first['name']} needs those outputs, so it is released in the same way")
+        followers.update(_release(transport, first["id"], on_note).get("followers", ()))
+        released.append(first["id"])
+    return {**response, "followers": released}
+
+
+def _release(transport: Transport, job: str, on_note: Callable[[str], None]) -> HeldJson:
+    status = transport.call(calls.find_job(job))
+    path = f"{calls.job_path(status['id'])}/release"
+    code = status["origin"].get("code") if status["origin"] else None
+    # An edit may be so new that the job is not held yet.
+    if not code or not (status.get("held_for") or code.get("guard")):
+        message = f"{status['name']} is not held because of its code"
+        raise Refused(message, hint=f"see gpulayer job status {status['name']}")
+    if code["snapshot"]:
+        return transport.call(calls.post(path, {}))  # it has its code, and only lacks its predecessor's snapshot
+
+    earlier = earlier_of(transport, status)
+    origin.require_linux()
+    if (recorded := recorded_variables.read(earlier.id)) is None:
+        raise _refusal(earlier, f"its variables are not in {recorded_variables.directory()}")
+    variables = repeated(recorded.variables, origin.shell_variables(()))
+    if missing := sorted(recorded.credentials.keys() - variables.keys()):
+        raise _refusal(earlier, f"credentials are not recorded, and this shell lacks {changed_text(missing)}")
+    nodes = origin.find_nodes(transport, earlier.spec, variables)
+    prepared = with_linked_record(_in_snapshot(earlier, code["guard"], variables))
+    spec = prepared.spec
+
+    def send(given: Mapping[str, object]) -> Any:
+        moved = {"origin": given, "command": list(spec.argv), "workdir": spec.workdir, "env": dict(spec.env)}
+        return transport.call(calls.post(path, {"snapshot": moved}))
+
+    run = origin.Run(JobRequest(spec=spec, is_named=True), None)
+    response: HeldJson = origin.send_job(transport, run, prepared, variables, nodes, send, on_note, True)
+    return response
+
+
+def _in_snapshot(earlier: Earlier, guard: str | None, variables: Mapping[str, str]) -> Prepared:
+    assert earlier.code is not None
+    # In the project, the job would have resumed from these saves.
+    saves = os.path.realpath(os.path.join(earlier.spec.workdir or "", earlier.checkpoint or ""))
+    has_saves = earlier.checkpoint is not None and saves.startswith(f"{earlier.code.project}/") and os.path.isdir(saves)
+    options = NO_OPTIONS._replace(copied_outputs=(saves,) if has_saves else ())
+    prepared = run_code.in_snapshot(earlier.spec, variables, earlier.checkpoint, options)
+    if guard is None:
+        return prepared  # it was to run today's code
+    assert prepared.record is not None
+    code = prepared.record.code
+    assert code.snapshot is not None
+    try:
+        if (listing := submitted_code.read(guard)) is None or code.project != earlier.code.project:
+            raise Unknown("its sources are not stored on this machine")
+        notes = _restore(Record(earlier.code, json.loads(listing)), code.snapshot.directory, variables)
+    except (Unknown, OSError, ValueError) as error:
+        remove_snapshot(code.snapshot.directory)
+        raise _refusal(earlier, str(error)) from None
+    code = replace(code, commit=earlier.code.commit, changes=earlier.code.changes)
+    return prepared._replace(record=prepared.record._replace(code=code), notes=[*prepared.notes, *notes])
+
+
+def _restore(submitted: Record, snapshot: str, variables: Mapping[str, str]) -> list[str]:
+    """Return notes for the user. Raises Unknown and OSError."""
+    manifest = read_manifest(snapshot)
+    changed = changed_files(submitted, variables)
+    holding = holding_changes(submitted, changed, variables)
+    wanted = [path for path in changed if path in holding or not submitted.fingerprints.get(path, "").startswith(FOUND)]
+    left = [path for path in wanted if not _put_back(submitted, path, snapshot, manifest)]
+    if lost := [path for path in left if path in holding]:
+        raise Unknown(f"a snapshot cannot have the submitted version of {changed_text(lost)}")
+    write_manifest(snapshot, manifest)
+    if submitted.code.commit is not None:
+        reset_to(snapshot, submitted.code.commit)
+    return [f"note: it has today's version of {changed_text(left)}"] if left else []
+
+
+def _put_back(submitted: Record, path: str, snapshot: str, manifest: Manifest) -> bool:
+    """Return whether that was possible. Updates `manifest`."""
+    if os.path.isabs(path) or not manifest.links.keys().isdisjoint((*parents_of(path), path)):
+        return False  # it would change the user's own file
+    target = f"{snapshot}/{path}"
+    was_missing = id_in(submitted.fingerprints.get(path, "")) == MISSING
+    content = None if was_missing else _content_of(submitted, path)
+    if os.path.isdir(target) or (content is None and not was_missing):
+        return False
+    mode = 0o700  # a script that has gone may be the command
+    with suppress(FileNotFoundError):
+        mode = stat.S_IMODE(os.stat(target).st_mode)
+        os.unlink(target)
+    manifest.files.pop(path, None)
+    if content is not None:
+        manifest.directories.extend([each for each in parents_of(path) if each not in manifest.directories])
+        os.makedirs(os.path.dirname(target), exist_ok=True)
+        with open(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+            file.write(content)
+        manifest.files[path] = stamp_of(os.stat(target))
+    return True
+
+
+def _content_of(submitted: Record, path: str) -> bytes | None:
+    code = submitted.code
+    if path in submitted.fingerprints:
+        id = id_in(submitted.fingerprints[path])
+        content = submitted_code.read(id)
+        return content if content is not None and blob_id(content, code.commit) == id else None
+    try:
+        return run_git(code.project, "cat-file", "--filters", f"{code.commit}:{path}")
+    except GitFailed:
+        return None
+
+
+def _refusal(earlier: Earlier, why: str) -> Refused:
+    name = earlier.spec.name
+    hint = f"undo the edit, or run today's code with gpulayer job release {name}"
+    return Refused(escaped(f"{name} cannot run as submitted: {why}"), hint=hint)

@@ -1,0 +1,43 @@
+"""A job whose code has changed keeps its turn, is notified like a failure, and is independent of a person's hold."""
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Rejected
+from gpulayer.core.cluster.commands import HoldJob, RaiseFeatureLevel, ReleaseStart, ReportCode, SetDestination
+from gpulayer.model.jobs.code import Code
+from gpulayer.model.jobs.origin import Origin
+from gpulayer.model.jobs.start_hold import StartHold
+from gpulayer.model.state.notification import Destination
+from tests.core.cluster.states import Cluster, admit, batch, submit
+
+EDITED = ReportCode(job="j-web", hold=StartHold(cause="code", text="its code has changed"))
+UNDONE = ReportCode(job="j-web", hold=None)
+
+
+def queued():
+    cluster = Cluster(admit("n1"))
+    origin = Origin(id="0" * 32, nodes=("n1",), code=Code(basis="files", project="/p", guard="0" * 64))
+    spec = batch("web")
+    spec = replace(spec, workdir="/p", origin=origin, requirements=replace(spec.requirements, is_from_shell=True))
+    cluster.do(RaiseFeatureLevel(level=9, nodes=frozenset(cluster.state.nodes)), submit(spec))
+    return cluster
+
+
+def test_an_edit_is_notified_once_as_a_failure_is_and_undoing_it_restores_the_job():
+    cluster = queued()
+    for name, kind in (("failures", "job.failed"), ("hosts", "node.lost")):
+        cluster.do(SetDestination(destination=Destination(name=name, webhook="http://a", events=(kind,))))
+    before = cluster.job()
+    cluster.do(EDITED, EDITED)
+    assert cluster.job().queueing.waiting_replicas() == []
+    notices = {name: [each.kind for each in box.notices] for name, box in cluster.state.outboxes.items() if box.notices}
+    assert notices == {"failures": ["job.needs_release"]}
+    cluster.do(UNDONE)
+    assert cluster.job() == before
+
+
+def test_neither_undoing_nor_a_release_lifts_a_persons_hold_and_a_late_report_is_void():
+    cluster = queued()
+    cluster.do(EDITED, HoldJob(job="j-web", held=True), UNDONE, EDITED, ReleaseStart(job="j-web"))
+    assert cluster.job().queueing.hold == "by_user"
+    assert isinstance(cluster.do(EDITED).result, Rejected)

@@ -1,0 +1,77 @@
+"""Ten harmless edits hold no waiting job, and each of ten edits to what the job loads does, in and outside Git."""
+
+import os
+
+import pytest
+
+from gpulayer.files.jobs.code_check import check_code
+from gpulayer.files.jobs.code_guard import guarded
+from gpulayer.files.jobs.code_record import named_files, record
+from gpulayer.files.jobs.project import project_of
+from tests.integration.run.repository import commit, git, write
+
+COMMAND = ["python", "train.py", "--prompt=prompt.txt", "rows.csv", "--out", "mine.txt", "--db", "study.db"]
+HARMLESS = (
+    *("README.md", "paper/main.tex", "explore.ipynb", "table.csv", "metrics.json"),
+    *("out/config.yaml", "exp1/config.json", "train.log", "study.db", "vocab.json"),
+    # The job's own output, that of its predecessor, that of a sibling, and a new file.
+    *("mine.txt", "rows.csv", "b.json", "new.py"),
+)
+LOADED = (
+    *("train.py", "model.py", "pkg/layers/attention.py", "run.sh", "conf/base.yaml"),
+    *("local.yaml", "private/keys.toml", "hparams.json", "labels.json", "prompt.txt"),
+)
+PROGRAMS = {
+    "train.py": "import json\nlabels = json.load(open('labels.json'))\njson.load(open('vocab.json'))\n",
+    "prep.py": "with open('vocab.json', 'w') as file: pass\njson.dump(settings, open(f'{out}/hparams.json', 'w'))\n",
+}
+
+
+def submitted(directory, command=COMMAND):
+    root = str(directory)
+    found = record(project_of(root), named_files(command, root, root), None, os.environ)
+    return guarded(found, command, root, [["python", "prep.py", "-o", "rows.csv"]], os.environ)
+
+
+def hold_text(found):
+    return check_code(found, "python", os.environ).hold_text
+
+
+@pytest.mark.parametrize("place", ["committed", "untracked", "outside Git"])
+def test_only_an_edit_of_what_the_job_loads_holds_it(tmp_path, place):
+    if place != "outside Git":
+        commit(tmp_path, {".gitignore": "local.yaml\nprivate/\nout/\n"})
+    files = dict.fromkeys((*HARMLESS[:-1], *LOADED, "exp1/model.safetensors"), "1") | PROGRAMS
+    (commit if place == "committed" else write)(tmp_path, files)
+    found = submitted(tmp_path)
+
+    write(tmp_path, dict.fromkeys(HARMLESS, "2"))
+    assert hold_text(found) == ""
+    if place != "outside Git":
+        commit(tmp_path, {})
+        assert hold_text(found) == ""
+    for path in LOADED:
+        write(tmp_path, {path: files[path] + "\n# edit"})
+        assert hold_text(found).endswith(f": {path}")
+        (tmp_path / path).unlink()
+        assert path in hold_text(found)
+        write(tmp_path, {path: files[path]})
+        assert hold_text(found) == ""
+
+
+def test_a_staged_new_file_and_a_staged_edit_that_was_undone_hold_nothing(tmp_path):
+    commit(tmp_path, {"a.py": "1"})
+    found = submitted(tmp_path)
+    write(tmp_path, {"a.py": "2", "b.py": "1"})
+    git(tmp_path, "add", "-A")
+    write(tmp_path, {"a.py": "1"})
+    assert hold_text(found) == ""
+
+
+def test_in_a_home_directory_other_projects_do_not_count(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    names = ["mine/train.py", "mine/model.py", "other/model.py"]
+    write(tmp_path, dict.fromkeys(names, "1"))
+    found = submitted(tmp_path, ["python", "mine/train.py"])
+    write(tmp_path, dict.fromkeys(names[1:], "2"))
+    assert hold_text(found).endswith(": mine/model.py")

@@ -1,0 +1,152 @@
+"""A plain `run` does not start with other code than was submitted, unless its owner has said so."""
+
+import json
+import shlex
+from pathlib import Path
+
+import pytest
+
+from tests.integration.daemon import wait_for
+from tests.integration.run.repository import PYTHON, blocker, commit, ended, git, write
+
+pytestmark = pytest.mark.shared_daemon
+
+TRAIN = "import conf\nopen('result', 'w').write(conf.LR)\nprint(conf.LR)\n"
+FILES = {"train.py": TRAIN, "conf.py": "LR = 'first'"}
+
+
+def wait_held(project, job, cause="code"):
+    project.daemon.wait_job(job, lambda status: status["held_for"] == cause)
+
+
+def follow_hint(project, errors, before):
+    """Type the command that an error or a note has printed after these words."""
+    line = errors.partition(before)[2].splitlines()[0]
+    return project.cli(*shlex.split(line.strip(" `").partition("`")[0])[1:])
+
+
+@pytest.mark.parametrize("in_git", [True, pytest.param(False, marks=pytest.mark.full)])
+def test_three_rates_queued_by_editing_one_file_give_three_results(project, in_git):
+    (commit if in_git else write)(project.directory, FILES)
+    after = blocker(project)
+    jobs = []
+    for rate in ("first", "second", "third"):
+        write(project.directory, {"conf.py": f"LR = '{rate}'"})
+        _, output, errors = project.run("--detach", *after, "--name", rate, PYTHON, "-B", "train.py")
+        jobs.append(output.decode().strip())
+    assert "held, because the code has changed since their submit" in errors
+    if in_git:
+        commit(project.directory, {})
+    assert "held: its code has changed since the submit: conf.py" in project.cli("job", "list")[1].decode()
+    assert follow_hint(project, errors, "note: `")[0] == 0
+    project.go()
+
+    statuses = [ended(project, job)[0] for job in jobs]
+    assert [Path(each["workdir"], "result").read_text() for each in statuses] == ["first", "second", "third"]
+    assert [each["warnings"] for each in statuses] == [[], [], []]
+    assert (project.directory / "conf.py").read_text() == "LR = 'third'"
+    if in_git:
+        assert git(statuses[0]["workdir"], "rev-parse", "HEAD") == statuses[0]["git"]["commit"]
+
+
+def test_a_retry_is_held_at_its_start_and_goes_on_when_the_edit_is_undone(project):
+    script = "test -e tried && exit; touch tried; cp job.sh saved; echo '# edit' >> job.sh; exit 1\n"
+    write(project.directory, {"job.sh": script})
+    job = project.queue("--retries", "1", "sh", "job.sh")
+    wait_held(project, job)
+    write(project.directory, {"job.sh": script})
+    assert ended(project, job)[0]["warnings"] == []
+
+
+def test_a_sweep_stops_at_an_edit_and_a_release_runs_todays_code(project):
+    write(project.directory, {"a.sh": "echo >> a.sh\n"})
+    job = project.queue("--completions", "3", "--parallelism", "1", "sh", "a.sh")
+    wait_held(project, job)
+    assert "have already run in the project" in project.cli("job", "release", "--as-submitted", job)[2]
+    assert project.cli("job", "release", job)[0] == 0
+    assert "the code has changed since the submit: a.sh (tasks 1-2)" in ended(project, job)[1]
+
+
+def test_a_sweep_whose_tasks_write_the_same_weights_is_held(project):
+    job = project.queue("--completions", "4", "--parallelism", "1", "sh", "-c", "echo $GPULAYER_INDEX > model.pt")
+    wait_held(project, job, "weights")
+    assert (project.directory / "model.pt").read_text() == "1\n"
+    assert project.cli("job", "release", job)[0] == 0
+    assert ended(project, job)[0]["warning_codes"] == ["tasks_overwrite"]
+
+
+@pytest.mark.full
+def test_a_pattern_lifts_no_hold_of_a_person_and_current_code_is_never_held(project):
+    write(project.directory, FILES)
+    after = blocker(project)
+    held, other = (project.queue(*after, "--name", name, PYTHON, "-B", "train.py") for name in ("lr-a", "lr-b"))
+    welcoming = project.queue(*after, "--current-code", PYTHON, "-B", "train.py")
+    assert project.cli("job", "hold", held)[0] == 0
+    write(project.directory, {"conf.py": "LR = 'second'"})
+    wait_held(project, other)
+    assert [each["id"] for each in json.loads(project.cli("job", "release", "--json", "lr-*")[1])] == [other]
+    project.go()
+    for job in (other, welcoming):
+        assert ended(project, job)[0]["warning_codes"] == ["code_changed"]
+    assert project.cli("job", "release", held)[0] == 0
+    wait_held(project, held)
+    project.cli("job", "cancel", held)
+
+
+@pytest.mark.full
+def test_a_waiting_run_reports_its_hold_and_its_follower_moves_with_it(project):
+    commit(project.directory, FILES | {".gitignore": "result\n", "result": "old"})
+    waiting = project.start("run", *blocker(project), "--name", "fit", PYTHON, "-B", "train.py")
+    wait_for(lambda: project.cli("job", "status", "fit")[0] == 0)
+    follower = project.queue("--after", "fit", "--current-code", "cp", "result", "seen")
+    (project.directory / "conf.py").unlink()
+    assert any(b"job release --as-submitted fit" in line for line in waiting.stderr)
+    code, _, errors = project.cli("job", "release", "--as-submitted", "fit")
+    assert code == 0, errors
+    project.go()
+    assert (waiting.stdout.read(), waiting.wait()) == (b"first\n", 0)
+    assert Path(ended(project, follower)[0]["workdir"], "seen").read_text() == "first"
+    assert (project.directory / "result").read_text() == "old"
+
+
+def test_a_rerun_does_not_overwrite_the_model_of_a_kept_job(project):
+    write(project.directory, FILES)
+    job = project.queue(PYTHON, "-B", "train.py")
+    ended(project, job)
+    assert project.cli("job", "keep", job)[0] == 0
+    write(project.directory, {"conf.py": "LR = 'second'"})
+    code, _, errors = project.cli("job", "rerun", job)
+    assert code != 0
+    assert follow_hint(project, errors, "in a private copy: ")[:2] == (0, b"second\n")
+    assert (project.directory / "result").read_text() == "first"
+    project.cli("job", "keep", job, "--release")
+
+
+def test_the_failed_tasks_of_a_sweep_continue_in_its_place_with_another_command(project):
+    write(project.directory, {"t.sh": 'test "$GPULAYER_INDEX$1" != 1big && echo $1 > out-$GPULAYER_INDEX.txt'})
+    assert project.run("--name", "seeds", "--completions", "2", "sh", "t.sh", "big")[0] != 0
+    code, _, errors = project.cli("job", "rerun", "seeds", "--failed", "--", "sh", "t.sh", "small")
+    assert code == 0, errors
+    assert [(project.directory / f"out-{index}.txt").read_text() for index in (0, 1)] == ["big\n", "small\n"]
+    assert project.cli("job", "cp", "seeds.1:out-1.txt", "-")[1] == b"small\n"
+
+
+def test_another_experiment_resumes_from_a_checkpoint_only_on_request(project):
+    write(project.directory, {"t.sh": "echo $1 >> ck/steps; cat ck/steps"})
+    command = ("--checkpoint", "ck", "--name", "steps", "sh", "t.sh")
+    assert project.run(*command, "a")[:2] == (0, b"a\n")
+    code, _, errors = project.run(*command, "b")
+    assert (code, "add --resume" in errors) == (125, True)
+    assert project.run("--resume", *command, "b")[:2] == (0, b"a\nb\n")
+    assert project.cli("job", "rerun", "steps", "--resume", "--", "sh", "t.sh", "c")[:2] == (0, b"a\nb\nc\n")
+
+
+@pytest.mark.full
+def test_a_checkpoint_is_refused_for_other_code_but_not_for_the_same_or_once_it_is_empty(project):
+    write(project.directory, {"t.sh": ". ./conf.sh; echo $LR > ck/state.json", "conf.sh": "LR=1"})
+    command = ("--checkpoint", "ck", "sh", "t.sh")
+    assert [project.run(*command)[0] for _ in range(2)] == [0, 0]
+    write(project.directory, {"conf.sh": "LR=2"})
+    assert "which has other code" in project.run(*command)[2]
+    (project.directory / "ck/state.json").unlink()
+    assert project.run(*command)[0] == 0
