@@ -160,18 +160,18 @@ def _highest_rank_for_copy(node: NodeFacade, arrival: Arrival) -> Cost:
 
 
 def _has_own_model(copy: Path, authors: Authors) -> bool:
-    """A directory such as 2_Dense/ has weights, but is only a part of the model above it."""
-    for path in authors.own_models:
-        directory, name = posixpath.split(path)
-        if not directory or name.startswith("adapter_") or name.endswith(".gguf"):
-            return True
-        # The job decides these paths, and may have left links.
-        config = (copy / directory / "config.json").resolve()
-        if config.is_relative_to(copy.resolve()) and config.is_file():
-            with config.open("rb") as file:
-                if b'"model_type"' in file.read(_CONFIG_BYTES_MAX):
-                    return True
-    return False
+    directories = {posixpath.dirname(path) for path in authors.own_models}
+    return any(not directory or not _is_part_of_model(copy, directory) for directory in directories)
+
+
+def _is_part_of_model(copy: Path, directory: str) -> bool:
+    """A directory such as 2_Dense/ has weights, but its configuration names no model. The copy lacks checkpoints."""
+    config = (copy / directory / "config.json").resolve()
+    # The job decides these paths, and may have left links.
+    if not config.is_relative_to(copy.resolve()) or not config.is_file():
+        return False
+    with config.open("rb") as file:
+        return not re.search(b'"(model_type|architectures)"', file.read(_CONFIG_BYTES_MAX))
 
 
 def _remove_received_models(copy: Path, authors: Authors) -> None:
