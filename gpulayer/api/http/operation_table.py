@@ -15,6 +15,7 @@ from gpulayer.api.checkpoints import checkpoints, resumption
 from gpulayer.api.gateway import allowance, gateway_sync, model_routes, playground, recent_requests, token_usage, urls
 from gpulayer.api.http.operations import operations_in
 from gpulayer.api.jobs import (
+    code_checks,
     holds,
     job_control,
     job_ends,
@@ -62,6 +63,7 @@ SUBJECT_OPERATIONS = operations_in(
     job_control,
     job_ends,
     reported_results,
+    code_checks,
     origins,
     batches,
     explain,

@@ -22,7 +22,7 @@ class WarningKind(Struct, frozen=True, kw_only=True):
 WARNING_KINDS = (
     WarningKind(
         code="code_changed",
-        meaning="The job's code changed between the submit and the start, so the recorded commit is not what ran.",
+        meaning="The job started with changed files, as after `job release`, so the recorded commit is not what ran.",
         remedy="Submit with `--private-copy`, which [freezes the code](reference/snapshots.md).",
     ),
     WarningKind(

@@ -2,12 +2,14 @@
 
 import json
 import shlex
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from tests.integration.daemon import wait_for
 from tests.integration.run.repository import PYTHON, blocker, commit, ended, git, write
+from tests.integration.running import UNTIL_GO
 
 pytestmark = pytest.mark.shared_daemon
 
@@ -150,3 +152,17 @@ def test_a_checkpoint_is_refused_for_other_code_but_not_for_the_same_or_once_it_
     assert "which has other code" in project.run(*command)[2]
     (project.directory / "ck/state.json").unlink()
     assert project.run(*command)[0] == 0
+
+
+@pytest.mark.full
+def test_an_attached_run_that_is_held_at_its_very_start_keeps_its_input(project):
+    write(project.directory, {"a.sh": "cat"})
+    project.queue("--name", "editor", "sh", "-c", f"{UNTIL_GO}; sed -i s/cat/rev/ a.sh")
+    waiting = project.start("run", "--after", "editor", "--name", "reader", "sh", "a.sh", stdin=subprocess.PIPE)
+    waiting.stdin.write(b"abc\n")
+    waiting.stdin.close()
+    wait_for(lambda: project.cli("job", "status", "reader")[0] == 0)
+    project.go()
+    wait_held(project, "reader")
+    write(project.directory, {"a.sh": "cat"})
+    assert (waiting.stdout.read(), waiting.wait()) == (b"abc\n", 0), waiting.stderr.read()
