@@ -125,19 +125,21 @@ def prune(
     owner: str | None = None,
     dry_run: bool = False,
     free: bool = False,
+    node: str | None = None,
 ) -> Call[list[PrunedJobJson]]:
     """Remove ended jobs (default: all), and return the `id`, `name`, `owner` and `files` of each.
 
     Their logs and files can no longer be requested. `state`, `owner` and `older_than`, in seconds since a job ended,
     narrow the selection. Raises Refused if a named job is live. A job whose files a live job needs stays.
 
-    `free` also deletes their files, and those of jobs that were pruned earlier. It takes only your own jobs, unless you
+    `free` also deletes their files, and those of unlisted jobs. It takes only your own jobs, unless you
     give ids or an `owner`, and none whose files another job needs. It also deletes your snapshots on this machine.
     A job whose snapshot has edited source files, later files or a live model's code stays, unless you give its id.
+    With `node`, only their sandboxes on that node are deleted. The jobs stay listed, and snapshots stay.
     """
     from gpulayer.client.pruned_runs import prune_call
 
-    body = prune_body(jobs, state=state, older_than=older_than, owner=owner, dry_run=dry_run, free=free)
+    body = prune_body(jobs, state=state, older_than=older_than, owner=owner, dry_run=dry_run, free=free, node=node)
     return prune_call(body, lambda report: report.removed)
 
 
@@ -149,6 +151,7 @@ def prune_body(
     owner: str | None,
     dry_run: bool,
     free: bool,
+    node: str | None = None,
 ) -> dict[str, object]:
     from gpulayer.wire.options.arguments import job_names
 
@@ -156,6 +159,7 @@ def prune_body(
     body: dict[str, object] = {"jobs": names, "state": state, "older_than_seconds": older_than, "dry_run": dry_run}
     body |= {} if owner is None else {"owner": owner}
     body |= {"free": True} if free else {}
+    body |= {} if node is None else {"node": node}
     return body
 
 
@@ -457,6 +461,8 @@ def set_policy(
     create_accounts: bool | None = None,
     account_uids: str | None = None,
     limit_memory: bool | None = None,
+    retention_seconds: float | None = None,
+    yes: bool = False,
 ) -> Call[PolicyJson]:
     """Change the settings that are given, and return the policy. 0 turns a setting off.
 
@@ -464,6 +470,9 @@ def set_policy(
     "unlimited" exempts `owner`. With `create_accounts`, the nodes create a Unix account for each user who has none,
     with a uid from `account_uids`, such as "70000-99999".
     `limit_memory` gives new jobs a memory limit, except on the nodes that the result names in `unenforced`.
+
+    After `retention_seconds`, the nodes delete unused results and uploads. If that would delete files at once, the call
+    raises Refused with their list, unless `yes` is set.
     """
     settings: dict[str, object] = {"half_life_seconds": half_life_seconds, "idle_timeout_seconds": idle_timeout_seconds}
     if create_accounts is not None:
@@ -472,6 +481,8 @@ def set_policy(
         settings["account_uids"] = account_uids
     if limit_memory is not None:
         settings["limit_memory"] = limit_memory
+    if retention_seconds is not None:
+        settings |= {"retention_seconds": retention_seconds, "yes": yes}
     return Call(method="POST", path="/v1/policy", body={**settings, "limits": limits, "owner": owner}, read=_policy)
 
 

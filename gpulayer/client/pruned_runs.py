@@ -77,6 +77,13 @@ def prune_call(body: Mapping[str, object], convert: Callable[[Report], T]) -> Ca
         staying_ids = {"spared": [job["id"] for job in listed]} if listed else {}
         return Call(method="POST", path="/v1/prune", body={**body, **staying_ids}, read=read)
 
+    if "node" in body:  # the jobs stay listed, and keep what they have on this machine
+        return Call(
+            method="POST",
+            path="/v1/prune",
+            body=body,
+            read=lambda response: convert(Report(_pruned_jobs(response), response["staying"], {}, [], {})),
+        )
     if not free:
         return removal([])
     return Call(method="POST", path="/v1/prune", body={**body, "dry_run": True}, read=_pruned_jobs, then=removal)

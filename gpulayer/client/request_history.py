@@ -329,5 +329,7 @@ HISTORY = """
 0.10.0 POST /v1/jobs/*/release snapshot.origin.streams.stdout=pipe snapshot.origin.streams.stdout=terminal
 0.10.0 POST /v1/jobs/*/release snapshot.workdir
 0.10.0 POST /v1/jobs/*/rerun origin.code.guard origin.code.holds_on_overwrite origin.code.sources
+0.10.0 POST /v1/policy retention_seconds yes
+0.10.0 POST /v1/prune node
 0.10.0 POST /v1/runs origin.code.guard origin.code.holds_on_overwrite origin.code.sources saves saves=none saves=some
 """

@@ -219,9 +219,9 @@ class Daemon:
         store = WeightStore(
             config.weights_dir or path / "weights",
             bytes_max=None if config.weights_max_mib is None else config.weights_max_mib * 2**20,
-            reserve_bytes=2 * reserve_bytes,  # clear of the level at which the node reports a low disk
+            reserve_bytes=reserve_bytes,
         )
-        saved = CheckpointStore(path, 2 * reserve_bytes, lambda demand: self._disk.make_room_in_thread(demand))
+        saved = CheckpointStore(path, reserve_bytes, lambda demand: self._disk.make_room_in_thread(demand))
         saved.remove_incomplete()
         self._blobs = BlobLinks(
             self._context.open_blob_stream,
@@ -236,6 +236,7 @@ class Daemon:
             self._blobs,
             with_user(os.environ) | dict(config.env),
             make_room=lambda demand: self._disk.make_room(demand),
+            advice=lambda: self._disk.advice,
             on_change=lambda: self._host.own_record.publish(),  # the host is made later
         )
 
@@ -464,7 +465,7 @@ class Daemon:
         if self._config.follows_address:
             nursery.start_soon(self._follow_address, mesh)
         nursery.start_soon(watch_supervision, mesh, self._host.agent_loop, self._host.supervisor)
-        nursery.start_soon(watch_disk, mesh, self._data.path, self._config.disk_free_min_mib, self._disk)
+        nursery.start_soon(watch_disk, mesh, self._data.path, self._config.disk_free_min_mib)
         nursery.start_soon(self._gateway.run)
         nursery.start_soon(self._host.filter_ports, self._catalogs.catalog)
         nursery.start_soon(self._use.run)

@@ -206,8 +206,8 @@ export const keep = (job, kept) => ({
   job,
   title: kept ? `Keep the results of ${job.name}` : `Release the results of ${job.name}?`,
   text: kept
-    ? "The job, its files and its logs stay until you release them, even when a disk runs full."
-    : "They then stay only while there is room.",
+    ? "The job, its files and its logs stay until you release them."
+    : "A prune or a retention period may then delete them.",
   isDestructive: () => !kept,
   command: () => ["job", "keep", job.id, ...(kept ? [] : ["--release"])],
   path: jobPath(job.id, "/keep"),

@@ -137,10 +137,7 @@ class Disk:
     job_bytes: int = 0
     """The size of each job's files."""
     obstacle: str = ""
-    """Why nothing more may be kept or stored."""
-
-    async def obstacle_to_keep(self, job: JobId, standing: object) -> str:
-        return self.obstacle
+    """Why nothing more may be stored."""
 
     async def obstacle_to_store(self, size_bytes: int) -> str:
         return self.obstacle

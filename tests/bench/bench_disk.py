@@ -36,7 +36,7 @@ def decision(count):
         )
         for each in range(count)
     ]
-    standings = Standings({each.job: Standing(f"user{random.randrange(50)}") for each in sandboxes})
+    standings = Standings({each.job: Standing(keeps_no_files=True) for each in sandboxes})
     shortage = Shortage(cause="space", unit="bytes", amount=sum(each.size.bytes for each in sandboxes) // 10)
     samples = []
     for _ in range(5):
@@ -66,7 +66,7 @@ def in_daemon(count, home):
         for each in range(count):
             work = daemon.data_dir / "sandboxes" / f"j-{each // 20}.{each % 20}.1" / "work"
             work.mkdir(parents=True)
-            (work / "result").write_bytes(b"x")
+            (work.parent / "log").write_bytes(b"x")  # only a sandbox without files may go
         began = time.monotonic()
         daemon.start()
         first = slowest_response(daemon, lambda: daemon.client().node(daemon.name)["disks"])

@@ -10,15 +10,15 @@ from tests.integration.small_disks import events, has_files, leave_free, result,
 pytestmark = [pytest.mark.parametrize("version", ["0.3.0"]), pytest.mark.full]
 
 
-def test_an_old_sandbox_goes_with_an_event_and_only_when_room_is_short(release, small_disks):  # noqa: F811
+def test_an_old_sandbox_stays_on_a_full_disk(release, small_disks):  # noqa: F811
     leader, node = small_disks(2, command=release.command).all
     job = result(leader.client(), "model", 15, node="n2")
     upgrade(node)
     wait_for(lambda: 'use="results"} 15' in node.request("GET", "/metrics")[1].decode())
     assert has_files(node, job)
     leave_free(node, 10)
-    assert "n2 removed the results of model" in wait_for(lambda: events(leader, "results.removed"))[0]["text"]
-    wait_for(lambda: not has_files(node, job))
+    wait_for(lambda: "disk_low" in leader.client().node("n2")["conditions"])
+    assert has_files(node, job)
 
 
 def test_a_new_leader_applies_older_limits_and_refuses_the_new_features(release, small_disks, tmp_path):  # noqa: F811

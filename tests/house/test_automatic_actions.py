@@ -15,12 +15,9 @@ TABLES = {
     },
     "core/automatic/test_files.py": {
         "fill the disk": "only_the_job_that_is_about_to_fill",
-        "nearly full": "a_result_goes_only",
-        "ended sandboxes": "too_many_sandboxes",
-        "kept results": "only_the_latest_keep",
         "local run": "the_directory_of_a_local_run",
         "ended jobs": "the_oldest_of_too_many_jobs",
-        "no longer listed": "only_the_files_of_an_unlisted_job",
+        "no longer listed": "only_the_log_of_an_unlisted_job",
         "exceeds 30 MiB": "a_log_loses_only",
     },
     "core/automatic/test_jobs.py": {
@@ -34,7 +31,8 @@ TABLES = {
         "idle shell": "a_shell_stops_only",
         "background processes": "leftovers_of_run_stop_only",
     },
-    "core/cluster/services/test_left_files.py": {"earlier directories": "a_keep_has_precedence"},
+    "core/cluster/services/test_left_files.py": {"earlier directories": "the_record_is_bounded_and_a_dropped_direc"},
+    "core/disk/test_budget.py": {"nearly full": "no_more_goes", "retention period": "the_retention_period_begins"},
     "core/cluster/jobs/test_protection.py": {"30 days ago": "it_ends_only_after_30_days"},
     "core/cluster/nodes/test_outages.py": {"loses power": "only_a_batch_that_may_run_again"},
     "core/cluster/services/test_returned_copies.py": {

@@ -13,7 +13,7 @@ from tests.integration.local_cluster import Hosts
 from tests.root import require_root
 
 MIB = 2**20
-# On 200 MiB, room is short below 21 MiB, a shortage is urgent below 15 MiB, and the floor is 14 MiB.
+# On 200 MiB, the reserve is 21 MiB, and the floor is 14 MiB.
 CONFIG = '[storage]\nfree_min = "12MiB"\n'
 
 

@@ -840,7 +840,7 @@ SERVICES = (
 
 TRUST = "integration/checkpoints/test_checkpoint_trust.py::"
 DISK = "integration/node/test_disk_budget.py::"
-RANKS = "core/disk/test_guarantee.py::test_a_young_result_goes_only_for_a_job_and_after_everything_expendable"
+RANKS = "core/disk/test_guarantee.py::test_only_what_can_be_fetched_again_goes_without_a_retention_period"
 DATA = (
     Mutant(
         name="second-resume-loses-the-checkpoint",
@@ -921,7 +921,7 @@ DATA = (
         old='any(each.cause != "protected" or job.spec.setup is None for each in of_results)',
         new="bool(of_results)",
         test=RANKS,
-        fails_at='"packages remain"',
+        fails_at='"expendable files remain"',
     ),
     Mutant(
         name="every-revision-protects-its-weights",
@@ -929,49 +929,31 @@ DATA = (
         old="[*may_serve, *earlier, *running]",
         new="[job.revision, *(past.number for past in job.past)]",
         test=RANKS,
-        fails_at='"older weights remain"',
+        fails_at='"old results remain"',
     ),
     Mutant(
-        name="save-deletes-new-results",
-        file="runtime/checkpoints/store.py",
-        old="up_to=FOR_A_TEMPORARY_COPY)",
-        new="up_to=FOR_A_JOB)",
-        test="integration/node/test_full_disk_order.py::test_a_save_deletes_no_new_result_for_its_temporary_copy",
-        fails_at="has_files(node, model)",
-    ),
-    Mutant(
-        name="results-go-before-caches",
+        name="a-full-disk-deletes-results",
         file="core/disk/budget.py",
-        old="most = min(up_to, Cost.SPARE)",
-        new="most = Cost.LEFTOVER",
-        test=f"{DISK}test_caches_go_first_and_then_the_results_of_the_owner_who_holds_most",
-        fails_at="free > 20 * MIB",
-        times_out=True,
+        old="min(up_to, FOR_A_JOB)",
+        new="Cost.RESULT",
+        test=RANKS,
+        fails_at="<= {EXPENDABLE}",
     ),
     Mutant(
-        name="results-go-without-their-owners",
-        file="core/disk/results.py",
-        old="owner=(standing and standing.owner) or sandbox.user,",
-        new='owner="",',
-        test=f"{DISK}test_caches_go_first_and_then_the_results_of_the_owner_who_holds_most",
-        fails_at="not has_files(node, first)",
-        times_out=True,
-    ),
-    Mutant(
-        name="results-go-silently",
+        name="results-expire-silently",
         file="api/transfers/retention_requests.py",
         old="await node.cluster.propose(command)",
         new="pass",
-        test=f"{DISK}test_caches_go_first_and_then_the_results_of_the_owner_who_holds_most",
-        fails_at="removed the results of first",
+        test=f"{DISK}test_a_retention_period_is_first_listed_and_spares_kept_jobs",
+        fails_at="results.expired",
         times_out=True,
     ),
     Mutant(
         name="kept-results-have-no-limit",
-        file="core/disk/results.py",
-        old="if limit_mib == LIFTED or",
-        new="if limit_mib != LIFTED or",
-        test=f"{DISK}test_kept_results_stay_and_close_the_node_until_they_are_released",
+        file="core/cluster/jobs/retention.py",
+        old="or limit_mib == LIFTED or",
+        new="or limit_mib != LIFTED or",
+        test=f"{DISK}test_nothing_releases_a_keep_that_outgrows_its_limit",
         fails_at="pytest.raises(gl.Refused",
     ),
     Mutant(

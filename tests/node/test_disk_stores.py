@@ -14,7 +14,7 @@ from gpulayer.runtime.storage.arrivals import Arrivals
 from gpulayer.runtime.storage.chunk_store import ChunkStore
 from gpulayer.runtime.weights.store import WeightStore
 
-KINDS = ("arriving", "local_results", "weights", "setups")
+KINDS = ("arriving", "weights", "setups")
 
 
 @pytest.fixture
@@ -43,7 +43,7 @@ def files(stores, tmp_path):
 
 
 def victims(stores, kind, weights):
-    [disk] = stores.survey([], [], {}, Needs(None, weights, None), {}, 0.0).values()
+    [disk] = stores.survey([], [], {}, Needs(None, weights, None), {}).values()
     return [Victim(item, "space") for item in disk.items if item.store == kind and item.cost is not Cost.IN_USE]
 
 
@@ -56,10 +56,3 @@ def test_only_the_chosen_kind_goes(stores, files, kind):
 @pytest.mark.parametrize("needed", [None, Needed(required=frozenset({"a" * 64}))], ids=["no answer", "required"])
 def test_a_partial_download_stays_unless_the_leader_has_said_that_nothing_needs_it(stores, files, needed):
     assert victims(stores, "weights", needed) == []
-
-
-def test_a_local_result_that_has_changed_since_the_survey_is_judged_again(stores, files):
-    chosen = victims(stores, "local_results", Needed())
-    assert stores.are_as_surveyed(chosen)
-    files["local_results"].with_name("more").write_text("content")
-    assert not stores.are_as_surveyed(chosen)

@@ -1,5 +1,7 @@
 """One round of each routine of a year. A round checks its outcome as its user would."""
 
+import re
+import shlex
 import tarfile
 from math import inf
 from pathlib import Path
@@ -16,6 +18,7 @@ from tests.virtual.jobs import PROGRAM
 from tests.virtual.program import MIB, content_of
 
 KIB = 1024
+ADVICE = re.compile(r"to delete [^:]+: gpulayer ([^;]+)")
 # What may grow in a round, by the rows of the manual's table.
 ALWAYS = {
     "disk events.db": inf,
@@ -208,4 +211,49 @@ class Flap(Routine):
         return (await self.lab.status("web"))["ready"] == 2
 
 
-ROUTINES = {each.__name__.lower(): each for each in (Update, Save, Resume, Reboot, Rotate, Schedule, Flap)}
+class Train(Routine):
+    """Leave a result on the small disk. If the job is refused, do what the refusal says."""
+
+    ended_attempts = 1
+    ended_jobs = 1
+    also_grows: ClassVar = {"disk sandboxes": 4 * MIB}
+
+    async def round(self, number):
+        lab = self.lab
+        name = f"train-{number}"
+        host = await lab.host_of("stateful")
+        await lab.client.submit(gpulayer.batch((*PROGRAM, "produce", "4"), name=name, node=host.name))
+
+        async def has_succeeded():
+            status = await lab.status(name)
+            if advice := ADVICE.search((status["reason"] or {}).get("text", "")):
+                assert not (await lab.client.policy())["retention_seconds"], f"{name} is refused: {status['reason']}"
+                await self.expect_recovery()
+                print(f"round {number} is refused: gpulayer {advice[1]}")
+                await command(lab.desk, *shlex.split(advice[1]))
+                await trio.sleep(10)
+            return status["state"] == "succeeded"
+
+        assert await eventually(has_succeeded), await lab.status(name)
+
+
+class Cramped(Routine):
+    """Each host has 64 MiB beside its reserve of 25 MiB, and a year's results are three times as large."""
+
+    async def prepare(self):
+        for host in self.lab.hosts:
+            host.fill_disk(free_mib=90)
+
+    async def round(self, _number):
+        await self.expect_recovery()
+
+
+class Retention(Routine):
+    async def prepare(self):
+        await self.lab.client.set_policy(retention_seconds=30 * 86400)
+
+    async def round(self, _number):
+        await self.expect_recovery()
+
+
+ROUTINES = {each.__name__.lower(): each for each in Routine.__subclasses__()}

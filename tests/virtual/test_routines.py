@@ -30,3 +30,10 @@ def test_a_year_of_a_routine_leaves_only_what_the_manual_bounds(routine):
     report = repeat(50, routine)
     if routine == "update":
         assert "grows: files sandboxes" in report  # so the gauges do see growth
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("period", [(), ("retention",)], ids=["without a period", "with a period"])
+def test_a_year_on_a_small_disk_is_refused_only_without_a_retention_period(period):
+    report = repeat(50, "update", "schedule", "train", "cramped", *period)
+    assert ("is refused: gpulayer job prune" in report) == (not period)

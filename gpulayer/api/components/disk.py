@@ -3,29 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from contextlib import AbstractContextManager
 from typing import Protocol
 
 from gpulayer.core.cluster.commands import NoteDirectories
 from gpulayer.core.disk.needs import Need
 from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles
 from gpulayer.core.disk.report import Report
-from gpulayer.core.disk.results import EndedSandbox, Standing
+from gpulayer.core.disk.results import EndedSandbox
 from gpulayer.model.ids import AttemptId, JobId
+from gpulayer.model.jobs.retention import Removal
 
 
 class Disk(Protocol):
+    advice: str
+    """Whose files fill the disk that has last refused a demand, and a command that frees some."""
+
     @property
     def reports(self) -> tuple[Report, ...]:
         """What used each file system at the latest survey."""
         ...
 
-    async def obstacle_to_keep(self, job: JobId, standing: Standing) -> str:
-        """Return by how much a job's results on this node would exceed their owner's limit, or an empty string."""
-        ...
-
     async def pruned_jobs(self) -> list[EndedJob]:
-        """Return the pruned jobs that still have sandboxes on this node."""
+        """Return the unlisted jobs that still have sandboxes on this node. Raises GpulayerError."""
         ...
 
     async def prune_files(self, query: FilesQuery) -> list[JobFiles]:
@@ -44,8 +43,8 @@ class Disk(Protocol):
         """Report the directories of these services here, and those that any other has used since that time."""
         ...
 
-    def temporary_copy(self, size_bytes: int) -> AbstractContextManager[None]:
-        """Within the block, no result is deleted for this much space, because it will soon be free again."""
+    async def expiring(self, expiry_utc: float) -> list[Removal]:
+        """Return what a retention period would delete on this node now. Raises GpulayerError."""
         ...
 
     async def bytes_to_copy(self, attempt: AttemptId) -> int:

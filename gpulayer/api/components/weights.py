@@ -10,7 +10,7 @@ import trio
 from gpulayer.core.placement.plan import Planner
 from gpulayer.core.weights.eviction import Needed
 from gpulayer.core.weights.last_copies import last_copies
-from gpulayer.core.weights.protection import final_weights, older_weights, protected_uploads, protected_weights
+from gpulayer.core.weights.protection import ended_uploads, kept_weights, protected_uploads, protected_weights
 from gpulayer.core.weights.transfers import Transfers
 from gpulayer.core.weights.wants import Want, Wants, live_specs
 from gpulayer.model.ids import JobId, NodeId
@@ -105,8 +105,10 @@ class WeightDirectory:
             required=frozenset(map(key_of, required)),
             wanted=frozenset(map(key_of, (*self.users_of(), *self.pulls))),
             last_copies=last_copies(self._state, self.jobs.values(), wants, node),
-            older=frozenset(key_of(each) for job in self.jobs.values() for each in older_weights(job)),
-            final=frozenset(map(key_of, final_weights(self._state))),
+            protected=frozenset(key_of(each) for job in self.jobs.values() for each in protected_uploads(job)),
+            kept=frozenset(map(key_of, kept_weights(self._state))),
+            ended_at_utc={key_of(each): job.ended_at_utc or 0.0 for each, job in ended_uploads(self._state)},
+            expiry_utc=self._state.expiry_utc,
         )
 
 

@@ -6,9 +6,11 @@ it also stays if another job *shares* them, as with the same `--reuse` key (shar
 
 For example, `gpulayer job prune train --free` takes these steps:
 
-1. `_candidates` finds the caller's ended jobs named train, including those that were pruned earlier.
+1. `_candidates` finds the caller's ended jobs named train, including those that are no longer listed.
 2. `_removable` leaves out those that must stay.
 3. The leader commits that the others are forgotten. Only then are the nodes asked to delete the files.
+
+With `node`, nothing is forgotten, because a job may have other files elsewhere. Only that node deletes its sandboxes.
 
 A job is *kept* after `gpulayer job keep`. A stateful service is *protected* for 30 days after its end, unless a request
 with `free` gives its id, or gives as `owner` a person who was removed.
@@ -32,13 +34,13 @@ from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job
 from gpulayer.core.leader.jobs.forgetting import FORGET_BATCH
 from gpulayer.core.root_jobs import check_not_root, may_run_as_root
 from gpulayer.core.views.needed_files import needed_files
-from gpulayer.core.views.resolve import resolve_job
+from gpulayer.core.views.resolve import resolve_job, resolve_node
 from gpulayer.core.views.shared_files import shared_files, tasks_to_leave
 from gpulayer.core.views.snapshots import live_models_by_trainer, snapshots_in_use
 from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.access.principal import Precedence
 from gpulayer.model.access.standing import standing_of
-from gpulayer.model.errors import Refused
+from gpulayer.model.errors import InvalidRequest, Refused, Unreachable
 from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId
 from gpulayer.model.jobs.snapshot_paths import divided_snapshot, run_directory
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -81,7 +83,7 @@ class PruneBody(Struct, frozen=True):
     free: Annotated[
         bool,
         doc(
-            "Also delete their files, and those of jobs that were pruned earlier. This takes only the caller's jobs, "
+            "Also delete their files, and those of jobs that are no longer listed. This takes only the caller's jobs, "
             "unless `owner` or an id names others, and none whose files another job needs."
         ),
     ] = False
@@ -92,6 +94,10 @@ class PruneBody(Struct, frozen=True):
         ],
         doc("The ids of selected jobs that stay listed, because the client spares files in their snapshots."),
     ] = ()
+    node: Annotated[
+        Annotated[str, Meta(min_length=1, max_length=255)] | None,
+        doc("Only the jobs' sandboxes on this node. The jobs stay listed. Needs `free` or `dry_run`."),
+    ] = None
 
 
 @operation("POST", "/v1/prune", role="submit", users="all", agents=True, errors=(404, 409, 507))
@@ -102,11 +108,13 @@ async def prune(request: Request, body: PruneBody) -> PrunedJson:
     stays for 30 days after its end, unless `free` is set, and `jobs` has its id or `owner` was removed.
     """
     node = node_of(request)
-    earlier = await pruned_earlier(node) if body.free else []
+    earlier = await pruned_earlier(node) if body.free or body.node else []
     state = node.cluster.state
     until_utc = node.cluster.time_utc() - body.older_than_seconds
     candidates = _candidates(state, caller_of_request(request), body, earlier)
     selected = [job for job in candidates if _passes_filters(job, body, until_utc)]
+    if body.node is not None:
+        return await _free_on_node(node, body, body.node, selected)
     thinned = _with_kept_tasks(state, selected) if body.free else {}
     chosen, staying = _removable(state, body, [job for job in selected if job.id not in thinned])
     if thinned:
@@ -126,6 +134,29 @@ async def prune(request: Request, body: PruneBody) -> PrunedJson:
         chosen = [job for job in chosen if job.id not in committed.jobs and job.id not in needed]
         query = FilesQuery(tuple(chosen), "delete" if body.free else "remember")
     details = _details(state, chosen, await prune_files(node, query), spared)
+    return {"jobs": [{"id": job.id, "name": job.name} for job in chosen], "details": details, "staying": staying}
+
+
+async def _free_on_node(node: NodeFacade, body: PruneBody, name: str, selected: Sequence[EndedJob]) -> PrunedJson:
+    if not (body.free or body.dry_run):
+        raise InvalidRequest("--node selects files, and removes no job from the list", hint="add --free or --dry-run")
+    state = node.cluster.state
+    holder = resolve_node({id: each.name for id, each in state.nodes.items()}, name)
+    # The sandbox of a job with a snapshot has only its log.
+    chosen, staying = _removable(state, body, [job for job in selected if job.snapshot is None])
+    answers = await prune_files(node, FilesQuery(tuple(chosen), "measure"), holder)
+    if chosen and holder not in answers:
+        raise Unreachable(f"{name} has not answered", hint=f"see gpulayer node status {name}")
+    present = {each.job for each in answers.get(holder, ())}
+    chosen = [job for job in chosen if job.id in present]
+    if not body.dry_run:
+        await _end_protections(node, chosen)
+        # A job may have been kept, or become needed, during the measuring.
+        needed = {*needed_files(node.cluster.state), *shared_files(node.cluster.state, chosen)}
+        chosen = [job for job in chosen if job.id not in needed]
+        answers = await prune_files(node, FilesQuery(tuple(chosen), "delete"), holder)
+    others: dict[NodeId, list[JobFiles]] = {id: [] for id in state.nodes if id != holder}
+    details = _details(state, chosen, {**answers, **others}, spared=set())
     return {"jobs": [{"id": job.id, "name": job.name} for job in chosen], "details": details, "staying": staying}
 
 

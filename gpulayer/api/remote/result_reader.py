@@ -42,7 +42,7 @@ def main(request: dict[str, Any]) -> None:
             has_account = account_in(sandbox) is not None
             os.stat(sandbox / "work")
         except (OSError, ValueError):
-            problem = "the directory has expired, was removed for lack of room, or --reuse has passed it on"
+            problem = "the directory has expired, was deleted, or --reuse has passed it on"
             _write(task_frame(index, problem=problem, code="expired"))
             continue
         if request.get("user") is not None and is_of_another(sandbox, request["user"]):

@@ -8,22 +8,25 @@ from starlette.requests import Request
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
-from gpulayer.core.cluster.commands import SetCreateAccounts, SetLimitMemory, SetPolicy
+from gpulayer.api.transfers.pruned_files import expiring
+from gpulayer.core.cluster.commands import SetCreateAccounts, SetLimitMemory, SetPolicy, SetRetention
 from gpulayer.core.cluster.gateway.keys import opens_any_owner
+from gpulayer.core.cluster.jobs.retention import removed_text
 from gpulayer.core.cluster.scheduling.owner_limits import commands_to_change
 from gpulayer.model.access.created_accounts import range_problem
 from gpulayer.model.access.keys import UseLimits
-from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.scheduling.memory_policy import unenforcing_nodes
 from gpulayer.model.scheduling.owner_limits import EVERYONE, GPU_HOURS, GPUS, LIMITS, OUTSIDE_BUDGET
 from gpulayer.model.scheduling.quota import limits_set_for, owners_with_limits
-from gpulayer.model.units import DURATION_MAX
+from gpulayer.model.units import DURATION_MAX, format_bytes
 from gpulayer.wire.api.description import Owner, limits_from_json, limits_to_json
 from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.responses.access import PolicyJson
 from gpulayer.wire.api.schema import doc
 
 _Seconds: TypeAlias = Annotated[float, Meta(ge=0, le=DURATION_MAX)]
+EXPIRING_SHOWN_MAX = 50
 # `policy show` of 0.3.0 fails on a key of `limits` or `owners` that it does not know.
 _SENT_APART = (GPUS, GPU_HOURS, "max_kept_mib", OUTSIDE_BUDGET, *UseLimits.__struct_fields__)
 
@@ -44,6 +47,10 @@ class PolicyRequestBody(Struct, frozen=True):
         hint("use a range such as 70000-99999"),
     ] = None
     limit_memory: Annotated[bool | None, doc("Give each job that is submitted from now on a memory limit.")] = None
+    retention_seconds: Annotated[
+        _Seconds | None, doc("The nodes delete results and uploads that have been unused for this long. 0: never.")
+    ] = None
+    yes: Annotated[bool, doc("Set the retention period although it deletes files at once.")] = False
 
 
 @operation("GET", "/v1/policy", role="read", users="all")
@@ -60,6 +67,12 @@ async def set_policy(request: Request, body: PolicyRequestBody) -> PolicyJson:
     if is_global and body.owner is not None:
         raise InvalidRequest("the half-life and the idle timeout are the same for all owners", hint="remove the owner")
     # The newest settings come first, so that nothing has changed if a cluster with older nodes refuses one.
+    if body.retention_seconds is not None:
+        if body.owner is not None:
+            raise InvalidRequest("the retention period is the same for all owners", hint="remove the owner")
+        if body.retention_seconds and not body.yes:
+            await _require_nothing_expiring(node_of(request), body.retention_seconds)
+        await cluster.propose(SetRetention(seconds=body.retention_seconds))
     if body.limit_memory is not None:
         if body.owner is not None:
             raise InvalidRequest("limit-memory is the same for all owners", hint="remove the owner")
@@ -73,6 +86,21 @@ async def set_policy(request: Request, body: PolicyRequestBody) -> PolicyJson:
         change = SetPolicy(half_life_seconds=body.half_life_seconds, idle_timeout_seconds=body.idle_timeout_seconds)
         await cluster.propose(change)
     return _document(request)
+
+
+async def _require_nothing_expiring(node: NodeFacade, seconds: float) -> None:
+    """Raise Refused, with a list of what this retention period would delete now."""
+    answers = await expiring(node, node.cluster.time_utc() - seconds)
+    names = {id: each.name for id, each in node.cluster.state.nodes.items()}
+    found = [(each, names.get(id, id)) for id, removals in answers.items() for each in removals]
+    found.sort(key=lambda pair: -pair[0].size_bytes)
+    lines = [f"{name}: {removed_text(each)}" for each, name in found[:EXPIRING_SHOWN_MAX]]
+    if others := found[EXPIRING_SHOWN_MAX:]:
+        lines.append(f"at least {len(others)} smaller ones, with {format_bytes(sum(e.size_bytes for e, _ in others))}")
+    lines += [f"{name}: unknown files, because it has not answered" for id, name in names.items() if id not in answers]
+    if lines:
+        hint = "protect jobs with gpulayer job keep, and repeat the command with --yes"
+        raise Refused(f"nothing is set yet, because this period would delete {'; '.join(lines)}", hint=hint)
 
 
 def _account_command(node: NodeFacade, body: PolicyRequestBody) -> SetCreateAccounts:
@@ -103,6 +131,7 @@ def _document(request: Request) -> PolicyJson:
         "create_accounts": state.uids.is_on,
         "account_uids": "-".join(map(str, state.uids.range)),
         "limit_memory": state.policy.limits_memory,
+        "retention_seconds": state.policy.retention_seconds,
         "unenforced": unenforcing_nodes(state),
         "unbound_keys": sum(map(opens_any_owner, state.tokens.values())),
         "limits": owners.pop(EVERYONE, {}),

@@ -17,13 +17,12 @@ import trio
 from gpulayer.api.sessions.account_copy import CopyIo, CopyRequest, serve_copy
 from gpulayer.api.sessions.copy_stream import CopyStream, in_thread
 from gpulayer.api.transfers.result_streams import start_helper
-from gpulayer.core.disk.ranks import FOR_A_JOB
+from gpulayer.core.disk.ranks import FOR_A_TRANSFER
 from gpulayer.model.errors import BY_CODE, NotFound, Refused
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, FrameReader, Kind
 from gpulayer.runtime.checkpoints.store import CheckpointStore
 from gpulayer.runtime.checkpoints.work_path import alias_of
 from gpulayer.runtime.net.channels import PAUSE_SECONDS_MAX
-from gpulayer.runtime.storage.room import space_of
 from gpulayer.runtime.storage.transfers import Transfers
 from gpulayer.wire.api.fields import Json
 
@@ -39,10 +38,9 @@ async def copy(
     """Copy files while the directory `kept` can be neither removed nor taken over by another replica."""
 
     def has_room(size: int) -> bool:
-        # An upload may use the disk's reserve, as the job's own files may.
-        if size < BUDGETED_BYTES_MIN or store.has_room_to_restore(size, FOR_A_JOB):
+        if size < BUDGETED_BYTES_MIN:
             return True
-        return space_of(Path(request.sandbox)).free_bytes > size
+        return store.has_room_to_restore(size, FOR_A_TRANSFER)
 
     def serve_here() -> Json:
         io = CopyIo(chain.from_iterable(stream.batches()), stream.send, has_room)

@@ -15,7 +15,7 @@ from itertools import chain
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.sessions.copies import BUDGETED_BYTES_MIN
 from gpulayer.api.sessions.copy_stream import CopyStream, in_thread
-from gpulayer.core.disk.ranks import FOR_A_JOB
+from gpulayer.core.disk.ranks import FOR_A_JOB, FOR_A_TRANSFER
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import ReplicaId
 from gpulayer.model.jobs.session import Kind
@@ -37,7 +37,7 @@ async def receive(node: NodeFacade, replica: ReplicaId, stream: CopyStream) -> J
     def has_room(size: int) -> bool:
         # Asking the budget surveys the disk, so small files do that only when little is free.
         is_plainly_free = size <= BUDGETED_BYTES_MIN and space_of(arrival.path).free_bytes > size
-        return is_plainly_free or node.restorer.store.has_room_to_restore(size, FOR_A_JOB)
+        return is_plainly_free or node.restorer.store.has_room_to_restore(size, FOR_A_TRANSFER)
 
     def unpack() -> Json:
         pieces = _data_of(stream)

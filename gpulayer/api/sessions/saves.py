@@ -165,7 +165,6 @@ async def _save_paused(source: Source, running: AttemptId, stream: CopyStream, s
     no_space = f"{source.node.node_name} lacks the disk space for a copy of {format_bytes(size)}"
     if not await in_thread(partial(_has_room, source.node, size)):
         raise _needs_stop(source, no_space)
-    stack.enter_context(source.node.disk.temporary_copy(size))
     bundle = await in_thread(partial(placed_bundle, source.sandbox))
 
     def copy(spool: int) -> Capture:

@@ -9,7 +9,7 @@ from gpulayer.api.http.request_context import body_of, caller_of_request, node_o
 from gpulayer.api.http.upload_relay import UPLOAD_HEADERS
 from gpulayer.api.transfers.bundle_copies import BUNDLE_PATH, UPLOAD_PATH, is_held_here, replicate
 from gpulayer.core.bundle_holders import needed_bundles
-from gpulayer.model.errors import NotFound, Refused
+from gpulayer.model.errors import NotFound, Refused, StorageFailed
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from gpulayer.model.trees.bundle import checked_digest
@@ -46,7 +46,12 @@ async def store_bundle(request: Request) -> BundleJson:
     user = caller_of_request(request).user
     if user is not None and node.uploads.unsent(user, [digest]):  # the root would reveal the other digests
         return {"missing": [digest], "durable": False, "node": node.node_id}
-    missing = await node.bundles.missing(digest, needs_space=True)
+    try:
+        missing = await node.bundles.missing(digest, needs_space=True, is_upload=True)
+    except StorageFailed as error:
+        if error.code == "disk_full":
+            error.hint = node.disk.advice or error.hint
+        raise
     if user is not None and not missing:
         missing = node.uploads.unsent(user, await node.bundles.in_thread(node.bundles.store.chunks_of, digest))
         if not missing:

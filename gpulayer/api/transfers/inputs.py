@@ -26,7 +26,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.transfers.result_gathering import PlanRequest, collect, find_plan
 from gpulayer.api.transfers.result_streams import Sink
 from gpulayer.core.cluster.jobs.job_warnings import TEXTS_PER_CODE_MAX
-from gpulayer.core.disk.ranks import FOR_A_GUESS, FOR_A_TEMPORARY_COPY, Cost
+from gpulayer.core.disk.ranks import FOR_A_GUESS, FOR_A_TRANSFER, Cost
 from gpulayer.core.results import CollectionPlan
 from gpulayer.files.transfers.tree_copy import explained, name_of
 from gpulayer.files.transfers.tree_receiver import SKIPPED_LISTED_MAX, TreeReceiver, held_in
@@ -72,7 +72,7 @@ async def provide_inputs(
     """
     store = node.restorer.store
     has_room = partial(store.has_room_to_restore, up_to=FOR_A_GUESS) if is_a_guess else store.has_room_for_attempt
-    has_room_for_both = partial(store.has_room_to_restore, up_to=FOR_A_TEMPORARY_COPY)
+    has_room_for_both = partial(store.has_room_to_restore, up_to=FOR_A_TRANSFER)
     async with store.arrivals.taken(wanted.key, meter) as arrival:
         with explained("write", str(arrival.path)):
             summary = await trio.to_thread.run_sync(_summary_in, arrival)

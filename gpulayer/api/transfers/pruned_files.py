@@ -1,4 +1,4 @@
-"""On the leader: ask every node about the files of pruned jobs. api/transfers/retention.py serves the requests."""
+"""On the leader: ask every node about files that are to go. api/transfers/retention.py serves the requests."""
 
 from __future__ import annotations
 
@@ -10,10 +10,12 @@ from typing import TypeVar
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.transfers.retention_requests import EXPIRING_PATH
 from gpulayer.api.weights.weight_sets import PEER_SECONDS_MAX, ask
 from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId
+from gpulayer.model.jobs.retention import Removal
 
 T = TypeVar("T")
 
@@ -24,7 +26,7 @@ JOBS_PER_REQUEST_MAX = 1000
 
 
 async def pruned_earlier(node: NodeFacade) -> list[EndedJob]:
-    """Return the pruned jobs that still have files on a reachable node."""
+    """Return the unlisted jobs that still have files on a reachable node."""
 
     async def jobs_on(peer: NodeId) -> list[EndedJob]:
         if peer == node.node_id:
@@ -38,11 +40,24 @@ async def pruned_earlier(node: NodeFacade) -> list[EndedJob]:
     return sorted(unlisted, key=lambda job: job.ended_at_utc)
 
 
-async def prune_files(node: NodeFacade, query: FilesQuery) -> dict[NodeId, list[JobFiles]]:
-    """Return the files on each node that has answered in time."""
+async def expiring(node: NodeFacade, expiry_utc: float) -> dict[NodeId, list[Removal]]:
+    """Return what a retention period would delete on each node that has answered in time."""
+
+    async def removals_on(peer: NodeId) -> list[Removal]:
+        if peer == node.node_id:
+            return await node.disk.expiring(expiry_utc)
+        return await ask(node, peer, "POST", EXPIRING_PATH, list[Removal], expiry_utc)
+
+    return await _ask_all(node, removals_on)
+
+
+async def prune_files(node: NodeFacade, query: FilesQuery, only: NodeId | None = None) -> dict[NodeId, list[JobFiles]]:
+    """Return the files on each node that has answered in time. With `only`, the others are not asked."""
     parts: list[dict[NodeId, list[JobFiles]]] = []
 
     async def files_on(part: FilesQuery, peer: NodeId) -> list[JobFiles]:
+        if only not in (None, peer):
+            return []
         if peer == node.node_id:
             return await node.disk.prune_files(part)
         return await ask(node, peer, "POST", FILES_PATH, list[JobFiles], part)

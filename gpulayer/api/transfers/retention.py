@@ -13,15 +13,14 @@ from gpulayer.api.http.operations import BINARY, operation
 from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
 from gpulayer.api.transfers import pruned_files
 from gpulayer.api.transfers.retention_requests import (
+    EXPIRING_PATH,
     FOUND_PATH,
     JOB_SIZES_PATH,
-    KEEP_PATH,
     LEFT_PATH,
     PATH,
     SIZE_PATH,
     SPACE_PATH,
     DirectoriesQuery,
-    KeepQuery,
     Query,
     answer,
     obstacles_to_keep,
@@ -51,7 +50,7 @@ class KeepBody(Struct, frozen=True):
 
 @operation("POST", "/v1/jobs/{job}/keep", role="submit", users="own", errors=(404, 409, 507))
 async def keep(request: Request, body: KeepBody) -> KeptJson:
-    """Keep a job and its results until they are released, even when a disk runs full."""
+    """Keep a job and its results from pruning and from the retention period, until they are released."""
     node = node_of(request)
     job = resolve_job(node.cluster.state, request.path_params["job"])
     if body.task is not None:
@@ -81,13 +80,6 @@ async def keep(request: Request, body: KeepBody) -> KeptJson:
 async def peer_retention(request: Request) -> Response:
     """Describe the jobs of a node's sandboxes, or record that the node removes or releases results."""
     return _encoded(await answer(node_of(request), _decoded(request, Query)))
-
-
-@operation("POST", KEEP_PATH, role="peer", served_by="any_node", raw_body=BINARY)
-async def peer_obstacle_to_keep(request: Request) -> Response:
-    """Say by how much a job's results on this node would exceed their owner's limit."""
-    query = _decoded(request, KeepQuery)
-    return _encoded(await node_of(request).disk.obstacle_to_keep(query.job, query.standing))
 
 
 @operation("POST", LEFT_PATH, role="peer", served_by="any_node", raw_body=BINARY)
@@ -122,9 +114,15 @@ async def peer_obstacle_to_store(request: Request) -> Response:
     return _encoded(await node_of(request).disk.obstacle_to_store(_decoded(request, int)))
 
 
+@operation("POST", EXPIRING_PATH, role="peer", served_by="any_node", raw_body=BINARY)
+async def peer_expiring(request: Request) -> Response:
+    """List the results and uploads on this node that were last used before a time."""
+    return _encoded(await node_of(request).disk.expiring(_decoded(request, float)))
+
+
 @operation("GET", pruned_files.JOBS_PATH, role="peer", served_by="any_node")
 async def peer_pruned_jobs(request: Request) -> Response:
-    """List the pruned jobs that still have files on this node."""
+    """List the unlisted jobs that still have files on this node."""
     return _encoded(await node_of(request).disk.pruned_jobs())
 
 

@@ -16,13 +16,12 @@ from gpulayer.api.weights.weight_sets import ask
 from gpulayer.core.cluster.commands import (
     AnnounceDisk,
     Command,
-    EndProtection,
-    KeepResults,
     NoteEmptyJobs,
     NoteLeftFiles,
     ReleaseLeftFiles,
     RemoveResults,
 )
+from gpulayer.core.cluster.jobs.retention import excess_of_keep, kept_jobs
 from gpulayer.core.disk.needs import Need
 from gpulayer.core.disk.results import Standing, Standings
 from gpulayer.core.leader.jobs.forgetting import asks_if_empty
@@ -35,11 +34,11 @@ from gpulayer.model.state.features import level_of
 from gpulayer.wire.peer.messages import RequestHead
 
 PATH = "/v1/local/retention"
-KEEP_PATH = "/v1/local/retention/keep"
 LEFT_PATH = "/v1/local/retention/left"
 FOUND_PATH = "/v1/local/retention/directories"
 SIZE_PATH = "/v1/local/retention/size"
 JOB_SIZES_PATH = "/v1/local/retention/job-sizes"
+EXPIRING_PATH = "/v1/local/retention/expiring"
 SPACE_PATH = "/v1/local/retention/space"
 # Keeps a request far below the size limit of a body.
 JOBS_MAX = 10_000
@@ -50,32 +49,22 @@ class Query(Struct, frozen=True, kw_only=True):
 
     jobs: tuple[JobId, ...] = ()
     removal: RemoveResults | None = None
-    release: KeepResults | None = None
     empty: NoteEmptyJobs | None = None
     announcement: AnnounceDisk | None = None
     left: NoteLeftFiles | None = None
     left_release: ReleaseLeftFiles | None = None
-    protection_end: EndProtection | None = None
     node: NodeId | None = None
     """The node that asks about `jobs`."""
 
     @property
     def command(self) -> Command | None:
-        releases = self.release or self.left_release or self.protection_end
-        return self.removal or releases or self.empty or self.announcement or self.left
+        return self.removal or self.left_release or self.empty or self.announcement or self.left
 
 
 class Answer(Struct, frozen=True, kw_only=True):
     standings: Standings = Standings()
     is_recorded: bool = False
     """False below the feature level of the query's command."""
-
-
-class KeepQuery(Struct, frozen=True):
-    """The leader's request to a node, before it keeps a job."""
-
-    job: JobId
-    standing: Standing
 
 
 class DirectoriesQuery(Struct, frozen=True, kw_only=True):
@@ -90,10 +79,13 @@ async def standings_of(node: NodeFacade, jobs: Collection[JobId]) -> Standings:
     """Raises GpulayerError."""
     found: dict[JobId, Standing] = {}
     ordered = list(jobs)
+    expiry_utc = 0.0
     for start in range(0, len(ordered), JOBS_MAX):
         query = Query(jobs=tuple(ordered[start : start + JOBS_MAX]), node=node.node_id)
-        found |= (await to_leader(node, query)).standings.jobs
-    return Standings(found)
+        standings = (await to_leader(node, query)).standings
+        found |= standings.jobs
+        expiry_utc = standings.expiry_utc
+    return Standings(found, expiry_utc)
 
 
 async def to_leader(node: NodeFacade, query: Query) -> Answer:
@@ -127,7 +119,7 @@ async def answer(node: NodeFacade, query: Query) -> Answer:
     for id in query.jobs[:JOBS_MAX]:
         if id not in state.jobs and state.restore is not None and state.restore.protects(query.node, id):
             standings[id] = Standing(needs=(Need("restore"),))
-    return Answer(standings=Standings(standings))
+    return Answer(standings=Standings(standings, state.expiry_utc))
 
 
 async def remind_of_left_files(node: NodeFacade, holder: NodeId, jobs: Collection[JobId]) -> None:
@@ -141,21 +133,22 @@ async def remind_of_left_files(node: NodeFacade, holder: NodeId, jobs: Collectio
 async def obstacles_to_keep(node: NodeFacade, job: Job, agent: str | None) -> list[str]:
     """On the leader: ask every node, because the state does not say where all of an array's tasks have run."""
     state = node.cluster.state
-    as_kept = replace(job, retention=replace(job.retention, kept_at_utc=node.cluster.time_utc(), kept_by_agent=agent))
-    query = KeepQuery(job.id, standing_of(state, as_kept))
+    # What her agents keep never stops a person.
+    kept = (each for each in kept_jobs(state, job.owner) if agent is not None or each.retention.kept_by_agent is None)
+    jobs = list({job.id, *(each.id for each in kept)})
     found = list[str]()
 
     async def ask_one(id: NodeId, name: str) -> None:
-        with suppress(GpulayerError):  # such a node applies the limit at its next survey
+        with suppress(GpulayerError):  # a node that is down must not prevent a keep
             if id == node.node_id:
-                obstacle = await node.disk.obstacle_to_keep(query.job, query.standing)
+                sizes = await node.disk.bytes_of_jobs(jobs)
             else:
-                obstacle = await ask(node, id, "POST", KEEP_PATH, str, query)
-            if obstacle:
-                found.append(f"on {name}, {obstacle}")
+                sizes = await ask(node, id, "POST", JOB_SIZES_PATH, dict[JobId, int], jobs)
+            if figures := excess_of_keep(state, job, id, sizes):
+                found.append(f"on {name}, {figures}")
 
     async with trio.open_nursery() as nursery:
         for each in node.peers.table().nodes.values():
-            if each.state == "alive":
+            if each.state == "alive" and each.id in state.nodes:
                 nursery.start_soon(ask_one, each.id, each.name)
     return sorted(found)

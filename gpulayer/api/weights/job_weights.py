@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.transfers.inputs import fetch_one_result
 from gpulayer.api.transfers.result_gathering import PlanRequest, find_plan
-from gpulayer.core.disk.ranks import FOR_A_JOB, FOR_A_TEMPORARY_COPY, Cost
+from gpulayer.core.disk.ranks import FOR_A_TRANSFER
 from gpulayer.core.results import CollectionPlan
 from gpulayer.files.serving.model_traits import is_of_tokenizer
 from gpulayer.files.transfers.tree_copy import explained, is_excluded
@@ -31,7 +31,6 @@ from gpulayer.model.meter import Meter
 from gpulayer.model.trees.job_paths import parse_job_path
 from gpulayer.model.trees.ways import INPUT, left_out_text
 from gpulayer.model.trees.weights import key_of
-from gpulayer.runtime.storage.arrivals import Arrival
 from gpulayer.runtime.weights.imports import remove_stray_links
 from gpulayer.wire.peer.weights import ImportOrder, ImportReport
 
@@ -137,8 +136,9 @@ class _Importer:
         key = f"{self._order.waiting_job}.weights-{key_of(repr((self._order, path, exclude)))}"
         async with node.restorer.store.arrivals.taken(key, Meter()) as arrival:
             with explained("write", str(arrival.path)):
-                up_to = await trio.to_thread.run_sync(_highest_rank_for_copy, node, arrival)
-                copy, notes, authors = await fetch_one_result(node, arrival, wanted, self._plan, exclude, up_to)
+                copy, notes, authors = await fetch_one_result(
+                    node, arrival, wanted, self._plan, exclude, FOR_A_TRANSFER
+                )
                 try:
                     if self._order.is_model and await trio.to_thread.run_sync(_has_own_model, copy, authors):
                         await trio.to_thread.run_sync(_remove_received_models, copy, authors)
@@ -148,15 +148,6 @@ class _Importer:
                 finally:
                     with trio.CancelScope(shield=True):
                         await trio.to_thread.run_sync(arrival.remove)
-
-
-def _highest_rank_for_copy(node: NodeFacade, arrival: Arrival) -> Cost:
-    """The copy becomes the weights by hard links. If those are on a second disk, it is only temporary."""
-    weights = node.weights.store
-    weights.prepare()
-    arrival.prepare()
-    is_same_disk = os.stat(weights.root).st_dev == os.stat(arrival.path).st_dev
-    return FOR_A_JOB if is_same_disk else FOR_A_TEMPORARY_COPY
 
 
 def _has_own_model(copy: Path, authors: Authors) -> bool:

@@ -201,6 +201,7 @@ def job_prune(
     older_than: str | None = None,
     owner: str | None = None,
     free: bool = False,
+    node: str | None = None,
     dry_run: bool = False,
     json: Json = False,
     connection: Connection = LOCAL,
@@ -208,7 +209,7 @@ def job_prune(
     """Remove ended jobs from the cluster, and print their ids and names. Live and kept jobs are never removed.
 
     Neither is a job whose files a live job needs. The logs and files of a removed job can no longer be
-    requested, so copy its results first. Without --free, they stay on the disk until a week after the job's end.
+    requested, so copy its results first. Without --free, its files stay on the disk until a later --free.
 
     --free deletes a snapshot with the outputs in it. A --workdir and files that a live job needs stay. For 30 days
     after its end, a stateful service is deleted only by its id, or with --owner if its owner was removed. A snapshot's
@@ -224,10 +225,13 @@ def job_prune(
     older_than
         Only the jobs that ended at least this long ago, such as 2d.
     owner
-        Only the jobs of this owner, or of several as alice,bob, team:NAME or @FILE.
+        Only the jobs of this owner, or of several as alice,bob, team:NAME or @FILE. With --free, such a list takes
+        only people who were removed.
     free
-        Also delete their files and snapshots, and those of jobs that were pruned earlier. Takes only your own jobs,
+        Also delete their files and snapshots, and those of jobs that are no longer listed. Takes only your own jobs,
         unless you give ids or --owner.
+    node
+        Only the jobs' files on this node. The jobs stay listed, and snapshots stay. Needs --free or --dry-run.
     dry_run
         List the jobs without removing them. With --free, also list each snapshot with its size.
     """
@@ -235,18 +239,20 @@ def job_prune(
     seconds = 0.0 if older_than is None else parse_duration(older_than, "older-than")
     client = connection.client()
     owners = _pruned_owners(client, owner, job)
-    frees_everything = free and not (job or state or seconds)
+    active = _not_removed(client, owners) if free and owner is not None and is_class([owner]) else []
+    owners = [each for each in owners if each not in active]
+    frees_everything = free and not (job or state or seconds or node)
     deadline = time.monotonic() + STOPPING_SECONDS_MAX
     removed: list[PrunedJobJson] = []
-    has_left_files = False
+    has_left_files = bool(active)
     for each in owners:
         if each is not None and frees_everything and not dry_run:
             has_left_files |= not _await_cancelled(client, each, deadline)
         body = cluster_calls.prune_body(
-            job or None, state=state, older_than=seconds, owner=each, dry_run=dry_run, free=free
+            job or None, state=state, older_than=seconds, owner=each, dry_run=dry_run, free=free, node=node
         )
         report = send(client, prune_call(body, lambda report: report))
-        _print_report(report, free=free, dry_run=dry_run, json=json)
+        _print_report(report, free=free, dry_run=dry_run, json=json, node=node)
         if each is not None and frees_everything:
             _note_unselected(client, each, report)
         removed += report.removed
@@ -275,6 +281,16 @@ def _pruned_owners(client: Client, owner: str | None, names: Sequence[str]) -> S
     return existing_owners(client, owner)
 
 
+def _not_removed(client: Client, owners: Sequence[str | None]) -> list[str]:
+    """Return and name the people of a list who can still sign in. A class list easily has one who has stayed on."""
+    removed = {each["name"] for each in client.everyone() if each["removed"]}
+    found = [each for each in owners if each is not None and each not in removed]
+    if found:
+        note(f"skipping the people who have not been removed: {', '.join(found)}")
+        note_hint(f"to delete the files of one of them, repeat the command with only that name: --owner {found[0]}")
+    return found
+
+
 def _await_cancelled(client: Client, owner: str, deadline: float) -> bool:
     """Return whether the owner's stopping jobs have ended. `remove-person --cancel-jobs` does not wait for them."""
     try:
@@ -299,14 +315,16 @@ def _note_unselected(client: Client, owner: str, report: Report) -> None:
         note(f"{owner} has no ended job, and no node has reported files of an earlier one")
 
 
-def _print_report(report: Report, *, free: bool, dry_run: bool, json: bool) -> None:
+def _print_report(report: Report, *, free: bool, dry_run: bool, json: bool, node: str | None) -> None:
     removed = report.removed
     removals = report.removals
     _note_staying(report.staying, dry_run=dry_run)
     if not json:
         for each in removed:
             print_line(f"{each['id']} {each['name']}")
-        note(f"{'would remove' if dry_run else 'removed'} {counted(len(removed), 'ended job')}{_owners_of(removed)}")
+        done = "would remove" if dry_run else "removed"
+        what = "" if node is None else f"from {node} the files of "
+        note(f"{done} {what}{counted(len(removed), 'ended job')}{_owners_of(removed)}")
         _note_files(removed, free=free, dry_run=dry_run)
     if free:
         partial = {*report.spared, *(job.get("snapshot") for job in report.staying)}
@@ -402,7 +420,7 @@ def _note_files(jobs: "list[PrunedJobJson]", *, free: bool, dry_run: bool) -> No
         elif left[place]:
             note(f"their files still take {format_bytes(left[place])} in {place}")
     if silent := sorted({node for job in jobs for node in job["unanswered"]}):
-        note(f"no answer from {', '.join(silent)} (down, busy or an older release); files may stay there for a week")
+        note(f"no answer from {', '.join(silent)} (down, busy or an older release); files may remain there")
     if not left.total() or dry_run:
         return
     if free:

@@ -333,8 +333,8 @@ def _note_kept_files(jobs: Sequence[CancelledJson]) -> None:
     for job in stateful[:_JOBS_NAMED_MAX]:
         note(f"to start {job['name']} again with its files: gpulayer job rerun {job['name']} --resume")
         note(
-            f"the files of {job['name']} are kept for {job['files_kept_days']} days, if they fit into its owner's "
-            f"--max-kept; to delete them: gpulayer job prune --free {job['id']}"
+            f"the files of {job['name']} are kept for {job['files_kept_days']} days; "
+            f"to delete them: gpulayer job prune --free {job['id']}"
         )
     if others := stateful[_JOBS_NAMED_MAX:]:
         note(f"so are those of {counted(len(others), 'more stateful service')}; see gpulayer job list --kept")

@@ -48,7 +48,7 @@ def job_files(
     """List the current and the earlier working directories of a service's replicas.
 
     A replica that moves or is updated leaves its directory behind, unless the service is --stateful. If it has written
-    files there, they stay while the service is live, and count against the owner's --max-kept.
+    files there, they stay until you discard them, or the cluster's retention period ends.
 
     Parameters
     ----------

@@ -25,15 +25,15 @@ if TYPE_CHECKING:
 def job_keep(
     job: JobOrReplica, /, *, release: bool = False, json: Json = False, connection: Connection = LOCAL
 ) -> None:
-    """Keep a job, its files and its logs until you release them, even when a disk runs full.
+    """Keep a job, its files and its logs until you release them.
 
-    The job may still be waiting or running. Other results stay while their disk has room. If you keep tasks, as in
-    grid.2, `job prune --free grid` deletes the files of the others.
+    The job may still be waiting or running. Neither `job prune` nor the cluster's retention period takes a kept job. If
+    you keep tasks, as in grid.2, `job prune --free grid` deletes the files of the others.
 
     Parameters
     ----------
     release
-        Stop keeping them. They then stay only while there is room.
+        Stop keeping them.
     """
     name, task = job_and_replica(job, connection)
     response = job_handle(connection.client(), name).keep(not release, task=task)
@@ -43,7 +43,7 @@ def job_keep(
     for line in results_lines(response["results"], response["name"], response["id"]):
         note(line)
     if release:
-        note(f"released {response['name']}; a node that is short of room may now remove its results at once")
+        note(f"released {response['name']}; job prune and a retention period may now delete its results")
 
 
 def results_lines(results: ResultsJson, name: str, job_id: str, *, has_ended: bool = False) -> Iterator[str]:
@@ -68,4 +68,4 @@ def results_lines(results: ResultsJson, name: str, job_id: str, *, has_ended: bo
         until = utc(results["until_utc"])
         yield f"{subject}: expire at {until}, or earlier if a disk runs short; to keep them: gpulayer job keep {job_id}"
     elif has_ended:
-        yield f"{subject}: stay while the disk has room; to keep them in any case: gpulayer job keep {job_id}"
+        yield f"{subject}: stay until a prune or a retention period; to keep them: gpulayer job keep {job_id}"

@@ -52,6 +52,7 @@ def policy_show(*, json: Json = False, connection: Connection = LOCAL) -> None:
         ),
         "Limit an owner's use of models": "--rpm --tpm --concurrency --daily-budget --monthly-budget --outside-budget",
         "Set the rules of the queue": "--half-life --idle-timeout",
+        "Delete old files": "--retention --yes",
         "Keep people apart": "--create-accounts --account-uids --limit-memory",
     },
 )
@@ -79,6 +80,8 @@ def policy_set(
     create_accounts: bool | None = None,
     account_uids: Annotated[str | None, Parameter(metavar="FIRST-LAST")] = None,
     limit_memory: bool | None = None,
+    retention: Annotated[str | None, Parameter(metavar="DURATION")] = None,
+    yes: bool = False,
     json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
@@ -133,6 +136,11 @@ def policy_set(
         The uids of the accounts that are created from now on. Default: 70000-99999.
     limit_memory
         Limit each job that is submitted from now on to its --memory, or else to its GPUs' part of the host's memory.
+    retention
+        Delete results and uploads that have been unused for this long, such as 90d. Kept jobs, needed files and
+        protected weights stay. 0 turns it off, which is the default.
+    yes
+        Set --retention although it deletes files at once. Without this, those are only listed.
     """
     given = {
         "max-gpus": max_gpus,
@@ -153,7 +161,7 @@ def policy_set(
         "outside-budget": outside_budget,
     }
     limits = {KEY_OF_OPTION[option]: limit_of(option, value) for option, value in given.items() if value is not None}
-    settings = (half_life, idle_timeout, create_accounts, account_uids, limit_memory)
+    settings = (half_life, idle_timeout, create_accounts, account_uids, limit_memory, retention)
     if all(setting is None for setting in settings) and not limits:
         raise InvalidRequest("nothing to set", hint="add --half-life, --idle-timeout or a limit such as --max-gpus")
     client = connection.client()
@@ -165,6 +173,8 @@ def policy_set(
         create_accounts=create_accounts,
         account_uids=account_uids,
         limit_memory=limit_memory,
+        retention_seconds=None if retention is None else parse_duration(retention, "--retention"),
+        yes=yes,
     )
     is_for_class = owner is not None and is_class([owner])
     for each in existing_owners(client, owner) if owner and is_for_class else [owner]:
@@ -207,6 +217,8 @@ def _print(policy: PolicyJson, *, json: bool) -> None:
             print_line(f"limits of {owner}: {', '.join(shown)}")
     if policy.get("create_accounts"):
         print_line(f"create-accounts: on, with the uids {policy['account_uids']}")
+    if retention_seconds := policy.get("retention_seconds"):
+        print_line(f"retention: {format_duration(retention_seconds)}")
     if policy.get("limit_memory"):
         print_line("limit-memory: on")
         for sentence in policy["unenforced"]:

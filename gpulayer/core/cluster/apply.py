@@ -308,6 +308,7 @@ HANDLERS = dict(
         _handles(cmd.SetGatewayOnly, policy.set_gateway_only),
         _handles(cmd.SetCloseExposed, policy.set_close_exposed),
         _handles(cmd.SetLimitMemory, policy.set_limit_memory),
+        _handles(cmd.SetRetention, policy.set_retention),
         _handles(cmd.SetCreateAccounts, uids.set_create_accounts),
         _handles(cmd.SetPolicy, policy.set_policy),
         _handles(cmd.SetLimits, keys.set_limits),

@@ -1080,6 +1080,12 @@ class SetLimitMemory(Struct, frozen=True, kw_only=True):
     is_on: bool
 
 
+class SetRetention(Struct, frozen=True, kw_only=True):
+    """Have the nodes delete results and uploads that have been unused for this long. 0 means never."""
+
+    seconds: float
+
+
 class SetGatewayOnly(Struct, frozen=True, kw_only=True):
     """Close models and private services to direct connections, or open them."""
 
@@ -1413,6 +1419,7 @@ Command: TypeAlias = (
     | SetCloseExposed
     | SetCreateAccounts
     | SetLimitMemory
+    | SetRetention
     | SetOwnerLimits
     | BeginJob
     | SetSchedule

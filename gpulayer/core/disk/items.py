@@ -47,16 +47,8 @@ class Item(Struct, frozen=True, kw_only=True, gc=False):
     expires_at_utc: float | None = None
     """The end of its retention, after which it goes even if there is room."""
     owner: str = ""
-    is_fresh: bool = False
-    """For a result: its owner has had no time to collect or keep it."""
-    is_old: bool = False
-    """For a result: it goes before a model's last copy, and before any newer result."""
-    description: str = ""
-    """For needed files: whose they are, and why they are needed."""
-    logs: Size = Size()
-    """For a sandbox: the part of `size` that stays if only the job's files go."""
-    growing: Size = Size()
-    """For a running sandbox that is still growing: the part of `size` beyond its reservation."""
+    remedy: str = ""
+    """For files that a person may delete: the command that does so, with {node} for the node's name."""
 
     @property
     def cost(self) -> Cost:

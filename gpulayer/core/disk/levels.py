@@ -2,13 +2,13 @@
 
     free space:  0 ──── storage.free_min ──── floor ──── room ──── the whole disk
 
-    below storage.free_min   the node takes no new replicas
-    below the floor          the disk guard stops the replica that is filling the disk (core/agent/sandbox_guard.py),
-                             and a shortage is urgent
-    below room               the node removes what it can (budget.py)
+    below storage.free_min   the node takes no new replicas at all
+    below the floor          the disk guard stops the replica that is filling the disk (core/agent/sandbox_guard.py)
+    below room               the node removes what it can get again (budget.py). If that is not enough, it takes no
+                             bundle, upload, download or batch job that works in a sandbox.
 
-The levels are low on purpose. The data directory often shares a nearly full disk with other programs, and results must
-not go for the sake of a percentage.
+The space below `room` is the *reserve*, from which services restart and running jobs finish. The levels are low on
+purpose, because the data directory often shares a nearly full disk with other programs.
 """
 
 from __future__ import annotations
@@ -50,10 +50,6 @@ class Space(Struct, frozen=True, kw_only=True):
         return int(self.free_min_bytes * HYSTERESIS) + min(ROOM_BYTES_MAX, int(self.total_bytes * ROOM_SHARE))
 
     @property
-    def urgent_bytes(self) -> int:
-        return max(self.floor_bytes, int(self.free_min_bytes * HYSTERESIS))
-
-    @property
     def inodes_min(self) -> int:
         return min(INODES_MIN, int(self.total_inodes * FLOOR_SHARE))
 
@@ -75,16 +71,7 @@ class Space(Struct, frozen=True, kw_only=True):
         """Return whether room is short, or will be once `expected_bytes` have been written."""
         return self.free_bytes - expected_bytes < self.room_bytes or self.free_inodes < self.room_inodes
 
-    def shortages(self, temporary_bytes: int = 0) -> list[Shortage]:
-        """`temporary_bytes` will soon be free again, so results go for them only if the disk is below its floor."""
-        found = []
-        lacking_bytes = self.room_bytes - self.free_bytes
-        lacking_inodes = self.room_inodes - self.free_inodes
-        if lacking_bytes > 0:
-            least = self.urgent_bytes - self.free_bytes
-            deferred = min(temporary_bytes, lacking_bytes - max(least, 0))
-            found.append(Shortage(cause="space", unit="bytes", amount=lacking_bytes, least=least, deferred=deferred))
-        if lacking_inodes > 0:
-            least = int(self.inodes_min * HYSTERESIS) + 1 - self.free_inodes
-            found.append(Shortage(cause="inodes", unit="inodes", amount=lacking_inodes, least=least))
-        return found
+    def shortages(self) -> list[Shortage]:
+        of_bytes = Shortage(cause="space", unit="bytes", amount=self.room_bytes - self.free_bytes)
+        of_inodes = Shortage(cause="inodes", unit="inodes", amount=self.room_inodes - self.free_inodes)
+        return [each for each in (of_bytes, of_inodes) if each.amount > 0]

@@ -12,7 +12,7 @@ from gpulayer.model.state.cluster import Job
 
 
 class EndedJob(Struct, frozen=True, kw_only=True):
-    """What `job prune` selects by. A node remembers it for as long as it has files of the pruned job."""
+    """What `job prune` selects by. A node can describe an unlisted job for as long as it has its files."""
 
     id: JobId
     name: str

@@ -1,4 +1,4 @@
-"""Sum up what uses a disk, and what could be freed. Pure."""
+"""Sum up what uses a disk, what could be freed, and by whom. Pure."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from gpulayer.core.disk.budget import removable
-from gpulayer.core.disk.items import Item
+from gpulayer.core.disk.items import Item, Unit
 from gpulayer.core.disk.levels import Space
-from gpulayer.core.disk.ranks import Cost
+from gpulayer.core.disk.ranks import FOR_A_JOB, Cost
+from gpulayer.core.disk.results import SANDBOXES_MAX
 from gpulayer.model.nodes.disk import DiskPart, DiskUse
 from gpulayer.model.units import format_bytes
 
 MIB = 2**20
-NEEDED_NAMED_MAX = 3
+OWNERS_NAMED_MAX = 3
 PARTS = (
     "running",
     "checkpoints",
@@ -39,33 +39,43 @@ class Report(Struct, frozen=True, kw_only=True):
     space: Space
     used: dict[str, int]
     freeable: dict[str, int]
-    freeable_now: int
-    """Without the results that only a growing sandbox of another owner would displace."""
-    is_full_of_kept: bool
+    is_full: bool
+    """The node cannot restore its reserve by itself."""
+    advice: str
+    """Whose files fill it, and a command that frees some."""
 
 
-def report_of(name: str, space: Space, items: Sequence[Item]) -> Report:
+def report_of(name: str, space: Space, items: Sequence[Item], node_name: str) -> Report:
     used = Counter[str]()
     freeable = Counter[str]()
-    kept_inodes = 0
+    freeable_inodes = 0
     for item in items:
         part = _part_of(item)
         used[part] += item.size.bytes
-        freeable[part] += item.size.bytes if item.cost <= Cost.RESULT else 0
-        kept_inodes += item.size.inodes if item.cost is Cost.KEPT else 0
+        if item.cost <= FOR_A_JOB:
+            freeable[part] += item.size.bytes
+            freeable_inodes += item.size.inodes
     used["other"] = max(0, space.total_bytes - space.free_bytes - used.total())
 
-    freeable_inodes = sum(each.size.inodes for each in items if each.cost <= Cost.RESULT)
-    lacking_bytes = space.room_bytes - space.free_bytes - freeable.total()
-    lacking_inodes = space.room_inodes - space.free_inodes - freeable_inodes
+    lacks_bytes = space.free_bytes + freeable.total() < space.room_bytes
+    lacks_inodes = space.free_inodes + freeable_inodes < space.room_inodes
+    # The largest array must fit beside as many older sandboxes as the node likes to have.
+    has_too_many = sum(each.store == "results" for each in items) > 2 * SANDBOXES_MAX
+    unit: Unit = "inodes" if lacks_inodes or has_too_many else "bytes"
     return Report(
         name=name,
         space=space,
         used={part: used[part] for part in PARTS},
         freeable={part: freeable[part] for part in PARTS},
-        freeable_now=sum(each.size.bytes for each in removable(items)),
-        is_full_of_kept=0 < lacking_bytes <= used["kept"] or 0 < lacking_inodes <= kept_inodes,
+        is_full=lacks_bytes or lacks_inodes or has_too_many,
+        advice=_advice(items, unit, node_name),
     )
+
+
+def of_sandboxes(reports: Sequence[Report]) -> Report | None:
+    """Return the report of the file system on which jobs write."""
+    by_name = {each.name: each for each in reports}
+    return by_name.get("sandboxes") or by_name.get("data")
 
 
 def _part_of(item: Item) -> str:
@@ -76,16 +86,23 @@ def _part_of(item: Item) -> str:
     return "results" if item.store in ("local_results", "environments") else item.store
 
 
-def needed_in_the_way(items: Sequence[Item]) -> str:
-    """Name the largest needed files, for a node that cannot free disk space. Empty if they are too small to matter."""
-    sizes = Counter[str]()
+def _advice(items: Sequence[Item], unit: Unit, node_name: str) -> str:
+    by_owner = Counter[str]()
+    by_remedy = Counter[str]()
     for item in items:
-        if item.cost is Cost.NEEDED:
-            sizes[item.description] += item.size.bytes
-    if sizes.total() < MIB:
-        return ""
-    largest = "; ".join(f"{format_bytes(size)} of {what}" for what, size in sizes.most_common(NEEDED_NAMED_MAX))
-    return f"{format_bytes(sizes.total())} of files are needed: {largest}"
+        if Cost.RESULT <= item.cost <= Cost.NEEDED:
+            by_owner[item.owner] += item.size.of(unit)
+            by_remedy[item.remedy] += item.size.of(unit)
+    del by_remedy[""]
+    shown = format_bytes if unit == "bytes" else lambda amount: f"{amount} files"
+    owners = by_owner.most_common(OWNERS_NAMED_MAX)
+    whose = ", ".join(f"{shown(amount)} of {owner or 'an unknown owner'}" for owner, amount in owners)
+    stored = f"{node_name} stores results and uploads: {whose}; " if owners else ""
+    # A few logs are not worth deleting if another program has filled the disk.
+    for remedy, amount in by_remedy.most_common(1):
+        if unit != "bytes" or amount >= MIB:
+            return f"{stored}to delete {shown(amount)}: {remedy.replace('{node}', node_name)}"
+    return f"{stored}running jobs or other programs fill the disk; see gpulayer node status {node_name}"
 
 
 def rounded(report: Report) -> DiskUse:
@@ -96,7 +113,6 @@ def rounded(report: Report) -> DiskUse:
         total_mib=report.space.total_bytes // MIB,
         free_mib=_mib(report.space.free_bytes),
         parts=tuple(each for each in parts if each.used_mib),
-        is_full_of_kept=report.is_full_of_kept,
     )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from msgspec import Struct
@@ -13,22 +12,13 @@ from gpulayer.core.disk.items import Item, Size
 from gpulayer.core.disk.left_sandboxes import ServiceFiles
 from gpulayer.core.disk.needs import Need
 from gpulayer.core.disk.ranks import Kind
-from gpulayer.model.access.principal import Precedence, Principal
-from gpulayer.model.ids import JobId
-from gpulayer.model.jobs.retention import KEPT_SHARE
-from gpulayer.model.scheduling.owner_limits import LIFTED
-from gpulayer.model.units import Instant, format_bytes
+from gpulayer.model.ids import AttemptId, JobId, ReplicaId
+from gpulayer.model.jobs.left_files import LeftFiles
 
 # The tasks of the largest array. This bounds the daemon's start time and memory on a large disk.
 SANDBOXES_MAX = 100_000
-# A job may legitimately leave the disk short. Its owner then has this long to collect or keep its results.
-FRESH_SECONDS = 86400.0
-# A result of this age is worth less than a model that has been used since.
-OLD_SECONDS = 30 * 86400.0
-# Nobody can request the files of a job that the cluster no longer lists. They go this long after their attempt's end.
-FORGOTTEN_SECONDS = 7 * 86400.0
-# A running sandbox counts as growing for this long after it has gained this share.
-GROWING_SECONDS, GROWTH_SHARE = 1800.0, 0.01
+# The sandbox of an unlisted job that has left only its log goes this long after the attempt's end.
+UNLISTED_LOG_SECONDS = 7 * 86400.0
 
 
 class Standing(Struct, frozen=True, omit_defaults=True):
@@ -37,8 +27,6 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     owner: str = ""
     is_live_service: bool = False
     kept_at_utc: float | None = None
-    kept_mib_max: float | None = None
-    """For a kept job, and a service that may have left files: the owner's --max-kept, as in ClusterPolicy.kept_mib."""
     is_awaited: bool = False
     """For the nodes and leaders of release 0.6.0, which have no `needs`: a live job needs some of its files."""
     may_lose_environment: bool = False
@@ -48,15 +36,14 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     needs: tuple[Need, ...] = ()
     """Why its files on the asking node must stay."""
     service_files: ServiceFiles | None = None
-    kept_by_agent: str | None = None
-    protected_until_utc: float | None = None
-    """For an ended stateful service. Its Need says that the files must stay, and this only ranks it for the limit."""
-    is_protected_for_agent: bool = False
+    keeps_no_files: bool = False
+    """It is a model, or another service that has declared its directories to be worthless."""
+    is_live_batch: bool = False
+    idle_since_utc: float = 0.0
+    """When the job has ended or was released, whichever is later. The retention period begins then."""
 
-    @property
-    def precedence_of_keeper(self) -> Precedence:
-        """Whose wish it is that the job is kept, from the owner's view. It does not matter who has submitted it."""
-        return Principal(owner=self.owner).precedence_of(Principal(owner=self.owner, agent=self.kept_by_agent))
+    def record_of(self, sandbox: EndedSandbox) -> LeftFiles | None:
+        return None if self.service_files is None else self.service_files.record_of(sandbox.replica, sandbox.attempt)
 
     def needs_of(self, replica: int, attempt: int) -> Iterator[Need]:
         if self.kept_at_utc is not None:
@@ -72,6 +59,8 @@ class Standing(Struct, frozen=True, omit_defaults=True):
 class Standings(Struct, frozen=True):
     jobs: Mapping[JobId, Standing] = {}
     """Lacks the jobs that the cluster has forgotten."""
+    expiry_utc: float = 0.0
+    """The cluster's retention period has ended for whatever was last used before this time. 0 without a period."""
 
     def service_files(self, job: JobId) -> ServiceFiles | None:
         standing = self.jobs.get(job)
@@ -85,7 +74,7 @@ class EndedSandbox(Struct, frozen=True, kw_only=True, gc=False):
     attempt: int = 0
     job_name: str
     user: str
-    """The owner, if the job had the role `user`. A leader of an earlier release names no owners."""
+    """The owner, as the sandbox has recorded it. Before release 0.10.0, it did so only for the role `user`."""
     ended_at_utc: float
     size: Size
     logs: Size
@@ -95,7 +84,11 @@ class EndedSandbox(Struct, frozen=True, kw_only=True, gc=False):
     is_being_read: bool = False
     revision: int | None = None
     has_left_nothing: bool = False
-    """The node has searched it, and has found none of a service's own files."""
+    """The node has searched it, and has found none of a service's own files, or nothing of an unlisted job."""
+
+    @property
+    def attempt_id(self) -> AttemptId:
+        return AttemptId(ReplicaId(self.job, self.replica), self.attempt)
 
 
 def need_of(sandbox: EndedSandbox, standing: Standing | None) -> Need | None:
@@ -106,6 +99,15 @@ def need_of(sandbox: EndedSandbox, standing: Standing | None) -> Need | None:
         if _is_unreported(sandbox, standing):
             return Need("unreported")
     return Need("transfer") if sandbox.is_being_read else None
+
+
+def obstacle_to_expiry(sandbox: EndedSandbox, standing: Standing | None) -> Need | None:
+    """Return why even the retention period spares a sandbox. It takes what a service without state has left behind."""
+    need = need_of(sandbox, standing)
+    if standing is None or standing.service_files is None or standing.service_files.is_stateful:
+        return need
+    causes = {each.cause for each in standing.needs_of(sandbox.replica, sandbox.attempt)}
+    return None if causes == {"left"} and not sandbox.is_being_read else need
 
 
 def _is_unreported(sandbox: EndedSandbox, standing: Standing) -> bool:
@@ -145,7 +147,7 @@ def may_be_discarded(sandbox: EndedSandbox, standings: Standings) -> bool:
 
 
 def may_lose_packages(sandbox: EndedSandbox, standing: Standing) -> bool:
-    """Return whether the packages that are installed in a sandbox may go before any result."""
+    """Return whether the packages that are installed in a sandbox may go."""
     if sandbox.is_being_read:
         return False
     needs = list(standing.needs_of(sandbox.replica, sandbox.attempt))
@@ -174,162 +176,59 @@ def items_of_sandbox(sandbox: EndedSandbox, standings: Standings | None, now_utc
 def result_of(sandbox: EndedSandbox, standings: Standings | None, now_utc: float) -> Item:
     """Without `standings`, the node has not reached a leader, and any job may be kept."""
     standing = None if standings is None else standings.jobs.get(sandbox.job)
-    need = need_of(sandbox, standing)
-    kind: Kind
+    need = obstacle_to_expiry(sandbox, standing)
+    kind: Kind = "result"
     if need is not None:
         kind = "kept_result" if need.cause in ("kept", "protected") else "needed_files"
     elif standings is None:
         kind = "in_use"
-    else:
-        kind = "forgotten_result" if standing is None else "result"
-    # What a live service has left behind is nothing that its owner waits for.
-    is_expected = standing is not None and not standing.is_live_service
+    elif standing is None:
+        kind = "unlisted_log" if sandbox.has_left_nothing else "result"
+    elif _is_old_directory(sandbox, standing):
+        kind = "old_directory"
+
+    used_at_utc = sandbox.ended_at_utc if standing is None else _last_use_utc(sandbox, standing, now_utc)
+    owner = (standing and standing.owner) or sandbox.user
     return Item(
         store="results",
         name=sandbox.name,
         kind=kind,
         size=sandbox.size,
-        logs=sandbox.logs,
-        used_at_utc=sandbox.ended_at_utc,
-        expires_at_utc=sandbox.ended_at_utc + FORGOTTEN_SECONDS if standing is None else None,
-        owner=(standing and standing.owner) or sandbox.user,
-        is_fresh=is_expected and now_utc - sandbox.ended_at_utc < FRESH_SECONDS,
-        is_old=now_utc - sandbox.ended_at_utc > OLD_SECONDS,
-        description="" if need is None else f"{sandbox.job_name} ({need.reason})",
+        used_at_utc=used_at_utc,
+        expires_at_utc=used_at_utc + UNLISTED_LOG_SECONDS if kind == "unlisted_log" else None,
+        owner=owner,
+        remedy=_remedy(sandbox, standing, need, owner),
     )
 
 
-def local_result_of(name: str, size: Size, ended_at_utc: float, now_utc: float) -> Item:
-    """No cluster lists a local run, but its owner has been told where the files are. So they never expire."""
-    is_fresh = now_utc - ended_at_utc < FRESH_SECONDS
-    return Item(
-        store="local_results",
-        name=name,
-        kind="result",
-        size=size,
-        used_at_utc=ended_at_utc,
-        is_fresh=is_fresh,
-        is_old=now_utc - ended_at_utc > OLD_SECONDS,
-    )
+def _last_use_utc(sandbox: EndedSandbox, standing: Standing, now_utc: float) -> float:
+    if standing.is_live_batch:
+        return now_utc
+    # Later attempts may have worked in the directory long after this one has ended.
+    record = standing.record_of(sandbox)
+    return max(sandbox.ended_at_utc, standing.idle_since_utc, 0.0 if record is None else record.at_utc)
+
+
+def _is_old_directory(sandbox: EndedSandbox, standing: Standing) -> bool:
+    """Return whether a service has left this sandbox, and nobody's work is in it."""
+    return standing.record_of(sandbox) is None and (standing.keeps_no_files or sandbox.has_left_nothing)
+
+
+def _remedy(sandbox: EndedSandbox, standing: Standing | None, need: Need | None, owner: str) -> str:
+    """Return the command that deletes the sandbox, or nothing if a live job needs it."""
+    if standing is not None and standing.is_live_service:
+        is_listed = standing.record_of(sandbox) is not None
+        return f"gpulayer job files {sandbox.job}.{sandbox.replica} --discard {sandbox.attempt}" if is_listed else ""
+    if standing is not None and standing.is_live_batch:
+        return ""
+    prune = "gpulayer job prune --free --node {node}"
+    if need is None:
+        return f"{prune} --owner {owner}" if owner else f"{prune} {sandbox.job}"
+    if need.cause == "kept":
+        return f"gpulayer job keep {sandbox.job} --release && {prune} {sandbox.job}"
+    return f"{prune} {sandbox.job}" if need.cause == "protected" else ""
 
 
 def too_many(sandboxes: Collection[EndedSandbox]) -> list[Shortage]:
     surplus = len(sandboxes) - SANDBOXES_MAX
     return [Shortage(cause="count", unit="count", amount=surplus, among=("results",))] if surplus > 0 else []
-
-
-def over_limit(sandboxes: Iterable[EndedSandbox], standings: Standings, disk_bytes: int) -> dict[JobId, str]:
-    """Return the kept jobs whose results do not fit into their owner's limit on this node, each with the figures.
-
-    What a person keeps has precedence over what her agents keep. Next come the results that were kept and complete
-    first, because a job may be kept before it has written anything.
-    """
-    sizes: Counter[JobId] = Counter()
-    since: dict[JobId, float] = {}
-    for sandbox in sandboxes:
-        standing = standings.jobs.get(sandbox.job)
-        if standing is not None and standing.kept_at_utc is not None:
-            sizes[sandbox.job] += sandbox.size.bytes
-            since[sandbox.job] = max(since.get(sandbox.job, standing.kept_at_utc), sandbox.ended_at_utc)
-
-    found: dict[JobId, str] = {}
-    held: Counter[str] = Counter()
-    for job in sorted(sizes, key=lambda each: (-standings.jobs[each].precedence_of_keeper, since[each], each)):
-        standing = standings.jobs[job]
-        owner = standing.owner
-        if figures := _excess(sizes[job], held[owner], standing, disk_bytes):
-            found[job] = figures
-        else:
-            held[owner] += sizes[job]
-    return found
-
-
-def left_over_limit(
-    sandboxes: Iterable[EndedSandbox], standings: Standings, disk_bytes: int
-) -> list[tuple[EndedSandbox, str]]:
-    """Return the earlier directories of services that do not fit into their owner's limit here, with the figures.
-
-    Kept jobs have precedence, and then the directories that were left last. For example, with a limit of 100 GiB and a
-    kept job of 70 GiB, the older of two directories of 20 GiB does not fit.
-    """
-    held = Counter[str]()
-    left: list[tuple[float, EndedSandbox]] = []
-    for sandbox in sandboxes:
-        standing = standings.jobs.get(sandbox.job)
-        if standing is not None and standing.kept_at_utc is not None:
-            held[standing.owner] += sandbox.size.bytes
-        elif standing is not None and standing.is_live_service and standing.service_files is not None:
-            record = standing.service_files.record_of(sandbox.replica, sandbox.attempt)
-            if record is not None and record.state == "kept":
-                left.append((record.at_utc, sandbox))
-
-    found = []
-    for _, sandbox in sorted(left, key=lambda each: (each[0], each[1].name), reverse=True):
-        standing = standings.jobs[sandbox.job]
-        if figures := _excess(sandbox.size.bytes, held[standing.owner], standing, disk_bytes):
-            found.append((sandbox, figures))
-        else:
-            held[standing.owner] += sandbox.size.bytes
-    return found
-
-
-def protected_over_limit(sandboxes: Iterable[EndedSandbox], standings: Standings, disk_bytes: int) -> dict[JobId, str]:
-    """Return the ended stateful services that do not fit into their owner's limit here, each with the figures.
-
-    They get only what kept jobs and the earlier directories of live services leave of the limit. A person's services
-    come before those of her agents, and then the ones that have ended last.
-    """
-    held = Counter[str]()
-    sizes = Counter[JobId]()
-    for sandbox in sandboxes:
-        standing = standings.jobs.get(sandbox.job)
-        if standing is None:
-            continue
-        causes = {each.cause for each in standing.needs_of(sandbox.replica, sandbox.attempt)}
-        if "kept" in causes or "left" in causes:
-            held[standing.owner] += sandbox.size.bytes
-        elif "protected" in causes:
-            sizes[sandbox.job] += sandbox.size.bytes
-
-    def turn(job: JobId) -> tuple[bool, float, JobId]:
-        standing = standings.jobs[job]
-        return standing.is_protected_for_agent, -(standing.protected_until_utc or 0.0), job
-
-    found: dict[JobId, str] = {}
-    for job in sorted(sizes, key=turn):
-        standing = standings.jobs[job]
-        if figures := _excess(sizes[job], held[standing.owner], standing, disk_bytes):
-            found[job] = figures
-        else:
-            held[standing.owner] += sizes[job]
-    return found
-
-
-def _excess(size_bytes: int, held_bytes: int, standing: Standing, disk_bytes: int) -> str:
-    """Return the figures if these files do not fit beside what their owner keeps on the node, or an empty string."""
-    limit_mib = standing.kept_mib_max
-    limit = int(disk_bytes * KEPT_SHARE if limit_mib is None else limit_mib * 2**20)
-    if limit_mib == LIFTED or held_bytes + size_bytes <= limit:
-        return ""
-    size, before, most = (format_bytes(each) for each in (size_bytes, held_bytes, limit))
-    return f"they take {size}, {standing.owner or 'the owner'} keeps {before} there, and the limit is {most}"
-
-
-class Growth:
-    """Tell the running sandboxes that are still growing from those that are merely large."""
-
-    def __init__(self) -> None:
-        self._grown: dict[str, tuple[Size, Instant]] = {}
-        """The size of each sandbox at its latest gain, and the time."""
-
-    def growing(self, sizes: Mapping[str, Size], now: Instant) -> set[str]:
-        """Take the sizes of all running sandboxes. One that is new to this daemon counts as growing."""
-        before = self._grown
-        self._grown = {}
-        for name, size in sizes.items():
-            known = before.get(name)
-            has_grown = known is None or any(
-                new > old * (1 + GROWTH_SHARE) for new, old in zip(size, known[0], strict=True)
-            )
-            self._grown[name] = (size, now) if known is None or has_grown else known
-        return {name for name, (_, at) in self._grown.items() if now - at < GROWING_SECONDS}

@@ -14,7 +14,6 @@ from gpulayer.core.replica.messages import Order
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Assignment
-from gpulayer.model.jobs.setup_cache import is_cached
 from gpulayer.model.jobs.snapshot_paths import of_task
 from gpulayer.model.shared_map import differences
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -60,7 +59,7 @@ def _orders(state: ClusterState, job: Job, replica: Replica) -> list[Order]:
             outcome_known=replica.outcome is not None and not _serves_its_head(job, instance),
             next_image=job.revisions.next_image(instance),
             secrets=assigned_secrets(state, job, instance.revision),
-            owner=job.revisions.owner_of(instance.revision) if _needs_owner(job.spec_of(instance.revision)) else "",
+            owner=job.revisions.owner_of(instance.revision),
             job_number=job.number,
             is_of_agent=job.agent is not None,
             awaited_end_utc=_awaited_end_utc(state, job.spec),
@@ -81,10 +80,6 @@ def _awaited_end_utc(state: ClusterState, spec: JobSpec) -> float | None:
 
 def _saves_as_gang(job: Job) -> bool:
     return bool(job.save_seconds_max) and job.spec.nodes is not None
-
-
-def _needs_owner(spec: JobSpec) -> bool:
-    return spec.slurm or bool(spec.used_models) or spec.cache is not None or is_cached(spec.setup)
 
 
 def _serves_its_head(job: Job, instance: Assignment) -> bool:

@@ -44,7 +44,31 @@ def refusal_of(state: ClusterState, spec: JobSpec, owner: str, node: Node) -> Re
     if (hosts := hosts_of_its_files(state, spec, owner)) and node.id not in hosts:
         names = " or ".join(sorted(state.nodes[id].name for id in hosts))
         return PinnedElsewhere(node=node.name, pinned=names, has_files=True)
+    if node.capabilities.full_disk and _works_in_new_sandbox(spec):
+        return NotPlaceable(node=node.name, reason=node.capabilities.full_disk)
     return None
+
+
+def _works_in_new_sandbox(spec: JobSpec) -> bool:
+    """A service must restart and wake on a full disk too, and a job from `run` writes into its user's directory."""
+    return spec.kind == "batch" and spec.workdir is None and spec.origin is None
+
+
+class _FullDisks:
+    """Remembers its last answer, because a plan asks for each job, and the nodes rarely change."""
+
+    def __init__(self) -> None:
+        self._last: tuple[object, bool] = None, False
+
+    def exist_in(self, state: ClusterState) -> bool:
+        nodes, found = self._last
+        if nodes is not state.nodes:
+            found = any(node.capabilities.full_disk for node in state.nodes.values())
+            self._last = state.nodes, found
+        return found
+
+
+_FULL_DISKS = _FullDisks()
 
 
 def hosts_of_its_files(state: ClusterState, spec: JobSpec, owner: str) -> tuple[NodeId, ...]:
@@ -100,6 +124,7 @@ def restriction_of(state: ClusterState, spec: JobSpec, owner: str) -> Hashable:
     """Return None if every node is allowed. Otherwise it is equal for equal requirements with the same nodes."""
     parts = *spec.node_names, _nodes_beside_its_jobs(state, spec, owner), _has_fixed_size(state, spec, owner)
     parts += (hosts_of_its_files(state, spec, owner), needs_filter(state, spec, owner))
+    parts += (_works_in_new_sandbox(spec) and _FULL_DISKS.exist_in(state),)
     if foreign := [host for host in state.team_hosts if _would_be_guest(state, spec, owner, host)]:
         parts += (spec.preemptible, *((host, team_of_host(state, host)) for host in foreign))
     return parts if any(parts) else None

@@ -26,6 +26,7 @@ def host_key(has: Capabilities) -> Hashable:
         containers=has.containers and replace(has.containers, images=()),
         reuse_keys=(),
         is_disk_crowded=False,
+        full_disk="",  # allowed_nodes.py applies it
     )
 
 

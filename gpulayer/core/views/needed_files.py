@@ -1,8 +1,8 @@
 """Answer the question "may these files go?" for everything that deletes or abandons files. Pure.
 
 For example, `report` was submitted with `--after train:out`. Until `report` has ended, `needed_files` returns a Need
-for `train`. A full disk then spares the sandboxes of `train`, `job prune` leaves the job listed, and `leave` says where
-its files stay.
+for `train`. A retention period then spares the sandboxes of `train`, `job prune` leaves the job listed, and `leave`
+says where its files stay.
 
     cause        the files are
     kept         the results of a job that its owner keeps

@@ -19,7 +19,6 @@ from msgspec.structs import replace
 
 from gpulayer.core.views.lost_address import at_lost_address
 from gpulayer.model.ids import AttemptId, NodeId
-from gpulayer.model.nodes.disk import FULL_OF_KEPT
 from gpulayer.model.nodes.member import (
     ADDRESS_LOST,
     DISK_LOW,
@@ -202,8 +201,8 @@ def why_closed(node: NodeView) -> str:
     if node.state != "alive":
         return node.state_text
     if node.troubles:
-        is_full_of_kept = node.load is not None and any(each.is_full_of_kept for each in node.load.disks)
-        return ", ".join(node.troubles) + (f": {FULL_OF_KEPT}" if is_full_of_kept else "")
+        full_disk = node.facts.capabilities.full_disk if node.facts and "disk_low" in node.troubles else ""
+        return ", ".join(node.troubles) + (f": {full_disk}" if full_disk else "")
     if node.is_self:
         return ""
     return "no resource report yet" if node.facts is None or node.is_stale else ""

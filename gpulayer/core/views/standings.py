@@ -21,21 +21,24 @@ def standing_of(state: ClusterState, job: Job, needs: Sequence[Need] = (), node:
     needs_packages = any(each.cause != "protected" or job.spec.setup is None for each in of_results)
     # The tasks of an array end long before the array does.
     has_ended = not job.is_live or job.tasks is not None
-    service = _service_files(state, job, node)
-    has_limit = job.results.is_kept or job.results.is_protected or service is not None
     return Standing(
         owner=job.owner,
         is_live_service=job.is_live and job.spec.kind == "service",
         kept_at_utc=job.retention.kept_at_utc,
-        kept_by_agent=job.retention.kept_by_agent,
-        kept_mib_max=state.policy.kept_mib(job.owner) if has_limit else None,
         is_awaited=any(each.cause != "kept" for each in of_results),
         may_lose_environment=has_ended and job.spec.reuse is None and not needs_packages,
         needs=tuple(each.on_node(node) for each in needs),
-        service_files=service,
-        protected_until_utc=job.retention.protected_until_utc,
-        is_protected_for_agent=job.results.is_protected and job.agent is not None,
+        service_files=_service_files(state, job, node),
+        keeps_no_files=all(map(_keeps_no_files, (job.spec, *(each.spec for each in job.past)))),
+        is_live_batch=job.is_live and job.spec.kind == "batch",
+        idle_since_utc=max(job.ended_at_utc or 0.0, job.retention.released_at_utc),
     )
+
+
+def _keeps_no_files(spec: JobSpec) -> bool:
+    is_replaceable = spec.movable or spec.is_autoscaled or bool(spec.models)
+    has_lasting_files = spec.stateful or spec.checkpoint is not None or spec.reuse is not None
+    return spec.kind == "service" and is_replaceable and not has_lasting_files
 
 
 def _service_files(state: ClusterState, job: Job, node: NodeId | None) -> ServiceFiles | None:

@@ -12,9 +12,6 @@ from gpulayer.core.disk.budget import age_of
 from gpulayer.core.disk.items import Item, Size
 from gpulayer.core.disk.ranks import Kind
 
-# Protects an upload whose job has not been submitted yet.
-RECENT_SECONDS = 900.0
-
 
 class Needed(Struct, frozen=True, kw_only=True):
     """The leader's view of what one node should keep, by key."""
@@ -24,11 +21,15 @@ class Needed(Struct, frozen=True, kw_only=True):
     wanted: frozenset[str] = frozenset()
     """Of a live job. It is not deleted for another spare copy."""
     last_copies: frozenset[str] = frozenset()
-    """Of a recently used model, which relies on this node to keep it (last_copies.py)."""
-    older: frozenset[str] = frozenset()
-    """Only earlier revisions of a live job have it (protection.py)."""
-    final: frozenset[str] | None = None
-    """A service has ended with it. None from a leader before 0.9.0, for which every upload ranks as a result."""
+    """Of a live service, which relies on this node to keep it (last_copies.py)."""
+    protected: frozenset[str] = frozenset()
+    """Uploads that a live job protects (protection.py). Unless one is `required` here, two other nodes have it."""
+    kept: frozenset[str] = frozenset()
+    """Uploads of kept jobs."""
+    ended_at_utc: Mapping[str, float] = {}
+    """For the uploads of listed jobs that have ended: the latest end."""
+    expiry_utc: float = 0.0
+    """As in core/disk/results.py."""
 
 
 class StoredSet(NamedTuple):
@@ -40,14 +41,12 @@ class StoredSet(NamedTuple):
     used_at_utc: float
 
 
-def items_of(
-    sets: Iterable[StoredSet], needed: Needed | None, spared_blobs: Collection[str], now_utc: float
-) -> list[Item]:
+def items_of(sets: Iterable[StoredSet], needed: Needed | None, spared_blobs: Collection[str]) -> list[Item]:
     """Without `needed`, the node has not reached a leader, and any set may be required.
 
     A blob that several sets share is freed only with the last of them, and so counts towards that one.
     """
-    unsized = [(_unsized(each, needed, now_utc), each.blobs) for each in sets]
+    unsized = [(_unsized(each, needed), each.blobs) for each in sets]
     counted = set(spared_blobs)
     items = []
     for item, blobs in sorted(unsized, key=lambda each: (each[0].cost, *age_of(each[0])), reverse=True):
@@ -57,26 +56,30 @@ def items_of(
     return items
 
 
-def _unsized(stored: StoredSet, needed: Needed | None, now_utc: float) -> Item:
+def _unsized(stored: StoredSet, needed: Needed | None) -> Item:
+    kind = _kind_of(stored, needed)
+    used_at_utc = stored.used_at_utc
+    if needed is not None:
+        used_at_utc = max(used_at_utc, needed.ended_at_utc.get(stored.key, 0.0))
     return Item(
         store="weights" if stored.uploader is None else "uploads",
         name=stored.key,
-        kind=_kind_of(stored, needed, now_utc),
+        kind=kind,
         size=Size(),
-        used_at_utc=stored.used_at_utc,
+        used_at_utc=used_at_utc,
         owner=stored.uploader or "",
+        # The name of an upload is private to its owner.
+        remedy="gpulayer model remove NAME, with an unused upload from gpulayer model list" if kind == "result" else "",
     )
 
 
-def _kind_of(stored: StoredSet, needed: Needed | None, now_utc: float) -> Kind:
-    if needed is None or stored.key in needed.required:
+def _kind_of(stored: StoredSet, needed: Needed | None) -> Kind:
+    if needed is None or stored.key in needed.required | needed.last_copies:
         return "in_use"
     if stored.uploader is None:
-        if stored.key in needed.last_copies:
-            return "last_copy"
         return "spare_weights" if stored.key in needed.wanted else "unused_weights"
-    may_await_its_job = now_utc - stored.used_at_utc < RECENT_SECONDS and stored.key not in needed.older
-    if may_await_its_job:
+    if stored.key in needed.protected:
+        return "spare_weights"
+    if stored.key in needed.wanted:
         return "in_use"
-    is_final = needed.final is None or stored.key in needed.final
-    return "final_upload" if is_final else "unprotected_upload"
+    return "kept_result" if stored.key in needed.kept else "result"

@@ -1,4 +1,4 @@
-"""Choose the copy of each recently used model that outlasts old results. Pure; runs on the leader.
+"""Choose the copy of each live service's weights that no node may delete. Pure; runs on the leader.
 
 Counting the copies would not do: two full nodes would each take their own for the spare one.
 """
@@ -7,10 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from gpulayer.core.disk.results import OLD_SECONDS
 from gpulayer.core.weights.wants import Want
 from gpulayer.model.ids import NodeId
-from gpulayer.model.scheduling.pool import last_use_utc
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.trees.weights import key_of
 
@@ -21,7 +19,7 @@ def last_copies(state: ClusterState, live_jobs: Iterable[Job], wants: Iterable[W
     # Many jobs may have the same weights.
     running_on: dict[tuple[str, ...], set[NodeId]] = {}
     for job in live_jobs:
-        if job.size or state.time_utc - max(last_use_utc(job), job.revised_at_utc or 0.0) < OLD_SECONDS:
+        if job.spec.kind == "service":
             nodes = running_on.setdefault(job.spec.requirements.weights, set())
             nodes.update(instance.node for replica in job.replicas for instance in replica.instances)
 

@@ -2,10 +2,12 @@
 
 A service retains ten revisions, and a disk rarely has space for ten versions of a model. For example, `tuned` serves
 version 5, and version 6 is training. Versions 5 and 4 are protected, because `job rollback --weights` returns to
-version 4. The older versions stay until a node needs their disk space, and then go before any result (eviction.py).
+version 4. The older versions stay until somebody removes them, or the retention period ends (eviction.py).
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterator
 
 from gpulayer.core.cluster.services.rollbacks import with_other_weights
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -34,11 +36,14 @@ def older_weights(job: Job) -> set[str]:
     return retained.difference(protected_weights(job))
 
 
-def final_weights(state: ClusterState) -> set[str]:
-    """Return the references with which listed services have ended. Such an upload may be all that a training left.
+def ended_uploads(state: ClusterState) -> Iterator[tuple[str, Job]]:
+    """Yield the uploads with which listed jobs have ended, the latest end last."""
+    ended = (job for job in state.jobs.values() if not job.is_live and job.spec.requirements.weights)
+    for job in sorted(ended, key=lambda job: job.ended_at_utc or 0.0):
+        yield from ((each, job) for each in protected_uploads(job))
 
-    A later service of the same owner and name has replaced them, as an update would have.
-    """
-    services = (job for job in state.jobs.values() if job.spec.kind == "service")
-    latest = {(job.owner, job.name): job for job in sorted(services, key=lambda job: job.submitted_at_index)}
-    return {each for job in latest.values() if not job.is_live for each in protected_weights(job)}
+
+def kept_weights(state: ClusterState) -> set[str]:
+    """Return the references of every retained revision of the kept jobs."""
+    kept = (job for job in state.jobs.values() if job.results.is_kept)
+    return {each for job in kept for each in (*protected_weights(job), *older_weights(job))}

@@ -11,7 +11,7 @@ from gpulayer.model.ids import JobId
 # Kept jobs stay in the replicated state, and so in every voter's memory.
 KEPT_JOBS_MAX = 500
 KEPT_TASKS_MAX = 100
-# Without --max-kept, an owner may keep this part of each node's disk, so that nobody can close a node alone.
+# Without --max-kept, an owner may keep this part of each node's disk, beyond the reach of a retention period.
 KEPT_SHARE = 0.25
 # How long the files of a stateful service are protected after its end.
 PROTECTED_DAYS = 30

@@ -22,7 +22,4 @@ class DiskUse(Struct, frozen=True, kw_only=True):
     free_mib: int
     parts: tuple[DiskPart, ...] = ()
     is_full_of_kept: bool = False
-    """It is short of room, and would not be without the kept results."""
-
-
-FULL_OF_KEPT = "its disk is nearly full, and only kept results could be removed"
+    """Only releases before 0.10.0 set this."""

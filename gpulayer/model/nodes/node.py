@@ -173,7 +173,9 @@ class Capabilities(Struct, frozen=True, kw_only=True):
     software: tuple[tuple[str, str], ...] | None = None
     """Sorted names (model/nodes/software.py), each with its version or "". None until the node reports them."""
     is_disk_crowded: bool = False
-    """New files will soon displace old ones, so batches prefer other nodes."""
+    """The disk will soon be short of space, so batches prefer other nodes."""
+    full_disk: str = ""
+    """Set while the node takes no batch job that works in a sandbox: whose files fill its disk, and what frees it."""
     runs_jobs_as_root: bool = False
     """The daemon is root, and has no `run_as`."""
 

@@ -32,6 +32,8 @@ class ClusterPolicy(Struct, frozen=True, kw_only=True):
     """So is every exposed service that is not public and has no relayed port."""
     limits_memory: bool = False
     """The nodes give new jobs a memory limit (memory_policy.py)."""
+    retention_seconds: float = 0.0
+    """The nodes delete results and uploads that have been unused for this long. 0 means never."""
 
     def limit(self, owner: str, key: str) -> float | None:
         """Return the limit that applies to an owner, if any."""

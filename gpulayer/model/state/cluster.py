@@ -211,6 +211,11 @@ class ClusterState(Struct, frozen=True, kw_only=True):
         return self.time_utc - self.longest_jump_seconds
 
     @property
+    def expiry_utc(self) -> float:
+        """Results and uploads that were last used before this time are deleted. 0 without a retention period."""
+        return self.certain_time_utc - self.policy.retention_seconds if self.policy.retention_seconds else 0.0
+
+    @property
     def trusted_pems(self) -> tuple[str, ...]:
         """The certificates of the CAs that nodes trust. The first one issues."""
         return tuple(

@@ -584,6 +584,8 @@ _ROWS: tuple[Feature, ...] = (
             *("StartHold.cause=code", "StartHold.cause=weights", "StartHold.cause=predecessor"),
         ),
     ),
+    Feature(level=9, name="refusing work on a full disk", formats=("Capabilities.full_disk",)),
+    Feature(level=9, name="a retention period", formats=("SetRetention", "ClusterPolicy.retention_seconds")),
     # Add new features above this line.
 )
 

@@ -1,17 +1,20 @@
 """Report the ended jobs that left no files, so that the cluster forgets those first (core/leader/jobs/forgetting.py).
 
 The leader asks only when its list is getting long. Neither a job's end nor the disk budget waits for a search.
+The sandbox of a job that is no longer listed is searched too, because it expires only if it has nothing but a log.
 """
 
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.transfers.retention_requests import Query, to_leader
@@ -26,6 +29,8 @@ log = structlog.get_logger()
 REPORT_SECONDS = 60.0
 SEARCH_SECONDS_MAX = 10.0
 JOBS_MAX = 1000
+# In one survey. A sandbox counts as a result until it is searched.
+UNLISTED_SECONDS_MAX = 0.5
 
 
 class EmptyJobs:
@@ -33,6 +38,22 @@ class EmptyJobs:
         self._sandboxes = sandboxes
         self._with_files: set[str] = set()
         self._not_before = -math.inf
+        self._is_empty: dict[EndedSandbox, bool] = {}
+        """For the sandboxes of unlisted jobs. One that has changed is another key."""
+
+    def marked(self, ended: list[EndedSandbox], standings: Standings | None) -> list[EndedSandbox]:
+        """Return the sandboxes, with `has_left_nothing` for the unlisted jobs that have left only a log. Blocks."""
+        if standings is None:
+            return ended
+        deadline = time.monotonic() + UNLISTED_SECONDS_MAX
+        known = self._is_empty
+        self._is_empty = {}
+        for each in (each for each in ended if each.job not in standings.jobs):
+            if each in known:
+                self._is_empty[each] = known[each]
+            elif time.monotonic() < deadline:
+                self._is_empty[each] = has_left_no_files(self._sandboxes / each.name)
+        return [replace(each, has_left_nothing=True) if self._is_empty.get(each) else each for each in ended]
 
     def is_due(self) -> bool:
         return trio.current_time() >= self._not_before

@@ -11,38 +11,34 @@ import os
 import sys
 import time
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
 import structlog
 import trio
-from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.transfers.retention_requests import standings_of
-from gpulayer.core.cluster.commands import NoteDirectories, ReleaseLeftFiles
+from gpulayer.core.cluster.commands import NoteDirectories
 from gpulayer.core.disk import budget
 from gpulayer.core.disk.arrivals import ArrivalKinds, Claim
 from gpulayer.core.disk.budget import Shortage, Victim
-from gpulayer.core.disk.items import Item, Size
+from gpulayer.core.disk.items import Item
 from gpulayer.core.disk.levels import Space
 from gpulayer.core.disk.needs import Need
 from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles
-from gpulayer.core.disk.ranks import FOR_A_JOB
-from gpulayer.core.disk.report import Report, needed_in_the_way, report_of
+from gpulayer.core.disk.ranks import FOR_A_GUESS, FOR_A_JOB, Cost
+from gpulayer.core.disk.report import Report, of_sandboxes, report_of
 from gpulayer.core.disk.results import (
     EndedSandbox,
-    Standing,
     Standings,
-    left_over_limit,
     need_of,
-    over_limit,
-    protected_over_limit,
     too_many,
 )
 from gpulayer.core.disk.schedule import Schedule
+from gpulayer.model.errors import Unreachable
 from gpulayer.model.ids import AttemptId, JobId
-from gpulayer.model.jobs.retention import REMOVALS_MAX
+from gpulayer.model.jobs.retention import REMOVALS_MAX, Removal
 from gpulayer.model.units import format_bytes
 from gpulayer.node.disk import pruned_jobs, records
 from gpulayer.node.disk.empty_jobs import EmptyJobs
@@ -63,22 +59,24 @@ POLL_SECONDS = 1.0
 FAST_POLL_SECONDS = 0.2
 # How often the node chooses again when it finds that a victim has changed since the survey.
 CHOICES_MAX = 3
-# Results go for this much of a transfer at once, and for the rest as it arrives. The transfer may be cancelled.
-AHEAD_BYTES = 4 * 2**30
 # A job that has just ended holds its sandboxes until the next sweep of checkpoints.
 RELEASE_SECONDS_MAX = 5.0
-# `job keep` waits this long for exact sizes. The walk goes on, so a repeated request gets them.
-KEEP_SECONDS_MAX = 2.0
 # During a rolling upgrade, a node with files to report asks this often whether the cluster can record them.
 UPGRADE_POLL_SECONDS = 15.0
-# While needed files hold up other work, the admins are reminded this often.
+# While the node refuses work, the admins are reminded this often.
 REMINDER_SECONDS = 6 * 3600.0
+# Keeps a response small.
+EXPIRING_MAX = 1000
 
 
 class _Survey(NamedTuple):
     ended: list[EndedSandbox]
     standings: Standings | None
     file_systems: dict[int, FileSystem]
+    expiry_utc: float
+
+    def items(self) -> Iterator[Item]:
+        return (item for each in self.file_systems.values() for item in each.items)
 
 
 class DiskKeeper:
@@ -92,6 +90,8 @@ class DiskKeeper:
         on_report: Callable[[Sequence[Report]], None],
     ) -> None:
         self.reports: tuple[Report, ...] = ()
+        self.advice = ""
+        """Whose files fill the disk that has last refused a demand, and a command that frees some."""
         self._stores = stores
         self._empty_jobs = EmptyJobs(stores.sandboxes.root)
         self._left_files = LeftFilesWatch(stores.sandboxes, node, delete=self._discard, on_change=self.survey_soon)
@@ -111,9 +111,8 @@ class DiskKeeper:
         self._lacks_answer = False
         """The leader did not answer a request of the latest survey."""
         self._shortage = ""
-        """Says which needed files have held up other work, until the leader has that."""
+        """Says that the node has refused work, until the leader has that."""
         self._shortage_announced_at = -math.inf
-        self._temporary_bytes = 0
         self._token = trio.lowlevel.current_trio_token()
 
     @property
@@ -121,17 +120,8 @@ class DiskKeeper:
         """How much the node could remove for a replica that goes on writing."""
         if not self.reports:
             return sys.maxsize  # not known yet, so only storage.free_min stops a replica
-        own = self._of_sandboxes()
-        return 0 if own is None else own.freeable_now
-
-    @property
-    def is_full_of_kept(self) -> bool:
-        own = self._of_sandboxes()
-        return own is not None and own.is_full_of_kept
-
-    def _of_sandboxes(self) -> Report | None:
-        by_name = {each.name: each for each in self.reports}
-        return by_name.get("sandboxes") or by_name.get("data")
+        own = of_sandboxes(self.reports)
+        return 0 if own is None else sum(own.freeable.values())
 
     def survey_soon(self) -> None:
         self._is_requested = True
@@ -200,86 +190,35 @@ class DiskKeeper:
                 if is_confirmed:
                     break
         await self._report(survey)
-        await self._announce_shortage(survey)
+        await self._announce_shortage()
         if survey.standings is not None:
             nursery.start_soon(self._left_files.check, survey.ended, survey.standings)
         if survey.standings is not None and survey.ended:
             empty = self._empty_jobs
             if empty.is_due() and (asked := await self._in_thread(empty.to_search, survey.ended, survey.standings)):
                 nursery.start_soon(empty.report, self._node(), asked)
-            with suppress(OSError):
-                too_large = await self._over_limit(survey.ended, survey.standings)
-                for job, figures in too_large.items():
-                    await records.release(self._node(), job, figures)
-                if not too_large:  # otherwise the next survey knows what their owners still keep
-                    await self._release_left_files(survey.ended, survey.standings)
-                    await self._end_protections(survey.ended, survey.standings)
-
-    async def _release_left_files(self, ended: list[EndedSandbox], standings: Standings) -> None:
-        """Release the earlier directories of services that exceed their owner's limit. Raises OSError."""
-        disk_bytes = space_of(self._stores.sandboxes.root).total_bytes
-        if not (found := await self._in_thread(left_over_limit, ended, standings, disk_bytes)):
-            return
-        if await self._have_sizes_changed([sandbox.job for sandbox, _ in found], ended, standings):
-            return
-        for sandbox, figures in found:
-            command = ReleaseLeftFiles(
-                job=sandbox.job, replica=sandbox.replica, attempt=sandbox.attempt, cause="over_limit", figures=figures
-            )
-            if await records.note_left_files(self._node(), command):
-                self.survey_soon()
-
-    async def _end_protections(self, ended: list[EndedSandbox], standings: Standings) -> None:
-        """Release the ended stateful services that exceed their owner's limit. Raises OSError."""
-        # This survey may have released earlier directories, or found outdated sizes. The next one knows what is left.
-        if self._is_requested:
-            return
-        disk_bytes = space_of(self._stores.sandboxes.root).total_bytes
-        found = await self._in_thread(protected_over_limit, ended, standings, disk_bytes)
-        if not found or await self._have_sizes_changed(found, ended, standings):
-            return
-        for job, figures in found.items():
-            if await records.end_protection(self._node(), job, figures):
-                self.survey_soon()
-
-    async def _have_sizes_changed(
-        self, too_large: Collection[JobId], ended: list[EndedSandbox], standings: Standings
-    ) -> bool:
-        """Measure the needed files of these jobs' owners again, because some may have been deleted by hand."""
-        owners = {standings.jobs[job].owner for job in too_large}
-        jobs = {id for id, each in standings.jobs.items() if each.owner in owners and each.needs}
-        names = [each.name for each in ended if each.job in jobs]
-        has_changed = await self._in_thread(self._stores.measure_again, names)
-        if has_changed:
-            self.survey_soon()
-        return bool(has_changed)
 
     async def _discard(self, attempt: AttemptId) -> None:
         async with self._lock:
             await self._in_thread(self._stores.discard, attempt, self._node().replicas.supervisor.live)
 
-    async def _announce_shortage(self, survey: _Survey) -> None:
+    async def _announce_shortage(self) -> None:
         for report in self.reports:
-            space = report.space
-            if space.free_bytes + report.freeable_now < space.floor_bytes:
-                items = next(each.items for each in survey.file_systems.values() if each.name == report.name)
-                await self._note_shortage(f"has only {format_bytes(space.free_bytes)} of free disk space", items)
+            if report.is_full:
+                self._note_shortage(f"has only {format_bytes(report.space.free_bytes)} of free disk space", report)
         if self._shortage and await records.announce_shortage(self._node(), self._shortage):
             self._shortage = ""
             self._shortage_announced_at = now()
 
-    async def _note_shortage(self, problem: str, items: Sequence[Item]) -> None:
-        if now() < self._shortage_announced_at + REMINDER_SECONDS:
-            return
-        if needed := await self._in_thread(needed_in_the_way, items):
-            self._shortage = f"{self._node().node_name} {problem}, and cannot free enough, because {needed}"
+    def _note_shortage(self, problem: str, report: Report) -> None:
+        if now() >= self._shortage_announced_at + REMINDER_SECONDS:
+            self._shortage = f"{self._node().node_name} {problem}, and refuses new work: {report.advice}"
 
     def _for_shortages(self, survey: _Survey) -> list[Victim]:
         victims = []
-        temporary_bytes = self._temporary_bytes
         for each in survey.file_systems.values():
             with suppress(OSError):
-                shortages = space_of(each.path, self._free_min_bytes).shortages(temporary_bytes)
+                shortages = space_of(each.path, self._free_min_bytes).shortages()
                 victims += budget.choose(each.items, [*shortages, *too_many(survey.ended)], FOR_A_JOB).victims
         return victims
 
@@ -291,13 +230,14 @@ class DiskKeeper:
             return True
         async with self._lock:
             for _ in range(CHOICES_MAX):
-                survey = await self._survey(also=demand.spare_of)
+                survey = await self._survey()
                 choice = await self._in_thread(_for_demand, survey, demand)
-                is_for_a_job = demand.up_to is FOR_A_JOB and demand.spare_of is None and not demand.is_trial
-                if not choice.is_enough and is_for_a_job and not demand.limits:
-                    items = await self._in_thread(_items_beside, survey, demand)
-                    await self._note_shortage(f"needs disk space for {format_bytes(demand.size_bytes)}", items)
-                    self.survey_soon()
+                if not choice.is_enough and demand.up_to > FOR_A_GUESS:
+                    report = await self._in_thread(self._report_beside, survey, demand)
+                    self.advice = report.advice
+                    if not (demand.is_trial or demand.limits):
+                        self._note_shortage(f"needs disk space for {format_bytes(demand.size_bytes)}", report)
+                        self.survey_soon()
                 if not choice.is_enough or demand.is_trial:
                     return choice.is_enough
                 if await self._in_thread(self._stores.are_as_surveyed, choice.victims):
@@ -305,13 +245,19 @@ class DiskKeeper:
                     return await self._remove(choice.victims, survey)
         return False
 
-    @contextmanager
-    def temporary_copy(self, size_bytes: int) -> Iterator[None]:
-        self._temporary_bytes += size_bytes
-        try:
-            yield
-        finally:
-            self._temporary_bytes -= size_bytes
+    def _report_beside(self, survey: _Survey, demand: Demand) -> Report:
+        """Raises OSError."""
+        return report_of("", space_of(demand.path), _items_beside(survey, demand), self._node().node_name)
+
+    async def expiring(self, expiry_utc: float) -> list[Removal]:
+        """Return what a retention period would delete now, the largest first. Raises Unreachable without a leader."""
+        async with self._lock:
+            survey = await self._survey()
+        if self._lacks_answer:
+            raise Unreachable("the leader has not answered", hint="try again")
+        victims = await self._in_thread(budget.beyond_retention, survey.items(), expiry_utc)
+        groups = await self._in_thread(records.grouped, victims, survey.ended, self._stores.weights.sets)
+        return sorted((removal for removal, _ in groups), key=lambda each: -each.size_bytes)[:EXPIRING_MAX]
 
     def make_room_in_thread(self, demand: Demand) -> bool:
         if fits(demand):
@@ -326,18 +272,6 @@ class DiskKeeper:
             return trio.from_thread.run(records.is_needed, self._node(), attempt, trio_token=self._token)
         except (trio.Cancelled, trio.RunFinishedError):
             return True  # the daemon is stopping
-
-    async def obstacle_to_keep(self, job: JobId, standing: Standing) -> str:
-        """Return by how much a job's results here would exceed their owner's limit. Raises GpulayerError."""
-        node = self._node()
-        if not await self._in_thread(self._stores.sandboxes.attempts_of, {job}):
-            return ""
-        async with self._lock:
-            ended, _ = await self._in_thread(self._stores.survey_sandboxes, node.replicas.supervisor.live)
-        known = await standings_of(node, {each.job for each in ended})
-        found = await self._over_limit(ended, Standings({**known.jobs, job: standing}), KEEP_SECONDS_MAX)
-        self.survey_soon()
-        return found.get(job, "")
 
     async def service_directories(self, jobs: Collection[JobId], used_since_utc: float | None) -> NoteDirectories:
         id = self._node().node_id
@@ -354,6 +288,7 @@ class DiskKeeper:
 
     async def bytes_of_jobs(self, jobs: Collection[JobId]) -> dict[JobId, int]:
         live = self._node().replicas.supervisor.live
+        self.survey_soon()  # they are about to be kept, released or given away
         async with self._lock:
             return await self._in_thread(self._stores.bytes_of_jobs, frozenset(jobs), live)
 
@@ -367,7 +302,8 @@ class DiskKeeper:
             )
             if not await self.make_room(demand):
                 free = format_bytes(space_of(path).free_bytes)
-                return f"it has {free} free, must keep {format_bytes(reserve_bytes)} free, and cannot remove enough"
+                reserve = format_bytes(reserve_bytes)
+                return f"it has {free} free, must keep {reserve} free, and cannot remove enough ({self.advice})"
         return ""
 
     async def needed_sandboxes(self) -> list[tuple[EndedSandbox, Need]]:
@@ -381,7 +317,11 @@ class DiskKeeper:
         return [(sandbox, need) for sandbox, need in needs if need is not None]
 
     async def pruned_jobs(self) -> list[EndedJob]:
-        return await self._in_thread(pruned_jobs.read, self._stores.sandboxes)
+        node = self._node()
+        async with self._lock:
+            ended, _ = await self._in_thread(self._stores.survey_sandboxes, node.replicas.supervisor.live)
+        standings = await standings_of(node, {each.job for each in ended})
+        return await self._in_thread(pruned_jobs.unlisted, self._stores.sandboxes, ended, standings)
 
     async def prune_files(self, query: FilesQuery) -> list[JobFiles]:
         stores = self._stores
@@ -409,56 +349,36 @@ class DiskKeeper:
         # A daemon that is stopping does not wait for a walk of the disk.
         return await trio.to_thread.run_sync(work, *args, abandon_on_cancel=True, limiter=self._one_thread)
 
-    async def _over_limit(
-        self, ended: list[EndedSandbox], standings: Standings, seconds_max: float = math.inf
-    ) -> dict[JobId, str]:
-        """Measure an owner's kept results again before they count as too large: files may have been deleted by hand."""
-        disk_bytes = space_of(self._stores.sandboxes.root).total_bytes
-        found = await self._in_thread(over_limit, ended, standings, disk_bytes)
-        if not found:
-            return {}
-        owners = {standings.jobs[job].owner for job in found}
-        kept = {job for job, each in standings.jobs.items() if each.kept_at_utc is not None and each.owner in owners}
-        with trio.move_on_after(seconds_max):
-            await self._in_thread(self._stores.measure_again, [each.name for each in ended if each.job in kept])
-            ended, _ = await self._in_thread(self._stores.survey_sandboxes, self._node().replicas.supervisor.live)
-            found = await self._in_thread(over_limit, ended, standings, disk_bytes)
-        return found
-
-    async def _survey(self, also: JobId | None = None) -> _Survey:
+    async def _survey(self) -> _Survey:
         node = self._node()
         live = node.replicas.supervisor.live
         ended, others = await self._in_thread(self._stores.survey_sandboxes, live)
         has_weights, has_chunks = await self._in_thread(self._stores.has_weights_and_chunks)
-        jobs: set[JobId] = set()
-        # The owners of running sandboxes only decide whose results and uploads go first.
-        if ended or has_weights or also is not None:
-            jobs = await self._in_thread(lambda: {each.job for each in ended} | {each.replica.job for each in others})
-        jobs |= self._left_files.jobs
+        jobs = await self._in_thread(lambda: {each.job for each in ended})
         needs = await records.needs_of(
-            node, jobs if also is None else jobs | {also}, has_weights=has_weights, has_chunks=has_chunks
+            node, jobs | self._left_files.jobs, has_weights=has_weights, has_chunks=has_chunks
         )
         ended = await self._in_thread(self._left_files.marked, ended, needs.standings)
+        ended = await self._in_thread(self._empty_jobs.marked, ended, needs.standings)
         lacks_weights = has_weights and needs.weights is None
         lacks_bundles = has_chunks and needs.bundles is None
         self._lacks_answer = needs.standings is None or lacks_weights or lacks_bundles
-        orders = node.replicas.orders()
-        reserved_mib = {id: orders[id].assignment.disk_mib if id in orders else 0 for id in others if id in live}
+        running = {id for id in others if id in live}
         kinds = self._arrival_kinds.of(_claims(node), now())
-        file_systems = await self._in_thread(self._stores.survey, ended, others, reserved_mib, needs, kinds, now())
+        file_systems = await self._in_thread(self._stores.survey, ended, others, running, needs, kinds)
         self._paths = {each.name: each.path for each in file_systems.values()}
-        return _Survey(ended, needs.standings, file_systems)
+        return _Survey(ended, needs.standings, file_systems, needs.expiry_utc)
 
     async def _remove(self, victims: list[Victim], survey: _Survey) -> bool:
-        """Remove the caches, and then the results that the leader allows. Return whether that was all of them."""
+        """Remove the caches, and then the expired results that the leader allows. Return whether that was all."""
         node = self._node()
         live = node.replicas.supervisor.live
         if not await records.may_still_go(node, victims, survey.ended):
             return False
-        if caches := [each for each in victims if not each.item.cost.is_irreplaceable]:
+        if caches := [each for each in victims if each.item.cost is not Cost.RESULT]:
             log.info("disk.freed", items=len(caches), bytes=sum(each.item.size.bytes for each in caches))
             await self._remove_in_thread(caches, live)
-        results = (each for each in victims if each.item.cost.is_irreplaceable)
+        results = (each for each in victims if each.item.cost is Cost.RESULT)
         groups = await self._in_thread(records.grouped, results, survey.ended, self._stores.weights.sets)
         for start in range(0, len(groups), REMOVALS_MAX):
             batch = groups[start : start + REMOVALS_MAX]
@@ -474,10 +394,12 @@ class DiskKeeper:
             self._on_report(self.reports)  # the node's record lists its weights
 
     async def _report(self, survey: _Survey) -> None:
+        node_name = self._node().node_name
+
         def reports() -> tuple[Report, ...]:
             spaces = self._spaces()
             known = (each for each in survey.file_systems.values() if each.name in spaces)
-            return tuple(report_of(each.name, spaces[each.name], each.items) for each in known)
+            return tuple(report_of(each.name, spaces[each.name], each.items, node_name) for each in known)
 
         self.reports = await self._in_thread(reports)
         self._on_report(self.reports)
@@ -496,7 +418,7 @@ def _claims(node: NodeFacade) -> Iterator[Claim]:
 
 
 def _expired(survey: _Survey) -> list[Victim]:
-    return budget.expired((item for each in survey.file_systems.values() for item in each.items), time.time())
+    return [*budget.expired(survey.items(), time.time()), *budget.beyond_retention(survey.items(), survey.expiry_utc)]
 
 
 def _items_beside(survey: _Survey, demand: Demand) -> list[Item]:
@@ -508,13 +430,5 @@ def _items_beside(survey: _Survey, demand: Demand) -> list[Item]:
 def _for_demand(survey: _Survey, demand: Demand) -> budget.Choice:
     """Raises OSError."""
     lacking = demand.size_bytes + demand.reserve_bytes - space_of(demand.path).free_bytes
-    deferred = max(0, demand.size_bytes - AHEAD_BYTES)
-    shortage = Shortage(cause="space", unit="bytes", amount=lacking, deferred=deferred)
-    items = _items_beside(survey, demand)
-    if demand.spare_of is not None:
-        standing = survey.standings.jobs.get(demand.spare_of) if survey.standings is not None else None
-        size = Size(demand.size_bytes)
-        owner = "" if standing is None else standing.owner
-        items = [*items, Item(store="running", name="arriving", kind="in_use", size=size, growing=size, owner=owner)]
-        shortage = replace(shortage, least=0)  # never urgent
-    return budget.choose(items, [*demand.limits, shortage], demand.up_to)
+    shortage = Shortage(cause="space", unit="bytes", amount=lacking)
+    return budget.choose(_items_beside(survey, demand), [*demand.limits, shortage], demand.up_to)

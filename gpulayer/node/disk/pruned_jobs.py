@@ -1,7 +1,6 @@
-"""Remember the pruned jobs that still have sandboxes here, so that a later `job prune --free` can find them. Blocks.
+"""Describe the unlisted jobs that still have files here, so that `job prune --free` can find them. Blocks.
 
-A job that the cluster lacks for another reason, such as a restored backup, is not among them. If the record is lost,
-the sandboxes merely stay until they expire.
+The node has a record of a job that a person has pruned. Of any other, it knows only what the sandbox says.
 """
 
 from __future__ import annotations
@@ -12,10 +11,35 @@ from contextlib import suppress
 import msgspec
 
 from gpulayer.core.disk.pruning import EndedJob
+from gpulayer.core.disk.results import EndedSandbox, Standings
 from gpulayer.files.atomic import atomic_write
+from gpulayer.model.ids import JobId
 from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
 
 _FILE = "pruned.json"
+# Keeps a response small. The largest jobs come first, and a repeated command finds the others.
+FOUND_MAX = 2000
+
+
+def unlisted(sandboxes: Sandboxes, ended: Iterable[EndedSandbox], standings: Standings) -> list[EndedJob]:
+    recorded = {job.id: job for job in read(sandboxes)}
+    found: dict[JobId, EndedJob] = {}
+    others = (each for each in ended if each.job not in standings.jobs and each.job not in recorded)
+    for each in sorted(others, key=lambda each: each.size.bytes, reverse=True):
+        known = found.get(each.job)
+        if known is None and len(found) >= FOUND_MAX:
+            continue
+        ended_at_utc = max(each.ended_at_utc, known.ended_at_utc if known else 0.0)
+        found[each.job] = EndedJob(
+            id=each.job,
+            name=each.job_name,
+            owner=each.user,
+            user=(sandboxes.read_attempt(each.attempt_id) or {}).get("user"),
+            result="",
+            ended_at_utc=ended_at_utc,
+            reuse=None,
+        )
+    return [*recorded.values(), *found.values()]
 
 
 def read(sandboxes: Sandboxes) -> list[EndedJob]:

@@ -18,15 +18,13 @@ from gpulayer.api.weights.weight_sets import needed_by
 from gpulayer.core.bundle_holders import needed_bundles
 from gpulayer.core.cluster.commands import (
     AnnounceDisk,
-    EndProtection,
-    KeepResults,
     NoteLeftFiles,
     ReleaseLeftFiles,
     RemoveResults,
 )
 from gpulayer.core.cluster.jobs.retention import describe_removal
 from gpulayer.core.disk.budget import Victim
-from gpulayer.core.disk.results import EndedSandbox, may_lose_packages, need_of
+from gpulayer.core.disk.results import EndedSandbox, may_lose_packages, obstacle_to_expiry
 from gpulayer.core.weights.eviction import Needed
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, JobId
@@ -82,7 +80,7 @@ async def may_still_go(node: NodeFacade, victims: Collection[Victim], sandboxes:
         return False
     for sandbox in chosen:
         standing = standings.jobs.get(sandbox.job)
-        if sandbox.name in results and need_of(sandbox, standing) is not None:
+        if sandbox.name in results and obstacle_to_expiry(sandbox, standing) is not None:
             return False
         if sandbox.name in environments and standing is not None and not may_lose_packages(sandbox, standing):
             return False
@@ -102,26 +100,22 @@ async def is_needed(node: NodeFacade, attempt: AttemptId) -> bool:
 def grouped(
     victims: Iterable[Victim], sandboxes: Iterable[EndedSandbox], sets: Mapping[str, Stored]
 ) -> list[tuple[Removal, list[Victim]]]:
-    """Return one removal for each job, local run and upload, with its victims."""
+    """Return one removal for each job and upload, with its victims."""
     by_name = {each.name: each for each in sandboxes}
-    groups: dict[tuple[str, str], list[Victim]] = {}
+    groups: dict[str, list[Victim]] = {}
     for victim in victims:
         item = victim.item
-        groups.setdefault((by_name[item.name].job if item.store == "results" else item.name, victim.cause), []).append(
-            victim
-        )
+        groups.setdefault(by_name[item.name].job if item.store == "results" else item.name, []).append(victim)
 
     found = []
     for group in groups.values():
         first = group[0].item
-        size = sum(each.item.size.bytes - (each.item.logs.bytes if each.keeps_logs else 0) for each in group)
+        size = sum(each.item.size.bytes for each in group)
         removal = Removal(cause=group[0].cause, size_bytes=size, owner=first.owner)
         if first.store == "results":
             sandbox = by_name[first.name]
-            with_files = sum(each.item.size != each.item.logs for each in group)
+            with_files = sum(each.item.size != by_name[each.item.name].logs for each in group)
             found.append((replace(removal, job=sandbox.job, name=sandbox.job_name, sandboxes=with_files), group))
-        elif first.store == "local_results":
-            found.append((replace(removal, job=JobId(""), name=f"the local run {first.name}", sandboxes=1), group))
         elif first.name in sets:
             # The name of the directory is private to its owner.
             digest = parse_reference(sets[first.name].manifest.reference).revision
@@ -142,19 +136,6 @@ async def record(node: NodeFacade, own_events: NodeEvents, removals: tuple[Remov
     return True
 
 
-async def release(node: NodeFacade, job: JobId, figures: str) -> None:
-    """Stop keeping a job whose results have outgrown their owner's limit."""
-    query = Query(release=KeepResults(job=job, kept=False, over_limit=f"on {node.node_name}, {figures}"))
-    await _unless_leaderless(lambda: to_leader(node, query))
-
-
-async def end_protection(node: NodeFacade, job: JobId, figures: str) -> bool:
-    """Release an ended stateful service that exceeds its owner's limit. Return whether that has committed."""
-    command = EndProtection(jobs=(job,), why=f"on {node.node_name}, {figures}", is_over_limit=True)
-    answer = await _unless_leaderless(lambda: to_leader(node, Query(protection_end=command)))
-    return answer is not None and answer.is_recorded
-
-
 async def note_left_files(node: NodeFacade, command: NoteLeftFiles | ReleaseLeftFiles) -> bool:
     """Return whether the command has committed."""
     query = Query(left=command) if isinstance(command, NoteLeftFiles) else Query(left_release=command)
@@ -163,7 +144,7 @@ async def note_left_files(node: NodeFacade, command: NoteLeftFiles | ReleaseLeft
 
 
 async def announce_shortage(node: NodeFacade, text: str) -> bool:
-    """Notify the admins that needed files hold up other work. Return whether the leader has answered."""
+    """Notify the admins that the node refuses work for lack of disk space. Return whether the leader has answered."""
     query = Query(announcement=AnnounceDisk(node=node.node_id, kind="node.cannot_free_space", text=text))
     return await _unless_leaderless(lambda: to_leader(node, query)) is not None
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections import Counter, defaultdict
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -14,14 +14,13 @@ from typing import NamedTuple
 import structlog
 
 from gpulayer.core.disk.budget import Victim
-from gpulayer.core.disk.items import Item, Size
+from gpulayer.core.disk.items import Item, Size, Store
 from gpulayer.core.disk.pruning import JobFiles
 from gpulayer.core.disk.ranks import Kind
-from gpulayer.core.disk.results import EndedSandbox, Growth, Standings, items_of_sandbox
+from gpulayer.core.disk.results import EndedSandbox, Standings, items_of_sandbox
 from gpulayer.core.weights.eviction import Needed
 from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.locations import LOCAL_RESULTS_NAME
-from gpulayer.model.units import Instant
 from gpulayer.runtime.checkpoints.store import CheckpointStore
 from gpulayer.runtime.process.sandbox.sandbox_usage import SandboxUsage
 from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes, attempt_id
@@ -40,6 +39,10 @@ class Needs(NamedTuple):
     standings: Standings | None
     weights: Needed | None
     bundles: list[str] | None
+
+    @property
+    def expiry_utc(self) -> float:
+        return max((each.expiry_utc for each in (self.standings, self.weights) if each is not None), default=0.0)
 
 
 @dataclass(slots=True)
@@ -77,7 +80,6 @@ class Stores:
         self._checkpoints = checkpoints
         self._usage = SandboxUsage(sandboxes)
         self._local_results = LocalResults(local_results_dir or data_dir / LOCAL_RESULTS_NAME)
-        self._growth = Growth()
 
     def has_weights_and_chunks(self) -> tuple[bool, bool]:
         return self.weights.root.exists(), self.chunks.root.exists()
@@ -92,18 +94,19 @@ class Stores:
         self,
         ended: Iterable[EndedSandbox],
         others: Iterable[AttemptId],
-        reserved_mib: Mapping[AttemptId, int],
+        running: Collection[AttemptId],
         needs: Needs,
         arrival_kinds: Mapping[str, Kind],
-        now: Instant,
     ) -> dict[int, FileSystem]:
-        """Return all items by the number of their device. `reserved_mib` has every live attempt."""
+        """Return all items by the number of their device."""
         now_utc = time.time()
         setups = self.sandboxes.setups
         in_sandboxes = [item for each in ended for item in items_of_sandbox(each, needs.standings, now_utc)]
-        in_sandboxes += self._in_use(others, reserved_mib, needs.standings, now)
-        in_sandboxes += setups.items([self.sandboxes.path(each) for each in reserved_mib], now_utc)
-        in_sandboxes += self.sandboxes.caches.items(partial(self.sandboxes.fate_of, reserved_mib.__contains__))
+        for attempt in others:
+            store: Store = "running" if attempt in running else "checkpoints"
+            in_sandboxes.append(Item(store=store, name=str(attempt), kind="in_use", size=self._usage.size_of(attempt)))
+        in_sandboxes += setups.items([self.sandboxes.path(each) for each in running], now_utc)
+        in_sandboxes += self.sandboxes.caches.items(partial(self.sandboxes.fate_of, running.__contains__))
         in_sandboxes += self._checkpoints.arrivals.items(arrival_kinds, now_utc)
         # The working directories below running/ count towards their sandboxes.
         copies = Size(*usage_below([self._checkpoints.root], without=("running",)))
@@ -111,36 +114,11 @@ class Stores:
             {
                 "sandboxes": in_sandboxes,
                 "checkpoints": [Item(store="checkpoints", name="copies", kind="in_use", size=copies)],
-                "weights": weight_usage.items(self.weights, needs.weights, now_utc),
+                "weights": weight_usage.items(self.weights, needs.weights),
                 "chunks": self.chunks.items(needs.bundles, now_utc),
-                LOCAL_RESULTS_NAME: self._local_results.items(now_utc),
+                LOCAL_RESULTS_NAME: self._local_results.items(),
             }
         )
-
-    def _in_use(
-        self,
-        attempts: Iterable[AttemptId],
-        reserved_mib: Mapping[AttemptId, int],
-        standings: Standings | None,
-        now: Instant,
-    ) -> list[Item]:
-        sizes = {each: self._usage.size_of(each) for each in attempts}
-        growing = self._growth.growing({str(id): size for id, size in sizes.items() if id in reserved_mib}, now)
-        items = []
-        for attempt, size in sizes.items():
-            standing = None if standings is None else standings.jobs.get(attempt.replica.job)
-            unreserved = Size(max(0, size.bytes - reserved_mib.get(attempt, 0) * 2**20), size.inodes)
-            item = Item(
-                store="running" if attempt in reserved_mib else "checkpoints",
-                name=str(attempt),
-                kind="in_use",
-                size=size,
-                owner=(standing and standing.owner)
-                or str((self.sandboxes.read_attempt(attempt) or {}).get("user", "")),
-                growing=unreserved if str(attempt) in growing else Size(),
-            )
-            items.append(item)
-        return items
 
     def _grouped(self, items: Mapping[str, list[Item]]) -> dict[int, FileSystem]:
         roots = {
@@ -160,29 +138,22 @@ class Stores:
             found.setdefault(device, FileSystem(name, path)).items += items.get(name, ())
         return found
 
-    def measure_again(self, sandboxes: Iterable[str]) -> list[AttemptId]:
-        """Walk these ended sandboxes, and return those that differ from the latest survey."""
-        return [
-            each for each in map(attempt_id, sandboxes) if each is not None and not self._usage.is_as_surveyed(each)
-        ]
-
     def are_as_surveyed(self, victims: Sequence[Victim]) -> bool:
         """Measure the results among the victims again. They may have been changed by hand, or be being copied."""
         names = {each.item.name for each in victims if each.item.store in ("results", "environments")}
-        changed = self.measure_again(names)
-        local = (victim.item for victim in victims if victim.item.store == "local_results")
-        changed_local = [item for item in local if not self._local_results.is_as_surveyed(item)]
-        return not changed and not changed_local
+        attempts = filter(None, map(attempt_id, names))
+        changed = [each for each in attempts if not self._usage.is_as_surveyed(each)]
+        return not changed
 
     def remove(self, victims: Iterable[Victim], live: Container[AttemptId]) -> None:
         """Remove the victims, except those that have come into use since the survey."""
         has_removed_sandbox = False
-        for item, _, keeps_logs in victims:
+        for item, _ in victims:
             match item.store:
                 case "results":
                     attempt = attempt_id(item.name)
                     if attempt is not None and attempt not in live and attempt not in self._checkpoints:
-                        self._usage.remove(attempt, keeps_logs=keeps_logs)
+                        self._usage.remove(attempt, keeps_logs=False)
                         has_removed_sandbox = True
                 case "environments":
                     attempt = attempt_id(item.name)
@@ -191,8 +162,6 @@ class Stores:
                         self._usage.remove_environments(attempt)
                 case "arriving":
                     self._checkpoints.arrivals.remove(item.name)
-                case "local_results":
-                    self._local_results.remove(item)
                 case "weights" | "uploads":
                     weight_usage.remove(self.weights, item)
                 case "setups":

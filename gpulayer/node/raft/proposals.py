@@ -37,6 +37,8 @@ ENDING = (
     cmd.ForgetJobs,
     cmd.KeepResults,
     cmd.RemoveResults,
+    cmd.SetRetention,
+    cmd.EndProtection,
     cmd.NoteLeftFiles,
     cmd.ReleaseLeftFiles,
     cmd.NoteDirectories,

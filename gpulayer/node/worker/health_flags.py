@@ -7,7 +7,6 @@ from pathlib import Path
 import structlog
 
 from gpulayer.model.nodes.member import DISK_LOW, SLUGGISH
-from gpulayer.node.disk.keeper import DiskKeeper
 from gpulayer.node.membership.mesh import Mesh
 from gpulayer.node.worker.agent_loop import AgentLoop
 from gpulayer.runtime.process.supervisor import Supervisor
@@ -35,7 +34,7 @@ async def watch_supervision(mesh: Mesh, agent_loop: AgentLoop, supervisor: Super
             was_sluggish = is_sluggish
 
 
-async def watch_disk(mesh: Mesh, path: Path, free_min_mib: int, keeper: DiskKeeper) -> None:
+async def watch_disk(mesh: Mesh, path: Path, free_min_mib: int) -> None:
     """Flag a nearly full disk. Replicas would fail there at once, so the node would drain the whole queue."""
     was_low = False
     while True:
@@ -44,7 +43,7 @@ async def watch_disk(mesh: Mesh, path: Path, free_min_mib: int, keeper: DiskKeep
             space = space_of(path, free_min_mib * 2**20)
         except OSError:
             continue
-        is_low = space.is_low(was_low=was_low) or keeper.is_full_of_kept
+        is_low = space.is_low(was_low=was_low)
         if is_low != was_low:
             kind = "disk.low" if is_low else "disk.not_low_any_more"
             log.warning(kind, path=str(path), free_mib=space.free_bytes // 2**20, free_inodes=space.free_inodes)

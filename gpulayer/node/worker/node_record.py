@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from gpulayer import __version__
 from gpulayer.core.cluster.nodes.feature_levels import level_to_pin
-from gpulayer.core.disk.report import Report, rounded
+from gpulayer.core.disk.report import Report, of_sandboxes, rounded
 from gpulayer.core.gateway.gpu_load import SAMPLE_SECONDS, GpuLoadMeter
 from gpulayer.core.leader.nodes.node_loss import HostsClassified
 from gpulayer.core.views.lost_address import at_lost_address
@@ -35,7 +35,7 @@ from gpulayer.model.jobs.image import Containers
 from gpulayer.model.jobs.replica import LOOPBACK, ReplicaStatus
 from gpulayer.model.jobs.scraping import valid_metrics_path
 from gpulayer.model.nodes.address import Address
-from gpulayer.model.nodes.disk import FULL_OF_KEPT, DiskUse
+from gpulayer.model.nodes.disk import DiskUse
 from gpulayer.model.nodes.node import Capabilities, Shutdown
 from gpulayer.model.nodes.record import Load, MarkedNode, NodeFacts, NodeRecord, ReplicaRecord
 from gpulayer.model.nodes.software import PORT_FILTER, software_of_node
@@ -134,6 +134,7 @@ class OwnRecord:
         self._disks: tuple[DiskUse, ...] = ()
         self._freeable_mib = 0
         self._is_disk_crowded = False
+        self._full_disk = ""
         self._gpu_load = GpuLoadMeter()
         self._reservable_disk = ReservableSpace(host.disk_free_mib)
         self._declared_drivers = declared_drivers(config.accelerators)
@@ -201,6 +202,7 @@ class OwnRecord:
             disk_mib=host.disk_mib,
             disk_usable_mib=self._config.disk_mib or self._reservable_disk.mib,
             is_disk_crowded=self._is_disk_crowded,
+            full_disk=self._full_disk,
             volumes=self._volumes,
             gpus_excluded=len(inventory.excluded),
             numa=host.numa,
@@ -261,21 +263,19 @@ class OwnRecord:
         self.publish()
 
     def set_disks(self, reports: Sequence[Report]) -> None:
-        """Take the result of a survey. In a large cluster it waits for the next load, unless it closes the node."""
-        was_full = [each.is_full_of_kept for each in self._disks]
+        """Take the result of a survey. In a large cluster its figures wait for the next load."""
         self._disks = tuple(map(rounded, reports))
         self._freeable_mib = sum(sum(each.freeable.values()) for each in reports if each.name == "data") // 2**20
-        spaces = {each.name: each.space for each in reports}
-        space = spaces.get("sandboxes") or spaces.get("data")
-        self._is_disk_crowded = space is not None and space.is_crowded(was_crowded=self._is_disk_crowded)
+        own = of_sandboxes(reports)
+        self._is_disk_crowded = own is not None and own.space.is_crowded(was_crowded=self._is_disk_crowded)
+        self._full_disk = f"its disk is too full for new jobs: {own.advice}" if own is not None and own.is_full else ""
         is_large_cluster = self._context.member_count() * LOAD_SECONDS_PER_NODE > LOAD_SECONDS
-        if not is_large_cluster or was_full != [each.is_full_of_kept for each in self._disks]:
+        if not is_large_cluster:
             self._load = replace(self._load or self._meter.measure(), disks=self._disks)
         self.publish()
 
     def disk_warnings(self) -> list[str]:
-        hint = "free other space, or see gpulayer job list --kept and run gpulayer job keep JOB --release"
-        return [f"{FULL_OF_KEPT}; {hint}"] if any(each.is_full_of_kept for each in self._disks) else []
+        return [self._full_disk] if self._full_disk else []
 
     def _marked(self) -> tuple[MarkedNode, ...]:
         nodes = self._context.state.nodes if self._context.leader_loop is not None else {}

@@ -229,13 +229,11 @@ def _report_results(directory: Path) -> None:
     """Say where this run's files are, after the notices about other runs (runtime/storage/local_results.py)."""
     root = directory.parent.parent / LOCAL_RESULTS_NAME
     own = list(root.glob(f"*-{directory.name}"))
-    for notice in sorted([*root.glob(".*.kept"), *root.glob(".*.removed")]):
+    for notice in sorted(root.glob(".*.kept")):
         result = root / notice.stem.removeprefix(".")
         if result in own:
             continue
-        if notice.suffix == ".removed":
-            note(f"warning: {result} was removed, because the disk was nearly full")
-        elif result.exists():
+        if result.exists():
             note(f"gpulayer: the files of an earlier run are in {_place_of_files(result)}")
         notice.unlink(missing_ok=True)
     for result in own:

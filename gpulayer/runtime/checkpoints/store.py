@@ -27,7 +27,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.core.disk.ranks import FOR_A_JOB, FOR_A_TEMPORARY_COPY, Cost
+from gpulayer.core.disk.ranks import FOR_A_JOB, FOR_A_TRANSFER, Cost
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry, written
 from gpulayer.core.replica.unfinished_saves import SETTLE_SECONDS, FileState, Settled, settle, was_killed
 from gpulayer.files.atomic import atomic_write
@@ -123,29 +123,23 @@ class CheckpointStore:
         """Return whether an attempt on this node is about to start from this checkpoint, and so needs no copy of it."""
         return time.monotonic() < self._fetched_at.get(attempt, -math.inf) + STARTING_SECONDS
 
-    def has_room_for_copy(self, name: Name, size_bytes: int) -> bool:
-        job = name.attempt.replica.job
-        return self._make_room(
-            Demand(
-                path=self.root, size_bytes=size_bytes, reserve_bytes=self._reserve_bytes, up_to=FOR_A_JOB, spare_of=job
-            )
-        )
+    def has_room_for_copy(self, size_bytes: int) -> bool:
+        reserve = space_of(self.root.parent, self._reserve_bytes).room_bytes
+        return self._make_room(Demand(path=self.root, size_bytes=size_bytes, reserve_bytes=reserve, up_to=FOR_A_JOB))
 
     def has_room_to_restore(self, size_bytes: int, up_to: Cost) -> bool:
         path = self._sandboxes.root
-        reserve = self._reserve_bytes
+        reserve = 2 * self._reserve_bytes  # clear of the level at which the node reports a low disk
         if up_to < FOR_A_JOB:
-            # Otherwise these files would leave room short, and the node would then remove more than `up_to` for them.
-            reserve = space_of(path, reserve).room_bytes
+            # Only a replica that has its place may use the node's reserve.
+            reserve = space_of(path, self._reserve_bytes).room_bytes
         return self._make_room(Demand(path=path, size_bytes=size_bytes, reserve_bytes=reserve, up_to=up_to))
 
     def has_room_for_spool(self, size_bytes: int) -> bool:
-        """A save's copy may leave room short while it lasts, but must not make that shortage urgent."""
+        """A save's copy may leave room short while it lasts, but must stay above the disk guard's floor."""
         path = self._sandboxes.root
-        reserve = space_of(path, self._reserve_bytes).urgent_bytes
-        return self._make_room(
-            Demand(path=path, size_bytes=size_bytes, reserve_bytes=reserve, up_to=FOR_A_TEMPORARY_COPY)
-        )
+        reserve = space_of(path, self._reserve_bytes).floor_bytes
+        return self._make_room(Demand(path=path, size_bytes=size_bytes, reserve_bytes=reserve, up_to=FOR_A_TRANSFER))
 
     def has_room_for_attempt(self, size_bytes: int) -> bool:
         """The files of a job that has its place may use the disk's reserve, as those that it writes may."""

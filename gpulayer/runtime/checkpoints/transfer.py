@@ -15,7 +15,6 @@ import errno
 import os
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
-from functools import partial
 from typing import Literal, TypeVar
 
 import msgspec
@@ -264,7 +263,7 @@ def _store(
         with closing(store.new_copy(name)) as tree:
             incoming = Incoming(arrival, tree.begin(offer.entries, alike))
             incoming.remove_others()
-            require_room(partial(store.has_room_for_copy, name), incoming.lacking_bytes)
+            require_room(store.has_room_for_copy, incoming.lacking_bytes)
             receive_files(link, offer, incoming, hashes=True)
             tree.digests |= {each.path: incoming.digest(each) for each in incoming.files}
             incoming.move_into(tree)

@@ -79,8 +79,8 @@ class BundleFetcher:
         except OSError as error:
             raise self._storage_error(error) from error
 
-    async def missing(self, digest: str, *, needs_space: bool = False) -> list[str]:
-        return await self.in_thread(self.store.missing, digest, needs_space)
+    async def missing(self, digest: str, *, needs_space: bool = False, is_upload: bool = False) -> list[str]:
+        return await self.in_thread(self.store.missing, digest, needs_space, is_upload)
 
     async def fetch(self, digest: str, source: NodeId | None = None) -> None:
         """Return when this node holds the whole bundle. The transfer continues if the caller is cancelled."""

@@ -20,7 +20,7 @@ from gpulayer.files.atomic import replacing, sync_directory
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.trees import bundle
 from gpulayer.model.trees.bundle import Group, Root, checked_digest, digest_of
-from gpulayer.runtime.storage.room import Demand, MakeRoomInThread, fits
+from gpulayer.runtime.storage.room import Demand, MakeRoomInThread, fits, space_of
 
 log = structlog.get_logger()
 
@@ -52,10 +52,12 @@ class ChunkStore:
         with replacing(self.root / digest) as file:
             file.write(content)
 
-    def require_space(self, size: int) -> None:
-        demand = Demand(path=self.root.parent, size_bytes=size, reserve_bytes=self._reserve_bytes, up_to=FOR_A_JOB)
+    def require_space(self, size: int, is_upload: bool = False) -> None:
+        """A replica may start from the node's reserve, but a new bundle must leave it free."""
+        reserve = space_of(self.root.parent, self._reserve_bytes).room_bytes if is_upload else self._reserve_bytes
+        demand = Demand(path=self.root.parent, size_bytes=size, reserve_bytes=reserve, up_to=FOR_A_JOB)
         if not self._make_room(demand):
-            raise OSError(errno.ENOSPC, "the disk is full, or would have less than storage.free_min left")
+            raise OSError(errno.ENOSPC, "the disk is full, or would have less than its reserve left")
 
     def read(self, digest: str) -> bytes:
         """Return a verified chunk. A corrupt one is deleted. Raises ChunksMissing."""
@@ -89,7 +91,7 @@ class ChunkStore:
         bundle.validate(groups)
         return pages, groups
 
-    def missing(self, digest: str, needs_space: bool = False) -> list[str]:
+    def missing(self, digest: str, needs_space: bool = False, is_upload: bool = False) -> list[str]:
         """Return the chunks to get next: the root, pages or data. If there are none, the bundle is durable here.
 
         Marks the bundle's chunks as used. With `needs_space`, raises OSError unless all the missing data would fit.
@@ -100,7 +102,7 @@ class ChunkStore:
             return error.digests
         absent = [each for each in sizes if not self._touch(each)]
         if absent and needs_space:
-            self.require_space(sum(sizes[each] for each in absent))
+            self.require_space(sum(sizes[each] for each in absent), is_upload)
         for directory in () if absent else (self.root, self.root.parent):
             sync_directory(directory)
         return absent

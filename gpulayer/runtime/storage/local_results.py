@@ -1,8 +1,8 @@
-"""Keep the files that local runs have written, and list and remove them for the disk budget. Blocks.
+"""Keep the files that local runs have written, and list them for the disk budget. Blocks.
 
     <data-dir>/local-results/NAME-RUN/INDEX/             the working directory of a replica's last attempt
     <data-dir>/local-results/NAME-RUN/INDEX.attempt-N/   that of an earlier one
-    <data-dir>/local-results/.NAME-RUN.kept, .removed    an unprinted notice (optional/local/private_node.py)
+    <data-dir>/local-results/.NAME-RUN.kept              an unprinted notice (optional/local/private_node.py)
 
 RUN is the name of the run's private directory. In any doubt, a directory counts as changed, and stays.
 """
@@ -16,7 +16,6 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from gpulayer.core.disk.items import Item, Size
-from gpulayer.core.disk.results import local_result_of
 from gpulayer.files.atomic import sync_directory
 from gpulayer.files.transfers.environments import is_environment
 from gpulayer.files.transfers.tree_reader import TreeReader
@@ -27,7 +26,7 @@ from gpulayer.runtime.checkpoints.work_path import move_back_abandoned
 from gpulayer.runtime.process.sandbox.sandbox_usage import MEASURE_AGAIN_SECONDS
 from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
 from gpulayer.runtime.storage.chunk_store import ChunksMissing, ChunkStore
-from gpulayer.runtime.storage.removal import freed_by_removing, make_writable, remove_tree
+from gpulayer.runtime.storage.removal import freed_by_removing, make_writable
 
 # Python's, and those of a served model (core/serving/model_job.py).
 _OF_AN_ENVIRONMENT = (
@@ -63,7 +62,8 @@ def keep_results(run: Path) -> None:
             name += f".attempt-{attempt.attempt}"
         make_writable(work)
         work.rename(destination / name)
-        _leave_notice(destination, "kept")
+        with suppress(OSError):  # the disk may be full
+            destination.with_name(f".{destination.name}.kept").touch()
     for destination in destinations:
         for directory in (destination, root, root.parent):
             sync_directory(directory)
@@ -104,11 +104,6 @@ def _has_other_files(work: Path, bundled_sizes: dict[str, int], unpacked_at_ns: 
     return False
 
 
-def _leave_notice(result: Path, what: str) -> None:
-    with suppress(OSError):  # the disk may be full
-        result.with_name(f".{result.name}.{what}").touch()
-
-
 class LocalResults:
     """Only one thread at a time may call the methods. Directories with other names are left alone."""
 
@@ -116,30 +111,19 @@ class LocalResults:
         self.root = root
         self._sizes: dict[str, Size] = {}
         self._measured_at = time.monotonic()
-        self._irremovable: set[str] = set()
 
-    def items(self, now_utc: float) -> list[Item]:
+    def items(self) -> list[Item]:
         if time.monotonic() - self._measured_at > MEASURE_AGAIN_SECONDS:
             self._sizes.clear()
             self._measured_at = time.monotonic()
         items = []
+        remedy = f"remove the directories that you no longer need from {self.root} on {{node}}"
         with suppress(OSError), os.scandir(self.root) as entries:
             for entry in entries:
-                is_result = _NAME.fullmatch(entry.name) and entry.is_dir(follow_symlinks=False)
-                if is_result and entry.name not in self._irremovable:
+                if _NAME.fullmatch(entry.name) and entry.is_dir(follow_symlinks=False):
                     size = self._sizes.get(entry.name) or self._measure(entry.name)
-                    items.append(local_result_of(entry.name, size, entry.stat().st_mtime, now_utc))
+                    items.append(Item(store="local_results", name=entry.name, kind="result", size=size, remedy=remedy))
         return items
-
-    def is_as_surveyed(self, item: Item) -> bool:
-        return self._measure(item.name) == item.size
-
-    def remove(self, item: Item) -> None:
-        path = self.root / item.name
-        remove_tree(path)
-        _leave_notice(path, "removed")
-        if os.path.lexists(path):
-            self._irremovable.add(item.name)
 
     def _measure(self, name: str) -> Size:
         self._sizes[name] = Size(*freed_by_removing([self.root / name]))

@@ -76,10 +76,18 @@ def written_since_ready(sandbox: Path) -> list[str]:
 
 
 def has_left_no_files(sandbox: Path) -> bool:
-    """Return whether an ended batch has added nothing to its bundle and inputs. Its log files count as results."""
+    """Return whether an ended job has added nothing to its bundle and inputs. Its log files count as results."""
+    work = sandbox / "work"
     try:
-        prepared_at_ns = max(_written_at_ns(sandbox / name) for name in ("bundle.done", "inputs.done"))
-        return all(at_ns <= prepared_at_ns for _, at_ns in _changes(str(sandbox / "work"), with_logs=True))
+        if work.is_symlink() or (sandbox / "held-back").exists():
+            return False  # the directory has been that of other attempts or owners too
+        if not work.exists():
+            return True
+        # A service and a later attempt may have had files before their bundle arrived.
+        is_first_use = sandbox.name.endswith(".1") and not has_been_ready(sandbox)
+        steps = ("bundle.done", "inputs.done") if is_first_use else ()
+        prepared_at_ns = max((_written_at_ns(sandbox / name) for name in steps), default=0)
+        return all(at_ns <= prepared_at_ns for _, at_ns in _changes(str(work), with_logs=True))
     except (OSError, GpulayerError):
         return False
 
@@ -116,7 +124,9 @@ def _changes(directory: str, *, with_logs: bool = False) -> Iterator[tuple[str, 
                     continue
                 if kind == "file" and (with_logs or not _is_log(path)):
                     yield path, status.st_ctime_ns
-                if kind == "directory" and not _is_derived(reader.whole_path(path)):
+                # A batch job that fills cache/ has usually been submitted for just that.
+                is_result = with_logs and os.path.basename(path) == "cache"
+                if kind == "directory" and (is_result or not _is_derived(reader.whole_path(path))):
                     pending += [f"{path}/{below}" for below in reader.names_in(path)]
 
 

@@ -12,7 +12,6 @@ from msgspec import Struct
 from gpulayer.core.disk.budget import Shortage
 from gpulayer.core.disk.levels import Space
 from gpulayer.core.disk.ranks import Cost
-from gpulayer.model.ids import JobId
 
 
 class Demand(Struct, frozen=True, kw_only=True):
@@ -27,8 +26,6 @@ class Demand(Struct, frozen=True, kw_only=True):
     """What it lacks within the store's own limits."""
     up_to: Cost
     """The highest rank that may be deleted for it. It has no default, so that each new writer must choose."""
-    spare_of: JobId | None = None
-    """It is a spare copy for this job, and so displaces no results of owners who hold less than the job's owner."""
     is_trial: bool = False
     """Only find out whether it would fit."""
 

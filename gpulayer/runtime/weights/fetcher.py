@@ -94,6 +94,7 @@ class WeightFetcher:
         env: Mapping[str, str],
         *,
         make_room: MakeRoom,
+        advice: Callable[[], str] = lambda: "",
         on_change: Callable[[], None],
     ) -> None:
         self.store = store
@@ -104,6 +105,7 @@ class WeightFetcher:
         self._links = links
         self._env = env
         self._make_room = make_room
+        self._advice = advice
         self._on_change = on_change
         self._admission = trio.Lock()
         self._fetches: dict[str, _Fetch] = {}
@@ -169,15 +171,16 @@ class WeightFetcher:
         with _storage_errors():
             fits, why_not = await has_room(Cost.SPARE if is_required else FOR_A_GUESS)
             if not fits and is_required:
-                # A spare transfer is cheaper than any result.
+                # A spare transfer is cheaper than a running array's input.
                 others = (each for each in self._running if each.manifest.key != manifest.key)
                 spares = [each for each in others if not each.order.is_required]
                 yielding_bytes = sum(size for each in spares for size in each.manifest.blobs.values())
                 if yielding_bytes and (await has_room(FOR_A_JOB, yielding_bytes=yielding_bytes))[0]:
                     return spares[-1]
                 fits, why_not = await has_room(FOR_A_JOB)
-            if not fits:
-                raise OSError(errno.ENOSPC, why_not)
+        if not fits:
+            hint = "; ".join(filter(None, (_FREE_SPACE, self._advice() if is_required else "")))
+            raise StorageFailed(f"too little disk space: {why_not}", hint=hint, code="disk_full")
         self.store.admit(manifest)
         return None
 

@@ -82,7 +82,7 @@ def hash_file(path: Path, digest: str, size: int, check_cancelled: Callable[[], 
 
 class WeightStore:
     def __init__(self, root: Path, *, bytes_max: int | None = None, reserve_bytes: int = 0) -> None:
-        """`reserve_bytes` of the disk stay free for the Raft log and the replicas' output."""
+        """`reserve_bytes` is storage.free_min, from which the node's reserve follows (core/disk/levels.py)."""
         self.root = root
         self._bytes_max = bytes_max
         self._reserve_bytes = reserve_bytes
@@ -409,8 +409,10 @@ class WeightStore:
         of_others = sum(left.values())
 
         # The room is the disk's free space, unless a limit leaves less.
-        space = space_of(self.root)
-        reserve = max(self._reserve_bytes, 0 if is_required else int(space.total_bytes * SPARE_FREE_SHARE))
+        space = space_of(self.root, self._reserve_bytes)
+        reserve = max(space.room_bytes, 0 if is_required else int(space.total_bytes * SPARE_FREE_SHARE))
+        if missing <= 0:
+            reserve = 0  # other sets have all of its contents
         room = space.free_bytes - reserve - of_others
         where = "its disk"
         limits = []

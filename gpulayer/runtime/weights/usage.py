@@ -26,7 +26,7 @@ LEFTOVER_SECONDS = 86400.0
 _BYTES_PER_FILE_OF_ENVIRONMENT = 2**17
 
 
-def items(store: WeightStore, needed: Needed | None, now_utc: float) -> list[Item]:
+def items(store: WeightStore, needed: Needed | None) -> list[Item]:
     sets = store.sets
     links = Counter(file.digest for each in sets.values() for file in each.manifest.files)
     stored = []
@@ -39,7 +39,7 @@ def items(store: WeightStore, needed: Needed | None, now_utc: float) -> list[Ite
         reference = parse_reference(each.manifest.reference)
         uploader = unquote(reference.name.partition("/")[0]) if reference.scheme == "upload" else None
         stored.append(StoredSet(key, uploader, blobs, store.used_at_utc(key)))
-    return [*items_of(stored, needed, store.arriving_blobs(), now_utc), *_leftovers(store, needed)]
+    return [*items_of(stored, needed, store.arriving_blobs()), *_leftovers(store, needed)]
 
 
 def _size_of(pack: Pack) -> Size:
@@ -92,7 +92,7 @@ def remove(store: WeightStore, item: Item) -> None:
             path = store.root / item.name
             if path.name.partition(".")[0] not in store.names_in_use():
                 remove_tree(path) if path.is_dir() else os.unlink(path)
-        elif item.name in store.sets and store.used_at_utc(item.name) == item.used_at_utc:
+        elif item.name in store.sets and store.used_at_utc(item.name) <= item.used_at_utc:
             log.info("weights.evicted", weights=store.sets[item.name].manifest.reference)
             store.remove(item.name)
     store.sweep()

@@ -107,7 +107,7 @@ const LEFT_FILES_REMARKS = {
   lost: "if it has written any; the node is lost",
   unreported: "if it has written any; the node has not reported yet",
   kept: "kept while the service is live",
-  released: "they stay while the disk has room",
+  released: "a retention period may delete them",
 };
 
 function leftFiles(job, directory) {

@@ -18,7 +18,7 @@ class DirectoryJson(TypedDict):
         doc(
             "current: an instance works in it. waiting: it is the replica's latest one, and no instance works in it. "
             "lost: its node is lost. unreported: its node has not searched it yet. kept: it has files, and stays. "
-            "released: it stays while its disk has room."
+            "released: a retention period may delete it."
         ),
     ]
     workdir: Annotated[str | None, doc("Its --workdir. null in a sandbox, and for a user who does not own the job.")]

@@ -197,7 +197,7 @@ class ResultsJson(TypedDict):
     kept: Annotated[bool, doc("Its owner keeps the job and its results until they are released.")]
     kept_tasks: NotRequired[Annotated[list[int], doc("Present if only these tasks are kept.")]]
     kept_until_utc: Annotated[Utc | None, doc("The files of an ended stateful service are kept until then.")]
-    until_utc: Annotated[Utc | None, doc("Always null: results stay while there is room.")]
+    until_utc: Annotated[Utc | None, doc("Always null. The policy has the cluster's retention period.")]
     removed_sandboxes: Annotated[Count, doc("How many sandboxes have lost their files early, for lack of room.")]
     removed_at_utc: Utc | None
     removed_from: Annotated[str | None, doc("The node that removed any last.")]

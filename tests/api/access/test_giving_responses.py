@@ -82,9 +82,9 @@ def test_results_are_given_only_if_the_new_owner_can_read_and_keep_them(snapshot
     holder.accounts.missing = {"bob"}
     give(lab, "train", "bob")
     holder.accounts.missing = set()
-    holder.disk.obstacle = "2GiB more than the limit"
+    holder.disk.job_bytes = 2**42
     give(lab, "train", "bob")
-    holder.disk.obstacle = ""
+    holder.disk.job_bytes = 0
     give(lab, "train", "bob")
     lab.set_node("gpu2", "silent")
     give(lab, "train", "bob")
@@ -98,9 +98,9 @@ def test_a_notebook_is_ended_and_its_links_are_revoked_before_it_is_given(snapsh
     lab.settle()
     lab.alice.quietly.post("/v1/notebook/link")
     give(lab, id, "bob")
-    lab.nodes["gpu1"].disk.obstacle = "2GiB more than the limit"
+    lab.nodes["gpu1"].disk.job_bytes = 2**42
     lab.after(3, lab.settle)
     give(lab, id, "bob")
-    lab.nodes["gpu1"].disk.obstacle = ""
+    lab.nodes["gpu1"].disk.job_bytes = 0
     give(lab, id, "bob")
     assert lab.transcript == snapshot

@@ -88,13 +88,13 @@ def test_results_are_kept_within_the_limit_and_an_agent_cannot_release_them(snap
     agent = lab.agent_of(lab.alice)
     lab.ran(agent, "train")
     disk = lab.nodes["gpu1"].disk
-    disk.obstacle = "2GiB more than the limit"
+    disk.job_bytes = 2**42
     agent.post("/v1/jobs/train/keep")
-    disk.obstacle = ""
+    disk.job_bytes = 0
     agent.post("/v1/jobs/train/keep")
     agent.post("/v1/jobs/train/keep", {"kept": False})
     lab.note("the limit is lowered")
-    disk.obstacle = "2GiB more than the limit"
+    disk.job_bytes = 2**42
     lab.alice.post("/v1/jobs/train/keep")
     lab.alice.post("/v1/jobs/train/keep", {"kept": False})
     assert lab.transcript == snapshot

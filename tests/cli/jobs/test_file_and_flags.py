@@ -81,7 +81,7 @@ def test_a_local_run_names_its_own_files_and_each_earlier_notice_once(shown, dir
     results = Path(LOCAL_RESULTS_NAME)
     for name in ("a-old/0", "a-old/1", "c-now/0"):
         (results / name).mkdir(parents=True)
-    for name in (".a-old.kept", ".b-gone.kept", ".b-lost.removed", ".c-now.kept"):
+    for name in (".a-old.kept", ".b-gone.kept", ".c-now.kept"):
         (results / name).touch()
     for run in ("now", "next"):
         with shown.case(f"the run {run}"):

@@ -14,19 +14,17 @@ from gpulayer.core.disk.items import Size
 from gpulayer.core.disk.left_sandboxes import RevisionFiles, ServiceFiles
 from gpulayer.core.disk.levels import Space
 from gpulayer.core.disk.needs import Need, Place
-from gpulayer.core.disk.ranks import FOR_A_JOB, Cost
-from gpulayer.core.disk.results import Standing, Standings, local_result_of, over_limit, result_of, too_many
+from gpulayer.core.disk.ranks import FOR_A_JOB
+from gpulayer.core.disk.results import Standing, Standings, result_of
 from gpulayer.core.leader.jobs import forgetting
-from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
 from gpulayer.model.jobs.inputs import Input
-from gpulayer.model.scheduling.policy import LIFTED
 from gpulayer.runtime.process.sandbox import replica_logs
 from gpulayer.runtime.storage.local_results import keep_results
 from gpulayer.shim.log_format import STDOUT
 from gpulayer.shim.log_writer import SEGMENT_BYTES_MIN, LogWriter
 from tests.core.cluster.batches import Batches
 from tests.core.cluster.states import batch
-from tests.core.disk.items import MIB, item, sandbox
+from tests.core.disk.items import MIB, sandbox
 from tests.core.replica.story import order
 
 DAY = 86400
@@ -61,54 +59,12 @@ def test_only_the_job_that_is_about_to_fill_the_disk_is_killed(case, expected):
     assert is_killed(**case) == expected
 
 
-def result(*, days=2, gib=5, is_listed=True, has_leader=True, is_being_read=False, **standing):
+def result(*, days=2, gib=5, is_listed=True, has_leader=True, is_being_read=False, is_empty=False, **standing):
     standings = Standings({"mine": Standing(owner="ann", **standing)} if is_listed else {})
-    ended = replace(sandbox("mine", int(gib * GIB), at=-days * DAY), is_being_read=is_being_read)
+    ended = replace(
+        sandbox("mine", int(gib * GIB), at=-days * DAY), is_being_read=is_being_read, has_left_nothing=is_empty
+    )
     return result_of(ended, standings if has_leader else None, 0)
-
-
-def upload(*, minutes=20, has_leader=True, required=()):
-    stored = StoredSet("mine", "ann", {"blob": Size(5 * GIB, 1)}, used_at_utc=-60 * minutes)
-    (found,) = items_of([stored], Needed(required=frozenset(required)) if has_leader else None, (), 0)
-    return found
-
-
-def local_result(*, days=2):
-    return local_result_of("mine", Size(5 * GIB, 1), -days * DAY, 0)
-
-
-@pytest.mark.parametrize(
-    ("free_gib", "items", "is_removed"),
-    [
-        (2, [result()], True),
-        (2, [upload()], True),
-        (2, [local_result()], True),
-        (0.5, [result(days=0.9)], True),
-        (3.1, [result(days=400)], False),
-        (2, [result(days=0.9)], False),
-        (2, [local_result(days=0.9)], False),
-        (0.5, [result(needs=(Need("input"),))], False),
-        (0.5, [result(is_awaited=True)], False),
-        (2, [result(gib=0.5)], False),
-        (0.5, [result(kept_at_utc=0)], False),
-        (0.5, [result(has_leader=False)], False),
-        (0.5, [result(is_being_read=True)], False),
-        (0.5, [upload(minutes=14)], False),
-        (0.5, [upload(has_leader=False)], False),
-        (0.5, [upload(required=["mine"])], False),
-        (2, [result(), item("cache", 2 * GIB, Cost.UNUSED)], False),
-        (2, [result(), item("environment", 2 * GIB, Cost.ENVIRONMENT)], False),
-        (2, [result(), item("older version", 2 * GIB, Cost.UNPROTECTED)], False),
-        (2, [result(), item("model", 2 * GIB, Cost.LAST_COPY)], False),
-        (2, [result(), item("bob's", 6 * GIB)], False),
-        (2, [result(), item("bob's", 6 * GIB, Cost.IN_USE, growing=Size(6 * GIB))], False),
-    ],
-)
-def test_a_result_goes_only_if_room_is_short_and_nothing_else_helps(free_gib, items, is_removed):
-    space = Space(total_bytes=100 * GIB, free_bytes=int(free_gib * GIB), free_min_bytes=0)
-    assert (
-        "mine" in [victim.item.name for victim in choose(items, space.shortages(), FOR_A_JOB).victims]
-    ) == is_removed
 
 
 HERE, ELSEWHERE = (Place("n-a", 0, 0),), (Place("n-a", 0, 2),)
@@ -140,64 +96,22 @@ def test_only_a_directory_that_a_service_has_left_loses_its_packages(needs, chan
     items = results.items_of_sandbox(left, Standings({"web": replace(standing, **changes)}), 0)
     space = Space(total_bytes=100 * GIB, free_bytes=GIB // 2, free_min_bytes=0)
     victims = choose([*items, result()], space.shortages(), FOR_A_JOB).victims
-    assert [each.item.store for each in victims] == (["environments"] if is_removed else ["results"])
+    assert [each.item.store for each in victims] == (["environments"] if is_removed else [])
 
 
 @pytest.mark.parametrize(
     ("stored", "is_removed"),
     [
-        (result(days=7.1, is_listed=False), True),
-        (result(days=6.9, is_listed=False), False),
+        (result(days=7.1, is_listed=False, is_empty=True), True),
+        (result(days=6.9, is_listed=False, is_empty=True), False),
+        (result(days=400, is_listed=False), False),
         (result(days=400), False),
-        (result(days=400, is_listed=False, has_leader=False), False),
-        (result(days=400, is_listed=False, is_being_read=True), False),
-        (local_result(days=400), False),
-        (upload(minutes=400 * 1440), False),
+        (result(days=400, is_listed=False, is_empty=True, has_leader=False), False),
+        (result(days=400, is_listed=False, is_empty=True, is_being_read=True), False),
     ],
 )
-def test_only_the_files_of_an_unlisted_job_expire(stored, is_removed):
+def test_only_the_log_of_an_unlisted_job_without_files_expires(stored, is_removed):
     assert bool(expired([stored], 0)) == is_removed
-
-
-@pytest.mark.parametrize(
-    ("oldest", "others", "is_removed"),
-    [
-        (result(), ["ann1", "ann2"], True),
-        (result(), ["ann1"], False),
-        (result(), ["bob1", "bob2"], False),
-        (result(kept_at_utc=0), ["ann1", "ann2"], False),
-        (result(is_awaited=True), ["ann1", "ann2"], False),
-        (result(has_leader=False), ["ann1", "ann2"], False),
-    ],
-)
-def test_too_many_sandboxes_cost_only_the_owner_who_has_most(monkeypatch, oldest, others, is_removed):
-    monkeypatch.setattr(results, "SANDBOXES_MAX", 2)
-    items = [oldest, *(item(name, 1) for name in others)]
-    assert (oldest in [victim.item for victim in choose(items, too_many(items), FOR_A_JOB).victims]) == is_removed
-
-
-@pytest.mark.parametrize(
-    ("mine", "other", "disk_mib", "is_released"),
-    [
-        ({}, {}, 79, True),
-        ({"kept_at_utc": 0, "kept_by_agent": "t-a"}, {}, 79, True),
-        ({"kept_by_agent": "t-a"}, {"kept_by_agent": "t-b"}, 79, True),
-        ({}, {"kept_by_agent": "t-a"}, 79, False),
-        ({}, {}, 80, False),
-        ({"kept_mib_max": 20}, {}, 79, False),
-        ({"kept_mib_max": LIFTED}, {}, 79, False),
-        ({}, {"owner": "bob"}, 79, False),
-        ({}, {"kept_at_utc": None}, 79, False),
-        ({}, {"kept_at_utc": 3}, 79, False),
-    ],
-)
-def test_only_the_latest_keep_beyond_its_owners_limit_is_released(mine, other, disk_mib, is_released):
-    jobs = {
-        "mine": replace(Standing(owner="ann", kept_at_utc=2), **mine),
-        "other": replace(Standing(owner="ann", kept_at_utc=1), **other),
-    }
-    sandboxes = [sandbox(name, 10 * MIB) for name in jobs]
-    assert ("mine" in over_limit(sandboxes, Standings(jobs), disk_mib * MIB)) == is_released
 
 
 READER = replace(batch("live"), after=("j-oldest",), inputs=(Input(name="oldest", path="out", job="j-oldest"),))

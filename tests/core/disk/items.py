@@ -11,14 +11,14 @@ MIB = 2**20
 
 
 def item(name, size, cost=Cost.RESULT, at=0, **more):
-    store = "results" if cost >= Cost.FORGOTTEN else "weights"
+    store = "results" if cost >= Cost.RESULT else "weights"
     kind = next(each for each in get_args(Kind) if rank_of(each) is cost)
     return Item(store=store, name=name, kind=kind, size=Size(size, 1), used_at_utc=at, owner=name[:3], **more)
 
 
 def gone(items, amount, **more):
     victims = choose(items, [Shortage(cause="space", unit="bytes", amount=amount, **more)], FOR_A_JOB).victims
-    return [each.item.name + " but its logs" * each.keeps_logs for each in victims]
+    return [each.item.name for each in victims]
 
 
 def sandbox(job, size=MIB, at=0.0):

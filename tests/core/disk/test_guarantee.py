@@ -1,9 +1,10 @@
-"""P19: no listed result younger than 30 days goes for a temporary copy, or while anything expendable remains.
+"""P19: without a retention period, nothing is deleted that cannot be fetched or built again.
 
 Each story leaves files on one node, and says what the manual promises for them. The product's own state machine,
 leader and survey then rank those files, so the promises share no code with the ranks.
 """
 
+import math
 from typing import get_args
 
 import pytest
@@ -13,11 +14,11 @@ from msgspec.structs import replace
 
 from gpulayer.api.components.weights import WeightDirectory
 from gpulayer.core.cluster import commands as cmd
-from gpulayer.core.disk.budget import Shortage, choose
+from gpulayer.core.disk.budget import Shortage, beyond_retention, choose, expired
 from gpulayer.core.disk.items import Item, Size
-from gpulayer.core.disk.levels import GIB, Space
-from gpulayer.core.disk.ranks import FOR_A_GUESS, FOR_A_JOB, FOR_A_TEMPORARY_COPY, Kind
-from gpulayer.core.disk.results import Standings, items_of_sandbox, local_result_of
+from gpulayer.core.disk.ranks import FOR_A_JOB, Cost, Kind
+from gpulayer.core.disk.results import Standings, items_of_sandbox
+from gpulayer.core.leader.jobs import forgetting
 from gpulayer.core.placement.plan import Planner
 from gpulayer.core.views.needed_files import needed_files
 from gpulayer.core.views.standings import standing_of
@@ -31,7 +32,8 @@ from tests.core.placement.shared_cluster import Shared
 DAY = 86400.0
 NOW = 100 * DAY
 HERE = "n-n1"
-EXPENDABLE, YOUNG, PROTECTED, OTHER = "expendable", "a young result", "protected", "other"
+# A full disk may delete the first, and a retention period also the second.
+EXPENDABLE, RESULT, PROTECTED = "expendable", "result", "protected"
 
 
 class Disk:
@@ -43,7 +45,6 @@ class Disk:
         self.sandboxes, self.sets, self.others = [], [], []
         for number, (story, owner, size, days) in enumerate(stories):
             self.name, self.owner, self.size, self.at = f"s{number}", owner, Size(size, size), NOW - days * DAY
-            self.as_result = YOUNG if days < 30 else OTHER
             STORIES[story](self)
 
     @property
@@ -62,9 +63,9 @@ class Disk:
             if instance.withdrawn:
                 self.cluster.end(instance)
 
-    def leave_sandbox(self, *, files, packages):
+    def leave_sandbox(self, *, files, packages, **more):
         whole = Size(2 * self.size.bytes, 2 * self.size.inodes)
-        self.sandboxes.append(replace(sandbox(self.id, at=self.at), attempt=1, size=whole, packages=self.size))
+        self.sandboxes.append(replace(sandbox(self.id, at=self.at), attempt=1, size=whole, packages=self.size, **more))
         self.promises["results", self.id] = files
         self.promises["environments", self.id] = packages
 
@@ -93,6 +94,13 @@ class Disk:
         self.cluster.plan()
         self.cluster.do(cmd.EndRollout(job=self.id, revision=revision))
 
+    def overflow_list(self):
+        """The cluster forgets every job that it may, as when 10,000 later ones have ended."""
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(forgetting, "ENDED_JOBS_MAX", 0)
+            if jobs := forgetting.overdue(self.cluster.state).jobs:
+                self.cluster.do(cmd.ForgetJobs(jobs=jobs))
+
     def items(self):
         state = self.cluster.state
         needs = needed_files(state)
@@ -102,28 +110,38 @@ class Disk:
         wants = Wants(Planner(), state, {}, under_way=(), failed={}).of(directory.jobs.values())
         needed = directory.needed(wants, HERE)
         in_sandboxes = (item for each in self.sandboxes for item in items_of_sandbox(each, standings, NOW))
-        return [*in_sandboxes, *items_of(self.sets, needed, (), NOW), *self.others]
+        return [*in_sandboxes, *items_of(self.sets, needed, ()), *self.others]
 
 
 def training(disk):
     disk.start(batch)
     disk.cancel()
-    disk.leave_sandbox(files=disk.as_result, packages=EXPENDABLE)
+    disk.leave_sandbox(files=RESULT, packages=EXPENDABLE)
 
 
 def training_with_reuse(disk):
     disk.start(batch, reuse=disk.name)
     disk.cancel()
-    disk.leave_sandbox(files=disk.as_result, packages=PROTECTED)
+    disk.leave_sandbox(files=RESULT, packages=PROTECTED)
 
 
 def forgotten_training(disk):
+    disk.leave_sandbox(files=RESULT, packages=RESULT)
+
+
+def forgotten_check(disk):
+    disk.leave_sandbox(files=EXPENDABLE, packages=EXPENDABLE, has_left_nothing=True)
+
+
+def movable_service(disk):
+    disk.start(service, movable=True)
     disk.leave_sandbox(files=EXPENDABLE, packages=EXPENDABLE)
 
 
-def local_run(disk):
-    disk.others.append(local_result_of(disk.name, disk.size, disk.at, NOW))
-    disk.promises["local_results", disk.name] = disk.as_result
+def cancelled_service(disk):
+    disk.start(service)
+    disk.cancel()
+    disk.leave_sandbox(files=RESULT, packages=EXPENDABLE)
 
 
 def live_database(disk):
@@ -164,8 +182,8 @@ def named_by_a_live_job(story):
 
 
 def released_model(disk):
-    disk.start(service, weights=(disk.version(1, EXPENDABLE),))
-    for number, promise in ((2, EXPENDABLE), (3, PROTECTED), (4, PROTECTED)):
+    disk.start(service, weights=(disk.version(1, RESULT),))
+    for number, promise in ((2, RESULT), (3, PROTECTED), (4, PROTECTED)):
         disk.update(disk.version(number, promise))
         disk.finish_update()
 
@@ -177,20 +195,20 @@ def model_in_an_update(disk):
 
 
 def cancelled_model(disk):
-    disk.start(service, weights=(disk.version(1, OTHER),))
+    disk.start(service, weights=(disk.version(1, RESULT),))
     disk.cancel()
 
 
 def model_that_was_cancelled_and_served_again(disk):
     disk.at = min(disk.at, NOW - DAY)
-    disk.start(service, weights=(disk.version(1, EXPENDABLE),))
+    disk.start(service, weights=(disk.version(1, RESULT),))
     disk.cancel()
     again = service(disk.name, node="n1", weights=(disk.version(2, PROTECTED),))
     disk.cluster.do(cmd.SubmitJob(job=f"{disk.id}b", spec=again, owner=disk.owner))
 
 
 def upload_without_a_job(disk):
-    disk.version(1, PROTECTED if disk.at == NOW else EXPENDABLE)
+    disk.version(1, RESULT)
 
 
 def unused_hub_model(disk):
@@ -200,6 +218,18 @@ def unused_hub_model(disk):
 def hub_model_on_the_other_node(disk):
     reference = disk.store(f"hf://org/{disk.name}@{'0' * 40}", EXPENDABLE)
     disk.start(service, node="n2", weights=(disk.store(reference, EXPENDABLE, "n-n2"),))
+
+
+def sleeping_hub_model(disk):
+    disk.start(service, weights=(disk.store(f"hf://org/{disk.name}@{'0' * 40}", PROTECTED),))
+    disk.cluster.do(cmd.ScaleJob(job=disk.id, replicas=0))
+    disk.end_stopped()
+
+
+def kept_model(disk):
+    disk.start(service, weights=(disk.version(1, PROTECTED),))
+    disk.cancel()
+    disk.cluster.do(cmd.KeepResults(job=disk.id, kept=True))
 
 
 def stored(store, kind, promise):
@@ -218,7 +248,11 @@ STORIES = {
     "kept training": kept(training),
     "training that is an input": named_by_a_live_job(training),
     "forgotten training": forgotten_training,
-    "local run": local_run,
+    "forgotten check": forgotten_check,
+    "movable service": movable_service,
+    "cancelled service": cancelled_service,
+    "kept model": kept_model,
+    "local run": stored("local_results", "result", PROTECTED),
     "live database": live_database,
     "cancelled database": cancelled_database,
     "cancelled notebook": cancelled_notebook,
@@ -231,13 +265,13 @@ STORIES = {
     "upload without a job": upload_without_a_job,
     "unused hub model": unused_hub_model,
     "spare hub model": hub_model_on_the_other_node,
-    "last copy": stored("weights", "last_copy", OTHER),
+    "last copy": sleeping_hub_model,
     "failed setup": stored("setups", "leftover", EXPENDABLE),
     "setup": stored("setups", "unused_setup", EXPENDABLE),
     "cache": stored("caches", "unused_cache", EXPENDABLE),
     "bundle": stored("bundles", "unused_bundle", EXPENDABLE),
     "input fetched ahead": stored("arriving", "spare_arrival", EXPENDABLE),
-    "input of an array": stored("arriving", "array_input", OTHER),
+    "input of an array": stored("arriving", "array_input", EXPENDABLE),
 }
 EVERY_STORY = [(story, "ann", 10, 2) for story in STORIES]
 
@@ -257,30 +291,33 @@ def test_the_stories_leave_every_kind_of_file():
 
 
 @pytest.mark.randomized
-@given(stories=stories, unit=st.sampled_from(["bytes", "inodes"]), is_urgent=st.booleans())
-@example(stories=EVERY_STORY, unit="bytes", is_urgent=True)
-def test_a_young_result_goes_only_for_a_job_and_after_everything_expendable(stories, unit, is_urgent):
-    disk = Disk([("training", "ann", 20, 2), *stories])
+@given(stories=stories, unit=st.sampled_from(["bytes", "inodes", "count"]), is_list_full=st.booleans())
+@example(stories=EVERY_STORY, unit="bytes", is_list_full=False)
+@example(stories=EVERY_STORY, unit="bytes", is_list_full=True)
+def test_only_what_can_be_fetched_again_goes_without_a_retention_period(stories, unit, is_list_full):
+    disk = Disk(stories)
+    if is_list_full:
+        disk.overflow_list()
     items = disk.items()
-    expendable = {key for key, promise in disk.promises.items() if promise == EXPENDABLE}
-    total = sum(each.size.of(unit) for each in items)
-    for amount in range(1, total + 2, 1 + total // 40):
-        shortage = Shortage(cause="space", unit=unit, amount=amount, least=None if is_urgent else 0)
-        for up_to in (FOR_A_GUESS, FOR_A_TEMPORARY_COPY, FOR_A_JOB):
-            gone = {(each.item.store, each.item.name) for each in choose(items, [shortage], up_to).victims}
-            lost = {disk.promises[key] for key in gone}
-            assert PROTECTED not in lost
-            if YOUNG in lost:
-                assert up_to is FOR_A_JOB
-                # Packages also go as a part of their sandbox.
-                remaining = expendable - gone - {("environments", name) for _, name in gone}
-                assert not [name for store, name in remaining if store == "environments"], "packages remain"
-                assert not [name for store, name in remaining if store == "uploads"], "older weights remain"
-                assert not remaining
 
+    def keys(victims):
+        return {(each.item.store, each.item.name) for each in victims}
 
-@pytest.mark.parametrize(("free_gib", "temporary_gib", "is_deleted"), [(5, 0, True), (5, 4, False), (0.5, 9, True)])
-def test_the_space_of_a_running_save_counts_as_free_above_the_floor(free_gib, temporary_gib, is_deleted):
-    space = Space(total_bytes=500 * GIB, free_bytes=int(free_gib * GIB), free_min_bytes=2**26)
-    result = local_result_of("last-week", Size(20 * GIB), NOW - 7 * DAY, NOW)
-    assert bool(choose([result], space.shortages(temporary_gib * GIB), FOR_A_JOB).victims) == is_deleted
+    def lost(victims):
+        return {disk.promises[key] for key in keys(victims)}
+
+    everything = [Shortage(cause="space", unit=unit, amount=10**9)]
+    for up_to in Cost:
+        assert lost(choose(items, everything, up_to).victims) <= {EXPENDABLE}
+    assert lost(expired(items, 100 * NOW)) <= {EXPENDABLE}
+    assert not beyond_retention(items, disk.cluster.state.expiry_utc)
+    by_retention = beyond_retention(items, math.inf)
+    assert PROTECTED not in lost(by_retention)
+
+    if not is_list_full:  # a sandbox of an unlisted job keeps its packages
+        gone = keys(choose(items, everything, FOR_A_JOB).victims)
+        assert gone == {key for key, promise in disk.promises.items() if promise == EXPENDABLE} - {
+            ("environments", each.job) for each in disk.sandboxes if each.has_left_nothing
+        }, "expendable files remain"
+        results = {key for key, promise in disk.promises.items() if promise == RESULT and key[0] != "environments"}
+        assert keys(by_retention) == results, "old results remain"

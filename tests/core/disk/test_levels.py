@@ -20,15 +20,14 @@ def test_the_levels_of_a_large_disk_are_not_a_percentage():
     [
         ({}, []),
         ({"total_inodes": 0, "free_inodes": 0}, []),
-        ({"free_bytes": 799}, [("bytes", 1, -299)]),
-        ({"free_bytes": 100, "free_min_bytes": 40}, [("bytes", 250, 40)]),
-        ({"free_bytes": 100, "free_min_bytes": 800}, [("bytes", 1200, 900)]),
-        ({"free_inodes": 299}, [("inodes", 1, -173)]),
+        ({"free_bytes": 799}, [("bytes", 1)]),
+        ({"free_bytes": 100, "free_min_bytes": 40}, [("bytes", 250)]),
+        ({"free_inodes": 299}, [("inodes", 1)]),
     ],
 )
-def test_a_shortage_says_what_is_wanted_and_what_is_needed(changes, shortages):
+def test_a_shortage_says_what_the_reserve_lacks(changes, shortages):
     space = replace(SMALL, **changes)
-    assert [(each.unit, each.amount, each.least) for each in space.shortages()] == shortages
+    assert [(each.unit, each.amount) for each in space.shortages()] == shortages
     assert (space.is_short(), space.is_short(expected_bytes=1)) == (bool(shortages), True)
 
 

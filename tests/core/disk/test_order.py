@@ -1,51 +1,25 @@
-"""Where environments, old results and a model's last copy come in the order of removal."""
+"""When environments, a model's copies and an array's input may go, and where a full disk lets jobs start."""
 
 import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import KeepResults, StopJob
 from gpulayer.core.disk.arrivals import ArrivalKinds, Claim
-from gpulayer.core.disk.budget import Shortage, choose
 from gpulayer.core.disk.items import Size
 from gpulayer.core.disk.needs import Need
-from gpulayer.core.disk.ranks import FOR_A_JOB, Cost
-from gpulayer.core.disk.results import OLD_SECONDS, Standing, Standings, items_of_sandbox
+from gpulayer.core.disk.ranks import Cost
+from gpulayer.core.disk.results import Standing, Standings, items_of_sandbox
 from gpulayer.core.placement.plan import plan
 from gpulayer.core.views.needed_files import needed_files
 from gpulayer.core.views.standings import standing_of
-from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
 from gpulayer.core.weights.last_copies import last_copies
 from gpulayer.core.weights.wants import Want
 from gpulayer.model.trees.weights import key_of
 from tests.core.cluster.states import CANCELLED, batch, service
-from tests.core.disk.items import gone, item, sandbox
+from tests.core.disk.items import sandbox
 from tests.core.placement.shared_cluster import Shared, array
 
 MODEL, ENGINE = "hf://org/m@" + "a" * 40, "env://vllm==1"
-OLD, LAST = item("bob-old", 10, is_old=True), item("llm", 10, Cost.LAST_COPY)
-
-
-def test_a_last_copy_goes_between_old_and_new_results_and_only_if_that_helps():
-    items = [item("ann-new", 15, at=1), LAST, OLD]
-    assert [gone(items, amount) for amount in (10, 20, 35, 36)] == [
-        ["bob-old"],
-        ["bob-old", "llm"],
-        ["bob-old", "llm", "ann-new"],
-        [],
-    ]
-
-
-def test_an_old_result_stays_if_it_is_an_input_or_need_not_go():
-    assert gone([replace(OLD, kind="needed_files"), LAST], 10) == ["llm"]
-    assert gone([OLD, item("llm", 50, Cost.LAST_COPY)], 20) == ["llm"]
-    assert gone([OLD, item("ann-new", 50)], 20) == ["ann-new"]
-
-
-def test_a_flood_takes_no_old_result_of_a_smaller_owner():
-    assert gone([OLD, item("eve-running", 50, Cost.IN_USE, growing=Size(50, 1))], 5) == []
-    items = [OLD, item("eve-1", 1, at=1), item("eve-2", 1, at=2)]
-    (victim,) = choose(items, [Shortage(cause="count", unit="count", amount=1)], FOR_A_JOB).victims
-    assert victim.item.name == "eve-1"
 
 
 @pytest.mark.parametrize(
@@ -54,7 +28,7 @@ def test_a_flood_takes_no_old_result_of_a_smaller_owner():
         (Standings({"a": Standing(may_lose_environment=True)}), False, {Cost.RESULT: 3, Cost.ENVIRONMENT: 7}),
         (Standings({"a": Standing(may_lose_environment=True)}), True, {Cost.NEEDED: 10}),
         (Standings({"a": Standing()}), False, {Cost.RESULT: 10}),
-        (Standings(), False, {Cost.FORGOTTEN: 10}),
+        (Standings(), False, {Cost.RESULT: 10}),
         (None, False, {Cost.IN_USE: 10}),
     ],
 )
@@ -82,7 +56,7 @@ def with_capabilities(state, id, **changes):
     return replace(state, nodes={**state.nodes, id: replace(node, capabilities=replace(node.capabilities, **changes))})
 
 
-def test_one_node_keeps_a_recently_used_model_with_its_engine():
+def test_one_node_keeps_an_idle_model_with_its_engine():
     cluster = Shared(1, 1, 1)
     cluster.submit("ann", service())
     spec = cluster.job().spec
@@ -102,13 +76,7 @@ def test_one_node_keeps_a_recently_used_model_with_its_engine():
         0,
         2,
     ]
-    assert counts(replace(state, time_utc=state.time_utc + OLD_SECONDS)) == [0, 0, 0]
-
-
-def test_being_the_last_copy_makes_no_upload_or_required_set_cheaper():
-    sets = [StoredSet("a", None, {}, 0.0), StoredSet("b", "ann", {}, 0.0), StoredSet("c", None, {}, 0.0)]
-    found = items_of(sets, Needed(required=frozenset("c"), last_copies=frozenset("abc")), (), 1e6)
-    assert {each.name: each.cost for each in found} == {"a": Cost.LAST_COPY, "b": Cost.RESULT, "c": Cost.IN_USE}
+    assert counts(replace(state, time_utc=state.time_utc + 400 * 86400)) == [0, 2, 0]
 
 
 @pytest.mark.parametrize(
@@ -122,13 +90,20 @@ def test_a_batch_prefers_a_disk_with_room_but_does_not_wait_for_one(spec, nodes)
     assert [each.node for each in plan(state, {}).placements] == nodes
 
 
-@pytest.mark.parametrize("other", [LAST, item("ann-new", 10), item("ann-input", 10, Cost.NEEDED, is_old=True)])
-def test_a_writer_may_be_limited_to_old_results(other):
-    def victims(amount):
-        choice = choose([OLD, other], [Shortage(cause="space", unit="bytes", amount=amount)], Cost.OLD_RESULT)
-        return [each.item for each in choice.victims], choice.is_enough
-
-    assert (victims(10), victims(11)) == (([OLD], True), ([], False))
+@pytest.mark.parametrize(
+    ("spec", "nodes"),
+    [
+        (array("a", 3), ["n-n2", "n-n2"]),
+        (batch(gpus=1, node="n1"), []),
+        (batch(gpus=1, node="n1", workdir="/home/ann"), ["n-n1"]),
+        (service(gpus=1, node="n1"), ["n-n1"]),
+    ],
+)
+def test_a_full_disk_takes_only_services_and_jobs_that_write_elsewhere(spec, nodes):
+    cluster = Shared(2, 2)
+    cluster.submit("ann", spec)
+    state = with_capabilities(cluster.state, "n-n1", full_disk="it is full")
+    assert [each.node for each in plan(state, {}).placements] == nodes
 
 
 def test_an_arrival_is_in_use_until_the_start_and_an_arrays_input_outlasts_a_gap_between_tasks():

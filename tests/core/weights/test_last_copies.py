@@ -13,7 +13,7 @@ WEIGHTS = f"upload://ann/out@{'0' * 64}"
 @pytest.mark.parametrize(
     ("fields", "holders", "wanted", "keepers"),
     [
-        ({}, "abc", "", ""),
+        ({}, "abc", "", "a"),
         ({"used_at": NOW}, "bc", "", "b"),
         ({"revised_at_utc": NOW}, "abc", "bc", "ab"),
         ({"on": "c0"}, "abc", "", "c"),

@@ -100,7 +100,7 @@ class World(Batches):
         disk, required = self.disks[id], {want.reference for want in self.wants if want.node == id and want.is_required}
         wanted = {each for job in self.live_jobs() for each in job.spec.requirements.weights}
         sets = [StoredSet(each, None, {each: Size(SIZE)}, 0.0) for each in disk if is_required or each not in ordered]
-        items = items_of(sets, Needed(required=frozenset(required), wanted=frozenset(wanted)), (), self.now)
+        items = items_of(sets, Needed(required=frozenset(required), wanted=frozenset(wanted)), ())
         shortage = Shortage(cause="space", unit="bytes", amount=(len(disk) + 1 - self.sets_max) * SIZE)
         victims, is_enough = choose(items, [shortage], Cost.RESULT if is_required else Cost.UNUSED)
         for each in victims if is_enough else ():

@@ -7,8 +7,6 @@ import time
 
 import pytest
 
-from tests.integration.daemon import wait_for
-
 DAY = 86400
 
 
@@ -85,13 +83,3 @@ def test_a_service_that_was_parked_before_its_cancel_can_be_loaded(daemon):
     assert json.loads(ok(daemon, "job", "cancel", "db", "--json").stdout)["files_kept_days"] == 30
     run_printed(daemon, submit(daemon).stderr, "--load")
     assert ok(daemon, "job", "exec", "db", "--", "cat", "rows").stdout == "mine\n"
-
-
-@pytest.mark.full
-def test_an_ended_service_beyond_its_owners_limit_is_released_aloud(daemon):
-    ok(daemon, "policy", "set", "--max-kept", "1MiB")
-    old = with_rows(daemon)
-    ok(daemon, "job", "exec", "db", "--", "sh", "-c", "head -c 2000000 /dev/urandom > large")
-    ok(daemon, "job", "cancel", "db", "--wait", "30s")
-    wait_for(lambda: "results.over_limit" in ok(daemon, "job", "events", old, "--json").stdout)
-    assert daemon.job(old)["results"]["kept_until_utc"] is None

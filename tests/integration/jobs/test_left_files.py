@@ -58,10 +58,8 @@ def test_the_files_that_a_drain_leaves_behind_outlast_a_full_disk_until_they_are
         assert leader.cli("notification", "set", "ops", "--format", "slack", "--webhook-secret", "URL").returncode == 0
         drain = leader.cli("node", "drain", "n2", "--wait")
         leader.client().uncordon("n2")
-        fresh = result(leader.client(), "fresh", 15, node="n2")
         leave_free(node, 10)
-        wait_for(lambda: events(leader, "results.removed"))
-        assert [each["job"] for each in events(leader, "results.removed")] == [fresh.id]
+        wait_for(lambda: events(leader, "node.cannot_free_space"))
         wait_for(lambda: any(b"notebook.0 has left 30.0 MiB of files on n2" in body for _, body in receiver.tried))
     status = leader.cli("job", "status", "notebook").stdout
     assert "put them back: gpulayer job files notebook.0 --restore 1" in status
@@ -99,18 +97,14 @@ def test_a_service_without_own_files_and_a_movable_one_leave_nothing(daemon):
 
 
 @pytest.mark.full
-def test_above_the_limit_the_oldest_directory_is_released_and_a_kept_job_is_not(daemon):
-    assert daemon.cli("policy", "set", "--max-kept", "10MiB").returncode == 0
-    job = notebook(daemon, 3)
-    for number in (1, 2):
-        update(daemon, number)
-    wait_for(lambda: left(job) == {(0, 1): "kept", (0, 2): "kept"}, what=lambda: left(job))
-    train = result(daemon.client(), "train", 5)
-    train.keep()
-    wait_for(lambda: left(job) == {(0, 1): "released", (0, 2): "kept"}, what=lambda: left(job))
-    (event,) = events(daemon, "results.over_limit")
-    assert ("attempt 1 of notebook.0" in event["text"], train.status()["results"]["kept"]) == (True, True)
-    assert notes_of(daemon, job).exists()
+def test_a_retention_period_takes_an_earlier_directory_but_not_the_current_one(daemon):
+    job = notebook(daemon)
+    update(daemon, 1)
+    wait_for(lambda: left(job) == {(0, 1): "kept"}, what=lambda: left(job))
+    client = daemon.client()
+    wait_for(lambda: client.set_policy(retention_seconds=1, yes=True) and not left(job))
+    assert not notes_of(daemon, job).exists()
+    assert daemon.cli("job", "exec", "notebook", "--", "cat", "notes").stdout == "attempt 2\n"
 
 
 @pytest.mark.full

@@ -71,6 +71,14 @@ def test_the_command_that_a_removal_prints_frees_the_files_of_that_class_only(da
     assert [has_files(daemon, job) for job in (anns, bobs, cys, kept)] == [False, False, True, True]
 
 
+def test_a_list_of_owners_takes_only_removed_people_and_names_the_others(daemon):
+    anns, bobs = (result(colleague(daemon, name), "thesis", 0) for name in ("ann", "bob"))
+    daemon.cli("cluster", "remove-person", "ann")
+    done = daemon.cli("job", "prune", "--free", "--owner", "ann,bob")
+    assert (done.returncode, "not been removed: bob" in done.stderr) == (1, True), done.stderr
+    assert [has_files(daemon, job) for job in (anns, bobs)] == [False, True]
+
+
 @pytest.mark.full
 @pytest.mark.parametrize(("ended", "pruned"), [("ann,bob", "ann,bob"), ("ann", "ann,bob,cy")])
 def test_the_printed_command_spares_a_student_who_outlasts_most_of_her_class(daemon, ended, pruned):

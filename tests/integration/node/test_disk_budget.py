@@ -1,10 +1,11 @@
 """Real daemons on small disks: what stays, what goes and in which order, and who is told."""
 
 import os
+import re
+import shlex
 import shutil
 import signal
 import time
-from contextlib import closing
 
 import pytest
 
@@ -12,10 +13,9 @@ import gpulayer as gl
 from gpulayer.core.disk.schedule import CHANGED_SECONDS
 from gpulayer.node.disk.keeper import POLL_SECONDS
 from tests.client.peers import port_of
-from tests.fakes.webhook import Receiver
 from tests.integration.daemon import wait_for
 from tests.integration.local_cluster import Hosts
-from tests.integration.small_disks import MIB, events, has_files, leave_free, result, stalled_copy
+from tests.integration.small_disks import MIB, events, has_files, leave_free, result
 from tests.integration.small_disks import small_disks as small_disks
 
 
@@ -38,41 +38,75 @@ def age(paths):
         os.utime(path, (time.time() - 3600,) * 2)
 
 
+def follow_advice(node, text):
+    for command in re.search(r"to delete [^:]+: (gpulayer [^;\n)]+)", text)[1].split("&&"):
+        done = node.cli(*shlex.split(command)[1:])
+        assert done.returncode == 0, done.stderr
+
+
+def refusal_of(node, job):
+    return node.wait_job(job, lambda each: "to delete" in (each["reason"] or {}).get("text", ""))["reason"]["text"]
+
+
+def wait_until_full(leader, name):
+    wait_for(lambda: any("too full" in each for each in leader.client().node(name)["warnings"]))
+
+
 @pytest.mark.root
-def test_caches_go_first_and_then_the_results_of_the_owner_who_holds_most(small_disks, tmp_path):
-    """The node that removes them is not the leader."""
+def test_a_full_disk_loses_its_caches_and_then_refuses_work_with_a_command_that_frees_it(small_disks, tmp_path):
+    """The full node is not the leader."""
     leader, node = small_disks(2).all
-    with closing(Receiver(200)) as receiver:
-        leader.client().set_secret("URL", receiver.url)
-        assert leader.cli("notification", "set", "ops", "--format", "slack", "--webhook-secret", "URL").returncode == 0
-        (code := tmp_path / "code").mkdir()
-        (code / "data").write_bytes(os.urandom(10 * MIB))
-        ann, bob = client_of(leader, "ann"), client_of(leader, "bob")
-        oldest = result(ann, "oldest", 24, node="n2", bundle=code)
-        first, second = (result(bob, name, 25, node="n2") for name in ("first", "second"))
-        age((node.data_dir / "chunks").iterdir())
-        wait_for(lambda: parts(node).get("results") == (84, 84), what=lambda: parts(node))
-        assert "results: stay while the disk has room" in leader.cli("job", "status", "first").stdout
-        assert (
-            'gpulayer_disk_freeable_bytes{disk="data",use="results"} 8' in node.request("GET", "/metrics")[1].decode()
-        )
+    (code := tmp_path / "code").mkdir()
+    (code / "data").write_bytes(os.urandom(10 * MIB))
+    ann, bob = client_of(leader, "ann"), client_of(leader, "bob")
+    hers = result(ann, "hers", 24, node="n2", bundle=code)
+    his, elsewhere = result(bob, "his", 50, node="n2"), result(bob, "elsewhere", 1, node="n1")
+    age((node.data_dir / "chunks").iterdir())
+    leave_free(node, 19)
+    wait_for(lambda: shutil.disk_usage(node.data_dir).free > 20 * MIB)
 
-        leave_free(node, 19)
-        wait_for(lambda: shutil.disk_usage(node.data_dir).free > 20 * MIB)
-        assert ([has_files(node, each) for each in (oldest, first, second)], receiver.tried) == ([True] * 3, [])
+    leave_free(node, 5)
+    wait_for(
+        lambda: "disk_low" in leader.client().node("n2")["conditions"] and events(leader, "node.cannot_free_space")
+    )
+    assert (has_files(node, hers), has_files(node, his), os.listdir(node.data_dir / "chunks")) == (True, True, [])
 
-        leave_free(node, 2)
-        wait_for(lambda: not has_files(node, first))
-        assert (has_files(node, oldest), has_files(node, second), os.listdir(node.data_dir / "chunks")) == (
-            True,
-            True,
-            [],
-        )
-        assert b"n2 removed the results of first" in wait_for(lambda: receiver.tried)[0][1]
-    assert first.status()["results"]["removed_sandboxes"] == 1
-    assert "removed for lack of room" in leader.cli("job", "status", "first").stdout
-    assert leader.output(first.id) == ["trained"]
-    assert "removed" in leader.cli("job", "cp", "first:model", str(tmp_path / "copy")).stderr
+    os.truncate(node.data_dir / "foreign", (node.data_dir / "foreign").stat().st_size - 8 * MIB)
+    leave_free(node, 18)
+    wait_for(lambda: not leader.client().node("n2")["conditions"])
+    leader.wait_ready(leader.submit(["sleep", "600"], port=False, node="n2"))
+    assert node.cli("run", "true").returncode == 0
+    (code / "data").write_text("new")
+    refused = node.cli("submit", "--bundle", str(code), "--", "true")
+    assert "--node n2 --owner bob" in refused.stderr, refused.stderr
+    waiting = leader.batch(["true"], node="n2")
+    follow_advice(leader, refusal_of(leader, waiting))
+    assert leader.wait_ended(waiting)["state"] == "succeeded"
+    assert (has_files(node, hers), has_files(node, his), has_files(leader, elsewhere)) == (True, False, True)
+
+
+def test_a_retention_period_is_first_listed_and_spares_kept_jobs(daemon, tmp_path):
+    client = daemon.client()
+    (tmp_path / "model").mkdir()
+    (tmp_path / "model/weights.bin").write_text("weights")
+    old = result(client, "old", 1, weights=[str(tmp_path / "model")])
+    kept, unlisted = (result(client, name, 1) for name in ("kept", "unlisted"))
+    kept.keep()
+    daemon.wait_nothing_left()
+    client.prune("unlisted")
+
+    def listed():
+        text = daemon.cli("policy", "set", "--retention", "1s").stderr
+        return "results of unlisted" in text and text
+
+    time.sleep(1)
+    text = wait_for(listed)
+    assert ("results of old" in text, "had uploaded" in text, "results of kept" in text) == (True, True, False)
+    assert (client.policy()["retention_seconds"], has_files(daemon, old)) == (0, True)
+    assert "retention: 1s" in daemon.cli("policy", "set", "--retention", "1s", "--yes").stdout
+    wait_for(lambda: client.set_policy(half_life_seconds=1) and len(events(daemon, "results.expired")) == 3)
+    wait_for(lambda: not (has_files(daemon, old) or has_files(daemon, unlisted) or client.weights()))
+    assert has_files(daemon, kept)
 
 
 @pytest.mark.full
@@ -107,7 +141,7 @@ def test_a_sandbox_becomes_a_result_also_if_the_leader_is_slow_to_learn_of_its_e
         time.sleep(CHANGED_SECONDS + POLL_SECONDS)
     finally:
         os.kill(leader.pid, signal.SIGCONT)
-    wait_for(lambda: parts(node).get("results") == (5, 5), what=lambda: parts(node))
+    wait_for(lambda: parts(node).get("results") == (5, 0), what=lambda: parts(node))
 
 
 @pytest.mark.full
@@ -123,35 +157,25 @@ def test_an_unused_cache_of_a_job_goes_when_room_is_short_and_one_in_use_stays(s
 
 
 @pytest.mark.root
-def test_kept_results_stay_and_close_the_node_until_they_are_released(small_disks):
+@pytest.mark.full
+def test_kept_results_have_a_limit_and_the_advice_releases_them(small_disks):
     node = small_disks()[1]
     ann = client_of(node, "ann")
-    model, large = result(ann, "model", 30), result(ann, "large", 30)
+    model, large = result(ann, "model", 40), result(ann, "large", 20)
     assert "kept until you run" in node.cli("job", "keep", "model").stderr
-    with pytest.raises(gl.Refused, match=r"they take 30.* MiB, ann keeps 30.* MiB there, and the limit is 50"):
+    with pytest.raises(gl.Refused, match=r"they take 20.* MiB, ann keeps 40.* MiB there, and the limit is 50"):
         large.keep()
-    assert [each["name"] for each in node.client().prune()] == ["large"]
     assert "are kept" in node.cli("job", "prune", "model").stderr
-
     leave_free(node, 18)
-    wait_for(lambda: shutil.disk_usage(node.data_dir).free > 47 * MIB)
-    leave_free(node, 14)
-    wait_for(lambda: node.client().node("n1")["conditions"] == ["disk_low"])
-    # The leader reads its own node's conditions once a second.
+    wait_until_full(node, "n1")
     waiting = node.cli("submit", "--detach", "--begin", "+2s", "--", "true").stdout.strip()
-    node.wait_job(waiting, lambda job: "only kept results" in (job["reason"] or {}).get("text", ""))
-    assert (has_files(node, model), has_files(node, large), parts(node)["kept"]) == (True, False, (30, 0))
-    assert [each["name"] for each in node.cli_json("job", "list", "--kept")] == ["model"]
-    assert "job keep JOB --release" in node.cli("node", "status", "n1").stdout
-    assert "kept 30" in node.cli("doctor").stdout
-
-    model.keep(False)
+    follow_advice(node, refusal_of(node, waiting))
     assert node.wait_ended(waiting)["state"] == "succeeded"
-    assert (has_files(node, model), len(events(node, "results.removed"))) == (False, 2)
+    assert (has_files(node, model), has_files(node, large)) == (False, True)
 
 
 @pytest.mark.root
-def test_a_replica_that_fills_the_disk_moves_and_takes_no_smaller_owners_result(small_disks):
+def test_a_replica_that_fills_the_disk_moves_and_takes_no_result(small_disks):
     leader, node = small_disks(2).all
     small = result(client_of(leader, "ann"), "small", 20, node="n2")
     write = "while :; do head -c 2000000 /dev/zero >> cache; sleep 0.1; done"
@@ -165,127 +189,78 @@ def test_a_replica_that_fills_the_disk_moves_and_takes_no_smaller_owners_result(
     assert has_files(node, small)
 
 
-@pytest.mark.full
-def test_a_running_job_gets_the_room_of_its_owners_old_results(small_disks):
-    node = small_disks()[1]
-    ann = client_of(node, "ann")
-    old = result(ann, "old", 100)
-    wait_for(lambda: "results" in parts(node))
-    script = "for i in $(seq 60); do head -c 2000000 /dev/zero >> model || exit; sleep 0.15; done"
-    assert ann.submit(gl.batch(["sh", "-c", script])).wait()["state"] == "succeeded"
-    assert not has_files(node, old)
-
-
-@pytest.mark.full
-def test_results_that_outgrow_the_limit_are_released_with_an_event(small_disks, tmp_path):
-    node = small_disks()[1]
-    assert node.cli("policy", "set", "--max-kept", "5MiB").returncode == 0
+def test_nothing_releases_a_keep_that_outgrows_its_limit(daemon, tmp_path):
+    assert daemon.cli("policy", "set", "--max-kept", "5MiB").returncode == 0
     script = f"until [ -e {tmp_path}/go ]; do sleep 0.1; done; head -c {6 * MIB} /dev/zero > model"
-    job = node.client().submit(gl.batch(["sh", "-c", script]))
-    assert job.keep()["results"]["kept"]
+    job = daemon.client().submit(gl.batch(["sh", "-c", script]))
+    job.keep()
     (tmp_path / "go").touch()
-    assert "the limit is 5.0 MiB" in wait_for(lambda: events(node, "results.over_limit"))[0]["text"]
-    assert (job.status()["results"]["kept"], has_files(node, job)) == (False, True)
+    wait_for(lambda: parts(daemon).get("kept") == (6, 0))
+    with pytest.raises(gl.Refused, match="too large to keep"):
+        result(daemon.client(), "next", 1).keep()
+    assert job.status()["results"]["kept"]
 
 
 @pytest.mark.full
-def test_a_shortage_of_inodes_takes_the_results_with_the_most_files(small_disks):
+def test_a_shortage_of_inodes_names_the_owner_of_the_most_files(small_disks):
     node = small_disks(options="size=200m,nr_inodes=10000")[1]
     large = result(client_of(node, "ann"), "large", 100)
     many = client_of(node, "bob").submit(gl.batch(["sh", "-c", "seq 5000 | xargs touch"]))
     many.wait()
-    for number in range(os.statvfs(node.data_dir).f_favail - 100):
+    for number in range(os.statvfs(node.data_dir).f_favail - 200):
         (node.data_dir / f"foreign-{number}").touch()
-    wait_for(lambda: not has_files(node, many))
-    assert has_files(node, large)
-    assert "inodes" in events(node, "results.removed")[0]["text"]
+    follow_advice(node, wait_for(lambda: events(node, "node.cannot_free_space"))[0]["text"])
+    assert (has_files(node, large), has_files(node, many)) == (True, False)
 
 
 @pytest.mark.full
-def test_no_result_goes_without_a_leader(small_disks):
-    hosts = small_disks(2)
-    job = result(hosts[1].client(), "model", 30, node="n2")
-    wait_for(lambda: "results" in parts(hosts[2]))
-    hosts[1].kill9()
-    leave_free(hosts[2], 5)
-    wait_for(lambda: parts(hosts[2])["results"] == (30, 0))
-    assert has_files(hosts[2], job)
-    hosts[1].start()
-    wait_for(lambda: not has_files(hosts[2], job))
-
-
-@pytest.mark.full
-def test_a_sole_voter_whose_disk_is_completely_full_frees_it(small_disks):
+def test_a_sole_voter_whose_disk_is_completely_full_can_be_freed(small_disks):
     node = small_disks()[1]
     job = result(node.client(), "model", 60)
     leave_free(node, 0)
-    wait_for(lambda: not has_files(node, job))
-    wait_for(lambda: shutil.disk_usage(node.data_dir).free > 21 * MIB)  # the files are renamed before their deletion
+    wait_until_full(node, "n1")
+    assert has_files(node, job)
+    follow_advice(node, "\n".join(node.client().node("n1")["warnings"]))
     wait_for(lambda: not node.client().node("n1")["conditions"])
     assert result(node.client(), "next", 1).status()["state"] == "succeeded"
 
 
 @pytest.mark.full
-def test_arriving_weights_take_the_room_of_results_and_an_upload_goes_with_an_event(small_disks, tmp_path):
+def test_an_upload_is_refused_before_it_costs_an_older_one(small_disks, tmp_path):
     node = small_disks()[1]
-    ann, bob = client_of(node, "ann"), client_of(node, "bob")
     for name in ("first", "second"):
         (tmp_path / name).mkdir()
-        (tmp_path / name / "weights.bin").write_bytes(os.urandom(80 * MIB))
-    small = result(bob, "small", 20)
-    result(ann, "tuned", 0, weights=[str(tmp_path / "first")])
+        (tmp_path / name / "weights.bin").write_bytes(os.urandom(90 * MIB))
+    result(node.client(), "tuned", 0, weights=[str(tmp_path / "first")])
     age(node.data_dir.glob("weights/sets/*.json"))
-    assert result(bob, "next", 0, weights=[str(tmp_path / "second")]).status()["state"] == "succeeded"
-    (event,) = events(node, "results.removed")
-    assert ("that ann had uploaded" in event["text"], "first" in event["text"]) == (True, False)
-    assert has_files(node, small)
+    with pytest.raises(gl.StorageFailed) as refused:
+        result(node.client(), "next", 0, weights=[str(tmp_path / "second")])
+    assert "gpulayer model remove" in refused.value.hint
+    assert len(node.client().weights()) == 1
 
 
-@pytest.mark.full
-def test_the_sandboxes_of_a_forgotten_job_expire_with_an_event(daemon):
-    job = result(daemon.client(), "old", 0)
+def test_only_the_log_of_an_unlisted_job_expires_and_its_files_can_be_found_and_freed(daemon):
+    model = result(daemon.client(), "model", 1)
+    check = daemon.client().submit(gl.batch(["echo", "fine"]))
+    check.wait()
     daemon.wait_nothing_left()
     daemon.client().prune()
     daemon.stop()
-    sandbox = daemon.data_dir / "sandboxes" / f"{job.id}.0.1"
-    shutil.rmtree(sandbox / "runs")
-    os.utime(sandbox, (time.time() - 8 * 86400,) * 2)
+    (daemon.data_dir / "pruned.json").unlink()  # as for jobs that have dropped off a full list
+    sandboxes = [daemon.data_dir / "sandboxes" / f"{job.id}.0.1" for job in (model, check)]
+    for sandbox in sandboxes:
+        shutil.rmtree(sandbox / "runs")
+        os.utime(sandbox, (time.time() - 8 * 86400,) * 2)
     daemon.start()
-    wait_for(lambda: not sandbox.exists())
-    assert "the results of old" in events(daemon, "results.expired")[0]["text"]
+    wait_for(lambda: not sandboxes[1].exists())
+    assert daemon.cli("job", "prune", "--node", "n1", "--dry-run").stdout == f"{model.id} model\n"
+    assert has_files(daemon, model)
+    assert daemon.cli("job", "prune", "--free").returncode == 0
+    assert not sandboxes[0].exists()
 
 
 @pytest.mark.full
-def test_a_fresh_result_stays_until_the_shortage_is_urgent_and_an_input_even_then(small_disks):
-    node = small_disks()[1]
-    ann = client_of(node, "ann")
-    needed, scratch = result(ann, "prepare", 20), result(ann, "scratch", 20)
-    ann.submit_document(gl.batch(["true"], after="prepare:model", labels={"nowhere": "1"}))
-    leave_free(node, 17)
-    wait_for(lambda: [each["free_mib"] for each in node.client().node("n1")["disks"]] == [17])
-    assert has_files(node, scratch)
-    leave_free(node, 13)
-    wait_for(lambda: not has_files(node, scratch))
-    assert has_files(node, needed)
-
-
-@pytest.mark.full
-def test_a_result_stays_while_it_is_being_copied_or_if_its_removal_would_free_nothing(small_disks):
-    node = small_disks()[1]
-    ann = client_of(node, "ann")
-    copied, linked, emptied, last = (result(ann, name, 20) for name in ("copied", "linked", "emptied", "last"))
-    wait_for(lambda: parts(node).get("results") == (80, 80))
-    work = {each: node.data_dir / "sandboxes" / f"{each.id}.0.1" / "work" for each in (linked, emptied)}
-    os.link(work[linked] / "model", node.data_dir / "elsewhere")
-    (work[emptied] / "model").unlink()
-    with stalled_copy(node, copied):
-        leave_free(node, 13)
-        wait_for(lambda: not has_files(node, last))
-    assert [has_files(node, each) for each in (copied, linked, emptied)] == [True] * 3
-
-
-@pytest.mark.full
-def test_a_checkpoints_copy_takes_no_result_of_an_owner_who_holds_less(small_disks):
+def test_a_checkpoints_copy_takes_no_result(small_disks):
     leader, node = small_disks(2).all
     small = result(client_of(leader, "ann"), "small", 25, node="n2")
     leave_free(node, 50)
@@ -295,20 +270,3 @@ def test_a_checkpoints_copy_takes_no_result_of_an_owner_who_holds_less(small_dis
     )
     wait_for(lambda: any("has not been copied" in each["text"] for each in leader.log_lines(job.id)))
     assert has_files(node, small)
-
-
-@pytest.mark.full
-def test_the_files_of_local_runs_count_as_results_and_go_only_for_a_shortage(small_disks):
-    (node,) = small_disks(1).all
-    root = node.data_dir / "local-results"
-    for name, days in (("old-0000000a", 60), ("newer-0000000b", 30), ("renamed-by-hand", 90)):
-        (root / name / "0").mkdir(parents=True)
-        (root / name / "0" / "model").write_bytes(bytes(25 * MIB))
-        os.utime(root / name, (time.time() - days * 86400,) * 2)
-    result(node.client(), "causes-a-survey", 0)
-    wait_for(lambda: parts(node).get("results") == (50, 50), what=lambda: parts(node))
-
-    leave_free(node, 2)
-    wait_for((root / ".old-0000000a.removed").exists)
-    assert sorted(path.name for path in root.glob("[!.]*")) == ["newer-0000000b", "renamed-by-hand"]
-    assert "the local run old-0000000a" in events(node, "results.removed")[0]["text"]

@@ -44,14 +44,14 @@ def occupy(node):
     return job
 
 
-def test_a_restarted_daemon_knows_what_it_can_free_without_reading_old_results(daemon):
+def test_a_restarted_daemon_knows_what_it_stores_without_reading_old_results(daemon):
     job = daemon.batch(["sh", "-c", "mkdir out; cd out; touch $(seq 20); head -c 8M /dev/urandom > model"])
     sandbox = daemon.data_dir / f"sandboxes/{job}.0.1"
     wait_for((sandbox / "usage.json").exists)
     daemon.stop()
     (sandbox / "work/out/model").write_bytes(os.urandom(2 * MIB))  # only a walk would notice
     daemon.start()
-    assert wait_for(lambda: parts_of(daemon).get("results"))["freeable_mib"] == 8
+    assert wait_for(lambda: parts_of(daemon).get("results"))["used_mib"] == 8
 
 
 @pytest.mark.root
@@ -66,7 +66,7 @@ def test_a_model_is_trained_moved_and_passed_on_among_a_thousand_old_jobs(small_
         hub.add("org/model", {"model.safetensors": os.urandom(SIZE)})
         for node, jobs in zip(nodes, (old[:500], old[500:]), strict=True):
             node.stop()
-            make_old(node, jobs, (shutil.disk_usage(node.data_dir).free - 32 * MIB) // 500)
+            make_old(node, jobs, (shutil.disk_usage(node.data_dir).free - 190 * MIB) // 500)
             node.start(env=hub.env(tmp_path / "hub"))
         scaling = {"min_replicas": 0, "max_replicas": 1, "scale_down_after_seconds": 1}
         first.submit(SERVER, name="llm", gpus=1, expose=True, public=True, weights=["hf://org/model"], **scaling)
@@ -97,7 +97,7 @@ def test_a_model_is_trained_moved_and_passed_on_among_a_thousand_old_jobs(small_
     assert model.exists()
     assert len(list(second.data_dir.glob(f"sandboxes/{sweep}.*.1/work/scores"))) == 3
     for node in nodes:
-        assert 100 < len(list(node.data_dir.glob("sandboxes/*/work/0"))) < 500
+        assert len(list(node.data_dir.glob("sandboxes/*/work/0"))) == 500
 
 
 @pytest.mark.root

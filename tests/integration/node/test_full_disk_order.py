@@ -2,7 +2,6 @@
 
 import os
 import shutil
-import time
 from contextlib import closing
 
 import pytest
@@ -102,9 +101,8 @@ def test_a_save_may_leave_room_short_while_it_lasts_and_costs_no_result(small_di
 
 
 @pytest.mark.root
-@pytest.mark.parametrize("cause", ["update", pytest.param("drain", marks=pytest.mark.full)])
-def test_the_packages_that_a_service_has_left_go_before_a_result_and_return_with_a_restore(small_disks, cause):
-    node = small_disks(1 if cause == "update" else 2, small=2).all[0]
+def test_the_packages_that_a_service_has_left_go_before_a_result_and_return_with_a_restore(small_disks):
+    node = small_disks(2, small=2).all[0]
     client = node.client()
 
     def ok(*arguments):
@@ -112,20 +110,16 @@ def test_the_packages_that_a_service_has_left_go_before_a_result_and_return_with
         assert done.returncode == 0, done.stderr
         return done.stdout
 
-    if cause == "drain":
-        client.cordon("n2")
+    client.cordon("n2")
     # Like `uv venv` and `conda create`, this setup refuses an environment that exists.
     setup = f"mkdir .venv && {{ {INSTALL}; }}"
     ok("submit", "--service", "--no-port", "--name", "web", "--setup", setup, "--", "sleep", "600")
     web = client.job("web")
     ok("job", "exec", "web", "--", "sh", "-c", "echo mine | tee state.json >.venv/notes")
     model = result(client, "model", 60)
-    if cause == "update":
-        ok("job", "update", "web", "--env", "N=1", "--min-healthy", "0s")
-    else:
-        client.uncordon("n2")
-        ok("node", "drain", "n1", "--wait")
-        client.uncordon("n1")
+    client.uncordon("n2")
+    ok("node", "drain", "n1", "--wait")
+    client.uncordon("n1")
     wait_for(lambda: [each["state"] for each in web.directories()] == ["current", "kept"])
 
     leave_free(node, 14)
@@ -135,27 +129,21 @@ def test_the_packages_that_a_service_has_left_go_before_a_result_and_return_with
     ok("job", "exec", "web", "--", "test", "-s", f"{PACKAGES}/torch.so")
 
     (node.data_dir / "foreign").unlink()
-    if cause == "drain":
-        client.cordon("n2")
+    client.cordon("n2")
     ok("job", "files", "web", "--restore", "1")
     check = f"cat state.json .venv*/notes; ls {PACKAGES}"
     assert ok("job", "exec", "web", "--", "sh", "-c", check).split() == ["mine", "mine", "torch.so"]
-    if cause == "drain":
-        ok("node", "drain", "n1", "--deadline", "0s", "--wait")
-        client.uncordon("n1")
-        node.wait_replica("web", lambda each: (each["state"], each["attempt"]) == ("ready", 4))
-        assert "the setup has already run" in ok("job", "logs", "web")
+    ok("node", "drain", "n1", "--deadline", "0s", "--wait")
+    client.uncordon("n1")
+    node.wait_replica("web", lambda each: (each["state"], each["attempt"]) == ("ready", 4))
+    assert "the setup has already run" in ok("job", "logs", "web")
 
 
 @pytest.mark.root
 @pytest.mark.full
-def test_the_last_copy_of_a_model_outlasts_old_results_but_not_new_ones(small_disks, tmp_path):
+def test_the_last_copy_of_a_stopped_model_stays_on_a_full_disk(small_disks, tmp_path):
     node = small_disks()[1]
-    old, new = (result(node.client(), name, 30) for name in ("old", "new"))
-    node.wait_nothing_left()
     node.stop()
-    shutil.rmtree(sandbox_of(node, old) / "runs")
-    os.utime(sandbox_of(node, old), (time.time() - 31 * 86400,) * 2)
     with closing(FakeHub()) as hub:
         hub.add("org/model", {"model.safetensors": os.urandom(30 * MIB)})
         node.start(env=hub.env(tmp_path / "hub"))
@@ -165,11 +153,8 @@ def test_the_last_copy_of_a_model_outlasts_old_results_but_not_new_ones(small_di
         (weights,) = node.data_dir.glob("weights/sets/*.json")
 
         leave_free(node, 14)
-        wait_for_room(node)
-        assert (has_files(node, old), weights.exists(), has_files(node, new)) == (False, True, True)
-        leave_free(node, 14)
-        wait_for_room(node)
-        assert (weights.exists(), has_files(node, new)) == (False, True)
+        wait_for(lambda: events(node, "node.cannot_free_space"))
+        assert weights.exists()
 
 
 @pytest.mark.root

@@ -73,20 +73,21 @@ def team(small_disks, tmp_path, monkeypatch):
 
 
 @pytest.mark.root
-def test_older_versions_go_before_a_result_and_a_rollback_to_them_is_refused(team):
-    for revision in range(1, 6):
+def test_older_versions_stay_on_a_full_disk_until_they_are_removed(team):
+    for revision in range(1, 4):
         team.release(revision)
-    assert has_files(team.node, team.thesis)
+    leave_free(team.node, 18)
+    wait_for(lambda: any("too full" in each for each in team.node.client().node("n1")["warnings"]))
+    assert (has_files(team.node, team.thesis), team.revisions_with_weights()) == (True, [3, 2, 1])
+
+    assert "in use by tuned" in team.ok("model", "remove", "tuned")
     wait_for(lambda: 1 not in team.revisions_with_weights())
     assert "its weights are gone" in team.ok("job", "history", "tuned")
     refused = team.node.cli("job", "rollback", "tuned", "--to", "1")
     assert (refused.returncode, "the weights of revision 1 of tuned are gone" in refused.stderr) == (5, True)
 
-    removed = team.ok("model", "remove", "tuned")
-    assert "in use by tuned" in removed
-    wait_for(lambda: team.revisions_with_weights() == [5, 4])
     team.ok("job", "rollback", "tuned", "--weights", "--min-healthy", "0s")
-    team.wait_serving(6)
+    team.wait_serving(4)
 
 
 @pytest.mark.root
@@ -123,6 +124,8 @@ def test_fifty_releases_cost_no_result_and_stay_within_bounds(team):
     usage = {}
     for revision in range(1, 51):
         team.release(revision)
+        if revision > 2:
+            team.ok("model", "remove", "tuned")
         assert has_files(team.node, team.thesis), f"release {revision} has deleted the thesis"
         if revision in (15, 50):
             usage[revision] = team.usage()

@@ -34,7 +34,7 @@ def test_a_result_is_not_removed_to_make_room_for_its_own_copy(small_disks, rece
     assert has_files(node, train)
     assert (report["state"], "no room" in report["reason"]["text"]) == ("failed", True), report["reason"]
     (notice,) = wait_for(lambda: receiver.events("node.cannot_free_space"))
-    assert (notice["node"], "train" in notice["text"]) == ("n1", True)
+    assert (notice["node"], "refuses new work" in notice["text"]) == ("n1", True)
 
 
 @pytest.mark.root
@@ -46,19 +46,22 @@ def test_the_only_host_reports_its_low_disk_and_the_recovery(small_disks, receiv
     assert notice["node"] == "n1"
     os.unlink(node.data_dir / "foreign")
     wait_for(lambda: receiver.events("node.disk_recovered"))
-    assert [each["kind"] for each in receiver.events()] == ["node.disk_low", "node.disk_recovered"]
+    kinds = sorted(each["kind"] for each in receiver.events())
+    assert kinds == ["node.cannot_free_space", "node.disk_low", "node.disk_recovered"]
 
 
 @pytest.mark.full
-def test_the_input_of_a_queued_job_outlasts_an_urgent_shortage_until_that_job_is_cancelled(small_disks, receiver):
+def test_the_input_of_a_queued_job_outlasts_a_prune_until_that_job_is_cancelled(small_disks, receiver):
     leader, node = small_disks(2).all
     notify(leader, receiver)
     prepare = result(leader.client(), "prepare", 30, node="n2")
     queued = leader.client().submit_document(gl.batch(["true"], after="prepare:model", labels={"nowhere": "1"}))
     leave_free(node, 5)
     wait_for(lambda: receiver.events("node.disk_low") and receiver.events("node.cannot_free_space"))
+    leader.client().prune(free=True, node="n2")
     assert has_files(node, prepare)
     assert leader.cli("job", "cancel", queued["id"]).returncode == 0
+    leader.client().prune(free=True, node="n2")
     wait_for(lambda: receiver.events("node.disk_recovered"))
     assert not has_files(node, prepare)
 

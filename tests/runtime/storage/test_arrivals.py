@@ -30,7 +30,7 @@ def test_a_load_or_a_transfer_in_progress_is_never_given_up_for_space(tmp_path):
         assert not arrivals.remove("j.0.1")
         items = {each.name: each for each in arrivals.items({"j.0.2": "array_input"}, 100.0)}
     costs = {name: each.cost for name, each in items.items()}
-    assert costs == {"j.0.1": Cost.IN_USE, "j.0.2": Cost.LAST_COPY, "j.0.3": Cost.SPARE, "j.0.load-a": Cost.IN_USE}
+    assert costs == {"j.0.1": Cost.IN_USE, "j.0.2": Cost.ARRAY_INPUT, "j.0.3": Cost.SPARE, "j.0.load-a": Cost.IN_USE}
     assert (items["j.0.1"].used_at_utc, arrivals.remove("j.0.1"), "j.0.1" in arrivals.ages()) == (100, True, False)
 
 

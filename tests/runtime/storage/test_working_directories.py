@@ -58,19 +58,10 @@ def test_a_linked_directory_or_an_environment_keeps_its_packages(tmp_path):
     assert [installed_packages.package_directories(tmp_path / name) for name in ("link", "env")] == [[], []]
 
 
-def test_a_local_result_is_measured_again_before_its_removal_and_leaves_a_notice(tmp_path):
+def test_only_the_directories_of_local_runs_count_as_their_results(tmp_path):
     create(tmp_path, "train-0123abcd/0/w", "notes/w", "file-0123abcd")
     (tmp_path / "link-0123abcd").symlink_to("notes")
-    results = LocalResults(tmp_path)
-    (item,) = results.items(0.0)
-    assert (item.name, results.is_as_surveyed(item)) == ("train-0123abcd", True)
-    create(tmp_path, "train-0123abcd/0/more")
-    assert results.items(0.0)[0].size == item.size
-    assert not results.is_as_surveyed(item)
-    results.remove(item)
-    assert sorted(os.listdir(tmp_path)) == [".train-0123abcd.removed", "file-0123abcd", "link-0123abcd", "notes"]
-    create(tmp_path, "train-0123abcd/0/w")
-    assert len(results.items(0.0)) == 1
+    assert [each.name for each in LocalResults(tmp_path).items()] == ["train-0123abcd"]
 
 
 def test_a_runs_directory_is_removed_despite_its_permissions_and_links_are_not_followed(tmp_path):

@@ -53,7 +53,7 @@ def test_unpacked_files_are_readable_whatever_the_umask_and_count_in_whole_block
         os.umask(before)
     (key,) = WeightStore(tmp_path).sets
     assert [path.stat().st_mode & 0o777 for path in sorted(store.directory(key).rglob("*"))] == [0o555, 0o444, 0o444]
-    (item,) = usage.items(store, Needed(), 0.0)
+    (item,) = usage.items(store, Needed())
     assert (item.size.bytes, item.size.inodes) == (4 * 4096, 2)
     with store.arriving(other := Manifest(reference="hf://b", packs=(pack_of([file_of("d")]),))):
         assert not fits(store.demand(other, is_required=True)[0])

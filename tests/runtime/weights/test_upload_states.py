@@ -118,10 +118,10 @@ async def test_a_file_that_is_linked_elsewhere_frees_space_only_within_a_limit(
     autojump_clock, uploads, store, tmp_path
 ):
     await upload(uploads)
-    assert [each.size for each in usage.items(store, Needed(), 0.0)] == [Size(5, 1)]
+    assert [each.size for each in usage.items(store, Needed())] == [Size(5, 1)]
     (tmp_path / "link").hardlink_to(store.blob(DIGEST))
-    assert [each.size for each in usage.items(store, Needed(), 0.0)] == [Size()]
-    assert [each.size for each in usage.items(WeightStore(store.root, bytes_max=9), Needed(), 0.0)] == [Size(5, 1)]
+    assert [each.size for each in usage.items(store, Needed())] == [Size()]
+    assert [each.size for each in usage.items(WeightStore(store.root, bytes_max=9), Needed())] == [Size(5, 1)]
 
 
 def test_a_leftover_is_removed_unless_a_transfer_may_need_it(store):
@@ -129,11 +129,11 @@ def test_a_leftover_is_removed_unless_a_transfer_may_need_it(store):
     path = store.partial(f"{ANNS.key}.{DIGEST}")
     path.write_bytes(b"12")
     for needed in (None, Needed(required=frozenset([ANNS.key]))):
-        assert [each.cost for each in usage.items(store, needed, 0.0)] == [Cost.IN_USE]
-    (item,) = usage.items(store, Needed(), 0.0)
+        assert [each.cost for each in usage.items(store, needed)] == [Cost.IN_USE]
+    (item,) = usage.items(store, Needed())
     assert (item.cost, item.size, round(item.expires_at_utc - item.used_at_utc)) == (Cost.LEFTOVER, Size(2, 1), 86400)
     with store.arriving(ANNS):
         usage.remove(store, item)
-        assert [each.cost for each in usage.items(store, Needed(), 0.0)] == [Cost.IN_USE]
+        assert [each.cost for each in usage.items(store, Needed())] == [Cost.IN_USE]
     usage.remove(store, item)
     assert not path.exists()

@@ -1,12 +1,12 @@
 """Protect the files of a stateful service for 30 days after its end, however it has ended. Pure.
 
-For example, alice cancels `db` on 1 March. Until 31 March, a full disk and `job prune --free` spare its files, as if
-she had run `job keep`. The protection is a record of its own, so it never counts against the jobs that she keeps.
+For example, alice cancels `db` on 1 March. Until 31 March, a retention period and `job prune --free` spare its
+files, as if she had run `job keep`.
+The protection is a record of its own, so it never counts against the jobs that she keeps.
 
 It ends earlier only by an entry in the log:
 
 - She releases the job, or deletes it by its id. After her removal, her name suffices (api/jobs/pruning.py).
-- Its files do not fit into what is left of her --max-kept on a node (core/disk/results.py).
 - She has more than KEPT_JOBS_MAX such services, and it is the oldest.
 """
 
@@ -53,7 +53,7 @@ def end_protection(state: ClusterState, command: EndProtection) -> Applied:
         state = with_job(state, replace(job, retention=retention))
         if not job.results.is_kept:
             kind = "results.over_limit" if command.is_over_limit else "results.released"
-            text = f"the files of {job.name} ({job.id}) are no longer kept, and stay if there is room: {command.why}"
+            text = f"the files of {job.name} ({job.id}) are no longer kept: {command.why}"
             events.append(event_of(state, kind, text, job=job.id))
     return Applied(state=state, result=Accepted(), events=tuple(events))
 

@@ -6,12 +6,16 @@ a KeepResults that was acknowledged. core/disk decides what to remove.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import KeepResults, NoteEmptyJobs, RemoveResults
 from gpulayer.core.cluster.instances import node_name, with_job
-from gpulayer.model.jobs.retention import KEPT_JOBS_MAX, KEPT_TASKS_MAX, REMOVALS_MAX, Removal, RemovalCause
+from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.jobs.retention import KEPT_JOBS_MAX, KEPT_SHARE, KEPT_TASKS_MAX, REMOVALS_MAX, Removal, RemovalCause
+from gpulayer.model.scheduling.owner_limits import LIFTED
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
 from gpulayer.model.units import counted, format_bytes
@@ -34,6 +38,22 @@ def is_at_limit(state: ClusterState, job: Job, agent: str | None) -> bool:
     kept = kept_jobs(state, job.owner)
     counted_jobs = kept if agent is not None else [each for each in kept if each.retention.kept_by_agent is None]
     return len(counted_jobs) >= KEPT_JOBS_MAX
+
+
+def excess_of_keep(state: ClusterState, job: Job, node: NodeId, sizes: Mapping[JobId, int]) -> str:
+    """Return the figures if a job does not fit into its owner's --max-kept on a node, or an empty string.
+
+    `sizes` has the bytes on that node of the job, and of the others that its owner keeps.
+    """
+    limit_mib = state.policy.kept_mib(job.owner)
+    if limit_mib is None:
+        limit_mib = state.nodes[node].capabilities.disk_mib * KEPT_SHARE
+    own = sizes.get(job.id, 0)
+    total = sum(sizes.values())
+    if not own or limit_mib == LIFTED or total <= limit_mib * 2**20:
+        return ""
+    size, before, most = (format_bytes(each) for each in (own, total - own, int(limit_mib * 2**20)))
+    return f"they take {size}, {job.owner or 'the owner'} keeps {before} there, and the limit is {most}"
 
 
 def keep_results(state: ClusterState, command: KeepResults) -> Applied:
@@ -121,12 +141,14 @@ def note_empty_jobs(state: ClusterState, command: NoteEmptyJobs) -> Applied:
 
 def describe_removal(removal: Removal, node: str) -> tuple[str, str]:
     """Return the kind and the text of a removal's event."""
+    kind = "results.expired" if removal.cause == "expired" else "results.removed"
+    return kind, f"{node} removed {removed_text(removal)}: {_CAUSES[removal.cause]}"
+
+
+def removed_text(removal: Removal) -> str:
     size = format_bytes(removal.size_bytes)
     if removal.job is None:
-        what = f"the weights {removal.name} ({size}) that {removal.owner or 'a user'} had uploaded"
-    elif removal.sandboxes:
-        what = f"the results of {removal.name} ({counted(removal.sandboxes, 'sandbox', 'sandboxes')}, {size})"
-    else:
-        what = f"the logs of {removal.name} ({size})"
-    kind = "results.expired" if removal.cause == "expired" else "results.removed"
-    return kind, f"{node} removed {what}: {_CAUSES[removal.cause]}"
+        return f"the weights {removal.name} ({size}) that {removal.owner or 'a user'} had uploaded"
+    if removal.sandboxes:
+        return f"the results of {removal.name} ({counted(removal.sandboxes, 'sandbox', 'sandboxes')}, {size})"
+    return f"the logs of {removal.name} ({size})"

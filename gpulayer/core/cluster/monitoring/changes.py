@@ -121,6 +121,8 @@ def _settings(state: ClusterState, command: cmd.Command, event: Event) -> _Setti
             return {"close_exposed": state.policy.closes_exposed}
         case "policy.set" if isinstance(command, cmd.SetLimitMemory):
             return {"limit_memory": state.policy.limits_memory}
+        case "policy.set" if isinstance(command, cmd.SetRetention):
+            return {"retention_seconds": state.policy.retention_seconds}
         case "policy.set" if isinstance(command, cmd.SetCreateAccounts):
             first, last = state.uids.range
             return {"create_accounts": state.uids.is_on, "account_uids": f"{first}-{last}"}

@@ -292,7 +292,8 @@ def _with_room_of(known: Node, node: Node) -> Node:
     now = node.capabilities
     engine = now.containers if str(was.containers) == str(now.containers) else was.containers
     has = replace(was, disk_usable_mib=now.disk_usable_mib, reuse_keys=now.reuse_keys, containers=engine)
-    return replace(known, capabilities=replace(has, weights=now.weights, is_disk_crowded=now.is_disk_crowded))
+    has = replace(has, weights=now.weights, is_disk_crowded=now.is_disk_crowded, full_disk=now.full_disk)
+    return replace(known, capabilities=has)
 
 
 def _capabilities_problem(capabilities: Capabilities) -> str:

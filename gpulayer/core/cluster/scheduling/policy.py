@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
-from gpulayer.core.cluster.commands import SetCloseExposed, SetGatewayOnly, SetLimitMemory, SetPolicy
+from gpulayer.core.cluster.commands import SetCloseExposed, SetGatewayOnly, SetLimitMemory, SetPolicy, SetRetention
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.scheduling.policy import UNITS_PER_MILLI, PastUse, faded
 from gpulayer.model.scheduling.quota import milli_of
@@ -53,6 +53,15 @@ def set_close_exposed(state: ClusterState, command: SetCloseExposed) -> Applied:
 def set_limit_memory(state: ClusterState, command: SetLimitMemory) -> Applied:
     event = event_of(state, "policy.set", f"policy set: limit-memory {'on' if command.is_on else 'off'}")
     policy = replace(state.policy, limits_memory=command.is_on)
+    return Applied(state=replace(state, policy=policy), result=Accepted(), events=(event,))
+
+
+def set_retention(state: ClusterState, command: SetRetention) -> Applied:
+    if not 0 <= command.seconds <= DURATION_MAX:
+        return rejected(state, "invalid_request", "the retention period is out of range")
+    shown = format_duration(command.seconds) if command.seconds else "off"
+    event = event_of(state, "policy.set", f"policy set: retention {shown}")
+    policy = replace(state.policy, retention_seconds=command.seconds)
     return Applied(state=replace(state, policy=policy), result=Accepted(), events=(event,))
 
 

@@ -4,7 +4,7 @@ For example, a drain moves notebook.0 from gpu1 to gpu2. The entry that releases
 `Replica.left`. gpu1 then searches the directory, and reports whether it has files of the service's own
 (node/disk/left_files.py). Only that report notifies anybody.
 
-    unreported ── own files ──► kept ── above the owner's --max-kept ──► released
+    unreported ── own files ──► kept ── only before release 0.10.0 ────► released
         │                        │                                          │
         │                        └──────► discarded ◄─── by the owner ──────┘
         └── no own files ──► the record is dropped, as it is in any state once the files are gone or in use again
@@ -176,7 +176,7 @@ def _left_text(state: ClusterState, job: Job, replica: Replica, files: LeftFiles
 
 def _release_event(state: ClusterState, job: Job, replica: Replica, files: LeftFiles, why: str) -> Event:
     text = (
-        f"{_named(state, job, replica, files)} are no longer kept, and stay if there is room: {why}; "
+        f"{_named(state, job, replica, files)} are no longer kept: {why}; "
         f"copy them with: {copy_command(job, replica.index, files.attempt)}"
     )
     return _event(state, job, replica, files, "results.over_limit", text)

@@ -91,6 +91,8 @@ class NodeChanges:
         has = facts.capabilities
         if self._level < level_of("Capabilities.runs_jobs_as_root"):
             has = replace(has, runs_jobs_as_root=False)
+        if self._level < level_of("Capabilities.full_disk"):
+            has = replace(has, full_disk="")
         if self._level < level_of("Capabilities.is_disk_crowded"):
             has = replace(has, is_disk_crowded=False)
         if self._level < level_of("Accelerator.notebook_mib"):
@@ -128,4 +130,4 @@ class NodeChanges:
 
 def _awaited(advertise: str, has: Capabilities) -> tuple[object, ...]:
     """Return the facts for whose change a client, a job or the plan of a model may be waiting."""
-    return advertise, has.weights, has.software, has.runs_jobs_as_root
+    return advertise, has.weights, has.software, has.runs_jobs_as_root, bool(has.full_disk)

@@ -327,6 +327,7 @@ def _policy(entry: Json, current: ClusterPolicy) -> Wanted:
         is_gateway_only=current.is_gateway_only,
         closes_exposed=current.closes_exposed,
         limits_memory=limits_memory,
+        retention_seconds=current.retention_seconds,
     )
     has_switch_on = current.is_gateway_only or current.closes_exposed or current.limits_memory
     is_empty = policy == ClusterPolicy() and not has_switch_on

@@ -120,7 +120,7 @@ class SandboxUsage:
             attempt=attempt.attempt,
             revision=revision if isinstance(revision := content.get("revision"), int) else None,
             job_name=str(content.get("job_name") or attempt.replica.job),
-            user=str(content.get("user") or ""),
+            user=str(content.get("user") or content.get("owner") or ""),
             ended_at_utc=self._sandboxes.ended_at_utc(attempt),
             size=Size(usage.files.bytes + logs[0], usage.files.inodes + logs[1]),
             logs=Size(*logs),

@@ -74,6 +74,7 @@ def _settings(
     return {
         "job_id": context.id.replica.job,
         "job_name": order.job_name,
+        "owner": order.owner,
         "replica": context.id.replica.index,
         "attempt": context.id.attempt,
         "revision": order.assignment.revision,

@@ -102,6 +102,7 @@ class PolicyJson(TypedDict):
     create_accounts: NotRequired[Annotated[bool, doc("Nodes create a Unix account for each user who has none.")]]
     account_uids: NotRequired[Annotated[str, doc("The uids of those accounts, such as 70000-99999.")]]
     limit_memory: NotRequired[Annotated[bool, doc("New jobs get a memory limit.")]]
+    retention_seconds: NotRequired[Annotated[float, doc("Unused results and uploads go after this long. 0: never.")]]
     unenforced: NotRequired[Annotated[list[str], doc("A sentence for each node that cannot enforce `limit_memory`.")]]
     unbound_keys: NotRequired[Annotated[Count, doc("The keys that have `opens_any_owner`.")]]
     limits: Annotated[dict[str, Any], doc("The limits of every owner, such as max_priority.")]

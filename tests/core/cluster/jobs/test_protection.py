@@ -5,23 +5,22 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Rejected
 from gpulayer.core.cluster.commands import (
-    EndProtection,
     ForgetJobs,
     KeepResults,
     RemoveResults,
-    SetOwnerLimits,
     StopJob,
     StopJobs,
 )
 from gpulayer.core.cluster.jobs import protection, retention
 from gpulayer.core.cluster.jobs.job_control import stop_replaced
-from gpulayer.core.disk.results import Standings, over_limit, protected_over_limit, result_of
+from gpulayer.core.disk.budget import beyond_retention
+from gpulayer.core.disk.results import Standings, result_of
 from gpulayer.core.leader.jobs.forgetting import Forgetting
 from gpulayer.core.views.needed_files import needed_files
 from gpulayer.core.views.standings import standing_of
 from gpulayer.model.jobs.retention import Removal
 from tests.core.cluster.states import CANCELLED, service
-from tests.core.disk.items import MIB, gone, sandbox
+from tests.core.disk.items import sandbox
 from tests.core.placement.shared_cluster import Shared
 
 DAY = 86400
@@ -83,12 +82,13 @@ def test_nothing_else_is_protected():
         assert (cluster.job("j-db").is_live, cluster.job("j-db").results.is_protected) == (False, False)
 
 
-def test_a_full_disk_and_the_clean_up_spare_it_until_it_is_released():
+def test_a_retention_period_and_the_clean_up_spare_it_until_it_is_released():
     cluster = cancelled("db")
     removal = RemoveResults(node="n-n1", removals=(Removal(cause="space", size_bytes=1, job="j-db", sandboxes=1),))
 
     def goes():
-        return gone([result_of(sandbox("j-db"), standings(cluster), 9 * DAY)], MIB)
+        found = result_of(sandbox("j-db"), standings(cluster), 9 * DAY)
+        return [each.item.name for each in beyond_retention([found], float("inf"))]
 
     assert goes() == []
     for command in (removal, ForgetJobs(jobs=("j-db",))):
@@ -115,13 +115,3 @@ def test_the_number_is_bounded_apart_from_the_kept_jobs(monkeypatch):
     cluster = cancelled("a", "b", "c")
     assert not isinstance(cluster.do(KeepResults(job="j-a", kept=True)).result, Rejected)
     assert (check_as_leader(cluster), cluster.job("j-a").results.is_kept) == (["c"], True)
-
-
-def test_it_gets_only_what_a_later_keep_leaves_of_the_limit():
-    cluster = cancelled("a", "b", "c")
-    cluster.do(SetOwnerLimits(owner="ann", changes={"max_kept_mib": 100.0}), KeepResults(job="j-a", kept=True))
-    sandboxes = [sandbox("j-a", 70 * MIB), sandbox("j-b", 20 * MIB), sandbox("j-c", 20 * MIB)]
-    assert over_limit(sandboxes, standings(cluster), 0) == {}
-    assert list(protected_over_limit(sandboxes, standings(cluster), 0)) == ["j-b"]
-    (event,) = cluster.do(EndProtection(jobs=("j-a", "j-b"), why="too large", is_over_limit=True)).events
-    assert (event.kind, event.job) == ("results.over_limit", "j-b")

@@ -8,9 +8,7 @@ from gpulayer.core.cluster.commands import NoteLeftFiles, ReleaseLeftFiles
 from gpulayer.core.cluster.services import left_files
 from gpulayer.core.disk.ranks import Cost
 from gpulayer.core.disk.results import (
-    Standing,
     Standings,
-    left_over_limit,
     may_be_discarded,
     result_of,
     unreported_sandboxes,
@@ -116,16 +114,16 @@ def test_the_limit_does_not_undo_a_discard():
         (moved(), ended(), Cost.NEEDED, True),
         (replace(moved(), feature_level=5), ended(), Cost.NEEDED, True),
         (moved(files()), ended(), Cost.NEEDED, True),
-        (moved(files(state="kept")), ended(), Cost.NEEDED, False),
+        (moved(files(state="kept")), ended(), Cost.RESULT, False),
         (moved(replica={"directory": FIRST}), ended(has_left_nothing=True), Cost.NEEDED, False),
         (moved(replica={"lost": (ON_A,)}), ended(), Cost.NEEDED, False),
-        (moved(), ended(has_left_nothing=True), Cost.RESULT, False),
+        (moved(), ended(has_left_nothing=True), Cost.SPARE, False),
         (moved(files(state="released")), ended(), Cost.RESULT, False),
         (moved(files(), **ENDED), ended(), Cost.RESULT, False),
         (moved(files(state="kept"), **ENDED), ended(), Cost.RESULT, False),
-        (moved(options={"movable": True}), ended(), Cost.RESULT, False),
+        (moved(options={"movable": True}), ended(), Cost.SPARE, False),
         (moved(options={"preemptible": True}), ended(), Cost.RESULT, False),
-        (moved(options={"max_replicas": 2, "expose": True}), ended(), Cost.RESULT, False),
+        (moved(options={"max_replicas": 2, "expose": True}), ended(), Cost.SPARE, False),
     ],
 )
 def test_an_earlier_directory_is_needed_until_it_is_known_not_to_be(cluster, found, cost, is_searched):
@@ -145,17 +143,6 @@ def test_a_discarded_directory_stays_while_the_replica_is_to_start_with_it():
     discarded = files(state="discarded")
     assert may_be_discarded(ended(), on_a(moved(discarded)))
     assert not may_be_discarded(ended(), on_a(moved(discarded, replica={"next_start": NextStart(source=FIRST)})))
-
-
-@pytest.mark.parametrize(
-    ("kept_mib", "keeper", "released"), [(0, "ann", []), (6, "ann", [1]), (16, "ann", [2, 1]), (16, "bob", [])]
-)
-def test_a_keep_has_precedence_and_then_the_newest_directory(kept_mib, keeper, released):
-    """The limit is a quarter of 100 MiB. The replica's latest directory does not count."""
-    cluster = moved(files(1, state="kept"), files(2, state="kept"), replica={"directory": replace(FIRST, attempt=3)})
-    standings = Standings({**on_a(cluster).jobs, "train": Standing(owner=keeper, kept_at_utc=NOW)})
-    sandboxes = [ended(1, 10), ended(2, 10), ended(3, 50), sandbox("train", kept_mib * MIB)]
-    assert [each.attempt for each, _ in left_over_limit(sandboxes, standings, 100 * MIB)] == released
 
 
 def test_the_status_names_a_lost_instance_and_nothing_on_a_removed_node():

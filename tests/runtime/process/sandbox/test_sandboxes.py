@@ -195,10 +195,14 @@ def test_an_environment_stays_if_it_is_the_working_directory_or_reused(
     assert packages.exists()
 
 
-def test_a_batch_has_left_files_even_if_they_look_like_logs_or_cannot_be_read(tmp_path: Path) -> None:
+def test_a_batch_has_left_files_even_if_they_look_like_logs_or_a_cache(tmp_path: Path) -> None:
+    (tmp_path / "work").symlink_to("/")
     assert not has_left_no_files(tmp_path)
+    (tmp_path / "work").unlink()
     install(tmp_path / "work/.venv")
     (tmp_path / "work/logs").mkdir()
     assert has_left_no_files(tmp_path)
     (tmp_path / "work/logs/model.pt").touch()
+    assert not has_left_no_files(tmp_path)
+    (tmp_path / "work/logs").rename(tmp_path / "work/cache")
     assert not has_left_no_files(tmp_path)
