@@ -85,17 +85,16 @@ class Routine:
 
 
 class Update(Routine):
-    """Deploy new code to both notebooks. The one that is not stateful leaves a file behind each time."""
+    """Deploy new code to both notebooks. The one that is not stateful leaves a directory behind each time."""
 
     ended_attempts = 2
-    also_grows: ClassVar = {"disk sandboxes": MIB, "state jobs": KIB, "objects LeftFiles": 4}
+    also_grows: ClassVar = {"state jobs": KIB}
 
     async def round(self, number):
         lab = self.lab
         code = lab.root / "code"
         code.mkdir(exist_ok=True)
         (code / "version").write_text(str(number))
-        assert await lab.write_note(lab.notebook)
         for notebook in lab.notebooks:
             await self.update(notebook.name, bundle=code)
             assert read_of_process(notebook, "cwd/version") == str(number)
