@@ -73,7 +73,10 @@ async def keep(request: Request, body: KeepBody) -> KeptJson:
     await node.cluster.propose(command)
     job = node.cluster.state.jobs.get(job.id, job)
     results = results_to_json(job.retention, on_former_node=has_ended_on_former_node(job, node.cluster.state.nodes))
-    return {"id": job.id, "name": job.name, "results": results}
+    document: KeptJson = {"id": job.id, "name": job.name, "results": results}
+    if job.spec.workdir is not None and job.spec.image is None and job.spec.snapshot is None:
+        document["unprotected"] = job.spec.workdir
+    return document
 
 
 @operation("POST", PATH, role="peer", raw_body=BINARY)

@@ -76,6 +76,7 @@ def job_rerun(
     from run --snapshot has its recorded code and variables again.
 
     With JOB.N or a command, the new job has a name and a directory of its own, and the earlier job keeps its name.
+    But --failed and --resume continue a job from gpulayer run without a snapshot in its place, whatever the command.
 
     Parameters
     ----------
@@ -91,7 +92,8 @@ def job_rerun(
     recorded_variables
         Give a job from gpulayer run the variables of the earlier job. Credentials still come from this shell.
     current_code
-        Give a job from run --snapshot a new snapshot of the project as it is now.
+        Give a job from run --snapshot a new snapshot of the project as it is now. Without a snapshot, let no
+        edit hold the new job.
     wait
         Wait up to this long, such as 5m. On a timeout, exit with 124 and leave the job running.
     detach

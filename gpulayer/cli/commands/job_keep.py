@@ -42,8 +42,15 @@ def job_keep(
         return
     for line in results_lines(response["results"], response["name"], response["id"]):
         note(line)
+    if not release and (directory := response.get("unprotected")):
+        note(unprotected_line(directory))
     if release:
         note(f"released {response['name']}; job prune and a retention period may now delete its results")
+
+
+def unprotected_line(directory: str) -> str:
+    """A keep stops only gpulayer's own deletions. Any later command can write into the user's directory."""
+    return f"its files in {directory} are not protected: a later job can overwrite them, so copy them"
 
 
 def results_lines(results: ResultsJson, name: str, job_id: str, *, has_ended: bool = False) -> Iterator[str]:

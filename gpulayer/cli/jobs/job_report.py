@@ -17,7 +17,7 @@ import shlex
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from gpulayer.cli.commands.job_keep import results_lines
+from gpulayer.cli.commands.job_keep import results_lines, unprotected_line
 from gpulayer.cli.jobs.arrays import progress_text
 from gpulayer.cli.jobs.job_warnings import warning_lines
 from gpulayer.cli.jobs.left_files import left_files_lines
@@ -25,6 +25,7 @@ from gpulayer.cli.jobs.set_aside import set_aside_lines
 from gpulayer.cli.render import ago, exit_text, job_state, pairs, print_line, reason_code, reason_text, utc
 from gpulayer.cli.scheduling.outlook import job_names, outlook_lines, start_by_text
 from gpulayer.cli.weights.weight_sources import source_lines, used_model_lines
+from gpulayer.client.earlier_code import snapshot_in
 from gpulayer.client.waits import ENDED_STATES
 from gpulayer.model.units import counted, format_bytes, format_duration
 
@@ -166,6 +167,8 @@ def _print_work_done(found: JobStatusJson) -> None:
         has_ended_a_run = bool(found["ended_at_utc"]) and _has_started(found)
         for line in results_lines(results, found["name"], found["id"], has_ended=has_ended_a_run):
             print_line(line)
+        if results["kept"] and found["workdir"] and not found.get("image") and snapshot_in(found) is None:
+            print_line(unprotected_line(found["workdir"]))
     if use := found.get("use"):  # absent before 0.5.0
         print_line(f"used: {', '.join(_use_texts(use))}")
     listed = {(each["replica"], each["attempt"]) for each in found.get("left_files", ())}  # absent before 0.7.0

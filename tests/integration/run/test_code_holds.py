@@ -115,7 +115,8 @@ def test_a_rerun_does_not_overwrite_the_model_of_a_kept_job(project):
     write(project.directory, FILES)
     job = project.queue(PYTHON, "-B", "train.py")
     ended(project, job)
-    assert project.cli("job", "keep", job)[0] == 0
+    assert "are not protected" in project.cli("job", "keep", job)[2]
+    assert b"are not protected" in project.cli("job", "status", job)[1]
     write(project.directory, {"conf.py": "LR = 'second'"})
     code, _, errors = project.cli("job", "rerun", job)
     assert code != 0

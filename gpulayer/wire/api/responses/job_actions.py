@@ -122,6 +122,9 @@ class MovedJson(Named):
 
 class KeptJson(Named):
     results: ResultsJson
+    unprotected: NotRequired[
+        Annotated[str, doc("The user's own directory, in which the job works. No keep covers it.")]
+    ]
 
 
 class RollbackReportJson(TypedDict):
