@@ -45,7 +45,10 @@ async def check_leaves_no_files(request: Request, job: Job, spec: JobSpec) -> No
         for instance in (replica.assignment for replica in job.wanted):
             if instance is not None and (names := await _written_by(request, instance)):
                 message = f"the update would start {job.name} without the files that it has written"
-                hint = "add --stateful to keep them, or --movable if they do not matter"
+                hint = (
+                    "add --stateful to keep them, or --movable if they do not matter; "
+                    "in a file, write stateful = true or movable = true"
+                )
                 raise Refused(f"{message}: {changed_text(names)}", hint=hint)
 
 

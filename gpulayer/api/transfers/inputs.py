@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.transfers.result_gathering import PlanRequest, collect, find_plan
@@ -119,6 +120,8 @@ async def _fetch(node: NodeFacade, wanted: WantedInputs, arrival: Arrival, has_r
         try:
             async with _copies:
                 plan = await find_plan(node, PlanRequest(each.job, user=wanted.user))
+                runs = (replace(run, end=run.end and replace(run.end, is_read_as_input=True)) for run in plan.runs)
+                plan = replace(plan, runs=tuple(runs))
                 receiver = _InputReceiver(arrival, number, each, plan, any_outcome, has_room)
                 await _receive(node, receiver)
         except GpulayerError as error:

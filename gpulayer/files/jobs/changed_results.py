@@ -26,6 +26,7 @@ from typing import Literal, NamedTuple
 from gpulayer.files.jobs.result_paths import ResultPath
 from gpulayer.files.records.task_files import TaskFiles, unpacked
 from gpulayer.files.records.versions import Version, fate_of
+from gpulayer.files.snapshots.plan import is_weights
 from gpulayer.files.transfers.tree_copy import CopiedEntry
 from gpulayer.model.errors import Refused
 from gpulayer.model.jobs.code import changed_text, is_source
@@ -149,7 +150,8 @@ class _Judge:
         # A chmod or a new hard link changes ctime too, so that alone is no reason to refuse.
         if file.written_at_utc > end.at_utc and (visit := _covering(suspects, file.written_at_utc)):
             raise self._of_unrelated_job(file, visit)
-        if end.is_read_as_weights and is_model_file(file.name) and self._is_rewritten(file):
+        has_weights = is_model_file(file.name) or is_weights(file.name)
+        if has_weights and (end.is_read_as_weights or end.is_read_as_input) and self._is_rewritten(file):
             raise Refused(
                 f"{changed_text([file.name])} has been replaced since the job {end.name} has ended; "
                 "to use today's files, name their directory instead of the job"

@@ -114,8 +114,8 @@ def take_outputs(
             sweep = job_name_of(directory) if ambiguous else sweep
         if not has_inputs and (weights := sorted(filter(is_weights, collided - latest.keys()))):
             raise OSError(
-                f"several tasks of {sweep} have written {changed_text(weights, 4)}; run it --after one task, such as "
-                f"{sweep}.0, or with --after {sweep}:PATH for each task's files, or with --no-snapshot for none"
+                f"several tasks of {sweep} have written {changed_text(weights, 4)}; submit it with "
+                f"--after {sweep}:PATH for each task's files, or --after one task, such as {sweep}.0"
             )
         taken = _place_beside_own_code(snapshot, manifest, latest, collided)
         # The project's older data must not pass for those of the sweep.

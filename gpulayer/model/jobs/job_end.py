@@ -71,6 +71,7 @@ class JobEnd(Struct, frozen=True, kw_only=True):
     last_files: bytes = b""
     """The record of the task that has ended last (files/records/task_files.py). Empty if it is unknown."""
     is_read_for_all_tasks: bool = False
+    is_read_as_input: bool = False
     is_read_as_weights: bool = False
     """The reader wants to know who has written the files (files/jobs/authors.py)."""
     # The node with the files adds these (runtime/process/local_end.py).

@@ -202,4 +202,6 @@ def test_weights_that_have_been_replaced_since_the_training_are_refused(project)
     written(project.directory / "out", chat_model(2048))
     code, _, errors = project.cli("serve", "train:out")
     assert (code != 0, "model.safetensors has been replaced since the job train" in errors) == (True, True), errors
+    code, _, errors = project.cli("submit", "--after", "train:out", "--", "true")
+    assert (code != 0, "has been replaced" in errors) == (True, True), errors
     ok(project, "serve", "./out")
