@@ -318,7 +318,7 @@ def _disk_findings(config: Config, daemon: _Daemon) -> Iterator[Finding]:
 
     yield from diagnosis.check_disk(detect_host(config.data_dir), config.disk_free_min_mib)
     for disk in daemon.disks:
-        yield _disk_use(disk)
+        yield _disk_use(disk, daemon.own_node)
 
 
 def _network_findings(daemon: _Daemon) -> Iterator[Finding]:
@@ -337,11 +337,15 @@ def _network_findings(daemon: _Daemon) -> Iterator[Finding]:
         yield Finding("network", "skipped", "the test needs a running daemon and another node")
 
 
-def _disk_use(disk: DiskJson) -> Finding:
+def _disk_use(disk: DiskJson, node: NodeJson | None) -> Finding:
     from gpulayer.cli.transfers.disk_use import disk_parts, disk_summary
     from gpulayer.model.nodes.finding import Finding
 
     text = f"{disk_summary(disk)}; used by {disk_parts(disk)}"
+    is_closed = node is not None and "disk_low" in node["conditions"]
+    if is_closed and any(part["name"] in ("kept", "results", "uploads") for part in disk["parts"]):
+        hint = "the node gets no new replicas; gpulayer node status says what to delete"
+        return Finding("storage", "error", text, hint)
     return Finding("storage", "ok", text)
 
 
