@@ -215,7 +215,8 @@ class Train(Routine):
 
     ended_attempts = 1
     ended_jobs = 1
-    also_grows: ClassVar = {"disk sandboxes": 4 * MIB}
+    # The leader caches the outlook of the last 256 waiting jobs.
+    also_grows: ClassVar = {"disk sandboxes": 4 * MIB, "objects Outlook": 1.5, "objects _Cached": 1.5}
 
     async def round(self, number):
         lab = self.lab
