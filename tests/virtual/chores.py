@@ -155,7 +155,11 @@ class Update(Chore):
         self.may_change_directory = True
         for notebook in self.lab.notebooks:
             job = await self.lab.client.job(notebook.name)
-            await job.update(env={"ROUND": self.lab.new_name("round")})
+            try:
+                await job.update(env={"ROUND": self.lab.new_name("round")})
+            except Refused as error:
+                if "that it has written" not in error.message or (await job.spec())["stateful"]:
+                    raise
 
             async def is_updated(job=job):
                 return (await job.status())["state"] == "running"
