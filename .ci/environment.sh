@@ -2,18 +2,23 @@
 # Provide the tests' Python environment, and share what tools have computed between clones. Sourced by .ci/run.
 
 LOCK=.ci/requirements.txt
+# The oldest supported Python. The full suite needs it, because Ray and vLLM have no build for a newer one.
+OLDEST=$(cat .python-version)
 
 is_usable_python() {
-  "$1" -c 'import ensurepip, sqlite3, sys, venv; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
+  "$1" -c "import ensurepip, sqlite3, sys, venv; sys.exit(sys.version_info < (${OLDEST/./, }))" 2>/dev/null
+}
+
+# The name may be a slow wrapper script, or a link in a home directory, which the tests' other accounts cannot enter.
+real_python() {
+  "$1" -c 'import os, sys; print(os.path.realpath(sys.executable))'
 }
 
 find_python() {
   local name
-  # Prefer the distribution's Python: hosts run it, and it is faster than a default pyenv build.
-  for name in /usr/bin/python3 python3 python3.1{4,3,2,1}; do
+  for name in "python$OLDEST" python3 "$CACHE/python/bin/python3"; do
     if has "$name" && is_usable_python "$name"; then
-      # Print the real executable, because the name may be a slow wrapper script.
-      "$name" -c 'import sys; print(sys.executable)'
+      real_python "$name"
       return
     fi
   done
@@ -24,12 +29,12 @@ find_python() {
 choose_python() {
   if [ -n "${GPULAYER_TEST_BASE_PYTHON:-}" ]; then
     is_usable_python "$GPULAYER_TEST_BASE_PYTHON" ||
-      fail "GPULAYER_TEST_BASE_PYTHON is '$GPULAYER_TEST_BASE_PYTHON', which is not Python 3.11 or newer with venv"
-    BASE_PYTHON=$("$GPULAYER_TEST_BASE_PYTHON" -c 'import sys; print(sys.executable)')
+      fail "GPULAYER_TEST_BASE_PYTHON is '$GPULAYER_TEST_BASE_PYTHON', which is not Python $OLDEST or newer with venv"
+    BASE_PYTHON=$(real_python "$GPULAYER_TEST_BASE_PYTHON")
     return
   fi
-  BASE_PYTHON=$(find_python) || { apt_install python3 python3-venv && BASE_PYTHON=$(find_python); } ||
-    fail "Python 3.11 or newer with venv is required: install python3 and python3-venv"
+  BASE_PYTHON=$(find_python) || { conda_install "$CACHE/python" "python=$OLDEST" && BASE_PYTHON=$(find_python); } ||
+    fail "Python $OLDEST or newer with venv is required: install it, for example with uv python install $OLDEST"
 }
 
 # Run the locked release of uv, which links packages from its cache instead of unpacking them again.
@@ -47,11 +52,11 @@ locked_uv() {
 }
 
 write_lock() {
-  locked_uv pip compile pyproject.toml --extra dev --universal --python "$BASE_PYTHON" --python-version 3.11 \
+  locked_uv pip compile pyproject.toml --extra dev --universal --python "$BASE_PYTHON" --python-version "$OLDEST" \
     --no-annotate --custom-compile-command ".ci/run lock" --output-file "$LOCK" "$@"
   # The executable has the versions that the gate tests.
   locked_uv pip compile pyproject.toml executable/requirements.in --constraint "$LOCK" --python "$BASE_PYTHON" \
-    --python-version 3.13 --python-platform linux \
+    --python-version "$OLDEST" --python-platform linux \
     --no-annotate --custom-compile-command ".ci/run lock" --output-file executable/requirements.txt "$@"
 }
 

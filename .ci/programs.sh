@@ -4,8 +4,8 @@
 # Pinned so that pip takes a CPU build of this release from any index or wheel directory that it is configured with.
 TORCH=torch==2.13.0
 TORCHVISION=torchvision==0.28.0
-OIDC_PROVIDER=9.16.1
-AXE_CORE=4.14.1
+OIDC_PROVIDER=9.17.0
+AXE_CORE=4.14.2
 
 apt_install() {
   [ "$(id -u)" -eq 0 ] && has apt-get &&

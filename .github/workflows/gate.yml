@@ -15,7 +15,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.14"]
+        python: ["3.14", "3.15"]
     runs-on: ubuntu-24.04
     timeout-minutes: 40
     steps:
@@ -45,6 +45,12 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        id: python
+        with:
+          python-version-file: .python-version
       # The accounts that the tests create must be able to read the clone.
       - run: sudo cp -r . /opt/clone
-      - run: sudo -H /opt/clone/.ci/run root
+      - run: sudo -H GPULAYER_TEST_BASE_PYTHON="$BASE_PYTHON" /opt/clone/.ci/run root
+        env:
+          BASE_PYTHON: ${{ steps.python.outputs.python-path }}

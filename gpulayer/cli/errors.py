@@ -126,8 +126,6 @@ def guarded(arguments: Sequence[str], command: Callable[[], int]) -> int:
         _discard(sys.stdout)
         return report(GpulayerError(f"cannot write the output: {error.strerror}"), is_attached_batch(arguments))
     except Exception as error:
-        if isinstance(error.__cause__, KeyboardInterrupt):  # Python 3.11 wraps it while it creates a class
-            return INTERRUPTED
         # Imported here, because that takes longer than some whole commands.
         from cyclopts import CycloptsError
 

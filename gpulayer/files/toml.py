@@ -73,13 +73,11 @@ def parse_toml(path: str, text: str) -> TomlFile:
     try:
         return TomlFile(text, tomllib.loads(text, parse_float=_WrittenFloat))
     except (ValueError, RecursionError) as error:
-        raise InvalidRequest(f"{path} is not valid TOML: {error}", hint=_hint(text, str(error))) from error
+        raise InvalidRequest(f"{path} is not valid TOML: {error}", hint=_hint(text, error)) from error
 
 
-def _hint(text: str, problem: str) -> str:
-    # tomllib has no attribute for the line before Python 3.14.
-    found = re.search(r"at line (\d+)", problem)
-    line = text.split("\n")[int(found[1]) - 1 if found else -1]
+def _hint(text: str, error: Exception) -> str:
+    line = text.split("\n")[error.lineno - 1] if isinstance(error, tomllib.TOMLDecodeError) else ""
     return next((hint for chars, hint in _LOOKALIKES if set(chars) & set(line)), "fix that line")
 
 

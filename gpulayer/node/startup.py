@@ -286,10 +286,8 @@ async def _join(config: Config, data: DataDir, peers: PeerSockets) -> Config:
                 applicant, config.seeds, credential, rng=rng, ask=ask_to_join, bootstrap=bootstrap, met_cluster=met
             )
             nursery.cancel_scope.cancel()
-    except BaseExceptionGroup as group:  # before Python 3.11.4, `except*` would wrap the error again
-        if (error := next((each for each in _leaves(group) if isinstance(each, GpulayerError)), None)) is None:
-            raise
-        raise error from None
+    except* GpulayerError as group:
+        raise next(iter(_leaves(group))) from None
     if joined is None:
         TrustFiles(data.path).has_joined()
         return config

@@ -44,7 +44,7 @@ def system_names_used():
                 yield module, node.attr
 
 
-@pytest.mark.parametrize("version", ["3.11.9", "3.13"])
+@pytest.mark.parametrize("version", ["3.14", "3.15"])
 def test_conda_python_has_every_system_name_that_the_source_uses(version):
     names = sorted(set(system_names_used()) - ONLY_ON_WINDOWS)
     assert ("os", "fork") in names
@@ -56,10 +56,9 @@ def test_conda_python_has_every_system_name_that_the_source_uses(version):
 
 
 def test_the_core_integration_tests_pass_on_conda_python(tmp_path):
-    run(conda_environment("python=3.13") / "bin/python", "-m", "venv", tmp_path / "venv")
+    run(conda_environment("python=3.15") / "bin/python", "-m", "venv", tmp_path / "venv")
     python = tmp_path / "venv/bin/python"
     run(python, "-m", "pip", "install", "-q", "-e", REPOSITORY, *TEST_PACKAGES)
-    assert run(python, "-c", "import os; print(hasattr(os, 'pidfd_open'))").stdout == "False\n"
     assert passed_in_pytest(*CORE_TESTS, python=python) > 30
 
 

@@ -14,7 +14,7 @@ import time
 
 import pytest
 
-from tests.platforms.tools import CACHE, REPOSITORY, run
+from tests.platforms.tools import CACHE, REPOSITORY, conda_environment, run
 from tests.root import require_root
 
 PACKAGES = (
@@ -22,7 +22,9 @@ PACKAGES = (
 )
 PROGRAMS = ("qemu-system-x86_64", "debootstrap", "mkfs.ext4", "ssh")
 SECONDS_MAX = 400
-LIBRARY = "usr/local/lib/python3.11/dist-packages"
+# Debian's own Python is too old for gpulayer, and runs only the jobs.
+PYTHON = "opt/python"
+LIBRARY = f"{PYTHON}/lib/python3.14/site-packages"
 FILES = {
     "etc/hostname": "guest\n",
     "etc/hosts": "127.0.0.1 localhost guest\n",
@@ -33,7 +35,7 @@ FILES = {
     # Emulation is many times slower than any host.
     "etc/systemd/system.conf.d/slow.conf": "[Manager]\nDefaultTimeoutStartSec=400\nDefaultDeviceTimeoutSec=400\n",
     "etc/systemd/system/gpulayer.service.d/slow.conf": "[Service]\nTimeoutStartSec=400\nWatchdogSec=0\n",
-    "usr/local/bin/gpulayer": "#!/usr/bin/python3\nfrom gpulayer.cli.app import main\nraise SystemExit(main())\n",
+    "usr/local/bin/gpulayer": f"#!/{PYTHON}/bin/python3\nfrom gpulayer.cli.app import main\nraise SystemExit(main())\n",
 }
 
 
@@ -68,9 +70,10 @@ class Machine:
             (root / name).write_text(text)
         (root / "usr/local/bin/gpulayer").chmod(0o755)
         (root / "srv/nfs").mkdir()
-        for_guest = ("--python-version", "3.11", "--only-binary", ":all:", "--no-compile", "--target", root / LIBRARY)
+        run("cp", "-a", conda_environment("python=3.14"), root / PYTHON)
+        for_guest = ("--python-version", "3.14", "--only-binary", ":all:", "--no-compile", "--target", root / LIBRARY)
         run(sys.executable, "-m", "pip", "install", "-q", *for_guest, REPOSITORY)
-        run("chroot", root, "/usr/bin/python3", "-m", "compileall", "-q", f"/{LIBRARY}")
+        run("chroot", root, f"/{PYTHON}/bin/python3", "-m", "compileall", "-q", f"/{LIBRARY}")
         run("chroot", root, "systemctl", "enable", "systemd-networkd")
         run("mkfs.ext4", "-q", "-d", root, directory / "disk", "20G")
         run("mkfs.ext4", "-q", directory / "second", "64M")

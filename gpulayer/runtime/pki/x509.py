@@ -351,7 +351,7 @@ def presented_authority(connection: ssl.SSLSocket | ssl.SSLObject, pinned: str |
     This does not authenticate the server; a second connection that trusts only this CA does. Raises PermissionDenied
     (`wrong_authority`) if there is no such CA.
     """
-    for der in reversed(_presented_chain(connection)):
+    for der in reversed(connection.get_unverified_chain()):
         certificate = x509.load_der_x509_certificate(der)
         found = f"sha256:{sha256(der).hexdigest()}"
         if found == pinned or (pinned is None and certificate.issuer == certificate.subject):
@@ -399,14 +399,6 @@ def fetch_authority(host: str, port: int, pinned: str | None, *, seconds: float)
 
 
 # --- helpers ---
-
-
-def _presented_chain(connection: ssl.SSLSocket | ssl.SSLObject) -> list[bytes]:
-    public = getattr(connection, "get_unverified_chain", None)
-    if public is not None:  # Python 3.13 and later
-        return list(public() or ())
-    inner: Any = connection._sslobj  # type: ignore[union-attr]
-    return [ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in inner.get_unverified_chain() or ()]
 
 
 def _uris(certificate: Mapping[str, Any] | str | bytes | x509.Certificate) -> list[str]:

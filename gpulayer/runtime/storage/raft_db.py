@@ -37,7 +37,6 @@ ENDING_BYTES = 1024 * 1024
 # Their locks and syncs are too weak for Raft. 9p and other FUSE file systems are usually local.
 NETWORK_FILESYSTEMS = ("nfs", "nfs4", "cifs", "smb3", "smbfs", "fuse.sshfs")
 
-_NO_CHECKPOINT_ON_CLOSE = 1006  # SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE
 
 # The exceptions that a failing disk causes.
 BROKEN = (sqlite3.Error, OSError, MemoryError)
@@ -446,9 +445,7 @@ class LogFile:
         if db is None:
             return
         with suppress(sqlite3.Error):
-            # Needs Python 3.12. Earlier versions attempt a checkpoint, and keep the WAL if it fails.
-            if setconfig := getattr(db, "setconfig", None):
-                setconfig(_NO_CHECKPOINT_ON_CLOSE, True)
+            db.setconfig(sqlite3.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE)
         with suppress(sqlite3.Error):
             db.close()
 

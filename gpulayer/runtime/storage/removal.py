@@ -1,7 +1,7 @@
 """Measure and remove directory trees that a replica has written. Blocks.
 
 Their owner may be another account that is still changing them, so no symlink is followed, and no path is resolved
-twice. `os.fwalk` and `shutil.rmtree` do not suffice: in Python 3.11 they recurse, and the former opens links' targets.
+twice. `os.fwalk` does not suffice, because it opens links' targets.
 """
 
 from __future__ import annotations
