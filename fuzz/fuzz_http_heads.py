@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 import h11
 
@@ -12,7 +11,6 @@ from gpulayer.gateway import affinity, rewrite
 from gpulayer.gateway.keys import Keys
 from gpulayer.gateway.messages import Malformed, Memo, RequestHead, ResponseHead
 
-_Head = TypeVar("_Head", RequestHead, ResponseHead)
 FRAMING = (b"content-length", b"transfer-encoding")
 
 
@@ -24,7 +22,9 @@ def one(data: bytes) -> None:
         _check_response(response)
 
 
-def _read(kind: type[_Head], reads: Iterable[bytes], memo: Memo | None = None) -> _Head | None:
+def _read[Head: (RequestHead, ResponseHead)](
+    kind: type[Head], reads: Iterable[bytes], memo: Memo | None = None
+) -> Head | None:
     head = kind(memo)
     try:
         return head if any(head.feed(each) is not None for each in reads) else None
@@ -39,7 +39,7 @@ def _meaning(head: RequestHead | ResponseHead | None) -> object:
     return first_line, head.length, head.is_reusable, head.passed, head.fields
 
 
-def _read_in_all_ways(kind: type[_Head], data: bytes) -> _Head | None:
+def _read_in_all_ways[Head: (RequestHead, ResponseHead)](kind: type[Head], data: bytes) -> Head | None:
     head = _read(kind, [data])
     assert _meaning(_read(kind, pieces(data))) == _meaning(head)
     if head is not None:

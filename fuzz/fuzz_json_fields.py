@@ -41,7 +41,7 @@ def one(data: bytes) -> None:
 def _object_in(data: bytes) -> dict[str, Any] | None:
     try:
         document = json.loads(data.decode())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return document if isinstance(document, dict) else None
 

@@ -70,7 +70,7 @@ def _shim(data: bytes) -> None:
 def _received(client: socket.socket) -> bytes:
     try:
         return client.recv(1 << 20)
-    except (BlockingIOError, ConnectionResetError):
+    except BlockingIOError, ConnectionResetError:
         return b""
 
 

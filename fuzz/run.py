@@ -118,7 +118,7 @@ def failure(one: Callable[[bytes], None], data: bytes) -> str | None:
     signal.setitimer(signal.ITIMER_REAL, INPUT_SECONDS_MAX)
     try:
         one(data)
-    except (Exception, TooSlow):  # noqa: BLE001 - finding out is the purpose
+    except Exception, TooSlow:  # noqa: BLE001 - finding out is the purpose
         return traceback.format_exc()
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)

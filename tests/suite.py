@@ -21,11 +21,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Sequence
-from typing import TypeVar
 
 import pytest
-
-T = TypeVar("T")
 
 IS_FULL = os.environ.get("GPULAYER_TEST_SUITE") == "full"
 FIXED_SEED = 1
@@ -37,12 +34,12 @@ def seed_from(variable: str) -> int:
     return int(os.environ.get(variable) or SEED)
 
 
-def sized(*, gate: T, full: T) -> T:
+def sized[T](*, gate: T, full: T) -> T:
     """Return the size for the running suite. Mark the test `randomized` so that the full suite runs it too."""
     return full if IS_FULL else gate
 
 
-def gate_runs_only(values: Iterable[T], *in_gate: T) -> list[object]:
+def gate_runs_only[T](values: Iterable[T], *in_gate: T) -> list[object]:
     """Return `values` as test parameters, all marked `full` except those in `in_gate`."""
     return [value if value in in_gate else pytest.param(value, marks=pytest.mark.full) for value in values]
 

@@ -47,7 +47,7 @@ class Connection:
             return True
         try:
             os.stat(address.path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return bool(os.environ.get("GPULAYER_JOB_ID"))
         except OSError:
             pass  # connecting will report the permission problem
@@ -68,7 +68,7 @@ class Connection:
             # The pid may be stale. Trying the lock instead could keep a starting daemon from getting it.
             held = [os.path.join(f"/proc/{pid}/fd", name) for name in os.listdir(f"/proc/{pid}/fd")]
             return pid if any(os.path.realpath(path) == os.path.realpath(lock) for path in held) else None
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def wait_for_start(self) -> bool:

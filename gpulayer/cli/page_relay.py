@@ -137,7 +137,7 @@ class PageRelay:
         try:
             code = json.loads(body)["code"]
             expires_at, for_argv = self._codes[code]
-        except (ValueError, LookupError, TypeError, RecursionError):
+        except ValueError, LookupError, TypeError, RecursionError:
             return False
         if for_argv and not _is_own_user(browser):
             return False

@@ -20,7 +20,7 @@ import os
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
 from contextlib import aclosing
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, overload
 
 import anyio
 import anyio.to_thread
@@ -65,9 +65,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Client", "Job", "connect"]
 
-T = TypeVar("T")
-P = ParamSpec("P")
-
 
 def connect(url: str | None = None, token: str | None = None, data_dir: str | os.PathLike[str] | None = None) -> Client:
     """Return a client of a daemon. Nothing is sent yet.
@@ -85,7 +82,9 @@ def connect(url: str | None = None, token: str | None = None, data_dir: str | os
     return Client(AsyncTransport(address, given_or_variable(token)))
 
 
-def _method(build: Callable[Concatenate[Any, P], Call[T]]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
+def _method[**P, T](
+    build: Callable[Concatenate[Any, P], Call[T]],
+) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
     """Turn a function that builds a request into a method that sends it."""
 
     @wraps(build)
@@ -95,11 +94,11 @@ def _method(build: Callable[Concatenate[Any, P], Call[T]]) -> Callable[Concatena
     return method
 
 
-def _stream(build: Callable[Concatenate[Any, P], Feed[T]]) -> Callable[Concatenate[Any, P], AsyncGenerator[T, None]]:
+def _stream[**P, T](build: Callable[Concatenate[Any, P], Feed[T]]) -> Callable[Concatenate[Any, P], AsyncGenerator[T]]:
     """Turn a function that builds a streaming request into a method that returns a generator."""
 
     @wraps(build)
-    def method(self: Client | Job, /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[T, None]:
+    def method(self: Client | Job, /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[T]:
         return self._follow(build(self, *args, **kwargs))
 
     return method
@@ -414,10 +413,10 @@ class Client(ClientBase):
         """Return the daemon's pid, or None if it is reached over TCP."""
         return await self._transport.peer_pid()
 
-    async def _call(self, call: Call[T]) -> T:
+    async def _call[T](self, call: Call[T]) -> T:
         return await self._transport.call(await self._uploaded(call))
 
-    async def _uploaded(self, call: Call[T]) -> Call[T]:
+    async def _uploaded[T](self, call: Call[T]) -> Call[T]:
         """Upload the local weights and the bundle of a call, and return the call that refers to the uploads."""
         if call.local_weights:
             from gpulayer.client.weight_upload import with_weights
@@ -708,16 +707,16 @@ class Job:
 
         transport = self._client._transport.blocking()
 
-        def call(request: Call[T]) -> T:
+        def call[T](request: Call[T]) -> T:
             calls.refuse_guessed_change(request, self._name_clash)
             return transport.call(request)
 
         return Service(self, call, opener)
 
-    async def _run_sessions(self, work: Callable[[Opener], T]) -> T:
+    async def _run_sessions[T](self, work: Callable[[Opener], T]) -> T:
         return await self._client._run_sessions(self.id, work)
 
-    async def _watch_until(
+    async def _watch_until[T](
         self, until: UntilReady | UntilEnded, result_of: Callable[[JobStatusJson], T | None], seconds: float | None
     ) -> T:
         try:
@@ -729,9 +728,9 @@ class Job:
             raise until.timeout() from None
         raise forgotten(self.name)
 
-    async def _call(self, call: Call[T]) -> T:
+    async def _call[T](self, call: Call[T]) -> T:
         calls.refuse_guessed_change(call, self._name_clash)
         return await self._client._call(call)
 
-    def _follow(self, feed: Feed[T]) -> AsyncGenerator[T, None]:
+    def _follow[T](self, feed: Feed[T]) -> AsyncGenerator[T]:
         return self._client._follow(feed)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import AsyncGenerator, Callable, Mapping
 from types import AsyncGeneratorType
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 from weakref import WeakSet
 
 import anyio.from_thread
@@ -24,8 +24,6 @@ from gpulayer.client.transport import Transport
 
 if TYPE_CHECKING:
     from gpulayer.client.bundle_source import UploadProgress
-
-T = TypeVar("T")
 
 
 class ClientBase:
@@ -51,7 +49,7 @@ class ClientBase:
             if not stream.ag_running:
                 await stream.aclose()
 
-    def _follow(self, feed: Feed[T]) -> AsyncGenerator[T, None]:
+    def _follow[T](self, feed: Feed[T]) -> AsyncGenerator[T]:
         stream = self._transport.follow(feed, self.absence)
         self._streams.add(cast("AsyncGeneratorType[Any, None]", stream))
         return stream
@@ -61,13 +59,13 @@ class ClientBase:
         async with self._transport.open(call, call.path, seconds):
             pass
 
-    async def _run_upload(self, upload: Callable[[Transport, Callable[[], None]], T]) -> T:
+    async def _run_upload[T](self, upload: Callable[[Transport, Callable[[], None]], T]) -> T:
         """Run an upload in a thread. It gets a function that raises once the task is cancelled."""
         return await anyio.to_thread.run_sync(
             upload, self._transport.blocking(), anyio.from_thread.check_cancelled, abandon_on_cancel=True
         )
 
-    async def _run_sessions(self, job_id: str, work: Callable[[Opener], T]) -> T:
+    async def _run_sessions[T](self, job_id: str, work: Callable[[Opener], T]) -> T:
         """Run work on a job's sessions in a thread. Cancelling the task closes them, which ends the thread."""
         transport = self._transport.blocking()
         opened = list[Session]()

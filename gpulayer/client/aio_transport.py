@@ -11,7 +11,7 @@ import ssl
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 import httpx
@@ -40,8 +40,6 @@ from gpulayer.client.stream import Lines, OutageReporter, StreamLost, StreamStat
 from gpulayer.client.transport import Transport, pid_behind
 from gpulayer.model.errors import STILL_LISTING, GpulayerError, PermissionDenied, Unreachable
 
-T = TypeVar("T")
-
 # Loopback needs no TLS. Without this, httpx would spend 25 ms per request loading the system's certificates.
 _NO_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 _CLOSE_SECONDS_MAX = 1.0
@@ -59,7 +57,7 @@ class AsyncTransport:
         """Return a blocking transport to the same daemon."""
         return Transport(self.address, self._token)
 
-    async def call(self, call: Call[T]) -> T:
+    async def call[T](self, call: Call[T]) -> T:
         """Send a request and return its result. Raises the error that the response describes."""
         if call.then is not None:
             call = call.then(await self.call(replace(call, then=None)))
@@ -71,7 +69,7 @@ class AsyncTransport:
                     raise
         return await self._call_once(call)
 
-    async def _call_once(self, call: Call[T]) -> T:
+    async def _call_once[T](self, call: Call[T]) -> T:
         async with self.open(call, call.path) as response:
             with self._awaiting_response():
                 content = await _whole(response, RESPONSE_SECONDS_MAX)
@@ -79,7 +77,7 @@ class AsyncTransport:
         with expecting_api_response(self.address):
             return call.read(document)
 
-    async def follow(self, feed: Feed[T], absence: OutageReporter | None) -> AsyncGenerator[T, None]:
+    async def follow[T](self, feed: Feed[T], absence: OutageReporter | None) -> AsyncGenerator[T]:
         """Yield the documents of a stream. The connection is closed with the generator."""
         stream = StreamState(feed, feed.seconds, anyio.current_time(), absence)
         while True:
@@ -102,7 +100,7 @@ class AsyncTransport:
     @asynccontextmanager
     async def open(
         self, call: Call[Any] | Feed[Any], path: str, seconds: float = RESPONSE_SECONDS_MAX
-    ) -> AsyncGenerator[httpx.Response, None]:
+    ) -> AsyncGenerator[httpx.Response]:
         """Send a request and yield its successful response, whose connection is closed with the block."""
         async with AsyncExitStack() as stack:
             response = await self._sent(call, path, seconds, stack)
@@ -180,7 +178,7 @@ class AsyncTransport:
             raise no_response(address, in_time=True) from error
 
 
-async def _documents(response: httpx.Response, stream: StreamState) -> AsyncGenerator[Any, None]:
+async def _documents(response: httpx.Response, stream: StreamState) -> AsyncGenerator[Any]:
     """Yield the documents of one connection until the daemon ends the stream."""
     lines = Lines()
     async with _chunks(response) as chunks:
@@ -218,7 +216,7 @@ async def _whole(response: httpx.Response, seconds: float) -> bytes:
 
 
 @asynccontextmanager
-async def _chunks(response: httpx.Response) -> AsyncGenerator[AsyncIterator[bytes], None]:
+async def _chunks(response: httpx.Response) -> AsyncGenerator[AsyncIterator[bytes]]:
     """Yield an iterator over the body, and close the connection with the block."""
     chunks = response.aiter_raw()
     try:

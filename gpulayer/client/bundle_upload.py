@@ -6,7 +6,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
@@ -26,7 +26,6 @@ from gpulayer.model.trees.ways import BUNDLE, left_out_text
 if TYPE_CHECKING:
     from gpulayer.wire.api.responses.bundles import BundleJson
 
-T = TypeVar("T")
 
 _CONNECTIONS = 4
 # A node that keeps asking for the same chunk has a faulty disk.
@@ -35,7 +34,7 @@ _SENDS_PER_CHUNK_MAX = 3
 _REPLICATION_SECONDS_MAX = 3600.0
 
 
-def with_bundle(
+def with_bundle[T](
     call: Call[T],
     transport: Transport,
     report: Callable[[UploadProgress], None] | None,

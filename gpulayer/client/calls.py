@@ -16,7 +16,7 @@ import os
 import warnings
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar
 from urllib.parse import quote, urlencode
 
 from msgspec import Struct
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.responses.cluster import EventJson
     from gpulayer.wire.api.responses.job_actions import SubmittedJson
 
-T = TypeVar("T")
 
 # 6.3 s in total: longer than a daemon restart, shorter than a user's patience.
 _SUBMIT_RETRY_DELAYS_SECONDS = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
@@ -46,7 +45,7 @@ _SUBMIT_RETRY_DELAYS_SECONDS = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
 _RAW_BYTES = "surrogateescape"
 
 
-class Call(WithSecrets, Generic[T], frozen=True, kw_only=True):
+class Call[T](WithSecrets, frozen=True, kw_only=True):
     """A request with one response."""
 
     secrets: ClassVar = ("body",)
@@ -67,7 +66,7 @@ class Call(WithSecrets, Generic[T], frozen=True, kw_only=True):
     """Builds a second request from this one's result. The caller gets the result of that one."""
 
 
-class Feed(Struct, Generic[T], frozen=True, kw_only=True):
+class Feed[T](Struct, frozen=True, kw_only=True):
     """A request whose response is a stream of JSON documents."""
 
     method: str = "GET"
@@ -84,11 +83,11 @@ class Feed(Struct, Generic[T], frozen=True, kw_only=True):
     """The connection counts as lost after this much silence, if that is less than the default."""
 
 
-def get(path: str) -> Call[T]:
+def get[T](path: str) -> Call[T]:
     return Call(path=path, read=document)
 
 
-def post(path: str, body: Mapping[str, object] | None = None) -> Call[T]:
+def post[T](path: str, body: Mapping[str, object] | None = None) -> Call[T]:
     return Call(method="POST", path=path, body=body or {}, read=document)
 
 
@@ -113,7 +112,7 @@ def name_clash_of(found: JobStatusJson, asked: str) -> str | None:
     return found.get("name_clash") if asked == found["name"] else None
 
 
-def refuse_guessed_change(call: Call[T], name_clash: str | None) -> None:
+def refuse_guessed_change[T](call: Call[T], name_clash: str | None) -> None:
     """A handle sends its job's id, so the daemon cannot refuse the name as it would for a command."""
     if name_clash is not None and call.method != "GET":
         raise InvalidRequest(name_clash, hint="give the id")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 from gpulayer.client.calls import Call, Feed, array, body_of, document, event_feed, get, path_of, post, segment
 from gpulayer.client.inference_calls import names_of
@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from gpulayer.wire.backup_archive import BackupPiece
     from gpulayer.wire.options.arguments import JobName
 
-T = TypeVar("T")
 
 _PAGE_JOBS = 1000
 # Longer than a node waits for an election before it responds by itself.
@@ -201,7 +200,7 @@ def follow_overview(self: object) -> Feed[Overview]:
     )
 
 
-def _with_changes(rows: Mapping[str, T] | None, changes: Mapping[str, T | None]) -> dict[str, T]:
+def _with_changes[T](rows: Mapping[str, T] | None, changes: Mapping[str, T | None]) -> dict[str, T]:
     return {key: row for key, row in {**(rows or {}), **changes}.items() if row is not None}
 
 

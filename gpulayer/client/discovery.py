@@ -66,7 +66,7 @@ def no_cluster_in_job() -> Unreachable:
 def _is_absent(path: str) -> bool:
     try:
         os.stat(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return True
     except OSError:
         pass  # connecting will report the permission problem

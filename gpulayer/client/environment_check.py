@@ -99,7 +99,7 @@ def _check_pixi(argv: Sequence[str], directory: str, variables: Mapping[str, str
         environments = json.loads(done.stdout if done else "")["environments_info"]
         prefixes = {each["name"]: each["prefix"] for each in environments}
         with_task = [each["name"] for each in environments if program in each["tasks"]]
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return  # the job's own pixi reports what is wrong with the workspace
     # A task chooses its environment, as in `pixi run train`.
     names = _words(options, ("-e", "--environment"))[-1:] or with_task
@@ -132,7 +132,7 @@ def _is_outdated(prefix: str, list_locked: Callable[[], CompletedProcess[bytes] 
         # A package without a digest is a directory, such as the project, which the job imports from its snapshot.
         locked = (each for each in json.loads(listed.stdout if listed else "") if each["sha256"])
         return not installed.issuperset(map(_record_of, locked))
-    except (OSError, ValueError, LookupError, TypeError):  # it is not installed, or the lock file itself is outdated
+    except OSError, ValueError, LookupError, TypeError:  # it is not installed, or the lock file itself is outdated
         return True
 
 

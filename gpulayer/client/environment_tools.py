@@ -134,5 +134,5 @@ def run_tool(
             timeout=_ANSWER_SECONDS_MAX,
             check=False,
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None

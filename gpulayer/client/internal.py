@@ -5,15 +5,13 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from gpulayer.client.calls import Call, job_path
 from gpulayer.client.discovery import find_address
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.transport import Transport
 from gpulayer.model.errors import GpulayerError
-
-T = TypeVar("T")
 
 
 def connect_as_account(data_dir: str | os.PathLike[str]) -> Client:
@@ -25,7 +23,7 @@ def transport_of(client: Client) -> Transport:
     return client._transport
 
 
-def send(client: Client, call: Call[T]) -> T:
+def send[T](client: Client, call: Call[T]) -> T:
     """Send a request that the caller has built, after uploading its files."""
     return client._call(call)
 

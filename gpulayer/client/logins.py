@@ -70,7 +70,7 @@ def read_logins(environ: Mapping[str, str]) -> list[Login]:
     directory = logins_directory(environ)
     try:
         names = sorted(name for name in os.listdir(directory) if name.endswith(".json"))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     except OSError as error:
         raise StorageFailed(

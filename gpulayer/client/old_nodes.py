@@ -42,7 +42,7 @@ def explain(
         return error
     try:
         found = _too_old(status(), need.release)
-    except (GpulayerError, LookupError, TypeError):
+    except GpulayerError, LookupError, TypeError:
         return error  # the caller may not read the status, or the server is not gpulayer
     if found is not None:
         part, name, version = found

@@ -14,7 +14,7 @@ import time
 from binascii import b2a_base64
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from msgspec import to_builtins
 from msgspec.structs import replace
@@ -48,7 +48,6 @@ NOT_SHARED = "directory_not_shared"
 _PYTHONS_LOCALES = ("C.UTF-8", "C.utf8", "UTF-8")
 _SHIP_IT = "submit the job with a bundle instead"
 _OPEN_FILES_MAX = 2**31 - 1
-_Submitted = TypeVar("_Submitted", bound="SubmittedJson")
 
 
 class Run(NamedTuple):
@@ -352,16 +351,16 @@ def _prepared(transport: Transport, run: Run, nodes: Sequence[SurveyedNode], var
     return prepared._replace(notes=[*why, *prepared.notes, *of_environment])
 
 
-def send_job(
+def send_job[Submitted: "SubmittedJson"](
     transport: Transport,
     run: Run,
     prepared: Prepared,
     variables: Mapping[str, str],
     nodes: Sequence[SurveyedNode],
-    send: Callable[[dict[str, Any]], _Submitted],
+    send: Callable[[dict[str, Any]], Submitted],
     on_note: Callable[[str], None],
     is_new_snapshot: bool,
-) -> _Submitted:
+) -> Submitted:
     """Store the shell, call `send` with the `origin` of a submit or a rerun, and record `variables` for a rerun."""
     from gpulayer.client import recorded_variables
     from gpulayer.client.submitted_code import with_guard
@@ -379,7 +378,7 @@ def send_job(
         if _has_private_snapshots(nodes) and (named := named_snapshots(prepared.spec, prepared.variables)):
             origin["named_snapshots"] = named
         response = send(origin if document is None else {**origin, "code": document})
-    except (InvalidRequest, NotFound, PermissionDenied, Refused):  # after any other error, the job may exist
+    except InvalidRequest, NotFound, PermissionDenied, Refused:  # after any other error, the job may exist
         if is_new_snapshot and code is not None and code.snapshot is not None:
             from gpulayer.files.snapshots.making import remove_snapshot
 

@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from gpulayer.client.calls import Call, array
 from gpulayer.model.errors import escaped
@@ -22,8 +22,6 @@ from gpulayer.model.jobs.snapshot_paths import run_directory, task_directory
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.responses.job_actions import PrunedJobJson, StayingJobJson
-
-T = TypeVar("T")
 
 
 class Removal(NamedTuple):
@@ -56,7 +54,7 @@ def snapshots_of(jobs: Sequence[PrunedJobJson]) -> list[str]:
     return sorted({snapshot for job in jobs if (snapshot := job.get("snapshot"))})  # absent before 0.7.0
 
 
-def prune_call(body: Mapping[str, object], convert: Callable[[Report], T]) -> Call[T]:
+def prune_call[T](body: Mapping[str, object], convert: Callable[[Report], T]) -> Call[T]:
     free = "free" in body
     dry_run = bool(body["dry_run"])
 

@@ -48,7 +48,7 @@ def read(job: str) -> Recorded | None:
             content = json.loads(file.read(_FILE_BYTES_MAX))
         variables = {name: str(value) for name, value in content["variables"].items()}
         return Recorded(str(content["cluster"]), variables, dict(content["credentials"]))
-    except (OSError, ValueError, LookupError, TypeError, AttributeError):
+    except OSError, ValueError, LookupError, TypeError, AttributeError:
         return None
 
 

@@ -35,7 +35,7 @@ class Download:
         self.left_out: list[LeftOut] = []
         self._transfer = transfer
 
-    def pieces(self, session: Session) -> Generator[bytes, None, None]:
+    def pieces(self, session: Session) -> Generator[bytes]:
         """Yield the archive. It is complete only if this ends without an error."""
         meter = self._transfer.meter
         for frame in self._transfer.frames(session):

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import closing
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, overload
 
 from msgspec.structs import replace
 
@@ -59,9 +59,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Client", "Job", "connect"]
 
-T = TypeVar("T")
-P = ParamSpec("P")
-
 
 def connect(url: str | None = None, token: str | None = None, data_dir: str | os.PathLike[str] | None = None) -> Client:
     """Return a client of a daemon. Nothing is sent yet.
@@ -79,7 +76,9 @@ def connect(url: str | None = None, token: str | None = None, data_dir: str | os
     return Client(Transport(address, given_or_variable(token)))
 
 
-def _method(build: Callable[Concatenate[Any, P], Call[T]]) -> Callable[Concatenate[Any, P], T]:
+def _method[**P, T](
+    build: Callable[Concatenate[Any, P], Call[T]],
+) -> Callable[Concatenate[Any, P], T]:
     """Turn a function that builds a request into a method that sends it."""
 
     @wraps(build)
@@ -89,11 +88,11 @@ def _method(build: Callable[Concatenate[Any, P], Call[T]]) -> Callable[Concatena
     return method
 
 
-def _stream(build: Callable[Concatenate[Any, P], Feed[T]]) -> Callable[Concatenate[Any, P], Generator[T, None, None]]:
+def _stream[**P, T](build: Callable[Concatenate[Any, P], Feed[T]]) -> Callable[Concatenate[Any, P], Generator[T]]:
     """Turn a function that builds a streaming request into a method that returns a generator."""
 
     @wraps(build)
-    def method(self: Client | Job, /, *args: P.args, **kwargs: P.kwargs) -> Generator[T, None, None]:
+    def method(self: Client | Job, /, *args: P.args, **kwargs: P.kwargs) -> Generator[T]:
         return self._follow(build(self, *args, **kwargs))
 
     return method
@@ -407,10 +406,10 @@ class Client(ClientBase):
         """Return the daemon's pid, or None if it is reached over TCP."""
         return self._transport.peer_pid()
 
-    def _call(self, call: Call[T]) -> T:
+    def _call[T](self, call: Call[T]) -> T:
         return self._transport.call(self._uploaded(call))
 
-    def _uploaded(self, call: Call[T]) -> Call[T]:
+    def _uploaded[T](self, call: Call[T]) -> Call[T]:
         """Upload the local weights and the bundle of a call, and return the call that refers to the uploads."""
         if call.local_weights:
             from gpulayer.client.weight_upload import with_weights
@@ -701,16 +700,16 @@ class Job:
 
         transport = self._client._transport
 
-        def call(request: Call[T]) -> T:
+        def call[T](request: Call[T]) -> T:
             calls.refuse_guessed_change(request, self._name_clash)
             return transport.call(request)
 
         return Service(self, call, opener)
 
-    def _run_sessions(self, work: Callable[[Opener], T]) -> T:
+    def _run_sessions[T](self, work: Callable[[Opener], T]) -> T:
         return self._client._run_sessions(self.id, work)
 
-    def _watch_until(
+    def _watch_until[T](
         self, until: UntilReady | UntilEnded, result_of: Callable[[JobStatusJson], T | None], seconds: float | None
     ) -> T:
         try:
@@ -722,9 +721,9 @@ class Job:
             raise until.timeout() from None
         raise forgotten(self.name)
 
-    def _call(self, call: Call[T]) -> T:
+    def _call[T](self, call: Call[T]) -> T:
         calls.refuse_guessed_change(call, self._name_clash)
         return self._client._call(call)
 
-    def _follow(self, feed: Feed[T]) -> Generator[T, None, None]:
+    def _follow[T](self, feed: Feed[T]) -> Generator[T]:
         return self._client._follow(feed)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from gpulayer.client.calls import Call, Feed, job_path
 from gpulayer.client.stream import OutageReporter
@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from gpulayer.client.bundle_source import UploadProgress
     from gpulayer.client.session import Session
     from gpulayer.client.transfer import Opener
-
-T = TypeVar("T")
 
 
 class ClientBase:
@@ -38,17 +36,17 @@ class ClientBase:
     def __exit__(self, *exc: object) -> None:
         pass
 
-    def _follow(self, feed: Feed[T]) -> Generator[T, None, None]:
+    def _follow[T](self, feed: Feed[T]) -> Generator[T]:
         return self._transport.follow(feed, self.absence)
 
     def _probe(self, call: Call[Any], seconds: float) -> None:
         """Send a request once, and discard the body of its response."""
         self._transport.open(call, call.path, seconds).close()
 
-    def _run_upload(self, upload: Callable[[Transport, Callable[[], None]], T]) -> T:
+    def _run_upload[T](self, upload: Callable[[Transport, Callable[[], None]], T]) -> T:
         return upload(self._transport, lambda: None)
 
-    def _run_sessions(self, job_id: str, work: Callable[[Opener], T]) -> T:
+    def _run_sessions[T](self, job_id: str, work: Callable[[Opener], T]) -> T:
         return work(partial(open_session, self, job_id))
 
 

@@ -16,7 +16,7 @@ def utc_of(begin: datetime | str, timezone: str | None = None, *, what: str = "b
     """Return a time in seconds. One without an offset is in `timezone`, or else in this machine's time zone."""
     try:
         zone = None if timezone is None else ZoneInfo(timezone)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         hint = "use a name such as Europe/Berlin or UTC"
         raise InvalidRequest(f"timezone: {timezone!r:.80} is unknown", hint=hint, field="timezone") from None
     now = datetime.now(zone)
@@ -29,7 +29,7 @@ def utc_of(begin: datetime | str, timezone: str | None = None, *, what: str = "b
         at = begin if isinstance(begin, datetime) else datetime.fromisoformat(begin)
         if 2000 <= at.year < 2200:
             return (at if at.tzinfo else at.replace(tzinfo=zone)).timestamp()
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         pass
     raise InvalidRequest(f"{what}: {begin!r:.80} is not a time between 2000 and 2200", hint=_HINT, field=what)
 

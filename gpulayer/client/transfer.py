@@ -5,14 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
-from typing import Protocol, TypeAlias, TypeVar
+from typing import Protocol, TypeAlias
 
 from gpulayer.client.session import Session
 from gpulayer.model.errors import NotFound, Refused, Unreachable
 from gpulayer.model.jobs.session import CopyProgress, Frame
 from gpulayer.model.meter import Meter, MeterReader
 
-T = TypeVar("T")
 OnTransfer: TypeAlias = Callable[[CopyProgress], None] | None
 
 # Long enough for a daemon to restart and to find the leader.
@@ -37,7 +36,7 @@ class Transfer:
         self._reported_at = time.monotonic()
         self._reader = MeterReader(self.meter, self._reported_at)
 
-    def run(self, connect: Callable[[], Session], copy: Callable[[Session], T]) -> T:
+    def run[T](self, connect: Callable[[], Session], copy: Callable[[Session], T]) -> T:
         """Call `copy` with new sessions until it is not interrupted, or has got no further for RETRY_SECONDS_MAX."""
         furthest = -1
         deadline = 0.0

@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import closing
-from typing import Any, TypeAlias, TypeVar, assert_never
+from typing import Any, TypeAlias, assert_never
 
 from msgspec.structs import replace
 
@@ -38,7 +38,6 @@ from gpulayer.client.stream import Lines, OutageReporter, StreamLost, StreamStat
 from gpulayer.model.errors import STILL_LISTING, GpulayerError, PermissionDenied, Unreachable
 from gpulayer.system.host import needs_linux
 
-T = TypeVar("T")
 IdleConnections: TypeAlias = list[tuple[HttpConnection, Route]]
 
 
@@ -53,7 +52,7 @@ class Transport:
     def token(self) -> str:
         return self._routes.token
 
-    def call(self, call: Call[T]) -> T:
+    def call[T](self, call: Call[T]) -> T:
         """Send a request and return its result. Raises the error that the response describes."""
         if call.then is not None:
             call = call.then(self.call(replace(call, then=None)))
@@ -65,7 +64,7 @@ class Transport:
                     raise
         return self._call_once(call)
 
-    def _call_once(self, call: Call[T]) -> T:
+    def _call_once[T](self, call: Call[T]) -> T:
         opened = self.open(call, call.path)
         try:
             content = opened.read_all(RESPONSE_BYTES_MAX)
@@ -77,9 +76,9 @@ class Transport:
         with expecting_api_response(self.address):
             return call.read(document)
 
-    def follow(
+    def follow[T](
         self, feed: Feed[T], absence: OutageReporter | None, on_open: Callable[[socket.socket], None] = lambda _: None
-    ) -> Generator[T, None, None]:
+    ) -> Generator[T]:
         """Yield the documents of a stream. The connection is closed with the generator.
 
         `on_open` gets each connection's socket, which another thread may shut down to interrupt the read.
@@ -196,7 +195,7 @@ def pid_behind(connected: socket.socket) -> int | None:
     return pid or None
 
 
-def _documents(opened: HttpConnection, stream: StreamState) -> Generator[Any, None, None]:
+def _documents(opened: HttpConnection, stream: StreamState) -> Generator[Any]:
     """Yield the documents of one connection until the daemon ends the stream."""
     lines = Lines()
     try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -12,8 +12,6 @@ from gpulayer.client.calls import Call, SubmitRetries
 from gpulayer.client.transport import IdleConnections, Transport
 from gpulayer.model.errors import Refused, Unreachable
 from gpulayer.model.trees.bundle import UPLOAD_NODE_HEADER, UPLOAD_NODE_LOST
-
-T = TypeVar("T")
 
 _LOST_NODES_MAX = 3
 
@@ -26,7 +24,7 @@ class UploadNode:
         self._headers: dict[str, str] = {}
         self._lost_nodes = 0
 
-    def ask(self, state: Call[T], on_restart: Callable[[], None]) -> T:
+    def ask[T](self, state: Call[T], on_restart: Callable[[], None]) -> T:
         """Return the upload's state. If its node is lost, call `on_restart` and continue with another."""
 
         def read(document: Any) -> T:
@@ -51,7 +49,7 @@ class UploadNode:
         self._transport.post_bytes(path, content, idle, self._headers)
 
 
-def retried(request: Callable[[], T]) -> T:
+def retried[T](request: Callable[[], T]) -> T:
     """Send an idempotent request, also across a restart of the daemon."""
     retries = SubmitRetries()
     while True:

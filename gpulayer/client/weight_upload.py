@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
@@ -38,7 +38,6 @@ from gpulayer.model.trees.weights import (
 if TYPE_CHECKING:
     from gpulayer.wire.api.responses.models import WeightUploadJson
 
-T = TypeVar("T")
 
 _FILES_AT_ONCE = 4
 _REQUEST_BYTES = 2**20
@@ -49,7 +48,7 @@ _BATCH_FILES, _BATCH_BYTES = 1000, 2**24
 _FUTILE_ROUNDS_MAX = 5
 
 
-def with_weights(
+def with_weights[T](
     call: Call[T],
     transport: Transport,
     report: Callable[[UploadProgress], None] | None,
@@ -209,7 +208,7 @@ class _Upload:
             for connection, _ in idle:
                 connection.close()
 
-    def _pieces(self, file: File, offset: int) -> Generator[bytes, None, None]:
+    def _pieces(self, file: File, offset: int) -> Generator[bytes]:
         if isinstance(file, Pack):
             yield from pack_pieces(directory_of(self._reference), self._packs[file], offset, _REQUEST_BYTES)
             return
@@ -226,7 +225,7 @@ class _Upload:
         with self._lock:
             self._done_bytes += count
 
-    def _in_parallel(self, works: Sequence[Callable[[], T]]) -> list[T]:
+    def _in_parallel[T](self, works: Sequence[Callable[[], T]]) -> list[T]:
         """Run the functions in threads, while this one reports the progress."""
         pool = ThreadPoolExecutor(_FILES_AT_ONCE)
         results = []

@@ -116,6 +116,6 @@ def line_of(text: str, path: Sequence[str]) -> int:
             parts = [each.strip("\"'").replace("-", "_") for each in re.findall(_KEY, written)]
             table = parts if token["table"] else table
             found = parts if token["table"] else table + parts
-            if (common := sum(takewhile(bool, map(eq, found, wanted)))) > best[0]:
+            if (common := sum(takewhile(bool, map(eq, found, wanted, strict=False)))) > best[0]:
                 best = common, token.start()
     return text.count("\n", 0, best[1]) + 1

@@ -21,7 +21,7 @@ def count(ranges: Ranges) -> int:
 def members(ranges: Ranges) -> Iterator[int]:
     """Yield the indices in order. Taking the first few is cheap."""
     bounds = iter(ranges)
-    return chain.from_iterable(map(range, bounds, bounds))
+    return chain.from_iterable(map(range, bounds, bounds, strict=False))
 
 
 def toggled(ranges: Ranges, index: int) -> Ranges:

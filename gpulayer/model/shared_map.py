@@ -9,16 +9,13 @@ from __future__ import annotations
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from itertools import chain, compress, repeat
 from operator import is_not
-from typing import Any, Self, TypeVar
-
-Key = TypeVar("Key")
-Value = TypeVar("Value")
+from typing import Any, Self
 
 # With 10,000 keys, a merge costs as much as copying this many changes this many times.
 RECENT_MAX = 128
 
 
-class SharedMap(Mapping[Key, Value]):
+class SharedMap[Key, Value](Mapping[Key, Value]):
     __slots__ = ("_base", "_merged", "_recent", "_size")
 
     def __init__(self, contents: Mapping[Key, Value] | None = None) -> None:
@@ -87,11 +84,13 @@ class SharedMap(Mapping[Key, Value]):
         return repr(self._whole())
 
 
-def shared(contents: Mapping[Key, Value]) -> SharedMap[Key, Value]:
+def shared[Key, Value](contents: Mapping[Key, Value]) -> SharedMap[Key, Value]:
     return contents if isinstance(contents, SharedMap) else SharedMap(contents)
 
 
-def differences(before: Mapping[Key, Value], after: Mapping[Key, Value]) -> list[tuple[Value | None, Value | None]]:
+def differences[Key, Value](
+    before: Mapping[Key, Value], after: Mapping[Key, Value]
+) -> list[tuple[Value | None, Value | None]]:
     """Return (old, new) for each value whose identity changed, with None for a missing side."""
     if before is after:
         return []
@@ -103,7 +102,7 @@ def differences(before: Mapping[Key, Value], after: Mapping[Key, Value]) -> list
         return [pair for pair in pairs if pair[0] is not pair[1]]
     get = before.get
     # Changes preserve the order, so most values match by position. When little changed, this scan is the whole cost.
-    moved = compress(after.items(), map(is_not, after.values(), chain(before.values(), repeat(None))))
+    moved = compress(after.items(), map(is_not, after.values(), chain(before.values(), repeat(None)), strict=False))
     found: list[tuple[Value | None, Value | None]] = [
         (was, value) for key, value in moved if (was := get(key)) is not value
     ]

@@ -156,7 +156,7 @@ def parse_gpus(value: str | int | float, what: str = "gpus") -> int:
     """Parse GPUs per replica as thousandths. The value must be a share below 1 or a whole number."""
     try:
         number = float(value)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise InvalidRequest(
             f"{what}: {value!r:.80} is not a number", hint="use 1, 2, or a share such as 0.5", field=what
         ) from None
@@ -189,7 +189,7 @@ def parse_cpus(value: str | int | float, what: str = "cpus") -> int:
     in_milli = re.fullmatch(r"\s*(\d+)m\s*", value) if isinstance(value, str) else None
     try:
         number = float(in_milli[1]) / MILLI if in_milli else float(value)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise InvalidRequest(
             f"{what}: {value!r:.80} is not a number", hint="use a number such as 4 or 0.5", field=what
         ) from None

@@ -12,7 +12,6 @@ from contextlib import aclosing, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import structlog
 import trio
@@ -28,7 +27,6 @@ from gpulayer.runtime.failpoints import failpoint
 from gpulayer.runtime.ticks import next_tick
 
 log = structlog.get_logger()
-T = TypeVar("T")
 
 POLL_SECONDS = 1.0
 RETRY_SECONDS = 3600.0
@@ -117,6 +115,6 @@ async def _write(made: WholeBackup, path: Path) -> None:
             await _io(new.close)
 
 
-async def _io(work: Callable[[], T]) -> T:
+async def _io[T](work: Callable[[], T]) -> T:
     with trio.fail_after(IO_SECONDS_MAX):
         return await trio.to_thread.run_sync(work, abandon_on_cancel=True)

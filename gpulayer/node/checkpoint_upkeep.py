@@ -165,7 +165,7 @@ class CheckpointUpkeep:
                 async with self._restorer.links.to(target) as link:
                     push = partial(transfer.push, link, tree, settled, name, keep, reader.meter)
                     problem = await self._while_alive(target, partial(link.run, push))
-            except (GpulayerError, LinkBroken):
+            except GpulayerError, LinkBroken:
                 problem = "the node is unreachable"
             except Changed:
                 raise _NotCopied("the job changed a file while it was being copied") from None

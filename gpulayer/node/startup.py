@@ -252,7 +252,7 @@ def _port_in(path: Path) -> int:
     """Return the stored port, or 0 if there is no valid one."""
     try:
         port = int(path.read_bytes()[:8])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
     return port if 0 < port < 65536 else 0
 

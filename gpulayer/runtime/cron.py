@@ -69,7 +69,7 @@ def first_after(cron: str, timezone: str, at_utc: float) -> float:
     """Return the first time after `at_utc`, or 0 if there is none. Raises InvalidRequest."""
     try:
         zone = ZoneInfo(timezone)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         hint = "use a name such as Europe/Berlin or UTC"
         raise InvalidRequest(f"timezone: {shown(timezone)} is unknown", hint=hint, field="timezone") from None
     text = portable(cron)

@@ -9,18 +9,13 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import trio
 
 from gpulayer.core.base import Tick
 from gpulayer.model.units import Instant
 from gpulayer.shim import linux
-
-E = TypeVar("E")
-F_co = TypeVar("F_co", covariant=True)
-F = TypeVar("F")
-E_contra = TypeVar("E_contra", contravariant=True)
 
 # The most events handled before the loop checks the deadline and yields.
 EVENTS_PER_TURN = 512
@@ -34,16 +29,16 @@ class InboxFull(Exception):
     """The core has stopped consuming its events."""
 
 
-class Core(Protocol[E_contra, F_co]):
+class Core[E, F](Protocol):
     """A state machine. `deadline` is when it needs a Tick, or infinity while it is idle."""
 
     @property
     def deadline(self) -> float: ...
 
-    def step(self, event: E_contra | Tick, now: Instant) -> Sequence[F_co]: ...
+    def step(self, event: E | Tick, now: Instant) -> Sequence[F]: ...
 
 
-class Inbox(Generic[E]):
+class Inbox[E]:
     """A FIFO queue with many producers and one consumer."""
 
     def __init__(self, most: int = INBOX_MAX) -> None:
@@ -131,7 +126,7 @@ class HostSleep:
         return max(0.0, slept)
 
 
-async def drive(
+async def drive[E, F](
     core: Core[E, F],
     inbox: Inbox[E],
     perform: Callable[[F], None],

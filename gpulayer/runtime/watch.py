@@ -6,14 +6,11 @@ Intermediate values can be missed; use an Inbox for events that must all be deli
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 import trio
 
-T = TypeVar("T")
 
-
-class Watch(Generic[T]):
+class Watch[T]:
     """A value with one writer and any number of readers. Values should be immutable."""
 
     def __init__(self, value: T) -> None:

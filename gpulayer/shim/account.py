@@ -49,7 +49,7 @@ def parse_account(content: Any) -> Account | None:
     try:
         account = Account(*(content[name] for name in Account._fields))
         ids = (account.uid, account.gid, *account.groups)
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         raise ValueError("the account is incomplete") from None
     # 2**32 - 1 would tell setresuid to keep root.
     if not all(type(each) is int and 0 < each < 2**32 - 1 for each in ids):

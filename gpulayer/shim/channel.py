@@ -157,7 +157,7 @@ class Channel:
     def _take(self, connection: Connection, line: bytearray) -> None:
         try:
             request = json.loads(line) if len(line) <= LINE_BYTES_MAX else None
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             request = None
         if not isinstance(request, dict):
             self._reject(connection, "expected one JSON object per line")

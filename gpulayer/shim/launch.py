@@ -393,7 +393,7 @@ def _reset_signals(not_default: list[int]) -> None:
     for number in not_default:
         try:
             linux.raw_signal.signal(number, linux.raw_signal.SIG_DFL)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass  # reserved by the C library
     linux.raw_signal.pthread_sigmask(signal.SIG_SETMASK, [])
 
@@ -430,7 +430,7 @@ def _restore_nofile(nofile: tuple[int, int]) -> None:
     soft, hard = nofile
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         if hard != resource.RLIM_INFINITY:
             soft = hard if soft == resource.RLIM_INFINITY else min(soft, hard)

@@ -91,6 +91,6 @@ def segment_numbers(directory: str | int | os.PathLike[str]) -> list[int]:
     """Return the sorted segment numbers in a directory (a path or descriptor), or [] if it does not exist."""
     try:
         names = os.listdir(directory)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     return sorted(int(name[:-4]) for name in names if name.endswith(".log") and name[:-4].isdigit())

@@ -153,7 +153,7 @@ def parse(raw: bytes | bytearray) -> Json | None:
         content = json.loads(raw)
         if b"\\u" in raw or not raw.isascii():
             content = json.loads(json.dumps(content, ensure_ascii=False).encode("utf-8", "replace"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return content if isinstance(content, dict) else None
 

@@ -39,7 +39,7 @@ def sync_tree(path: str | os.PathLike[str], since_ns: int = 0) -> None:
     """Sync what has changed below a directory, except virtual environments. Raises OSError if the disk fails."""
     try:
         top = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return  # the job has removed or closed it
     changed: list[int] = []
     try:

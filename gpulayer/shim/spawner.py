@@ -91,7 +91,7 @@ def _is_closed(daemon: socket.socket | int) -> bool:
 def _answer(message: bytes, version: str, tether_fd: int) -> Json:
     try:
         request = json.loads(message)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return failure("bad_request", "not a JSON object")
     if not isinstance(request, dict):
         return failure("bad_request", "not a JSON object")

@@ -301,7 +301,7 @@ def _write(path: str, content: bytes) -> None:
 def _ignore_missing(send: Callable[[int, int], None], target: int, signal_number: int) -> None:
     try:
         send(target, signal_number)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         pass  # exited, or setuid; the next scan shows which
 
 

@@ -12,11 +12,8 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
-from typing import TypeVar
 
 from gpulayer.system.host import IS_WINDOWS
-
-T = TypeVar("T")
 
 _SLICE_SECONDS = 0.2
 
@@ -37,7 +34,7 @@ def until(is_done_within: Callable[[float | None], bool], seconds: float | None 
     return any(is_done_within(each) for each in slices(seconds))
 
 
-def on_socket(blocking: socket.socket, call: Callable[[], T]) -> T:
+def on_socket[T](blocking: socket.socket, call: Callable[[], T]) -> T:
     """Make a call that may be repeated after a timeout, such as `recv` or `accept`, within the socket's timeout."""
     if not IS_WINDOWS:
         return call()
@@ -71,7 +68,7 @@ def ready(readers: Sequence[int], writers: Sequence[int], seconds: float) -> lis
     return []
 
 
-def items_of(source: Generator[T, None, None]) -> Generator[T, None, None]:
+def items_of[T](source: Generator[T]) -> Generator[T]:
     """Yield the items of a generator that blocks in another library. On Windows, it runs in a thread."""
     if not IS_WINDOWS:
         yield from source

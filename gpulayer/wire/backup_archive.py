@@ -75,6 +75,6 @@ def members(file: BinaryIO, name: str) -> Iterator[tuple[str, bytes]]:
                 break
             digest.update(f"{info.name} {info.size}\n".encode() + content)
             yield info.name, content
-    except (tarfile.TarError, ValueError, LookupError, TypeError, RecursionError):
+    except tarfile.TarError, ValueError, LookupError, TypeError, RecursionError:
         problem = "it has an invalid header"
     raise InvalidRequest(f"{name} is damaged: {problem}", hint="copy the file again, or use an earlier backup")

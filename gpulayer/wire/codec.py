@@ -22,14 +22,13 @@ from collections.abc import Callable, Mapping
 from functools import cached_property
 from hashlib import sha256
 from io import BytesIO
-from typing import Any, Literal, NewType, NoReturn, TypeAlias, TypeGuard, TypeVar, Union, cast, overload
+from typing import Any, Literal, NewType, NoReturn, TypeAlias, TypeGuard, Union, cast, overload
 
 import cbor2
 from msgspec import NODEFAULT, UNSET, Struct
 
 from gpulayer.model.wire_names import WireField, wire_fields, wire_name
 
-T = TypeVar("T")
 _Coder = Callable[[Any], Any]
 _Entries: TypeAlias = dict[str, tuple[object, bytes]]
 EntryCache: TypeAlias = dict[str, _Entries]
@@ -82,7 +81,7 @@ def digest(value: Any) -> str:
 
 
 @overload
-def decode(kind: type[T], data: bytes, *, bytes_max: int = BYTES_MAX) -> T: ...
+def decode[T](kind: type[T], data: bytes, *, bytes_max: int = BYTES_MAX) -> T: ...
 @overload
 def decode(kind: object, data: bytes, *, bytes_max: int = BYTES_MAX) -> Any: ...
 def decode(kind: Any, data: bytes, *, bytes_max: int = BYTES_MAX) -> Any:

@@ -39,7 +39,7 @@ def _key_of(secret: str) -> bytes:
     if secret.startswith(_KEY_PREFIX):
         try:
             return base64.b64decode(secret.removeprefix(_KEY_PREFIX) + "==")
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             pass  # then it is an ordinary text
     return secret.encode()
 

@@ -241,7 +241,7 @@ def outages(cluster: Cluster, turns: int, end: Callable[[Node], None]) -> dict[s
             try:
                 if Caller(other).submit(f"turn-{turn}") in DONE:
                     break
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 pass
             failed += 1
             time.sleep(0.005)
@@ -332,7 +332,7 @@ def hang(cluster: Cluster, turns: int) -> dict[str, object]:
                         found.append(now - last)
                         break
                     last, count = now, count + 1
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 time.sleep(0.01)
         leader.kill9()
         leader.up()

@@ -28,7 +28,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
-from typing import TypeVar
 
 import pytest
 from msgspec import structs
@@ -40,8 +39,6 @@ from tests.bench.proxies import PATH, TOKEN_STREAM, Processes, Proxy, program
 from tests.compat.release import LATEST, extract
 from tests.gateway.harness import KEY, NODE, Gateway, key_of, make_trust, route
 from tests.own_ports import free_port
-
-T = TypeVar("T")
 
 EVENTS_PER_READ_MAX = 1.05
 DELAY_MS_MAX = 100.0
@@ -69,7 +66,7 @@ class Bench:
     sglang_python: str | None
     trust: tuple[str, ...]
 
-    def in_turns(self, proxies: Sequence[Proxy], measure: Callable[[Proxy], T]) -> dict[str, list[T]]:
+    def in_turns[T](self, proxies: Sequence[Proxy], measure: Callable[[Proxy], T]) -> dict[str, list[T]]:
         results: dict[str, list[T]] = {proxy.name: [] for proxy in proxies}
         for turn in range(self.rounds):
             for proxy in Random(turn).sample(proxies, len(proxies)):

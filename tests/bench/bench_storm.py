@@ -53,7 +53,7 @@ def ready(path: Path) -> None:
         try:
             if asked(path, "/readyz") == b"ready\n":
                 return
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             pass
         time.sleep(0.1)
     raise SystemExit(f"the daemon at {path} did not become ready")

@@ -57,7 +57,7 @@ class Proxy:
                 connection.request("POST", PATH, body.encode(), headers)
                 with connection.getresponse() as response:
                     return response.status
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 return None
 
 

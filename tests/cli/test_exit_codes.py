@@ -25,12 +25,6 @@ def code_after(tmp_path):
     return run
 
 
-def caused_by(cause):
-    error = RuntimeError()
-    error.__cause__ = cause
-    return error
-
-
 @pytest.mark.parametrize(
     ("error", "code", "code_of_attached"),
     [
@@ -46,7 +40,6 @@ def caused_by(cause):
         (Interrupted("x"), 130, 130),
         (KeyboardInterrupt(), 130, 130),
         (BaseExceptionGroup("", [KeyboardInterrupt()]), 130, 130),
-        (caused_by(KeyboardInterrupt()), 130, 130),
         (BrokenPipeError(errno.EPIPE, "x"), 141, 141),
         (OSError(errno.ENOSPC, "x"), 1, 125),
     ],

@@ -61,6 +61,6 @@ def _accepts(name: str, count: int) -> bool:
     """Return whether `module:function` exists, and can be called with that many positional arguments."""
     try:
         inspect.signature(pkgutil.resolve_name(name)).bind(*range(count))
-    except (ImportError, AttributeError, TypeError):
+    except ImportError, AttributeError, TypeError:
         return False
     return True

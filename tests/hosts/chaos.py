@@ -134,7 +134,7 @@ class Client(threading.Thread):
             return None
         except FileNotFoundError:
             return None
-        except (OSError, http.client.HTTPException, ValueError):
+        except OSError, http.client.HTTPException, ValueError:
             pass  # the request was sent, and its outcome is unknown
         operation = Operation(
             process=self.number,
@@ -175,7 +175,7 @@ class Faults:
             try:
                 name = self.random.choice(nodes).call("GET", "/v1/cluster", timeout=5)["leader"]
                 return next(node for node in nodes if node.name == name)
-            except (OSError, StopIteration, http.client.HTTPException, ValueError):
+            except OSError, StopIteration, http.client.HTTPException, ValueError:
                 pass
         return self.random.choice(nodes)
 

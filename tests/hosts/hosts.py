@@ -12,13 +12,10 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 from tests.hosts.network import Host, Lan
 from tests.integration.daemon import GPULAYER, SECONDS_MAX, Answered, Daemon, Json, is_alive, standing_still, wait_for
 from tests.integration.programs import python, serve
-
-T = TypeVar("T")
 
 _FETCH = """
 import http.client, sys
@@ -219,7 +216,7 @@ class Cluster:
 
     # Waiting
 
-    def wait_for(self, predicate: Callable[[], T], what: str = "", *, seconds: float = SECONDS_MAX) -> T:
+    def wait_for[T](self, predicate: Callable[[], T], what: str = "", *, seconds: float = SECONDS_MAX) -> T:
         """Like wait_for(), but report every node's view on a timeout."""
         return wait_for(predicate, seconds, what=lambda: f"{what}\n{self.told()}")
 

@@ -35,7 +35,6 @@ RULES = (
     (r"\basync (def|with|for) ", r"\1 "),
     (r"\bawait ", ""),
     (r"\baclosing\b", "closing"),
-    (r"AsyncGenerator\[(\w+), None\]", r"Generator[\1, None, None]"),
     (r"\bAsync(Generator|Transport)\b", r"\1"),
     (r"Coroutine\[Any, Any, (\w+)\]", r"\1"),
     (r" Coroutine,", ""),

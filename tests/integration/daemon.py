@@ -19,13 +19,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from gpulayer.runtime.process import cgroups
 from gpulayer.shim.tree import remove_cgroup
 from tests.configs import clean_environment, undisturbed
 
-T = TypeVar("T")
 Json = dict[str, Any]
 
 GPULAYER = tuple(shlex.split(os.environ.get("GPULAYER_TEST_COMMAND", ""))) or (sys.executable, "-m", "gpulayer")
@@ -40,7 +39,7 @@ ENDED = ("succeeded", "failed", "cancelled", "lost")
 ELECTION = re.compile(rb"no leader at the moment|nobody leads the cluster just now")
 
 
-def wait_for(predicate: Callable[[], T], seconds: float = WAIT_SECONDS, what: str | Callable[[], object] = "") -> T:
+def wait_for[T](predicate: Callable[[], T], seconds: float = WAIT_SECONDS, what: str | Callable[[], object] = "") -> T:
     """Poll `predicate` and return its first true value. On timeout, raise AssertionError with `what`."""
     begun = time.monotonic()
     while True:

@@ -6,12 +6,10 @@ import json
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.integration.daemon import SECONDS_MAX, Answered, Daemon, Json, UnixConnection, wait_for
 from tests.own_ports import free_port, service_ports_of_node
-
-T = TypeVar("T")
 
 SLEEP = ["sleep", "300"]
 
@@ -83,7 +81,7 @@ class Hosts:
         return wait_for(found)
 
 
-def once_led(ask: Callable[[], T]) -> T:
+def once_led[T](ask: Callable[[], T]) -> T:
     """Return the result of `ask`, retrying on 503: on a busy machine an election can outlast the daemon's own wait."""
     answers: list[T] = []
 

@@ -361,7 +361,7 @@ def test_a_client_that_never_reads_is_disconnected_and_blocks_nobody(attempt: An
                 sent += deaf.socket.send(line)
             except BlockingIOError:
                 time.sleep(0.005)
-    except (BrokenPipeError, ConnectionResetError):
+    except BrokenPipeError, ConnectionResetError:
         pass
     else:
         pytest.fail("was never disconnected")

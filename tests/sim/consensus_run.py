@@ -17,7 +17,6 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from gpulayer.core.cluster.commands import AdmitNode, CreateCluster, StopJob
 from gpulayer.core.consensus.configuration import Config
@@ -38,8 +37,6 @@ from tests.sim.log_disks import SYNC_SECONDS
 from tests.sim.raft_cluster import PROFILE, Together, read_entry
 from tests.sim.users import BatchUsers, Owners, People
 from tests.sim.workload_run import Working
-
-Made = TypeVar("Made", bound=Together)
 
 SECONDS = 60.0
 # A dead voter is replaced, and the next change waits 30 s.
@@ -216,7 +213,7 @@ def _partition(sources: frozenset[int], size: int, *, is_one_way: bool, **when: 
     return Partition(sources=sources, targets=frozenset(range(size)) - sources, is_one_way=is_one_way, **when)
 
 
-def founded(seed: int | str, size: int, clocks: float = 0.0, make: type[Made] = Working) -> Made:  # type: ignore[assignment]
+def founded[Made: Together](seed: int | str, size: int, clocks: float = 0.0, make: type[Made] = Working) -> Made:  # type: ignore[assignment]
     """Return a bootstrapped cluster with all nodes admitted. `clocks` is the largest clock drift, as a fraction."""
     together = make(seed, size, clock_rates=lambda chance: chance.uniform(1 - clocks, 1 + clocks))
     together.start_all()

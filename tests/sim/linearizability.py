@@ -24,7 +24,7 @@ from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 
 State = TypeVar("State", bound=Hashable)
 # Keeps a report to one screen.
@@ -84,7 +84,7 @@ class Linearizable:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NotLinearizable(Generic[State]):
+class NotLinearizable[State: Hashable]:
     key: Hashable
     due: Operation
     """The operation whose result no order explains."""
@@ -130,7 +130,7 @@ def _of(key: Hashable) -> str:
 Verdict: TypeAlias = Linearizable | NotLinearizable[State] | Unknown
 
 
-def check(
+def check[State: Hashable](
     history: Iterable[Operation], model: Model[State], *, states_max: int = 200_000, steps_max: int = 5_000_000
 ) -> Verdict[State]:
     """Check each key, and return the first NotLinearizable verdict, else the first Unknown one.
@@ -179,7 +179,7 @@ class _Calls:
             self.first_goes.append(twins.get((each.kind, each.argument), 0))
             twins[each.kind, each.argument] = 1 << number
 
-    def next(self, place: _Place[State]) -> Iterator[tuple[Operation, int, int]]:
+    def next[State: Hashable](self, place: _Place[State]) -> Iterator[tuple[Operation, int, int]]:
         """Yield each operation that may take effect, with the resulting `done` and `used`.
 
         The due one comes last, so that the search tries it first and applies nothing else before it must.
@@ -215,7 +215,7 @@ def _order(way: _Way | None) -> tuple[Operation, ...]:
     return tuple(reversed(order))
 
 
-class _Place(NamedTuple, Generic[State]):
+class _Place[State: Hashable](NamedTuple):
     due: int
     """All closed operations before this one have taken effect."""
     done: int
@@ -226,7 +226,7 @@ class _Place(NamedTuple, Generic[State]):
     way: _Way | None
 
 
-def _search(
+def _search[State: Hashable](
     key: Hashable, calls: _Calls, model: Model[State], states_max: int, steps_max: int
 ) -> Linearizable | NotLinearizable[State] | Unknown:
     furthest = _Place(0, 0, 0, model.initial, None)

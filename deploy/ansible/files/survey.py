@@ -13,7 +13,7 @@ import shlex
 import socket
 import subprocess
 import sys
-from typing import Any, Dict, List, Optional  # noqa: UP035
+from typing import Any, Dict, List, Optional
 
 UNIT_PATH = "/etc/systemd/system/gpulayer.service"
 CONFIG_PATH = "/etc/gpulayer/gpulayer.toml"
@@ -22,8 +22,8 @@ DATA_DIR = "/var/lib/gpulayer"
 REQUEST_SECONDS_MAX = 20
 NODE_KEYS = ("id", "name", "state", "conditions", "marks", "gpulayer_version", "gateway")
 
-Json = Dict[str, Any]  # noqa: UP006
-Words = List[str]  # noqa: UP006
+Json = Dict[str, Any]
+Words = List[str]
 
 
 def read(path: str) -> bytes:
@@ -72,7 +72,7 @@ def ask_daemon(data_dir: str, path: str) -> Any:
         connection.close()
 
 
-def view_of(data_dir: str) -> Optional[Json]:  # noqa: UP045
+def view_of(data_dir: str) -> Optional[Json]:
     cluster = ask_daemon(data_dir, "/v1/cluster")
     nodes = cluster and ask_daemon(data_dir, "/v1/nodes")
     if not nodes:
@@ -90,7 +90,7 @@ def survey(executable: str, unfinished: str) -> Json:
     command = values_in_unit(unit, "ExecStart")
     up = command.index("up") if "up" in command else len(command)
     program, arguments = command[:up], command[up + 1 :]
-    options = dict(zip(arguments[::2], arguments[1::2]))  # noqa: B905
+    options = dict(zip(arguments[::2], arguments[1::2]))
     config_path = options.get("--config", CONFIG_PATH)
     config = read(config_path)
     text = config.decode("utf-8-sig", "replace")

@@ -107,7 +107,7 @@ async def _ask_holders(
                 kept.update((holder, name) for name in found)
             except Refused as error:
                 silent[holder] = error.message
-            except (GpulayerError, trio.TooSlowError, msgspec.DecodeError):
+            except GpulayerError, trio.TooSlowError, msgspec.DecodeError:
                 silent[holder] = f"{members[holder].name} does not respond"
 
     async with trio.open_nursery() as nursery:

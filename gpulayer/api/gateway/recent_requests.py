@@ -80,7 +80,7 @@ async def _records_of(request: Request, node: NodeView, search: Search) -> list[
     try:
         given = await views_of(request).owners.ask(node.id, RECORDS_PATH, msgspec.to_builtins(search), NODE_SECONDS_MAX)
         return msgspec.convert(given.get("records"), list[RequestRecord])
-    except (GpulayerError, msgspec.ValidationError):
+    except GpulayerError, msgspec.ValidationError:
         return None
 
 

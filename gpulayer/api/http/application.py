@@ -311,7 +311,7 @@ class _Application:
         if is_read:
             try:
                 await node.cluster.read()
-            except (Unreachable, StorageFailed):
+            except Unreachable, StorageFailed:
                 if PEER_REQUEST in scope:
                     raise
                 return False

@@ -93,7 +93,7 @@ def bind_user_socket(path: Path, group: str) -> Iterator[tuple[socket.socket, in
     """Bind the socket that the members of a Unix group can open, and yield it with the group's id."""
     try:
         gid = grp.getgrnam(group).gr_gid
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         hint = "create it with groupadd, or remove the setting"
         raise InvalidRequest(f"user_group: this host has no group {group!r}", hint=hint) from None
     hint = "set user_socket to another path"
@@ -266,7 +266,7 @@ class _Listener:
             tls = None if self._tls is None else await _secured(stream, self._tls())
             if self._tls is None or tls is not None:
                 await connection.serve(self._app, state, tls)
-        except* (trio.BrokenResourceError, trio.ClosedResourceError, OSError):
+        except* trio.BrokenResourceError, trio.ClosedResourceError, OSError:
             pass  # the client is gone
         except* Exception:
             # A failure on one connection must not end the daemon.

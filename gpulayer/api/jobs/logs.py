@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import trio
 from msgspec import Meta, Struct
@@ -73,7 +73,6 @@ PAUSE_SECONDS, PAUSE_SECONDS_PER_REPLICA = 0.02, 0.001
 ATTEMPTS_KEPT = 20
 NODES_ASKED_MAX = 256
 
-T = TypeVar("T")
 
 # Readers share few threads, so a hung disk blocks only these. More threads also compete with the event loop for the
 # GIL: with four, 100 readers of long logs delayed everything else twice as long.
@@ -351,7 +350,7 @@ class _Reader:
 
         return await self._next(read)
 
-    async def _next(self, read: Callable[[], T]) -> T:
+    async def _next[T](self, read: Callable[[], T]) -> T:
         """Call `read` once the remote lines that it depends on have been fetched."""
         while True:
             await self.fetcher.fill(self.merge.remote)
@@ -509,5 +508,5 @@ def _items(lines: Iterable[LogLineJson]) -> Sequence[Item]:
     return [Item.of(line, line["offset"]) for line in lines]
 
 
-async def _in_thread(call: Callable[[], T]) -> T:
+async def _in_thread[T](call: Callable[[], T]) -> T:
     return await trio.to_thread.run_sync(call, limiter=_threads, abandon_on_cancel=True)

@@ -14,7 +14,7 @@ import os
 from base64 import b64decode
 from collections.abc import Awaitable, Callable, Iterable
 from secrets import token_hex
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 import trio
@@ -55,8 +55,6 @@ from gpulayer.wire.api.origins import (
 )
 from gpulayer.wire.api.responses.explain import DryRunJson
 from gpulayer.wire.api.schema import doc
-
-T = TypeVar("T")
 
 USES_PATH = "/v1/local/origins/uses"
 _SURVEY_PATH = "/v1/local/origins/survey"
@@ -252,7 +250,7 @@ def _members(node: NodeFacade) -> list[NodeView]:
     return [member for member in seen if member.is_self or (member.is_member and member.state != "left")]
 
 
-async def _ask_each(
+async def _ask_each[T](
     members: Iterable[NodeView], call: Callable[[NodeView], Awaitable[T]]
 ) -> tuple[dict[str, T], dict[str, GpulayerError]]:
     """Return the results and the errors, by the node's name."""
@@ -281,7 +279,7 @@ async def _ask_each(
     return results, errors
 
 
-def _from_peer(request: Request, kind: type[T]) -> T:
+def _from_peer[T](request: Request, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(body_of(request), type=kind)
     except msgspec.DecodeError as error:

@@ -9,7 +9,7 @@ import json
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 import trio
@@ -39,7 +39,6 @@ SUSPECT_SECONDS_MAX = 0.4
 NODES_AT_A_TIME_MAX = 32
 ROOTS_MAX = 4096
 
-T = TypeVar("T")
 
 _threads = trio.CapacityLimiter(4)
 
@@ -254,6 +253,6 @@ def _details_from(answer: Any) -> AttemptDetails:
         raise Unreachable("its response is malformed", hint="upgrade the older node") from error
 
 
-def revisions_kept(places: Mapping[T, Path]) -> dict[T, int | None]:
+def revisions_kept[T](places: Mapping[T, Path]) -> dict[T, int | None]:
     """Return the revision that wrote each of these logs, for those that exist."""
     return {each: revision_in(path.parent) for each, path in places.items() if path.is_dir()}

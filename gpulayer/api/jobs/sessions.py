@@ -17,7 +17,7 @@ import os
 import shlex
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Annotated, Any, Literal, TypeAlias, TypeVar
+from typing import Annotated, Any, Literal, TypeAlias
 
 import msgspec
 import trio
@@ -175,9 +175,8 @@ class _FoundJob(Struct, frozen=True, kw_only=True):
     """By replica: the attempt and the node's name of its latest directory, if no instance works in it."""
 
 
-_Stream = TypeVar("_Stream")
-_Work: TypeAlias = Callable[[_Stream], Awaitable[Json]]
-_Begin: TypeAlias = Callable[[_Place], Awaitable[_Work[_Stream]]]
+type _Work[Stream] = Callable[[Stream], Awaitable[Json]]
+type _Begin[Stream] = Callable[[_Place], Awaitable[_Work[Stream]]]
 
 
 @_session("/v1/jobs/{job}/exec")
@@ -467,13 +466,13 @@ def _relayed(request: Request, place: _Place, *more: tuple[str, str]) -> Request
     )
 
 
-def _attended(request: Request, place: _Place, run: _Work[_Stream]) -> _Work[_Stream]:
+def _attended[Stream](request: Request, place: _Place, run: _Work[Stream]) -> _Work[Stream]:
     """Make an interactive job count as attended for as long as a session lasts."""
     where = node_of(request).replicas.supervisor.surroundings(place.attempt)
     if where is None or (terminal := where.terminal) is None:
         return run
 
-    async def attended(stream: _Stream) -> Json:
+    async def attended(stream: Stream) -> Json:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(terminal.attend)
             result = await run(stream)
@@ -671,7 +670,7 @@ async def _prepare_copy(
         kept = root if account is None else str(sandbox / "work")  # the daemon stays out of an account's --workdir
         exists = await trio.to_thread.run_sync(os.path.isdir, kept, abandon_on_cancel=True)
         device = (await trio.to_thread.run_sync(os.stat, sandbox, abandon_on_cancel=True)).st_dev
-    except (OSError, ValueError):
+    except OSError, ValueError:
         exists = False
     if not exists:
         hint = "it has not started, its files were removed (see gpulayer job status), or --reuse has passed them on"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from itertools import accumulate
-from typing import Literal, TypeAlias, TypeVar
+from typing import Literal, TypeAlias
 
 from gpulayer.model.serving.histogram import Histogram
 
@@ -12,8 +12,7 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 PREFIX = "gpulayer_"
 
 Labels: TypeAlias = tuple[str, ...]
-Key = TypeVar("Key", bound=Labels)
-Samples: TypeAlias = Mapping[Key, float | None]
+type Samples[Key: Labels] = Mapping[Key, float | None]
 """By the values of their labels. None is unknown, and is omitted."""
 
 
@@ -26,13 +25,13 @@ class Exposition:
     def gauge(self, name: str, text: str, value: float) -> None:
         self.family("gauge", name, text, (), {(): value})
 
-    def gauges(self, name: str, text: str, labels: Labels, samples: Samples[Key]) -> None:
+    def gauges[Key: Labels](self, name: str, text: str, labels: Labels, samples: Samples[Key]) -> None:
         self.family("gauge", name, text, labels, samples)
 
-    def counters(self, name: str, text: str, labels: Labels, samples: Samples[Key]) -> None:
+    def counters[Key: Labels](self, name: str, text: str, labels: Labels, samples: Samples[Key]) -> None:
         self.family("counter", name, text, labels, samples)
 
-    def family(
+    def family[Key: Labels](
         self,
         kind: Literal["gauge", "counter", "histogram", "summary"],
         name: str,
@@ -45,7 +44,7 @@ class Exposition:
             if value is not None:
                 self.sample(name, value, _pairs(labels, values))
 
-    def histograms(
+    def histograms[Key: Labels](
         self, name: str, text: str, bounds: tuple[float, ...], labels: Labels, histograms: Mapping[Key, Histogram]
     ) -> None:
         self.family("histogram", name, text, labels, {})

@@ -146,7 +146,7 @@ async def _probed_by(node: NodeFacade, seen: NodeView, ports: list[int]) -> Peer
                 result["warnings"] = health.warnings
         except GpulayerError as error:
             result["error"] = "its version cannot run the test" if error.code == "not_found" else error.message
-        except (LookupError, TypeError, ValueError, msgspec.ValidationError):
+        except LookupError, TypeError, ValueError, msgspec.ValidationError:
             result["error"] = "its response is malformed"
         else:
             result["error"] = None

@@ -2,7 +2,7 @@
 
 import math
 import time
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, cast
 
 import msgspec
 import trio
@@ -27,8 +27,6 @@ from gpulayer.wire.api.responses.usage import (
     NodeSeriesJson,
     SeriesSteps,
 )
-
-T = TypeVar("T")
 
 JOB_ROWS_PATH = LOCAL_PREFIX + "job-rows"
 NODE_SERIES_PATH = LOCAL_PREFIX + "node-series"
@@ -116,7 +114,7 @@ async def peer_job_rows(request: Request) -> Response:
     return Response(msgspec.json.encode(given), media_type=JSON)
 
 
-def parsed_peer_body(request: Request, kind: type[T]) -> T:
+def parsed_peer_body[T](request: Request, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(body_of(request), type=kind)
     except msgspec.DecodeError as error:

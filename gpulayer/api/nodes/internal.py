@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import trio
@@ -35,8 +35,6 @@ from gpulayer.runtime.process.sandbox.replica_logs import Cursor, LogReader, new
 from gpulayer.runtime.process.sandbox.sandboxes import attempt_id
 from gpulayer.wire.api.fields import Json, parse_json
 from gpulayer.wire.peer.messages import RequestHead
-
-T = TypeVar("T")
 
 # Separate from the threads of this node's own readers, so that nodes that wait for each other cannot deadlock.
 _threads = trio.CapacityLimiter(2)
@@ -236,5 +234,5 @@ def _read_from_peer() -> Iterator[None]:
         raise InvalidRequest(f"malformed peer request: {error!r:.80}", hint="upgrade the older node") from error
 
 
-async def _in_thread(call: Callable[[], T]) -> T:
+async def _in_thread[T](call: Callable[[], T]) -> T:
     return await trio.to_thread.run_sync(call, limiter=_threads, abandon_on_cancel=True)

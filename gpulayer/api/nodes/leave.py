@@ -183,7 +183,7 @@ async def _leave_others(node: NodeFacade, body: LeaveBody, first: Json) -> Async
             return
         try:
             step, last_seen_at = await _step(node, body), trio.current_time()
-        except (Refused, Unreachable):  # there is no successor or no leader at the moment
+        except Refused, Unreachable:  # there is no successor or no leader at the moment
             if trio.current_time() - last_seen_at > WITHOUT_LEADER_SECONDS_MAX:
                 raise
             await trio.sleep(WAIT_SECONDS)

@@ -41,7 +41,7 @@ def main(request: dict[str, Any]) -> None:
         try:
             has_account = account_in(sandbox) is not None
             os.stat(sandbox / "work")
-        except (OSError, ValueError):
+        except OSError, ValueError:
             problem = "the directory has expired, was deleted, or --reuse has passed it on"
             _write(task_frame(index, problem=problem, code="expired"))
             continue

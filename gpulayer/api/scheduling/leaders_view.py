@@ -34,7 +34,7 @@ async def catch_up_with_leader(node: NodeFacade) -> LeadersView:
     try:
         with trio.fail_after(LEADER_SECONDS_MAX):
             view = msgspec.json.decode(await ask_node(node.peers, leader.id, head), type=LeadersView)
-    except (trio.TooSlowError, GpulayerError, msgspec.DecodeError):
+    except trio.TooSlowError, GpulayerError, msgspec.DecodeError:
         return LeadersView()
     for tasks in view.tasks:
         node.peers.take_tasks(tasks)

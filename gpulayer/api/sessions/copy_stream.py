@@ -10,7 +10,6 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
-from typing import TypeVar
 
 import trio
 from starlette.responses import Response
@@ -34,15 +33,13 @@ from gpulayer.model.jobs.session import (
 from gpulayer.runtime.net.channels import Channel
 from gpulayer.wire.api.fields import Json
 
-T = TypeVar("T")
-
 # An upload whose client has vanished must release its staging directory for that client's next try.
 UPLOADER_GONE_SECONDS = 30.0
 # The server limits the sessions. A further limit could leave a session with only one of its two directions.
 _threads = trio.CapacityLimiter(math.inf)
 
 
-async def in_thread(work: Callable[[], T], *, abandon_on_cancel: bool = True) -> T:
+async def in_thread[T](work: Callable[[], T], *, abandon_on_cancel: bool = True) -> T:
     return await trio.to_thread.run_sync(work, limiter=_threads, abandon_on_cancel=abandon_on_cancel)
 
 
@@ -222,7 +219,7 @@ class _LoopChannel:
         message = {"type": "http.response.body", "body": data, "more_body": bool(data)}
         trio.from_thread.run(self._call, partial(self._send, message))
 
-    async def _call(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def _call[T](self, call: Callable[[], Awaitable[T]]) -> T:
         with trio.CancelScope() as scope:
             self._calls.add(scope)
             try:

@@ -77,7 +77,7 @@ async def save_or_release(source: Source, is_held: bool, stream: CopyStream) -> 
     """Save a replica that its client has held. The service must not stay down because that client has gone."""
     try:
         return await save(source, is_held, stream)
-    except (trio.Cancelled, Unreachable):
+    except trio.Cancelled, Unreachable:
         with trio.move_on_after(RELEASE_SECONDS_MAX) as scope:
             scope.shield = True
             await _release(source.node, source.attempt.replica)

@@ -136,7 +136,7 @@ def _new_client(url: str, ca_pem: str, env: Mapping[str, str]) -> httpx.AsyncCli
     headers = {"User-Agent": f"gpulayer/{__version__}", "Accept": "application/json", "Accept-Encoding": "identity"}
     try:
         way = outbound(url, env, ca_pem)
-    except (ssl.SSLError, ValueError, TypeError):
+    except ssl.SSLError, ValueError, TypeError:
         hint = "a certificate starts with -----BEGIN CERTIFICATE"
         raise InvalidRequest("ca_pem: not a PEM certificate", hint=hint, field="ca_pem") from None
     return httpx.AsyncClient(timeout=None, headers=headers, **way.httpx_options())
@@ -178,7 +178,7 @@ def _exchange_error(status: int, reply: Json | None, secrets: Iterable[str]) -> 
 def _object_in(content: bytes) -> Json | None:
     try:
         document = json.loads(content)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return document if isinstance(document, dict) else None
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -16,8 +15,6 @@ from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.retention import Removal
-
-T = TypeVar("T")
 
 JOBS_PATH = "/v1/local/pruned/jobs"
 FILES_PATH = "/v1/local/pruned/files"
@@ -73,7 +70,7 @@ async def prune_files(node: NodeFacade, query: FilesQuery, only: NodeId | None =
     return {peer: [files for part in parts for files in part[peer]] for peer in complete}
 
 
-async def _ask_all(node: NodeFacade, request: Callable[[NodeId], Awaitable[T]]) -> dict[NodeId, T]:
+async def _ask_all[T](node: NodeFacade, request: Callable[[NodeId], Awaitable[T]]) -> dict[NodeId, T]:
     answers = {}
 
     async def ask_one(peer: NodeId) -> None:

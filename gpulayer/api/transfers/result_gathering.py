@@ -166,7 +166,7 @@ async def _list_everywhere(
                 kept[other] = msgspec.json.decode(answer, type=list[Kept])
             except NotFound:
                 silent[other] = f"{name} runs an older release"
-            except (GpulayerError, trio.TooSlowError, msgspec.DecodeError):
+            except GpulayerError, trio.TooSlowError, msgspec.DecodeError:
                 silent[other] = f"{name} does not respond"
 
     async with trio.open_nursery() as nursery:

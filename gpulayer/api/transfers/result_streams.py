@@ -128,7 +128,7 @@ def serve_results(sandboxes: Sandboxes, link: BlobLink) -> None:
     link.send_sized(problem.encode())
 
 
-def _output(root: Path, asked: ReadRequest, passed: deque[int] | None) -> Generator[bytes, None, None]:
+def _output(root: Path, asked: ReadRequest, passed: deque[int] | None) -> Generator[bytes]:
     """Yield the reader's output, and empty pieces while it is silent. Raises Refused."""
     request = msgspec.to_builtins(asked) | {"root": str(root), "passes_files": passed is not None}
     process, output = start_helper("gpulayer.api.remote.result_reader")

@@ -1,7 +1,7 @@
 """Collect one path from every task of a batch job, and serve the other nodes' part of that (result_gathering.py)."""
 
 from itertools import chain
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Struct
@@ -23,8 +23,6 @@ from gpulayer.model.jobs.session import MEDIA_TYPE, RESUME_HEADER
 from gpulayer.runtime.process.sandbox.sandboxes import attempt_id
 from gpulayer.wire.api.fields import Json, invalid
 from gpulayer.wire.api.schema import doc
-
-T = TypeVar("T")
 
 _INDICES = "^[0-9]{1,5}(?:-[0-9]{1,5})?(?:,[0-9]{1,5}(?:-[0-9]{1,5})?)*$"
 
@@ -113,7 +111,7 @@ async def peer_result_read(request: Request) -> Response:
     return CopyResponse(work)
 
 
-def _decoded(request: Request, kind: type[T]) -> T:
+def _decoded[T](request: Request, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(body_of(request), type=kind)
     except msgspec.DecodeError as error:

@@ -1,6 +1,6 @@
 """Keep a job's results, release them, and serve the nodes' requests about them (retention_requests.py)."""
 
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Struct
@@ -36,8 +36,6 @@ from gpulayer.model.state.features import level_of
 from gpulayer.wire.api.jobs import results_to_json
 from gpulayer.wire.api.responses.job_actions import KeptJson
 from gpulayer.wire.api.schema import doc
-
-T = TypeVar("T")
 
 
 class KeepBody(Struct, frozen=True):
@@ -135,7 +133,7 @@ async def peer_prune_files(request: Request) -> Response:
     return _encoded(await node_of(request).disk.prune_files(_decoded(request, FilesQuery)))
 
 
-def _decoded(request: Request, kind: type[T]) -> T:
+def _decoded[T](request: Request, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(body_of(request), type=kind)
     except msgspec.DecodeError as error:

@@ -64,7 +64,7 @@ async def with_spans(node: NodeFacade, plan: CollectionPlan) -> CollectionPlan:
                 with trio.fail_after(SPANS_SECONDS_MAX):
                     answer = await ask_node(node.peers, other, peer_head(SPANS_PATH, asked))
                 times[other] = msgspec.json.decode(answer, type=dict[JobId, Times])
-            except (GpulayerError, trio.TooSlowError, msgspec.DecodeError):
+            except GpulayerError, trio.TooSlowError, msgspec.DecodeError:
                 return  # it is down, or runs an older release
 
     async with trio.open_nursery() as nursery:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 from urllib.parse import unquote
 
 import msgspec
@@ -30,8 +29,6 @@ from gpulayer.runtime.weights.hub import OUTAGES, Listing, Token
 from gpulayer.wire.peer.messages import RequestHead
 from gpulayer.wire.peer.weights import NEEDED_PATH, SETS_PATH
 
-T = TypeVar("T")
-
 PEER_SECONDS_MAX = 8.0
 HOLDERS_ASKED_MAX = 3
 # A node's record reaches the leader within this time of its upload's end.
@@ -40,7 +37,7 @@ _PACKS_LEVEL = level_of("Manifest.packs")
 _WITH_PACKS = Manifest(reference="", packs=(Pack("", 0, "", 0, 0),))
 
 
-async def ask(node: NodeFacade, peer: NodeId, method: str, path: str, kind: type[T], body: object = None) -> T:
+async def ask[T](node: NodeFacade, peer: NodeId, method: str, path: str, kind: type[T], body: object = None) -> T:
     """Send another node a request about weights. Raises GpulayerError."""
     content = b"" if body is None else msgspec.json.encode(body)
     headers = (("content-type", "application/octet-stream"),) if content else ()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
 from gpulayer.cli.access.people_report import note_all
@@ -19,7 +19,6 @@ from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refus
 if TYPE_CHECKING:
     from gpulayer.wire.api.responses.people import PeopleJson
 
-_Result = TypeVar("_Result")
 # So many of the longest names fit into the query.
 _NAMES_PER_REQUEST = 30
 
@@ -126,8 +125,8 @@ def _obstacle(person: Listed, checked: PeopleJson, marked: set[str]) -> str:
     return ""
 
 
-def for_each(
-    names: Sequence[str], change: Callable[[str], _Result], show: Callable[[_Result], None], *, json: bool
+def for_each[Result](
+    names: Sequence[str], change: Callable[[str], Result], show: Callable[[Result], None], *, json: bool
 ) -> None:
     """Change each person. One person's refusal does not stop the others, but an unreachable cluster does."""
     results = []
@@ -153,11 +152,11 @@ def for_each(
         raise Refused(message, hint="repeat the command for only those people")
 
 
-def change_people(
+def change_people[Result](
     client: Client,
     arguments: Sequence[str],
-    change: Callable[[str], _Result],
-    show: Callable[[_Result], None],
+    change: Callable[[str], Result],
+    show: Callable[[Result], None],
     *,
     json: bool,
     locks_out: bool = False,

@@ -165,7 +165,7 @@ def _answer(gateway: httpx.Client, model: str, history: list[dict[str, str]]) ->
     pieces: list[str] = []
     body = json.dumps({"model": model, "messages": history, "stream": True})
 
-    def lines() -> Generator[str, None, None]:
+    def lines() -> Generator[str]:
         headers = {"Content-Type": "application/json"}
         with gateway.stream("POST", "chat/completions", content=body, headers=headers) as response:
             if not response.is_success:
@@ -197,7 +197,7 @@ def _print_delta(data: str) -> str:
         # A model's output must not control the terminal.
         for text, file in ((thought, sys.stderr), (content, sys.stdout)):
             print("\n".join(escaped(each.expandtabs()) for each in text.split("\n")), end="", file=file, flush=True)
-    except (ValueError, LookupError, TypeError, AttributeError):
+    except ValueError, LookupError, TypeError, AttributeError:
         raise _refusal(data.encode(), 200) from None
     return str(content)
 

@@ -145,13 +145,13 @@ def job_rerun(
     return _follow_submitted(client, again, spec, wait_seconds, tasks=response["tasks"])
 
 
-def _note_rerun(response: "RerunJobJson", *, resume: bool) -> None:
+def _note_rerun(response: RerunJobJson, *, resume: bool) -> None:
     tasks = "" if response["tasks"] is None else f"{counted(response['tasks'], 'task')} of "
     verb = "resuming" if resume else "rerunning"
     note(f"{verb} {tasks}{response['name']}; the earlier job remains available as {response['rerun_of']}")
 
 
-def _note_models(response: "RerunJobJson") -> None:
+def _note_models(response: RerunJobJson) -> None:
     """Say which of the models that were served from the earlier run get the new weights."""
     for model in response.get("awaited_by", ()):  # absent before 0.7.0
         note(f"{model} gets the weights of this run")
@@ -160,7 +160,7 @@ def _note_models(response: "RerunJobJson") -> None:
 
 
 def _follow_submitted(
-    client: Client, job: Job, spec: "Specification", wait_seconds: float | None, *, tasks: int | None
+    client: Client, job: Job, spec: Specification, wait_seconds: float | None, *, tasks: int | None
 ) -> int:
     """Follow the new job as `submit` would have, and return the command's exit code."""
     from gpulayer.cli.jobs.follow import until_ended, until_ready
@@ -337,7 +337,7 @@ def _print_report(report: Report, *, free: bool, dry_run: bool, json: bool, node
         note(f"without --free, this keeps {_counted_snapshots(snapshots)}")
 
 
-def _note_staying(jobs: "list[StayingJobJson]", *, dry_run: bool) -> None:
+def _note_staying(jobs: list[StayingJobJson], *, dry_run: bool) -> None:
     for job in jobs[:STAYING_SHOWN_MAX]:
         if "kept_until_utc" in job:
             note(
@@ -395,18 +395,18 @@ def _size_of(removals: Collection[Removal]) -> str:
     return size if all(each.is_fully_measured for each in removals) else f"over {size}"
 
 
-def _may_have_files(job: "PrunedJobJson") -> bool:
+def _may_have_files(job: PrunedJobJson) -> bool:
     return bool(job["unanswered"]) or any(files["bytes"] for files in job["files"])
 
 
-def _owners_of(jobs: "list[PrunedJobJson]") -> str:
+def _owners_of(jobs: list[PrunedJobJson]) -> str:
     counts = Counter(job["owner"] for job in jobs if job["owner"])
     if not counts:
         return ""
     return ": " + ", ".join(f"{count} of {owner}" for owner, count in counts.most_common())
 
 
-def _note_files(jobs: "list[PrunedJobJson]", *, free: bool, dry_run: bool) -> None:
+def _note_files(jobs: list[PrunedJobJson], *, free: bool, dry_run: bool) -> None:
     left = Counter[str]()
     freed = Counter[str]()
     for job in jobs:

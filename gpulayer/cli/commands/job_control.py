@@ -434,7 +434,7 @@ def _cancel_of_owner(client: Client, owner: str, *, force: bool) -> tuple[list[C
     failed: list[GpulayerError] = []
     try:
         cancelled = client.cancel_jobs(owner, force=force, progress=progress)
-    except (NotFound, Refused, PermissionDenied):
+    except NotFound, Refused, PermissionDenied:
         # The daemon is older, its cluster has a lower feature level, or a user may cancel only some of these jobs.
         handles = [Job(client, each["id"], each["name"]) for each in client.jobs(owner=owner)]
         cancelled, failed = _cancel_each(client, handles, force=force, progress=progress)

@@ -89,7 +89,7 @@ def job_ssh_proxy(host: str, user: str, key: str, /, *, connection: Connection =
     try:
         with open(key) as file:
             public_key = file.readline(4096).strip()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         public_key = ""
     if not public_key.startswith("ssh-"):
         raise InvalidRequest(f"cannot read a public key from {key}", hint="run gpulayer job ssh-config again")

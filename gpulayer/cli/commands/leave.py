@@ -104,7 +104,7 @@ def _print_what_ends(client: Client) -> None:
         nodes, jobs = client.nodes(), client.jobs("live")
         own = next(node for node in nodes if node["is_self"])
         here = Counter(replica["job"] for replica in client.node(own["id"])["replicas"])
-    except (GpulayerError, StopIteration):
+    except GpulayerError, StopIteration:
         return  # the leave request will report the error
     ending = [job for job in jobs if here[job["id"]] or len(nodes) == 1]
     for job in ending[:JOBS_NAMED_MAX]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Annotated, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Annotated, TypeAlias
 
 from gpulayer.cli.access.classes import change_people
 from gpulayer.cli.access.people_report import (
@@ -43,7 +43,6 @@ _Name: TypeAlias = Annotated[str, Parameter(help="The person's name, as gpulayer
 _Names: TypeAlias = Annotated[
     str, Parameter(help="A name from gpulayer cluster people, or several as alice,bob, team:NAME or @FILE.")
 ]
-_Result = TypeVar("_Result")
 
 
 @Help(
@@ -246,11 +245,11 @@ def cluster_link_person(name: _Name, owner: str, /, *, json: Json = False, conne
     print_json(person) if json else note(f"{name} is now {owner}, and must sign in again")
 
 
-def _change(
+def _change[Result](
     client: Client,
     names: str,
-    change: Callable[[str], _Result],
-    show: Callable[[_Result], None],
+    change: Callable[[str], Result],
+    show: Callable[[Result], None],
     *,
     json: bool,
     locks_out: bool = False,

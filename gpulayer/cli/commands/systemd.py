@@ -429,7 +429,7 @@ def _save_settings(path: Path, settings: Mapping[str, Any]) -> None:
 def _read(path: Path) -> _Saved | None:
     try:
         return path.read_text(encoding="utf-8-sig", errors="surrogateescape"), path.stat().st_mode & 0o777
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError as error:
         raise GpulayerError(f"cannot read {path}: {error.strerror}", hint="fix that, or move it away") from error

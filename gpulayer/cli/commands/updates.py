@@ -156,7 +156,7 @@ def job_update(
             note_kept_files(handle.status(), str(shipped))
 
 
-def _fitted_to(spec: "Specification", given: dict[str, Any], dropped_secrets: list[str]) -> dict[str, Any]:
+def _fitted_to(spec: Specification, given: dict[str, Any], dropped_secrets: list[str]) -> dict[str, Any]:
     """Check and complete the changes whose meaning depends on the job's current specification."""
     changes = dict(given)
     if changes.get("check"):
@@ -200,7 +200,7 @@ def _note_likely_mistakes(replacement: JobRequest | None, changes: dict[str, Any
         note(f"note: {text}")
 
 
-def _report_batch(response: "UpdatedJson", *, json: bool) -> None:
+def _report_batch(response: UpdatedJson, *, json: bool) -> None:
     """Report the update of a batch job. It replaces no replica, so there is nothing to follow."""
     if json:
         print_json(response)
@@ -210,7 +210,7 @@ def _report_batch(response: "UpdatedJson", *, json: bool) -> None:
         note(f"{response['name']} is unchanged")
 
 
-def _secrets_after(spec: "Specification", dropped: list[str], added: list[str] | None) -> list[str] | None:
+def _secrets_after(spec: Specification, dropped: list[str], added: list[str] | None) -> list[str] | None:
     """Return the job's references without those that have a `dropped` name or variable, and with the `added` ones."""
     old = spec.get("secrets", [])
     for item in dropped:
@@ -272,14 +272,14 @@ def _changes(given: dict[str, Any], unset: tuple[str, ...]) -> dict[str, Any]:
     return changes
 
 
-def _note_removed(before: "Specification", after: "Specification") -> None:
+def _note_removed(before: Specification, after: Specification) -> None:
     """Name the values that a repeatable option loses. The response names only the option."""
     kept = set(_repeated_options(after))
     if removed := [each for each in _repeated_options(before) if each not in kept]:
         note(f"note: the new revision removes {', '.join(removed)}; to keep a value, name it in the update too")
 
 
-def _repeated_options(spec: "Specification") -> Iterator[str]:
+def _repeated_options(spec: Specification) -> Iterator[str]:
     """Yield the values of the list options as flags. A header may hold a credential, so only its name is shown."""
     values = dict(spec)
     for option in OPTIONS.values():
@@ -291,8 +291,8 @@ def _repeated_options(spec: "Specification") -> Iterator[str]:
 
 def _follow_update(
     job: Job,
-    before: "JobStatusJson",
-    response: "UpdatedJson",
+    before: JobStatusJson,
+    response: UpdatedJson,
     wait_seconds: float | None,
     *,
     detach: bool,
@@ -422,7 +422,7 @@ def job_give(
         _note_given_results(before, after, response, json=json)
 
 
-def _note_given_results(before: "JobStatusJson", after: "JobStatusJson", given: "UpdatedJson", *, json: bool) -> None:
+def _note_given_results(before: JobStatusJson, after: JobStatusJson, given: UpdatedJson, *, json: bool) -> None:
     """Raises Refused if a node has not given the files to the new owner's account."""
     name, id, owner = after["name"], after["id"], after["owner"]
     if json:
@@ -448,7 +448,7 @@ def _note_given_results(before: "JobStatusJson", after: "JobStatusJson", given: 
         note(f"or load them into a notebook or stateful service with: gpulayer job files NAME --load {id}")
 
 
-def _note_given_files(files: "GivenFilesJson") -> None:
+def _note_given_files(files: GivenFilesJson) -> None:
     if files["given"]:
         note(f"given: {', '.join(files['given'])}")
     if files["held_back"]:
@@ -486,7 +486,7 @@ def job_history(job: JobName, /, *, json: Json = False, connection: Connection =
     print_table(("REVISION", "STATE", "AGE", "CHANGED", "REASON"), rows, names=("REVISION",))
 
 
-def _notes_of_revision(revision: "ListedRevision") -> tuple[str, ...]:
+def _notes_of_revision(revision: ListedRevision) -> tuple[str, ...]:
     notes = [f"weights from {each['text']}" for each in revision.get("weight_sources", ())]  # absent before 0.7.0
     if revision.get("weights_are_gone"):  # absent before 0.9.0
         notes.append("its weights are gone")

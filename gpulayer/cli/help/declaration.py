@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 from msgspec import Struct
 
 from gpulayer.cli.command_tree import COMMANDS, GROUPS, function_at
 
-_Command = TypeVar("_Command", bound=Callable[..., object])
 _DECLARED: dict[Callable[..., object], Help] = {}
 
 
@@ -25,7 +23,7 @@ class Help(Struct, frozen=True, kw_only=True):
     sections: Mapping[str, str] = {}
     """The command's own options in `--help`, by title. A job option declares its section as `group`."""
 
-    def __call__(self, function: _Command) -> _Command:
+    def __call__[Command: Callable[..., object]](self, function: Command) -> Command:
         _DECLARED[function] = self
         return function
 

@@ -324,7 +324,7 @@ def _path_of_daemon(client: Client) -> str | None:
         pid = client.daemon_pid()
         with open(f"/proc/{pid}/environ", "rb") as file:
             variables = file.read().split(b"\0")
-    except (OSError, GpulayerError):
+    except OSError, GpulayerError:
         return None
     found = [variable for variable in variables if variable.startswith(b"PATH=")]
     return os.fsdecode(found[0].removeprefix(b"PATH=")) if found else None

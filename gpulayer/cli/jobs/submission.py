@@ -152,8 +152,8 @@ def submit_request(
     detach: bool,
     json: bool,
     dry_run: bool = False,
-    follow_start: "FollowStart | None" = None,
-    begin: "datetime | None" = None,
+    follow_start: FollowStart | None = None,
+    begin: datetime | None = None,
 ) -> int:
     """Without a `client`, the job runs locally."""
     if client is None:
@@ -193,7 +193,7 @@ def submit_request(
     return code
 
 
-def _announce(job: Job, response: "SubmittedJson", spec: JobSpec) -> None:
+def _announce(job: Job, response: SubmittedJson, spec: JobSpec) -> None:
     """Print what the submission has to say before the job is followed."""
     if spec.kind == "batch" and not spec.interactive:
         # This command may be killed while the job goes on, and then nothing else would have named the job.
@@ -244,7 +244,7 @@ def _submit_locally(
     *,
     dry_run: bool,
     json: bool,
-    follow_start: "FollowStart | None",
+    follow_start: FollowStart | None,
 ) -> int:
     from gpulayer.cli.optional_calls import local_client, run_locally
 
@@ -282,7 +282,7 @@ def _without_gateway(spec: JobSpec) -> JobSpec:
     return replace(spec, replicas=replicas, **defaults)
 
 
-def _send_request(client: Client, request: JobRequest, begin: "datetime | None") -> "SubmittedJson":
+def _send_request(client: Client, request: JobRequest, begin: datetime | None) -> SubmittedJson:
     try:
         return client.submit_document(request, begin=begin)
     except KeyboardInterrupt:
@@ -292,7 +292,7 @@ def _send_request(client: Client, request: JobRequest, begin: "datetime | None")
         ) from None
 
 
-def print_detached(response: "SubmittedJson", *, json: bool) -> int:
+def print_detached(response: SubmittedJson, *, json: bool) -> int:
     if json:
         print_json(response)
     else:
@@ -302,13 +302,13 @@ def print_detached(response: "SubmittedJson", *, json: bool) -> int:
     return 0
 
 
-def print_idle_gpus(response: "SubmittedJson") -> None:
+def print_idle_gpus(response: SubmittedJson) -> None:
     """Print the warning that reserved GPUs stay idle, which following a job does not show."""
     if (warning := response.get("warning")) and warning["code"] == QUEUED.code:
         _print_warning(warning)
 
 
-def print_notes(response: "SubmittedJson") -> None:
+def print_notes(response: SubmittedJson) -> None:
     for text in response.get("notes", ()):  # absent before 0.7.0
         note(f"note: {text}")
 
@@ -342,7 +342,7 @@ def _restarts_forever(request: JobRequest) -> bool:
     return request.spec.max_restarts is None and request.spec.restart == "always"
 
 
-def _is_shown_while_waiting(warning: "ReasonJson", spec: JobSpec) -> bool:
+def _is_shown_while_waiting(warning: ReasonJson, spec: JobSpec) -> bool:
     """Return whether following the job shows this warning anyway."""
     if warning["code"] in (DEPENDENCY_FAILED.code, QUEUED.code):
         return False
@@ -352,7 +352,7 @@ def _is_shown_while_waiting(warning: "ReasonJson", spec: JobSpec) -> bool:
     return not (spec.nodes and warning["code"] == NO_CAPACITY.code)
 
 
-def _print_warning(reason: "ReasonJson | None") -> None:
+def _print_warning(reason: ReasonJson | None) -> None:
     """Print the response's warning, such as why the job cannot start until a user intervenes."""
     if reason:
         waits = (
@@ -377,7 +377,7 @@ def _check_bundle(request: JobRequest) -> None:
     note(f"bundle: {counted(files, 'file')}, {format_bytes(size)}, not uploaded{largest}")
 
 
-def print_dry_run(found: "DryRunJson", *, json: bool) -> int:
+def print_dry_run(found: DryRunJson, *, json: bool) -> int:
     """Print a dry run. Returns 0 if the job fits, and otherwise 1, without an error message."""
     if json:
         print_json(found)

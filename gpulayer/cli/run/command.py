@@ -224,7 +224,7 @@ def _run(
     return 0
 
 
-def _models_need_the_gpu(client: Client, with_gpu: Run, keys: Mapping[str, Any], nodes: "list[SurveyedNode]") -> bool:
+def _models_need_the_gpu(client: Client, with_gpu: Run, keys: Mapping[str, Any], nodes: list[SurveyedNode]) -> bool:
     if not with_gpu.request.spec.uses:
         return False
     from gpulayer.cli.run.default_gpu import models_need_the_gpu
@@ -259,7 +259,7 @@ def _with_forced_gpus(wanted: Run) -> JobSpec:
     return replace(spec, env=tuple(sorted({**forced, **dict(spec.env)}.items()))) if forced else spec
 
 
-def _begin_of(keys: Mapping[str, Any]) -> "datetime | None":
+def _begin_of(keys: Mapping[str, Any]) -> datetime | None:
     if "begin" not in keys:
         return None
     from datetime import UTC, datetime
@@ -269,7 +269,7 @@ def _begin_of(keys: Mapping[str, Any]) -> "datetime | None":
     return datetime.fromtimestamp(utc_of(keys["begin"], keys.get("timezone")), UTC)
 
 
-def _find_nodes(client: Client, connection: Connection, wanted: Run, *, may_start_daemon: bool) -> "list[SurveyedNode]":
+def _find_nodes(client: Client, connection: Connection, wanted: Run, *, may_start_daemon: bool) -> list[SurveyedNode]:
     transport = transport_of(client)
     try:
         return origin.find_nodes(transport, wanted.request.spec)

@@ -77,7 +77,7 @@ def follow(
         shows_output = tasks is None or tasks <= _MERGED_TASKS_MAX
         with handling({} if os.isatty(1) else {signal.SIGHUP: OutputWriter(lambda: None).hang_up}):
             return until_ended(job, wait_seconds, replicas=spec.replicas, tasks=tasks, in_foreground=shows_output)
-    except (KeyboardInterrupt, Interrupted):
+    except KeyboardInterrupt, Interrupted:
         _cancel(job)
         _die_of(signal.SIGINT)
 
@@ -204,7 +204,7 @@ class _Attempts:
         try:
             with closing(open_session(self._client, self._job.id, "streams", {"attempt": self._attempt})) as session:
                 return self._relay.run(session, self._deadline)
-        except (NotFound, Refused):
+        except NotFound, Refused:
             return "cut"
         except Unreachable as error:
             if error.code != "no_answer" and self._reported_outage_at != self._relay.received:
@@ -301,7 +301,7 @@ def _cancel(job: Job) -> None:
         note(f"gpulayer: cancelled {job.name}")
     except Refused:
         pass  # it has ended
-    except (GpulayerError, KeyboardInterrupt):
+    except GpulayerError, KeyboardInterrupt:
         note(f"gpulayer: job {job.name} could not be cancelled; {_next_steps(job)}")
 
 

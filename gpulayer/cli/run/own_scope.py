@@ -41,6 +41,6 @@ def _succeeds(command: Sequence[str], environment: Mapping[str, str]) -> bool:
         done = subprocess.run(
             command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, timeout=PROBE_SECONDS_MAX
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False
     return done.returncode == 0

@@ -10,12 +10,10 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from gpulayer.model.ids import JobId
 from gpulayer.model.serving.gateway import EXPOSED_MAX
-
-K = TypeVar("K")
 
 STEP_SECONDS: Final = 10
 STEPS_MAX: Final = 360
@@ -48,7 +46,7 @@ class Track:
             yield self.steps[place], self._values[place * self._width : (place + 1) * self._width].tolist()
 
 
-class Tracks(Generic[K]):
+class Tracks[K]:
     """A bounded number of tracks. A new subject displaces the one that has gone longest without a row."""
 
     def __init__(self, count_max: int = TRACKS_MAX) -> None:

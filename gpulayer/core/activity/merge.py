@@ -88,7 +88,7 @@ class JobTotals:
             for age, row in given:
                 if pending <= age < lacking:
                     before = totals.get(end - age)
-                    totals[end - age] = array("d", row if before is None else list(map(add, before, row)))
+                    totals[end - age] = array("d", row if before is None else list(map(add, before, row, strict=False)))
         self._fetched[node] = end - min(pending, lacking)
 
     def recent_traffic(self, end: int) -> Row:

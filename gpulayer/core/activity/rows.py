@@ -60,8 +60,8 @@ def traffic_rows(before: Mapping[JobId, Traffic], after: Mapping[JobId, Traffic]
             rows[job] = (
                 (new.requests - old.requests) / seconds,
                 (new.errors - old.errors) / seconds,
-                *map(sub, new.duration.counts, old.duration.counts),
-                *map(sub, new.first_byte.counts, old.first_byte.counts),
+                *map(sub, new.duration.counts, old.duration.counts, strict=False),
+                *map(sub, new.first_byte.counts, old.first_byte.counts, strict=False),
             )
     return rows
 

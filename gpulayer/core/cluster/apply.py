@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -98,8 +98,7 @@ from gpulayer.model.state.event import Event
 # Event.seq is index * 1000 + k, so one number orders the feed.
 EVENTS_PER_ENTRY_MAX = 1000
 
-_Command = TypeVar("_Command", bound=cmd.Command)
-_Handler: TypeAlias = Callable[[ClusterState, _Command], Applied]
+type _Handler[Command: cmd.Command] = Callable[[ClusterState, Command], Applied]
 
 __all__ = ["Accepted", "Applied", "Rejected", "apply", "check"]
 
@@ -196,7 +195,7 @@ def _set_schedule(state: ClusterState, command: cmd.SetSchedule) -> Applied:
     return refusal or schedules.set_schedule(state, command)
 
 
-def _handles(kind: type[_Command], handler: _Handler[_Command]) -> tuple[type, _Handler[Any]]:
+def _handles[Command: cmd.Command](kind: type[Command], handler: _Handler[Command]) -> tuple[type, _Handler[Any]]:
     """Return a row of the table. The type checker verifies that the handler takes this kind of command."""
     return kind, handler
 

@@ -5,14 +5,11 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TypeVar
 
 import msgspec
 
-T = TypeVar("T", bound=msgspec.Struct)
 
-
-def read_facts(kind: type[T], lines: Iterable[str | bytes]) -> T:
+def read_facts[T: msgspec.Struct](kind: type[T], lines: Iterable[str | bytes]) -> T:
     """Merge the lines that are valid facts. A driver may print anything in between."""
     facts = kind()
     merged = dict[str, object]()

@@ -5,13 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from statistics import median
-from typing import TypeVar
 
 from msgspec import Struct
 
 from gpulayer.model.nodes.finding import Finding
-
-K = TypeVar("K")
 
 # Half the PCIe lanes, or the previous generation, halves the speed. A remote NUMA node costs less than this.
 SLOW_RATIO = 0.6
@@ -190,7 +187,7 @@ def _is_another(reported: str, assigned: str) -> bool:
     return bool(reported and found and (found[1] or found[2]).replace("-", "").lower() != reported.lower())
 
 
-def slow_ones(speeds: Mapping[K, float]) -> dict[K, float]:
+def slow_ones[K](speeds: Mapping[K, float]) -> dict[K, float]:
     """Return the GPUs that copy much more slowly than their siblings, each with the siblings' median speed."""
     slow = {}
     for key, speed in speeds.items():

@@ -63,7 +63,7 @@ def counts_of_completion(body: bytes) -> FoundCounts | None:
     """Return the counts of a whole response in OpenAI's format, or None for any other. This is quicker than a scan."""
     try:
         usage = _decode_completion(body).usage
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         return None
     details = usage.prompt_tokens_details
     output = _with_thinking(usage.completion_tokens, usage.prompt_tokens, usage.total_tokens or 0)

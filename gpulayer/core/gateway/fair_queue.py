@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import chain
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 
 class Waiting(Protocol):
@@ -16,10 +16,7 @@ class Waiting(Protocol):
     is_background: bool
 
 
-T = TypeVar("T", bound=Waiting)
-
-
-class FairQueue(Generic[T]):
+class FairQueue[T: Waiting]:
     """The caller calls `finished` once for each `started`, whether or not the call has waited."""
 
     def __init__(self) -> None:

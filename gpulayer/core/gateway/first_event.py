@@ -100,7 +100,7 @@ class FirstEvent:
     def _of_json(self, text: bytes) -> Verdict:
         try:
             found = _decode(text)
-        except (msgspec.DecodeError, ValueError, RecursionError):
+        except msgspec.DecodeError, ValueError, RecursionError:
             return "answer"
         if found.error or found.object == "error" or found.type in _ERROR_TYPES:
             self.cause = cause_in(text)
@@ -113,7 +113,7 @@ def _is_opening_chunk(text: bytes) -> bool:
     """Return whether a chat's chunk only announces the role, or has no choice yet, like Azure's first."""
     try:
         chunk = _decode_chunk(text)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return False
     if not chunk.choices:
         return not chunk.usage

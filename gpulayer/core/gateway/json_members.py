@@ -9,10 +9,9 @@ import json
 import re
 from collections.abc import Generator, Iterator
 from itertools import accumulate
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
-_T = TypeVar("_T")
-Steps: TypeAlias = Generator[None, None, _T]
+type Steps[T] = Generator[None, None, T]
 """Work that pauses often, so that its caller can do something else in between."""
 
 PIECE_BYTES: Final = 4096
@@ -34,13 +33,13 @@ class TooManyMembers(Exception):
     pass
 
 
-def finished(steps: Steps[_T]) -> _T:
+def finished[T](steps: Steps[T]) -> T:
     """Take all steps at once."""
     try:
         while True:
             next(steps)
     except StopIteration as end:
-        result: _T = end.value
+        result: T = end.value
         return result
 
 

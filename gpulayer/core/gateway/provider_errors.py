@@ -87,7 +87,7 @@ def with_cause(text: str, cause: str) -> str:
 def _error_in(body: bytes) -> dict[str, Any]:
     try:
         found = msgspec.json.decode(body)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return {}
     if isinstance(found, list) and found:  # Gemini
         found = found[0]

@@ -12,7 +12,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from hashlib import blake2b
 from itertools import pairwise
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 from zlib import crc32
 
 import msgspec
@@ -36,7 +36,6 @@ MEDIA_CHARACTER: Final = rb"[A-Za-z0-9+/=\\]"
 
 Parts: TypeAlias = Sequence[bytes | bytearray | memoryview]
 """A body to send, in order."""
-_T = TypeVar("_T")
 
 
 class _Prompt(Struct):
@@ -124,7 +123,7 @@ class Body:
                 return (msgspec.json.encode({**_OBJECT.decode(self.data), **fields}),)
             except msgspec.DecodeError:
                 return (json.dumps({**json.loads(self.data), **fields}).encode(),)
-        except (ValueError, TypeError, RecursionError):
+        except ValueError, TypeError, RecursionError:
             return (self.data,)
 
 
@@ -191,7 +190,7 @@ def _replace_media(match: re.Match[bytes]) -> bytes:
     return match.string[match.start() : match.start(1)] + media_placeholder(crc32(match[1]))
 
 
-def _decode(decoder: Decoder[_T], body: bytes | bytearray) -> _T | None:
+def _decode[T](decoder: Decoder[T], body: bytes | bytearray) -> T | None:
     try:
         try:
             return decoder.decode(body)
@@ -199,5 +198,5 @@ def _decode(decoder: Decoder[_T], body: bytes | bytearray) -> _T | None:
             # A client that cuts a string within an emoji sends half a surrogate pair, which most servers accept.
             # So they do with the infinities that Python's json module writes.
             return decoder.decode(_NOT_FINITE.sub(b"0", _SURROGATE.sub(rb"\\u4e", body)))
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return None

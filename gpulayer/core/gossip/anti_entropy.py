@@ -17,15 +17,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from hashlib import sha256
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import Struct
 
 from gpulayer.core.gossip.messages import Digest, Pull, SyncDigests
 from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.member import MemberState
-
-M = TypeVar("M")
 
 BUCKETS: Final = 64
 DIGESTS_MAX: Final = 1000
@@ -131,7 +129,7 @@ def order_of(digest: Digest) -> tuple[int, int, int]:
     return digest.epoch, digest.incarnation, RANK[digest.state]
 
 
-def frames(
+def frames[M](
     messages: Iterable[M], size_of: Callable[[M], int], bytes_max: int = FRAME_ROOM, count_max: int = 4096
 ) -> Iterator[tuple[M, ...]]:
     """Pack messages into frames, in order. An oversized message gets its own frame, and its creator must bound it."""

@@ -11,7 +11,7 @@ With `--same`, all nodes have one value of that label. Among the possible sets o
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.job import JobSpec
@@ -20,7 +20,6 @@ from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.stored_job import Claim
 
 RACK_LABEL = "rack"
-T = TypeVar("T")
 
 
 class Candidate(NamedTuple):
@@ -46,7 +45,7 @@ def domains(state: ClusterState, spec: JobSpec, nodes: Iterable[NodeId]) -> list
     return _split((value, node) for value, node in labelled if value is not None)
 
 
-def _split(keyed: Iterable[tuple[Hashable, T]]) -> list[list[T]]:
+def _split[T](keyed: Iterable[tuple[Hashable, T]]) -> list[list[T]]:
     found: dict[Hashable, list[T]] = {}
     for key, each in keyed:
         found.setdefault(key, []).append(each)

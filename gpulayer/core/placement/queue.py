@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Hashable, Iterable
 from hashlib import blake2b
 from operator import attrgetter
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from gpulayer.core.placement.fit import generalized, gpu_memory_needed, is_confined
 from gpulayer.model.ids import JobId
@@ -30,7 +30,6 @@ from gpulayer.model.state.cluster import Job
 
 Position: TypeAlias = tuple[int, int, JobId]
 Size: TypeAlias = tuple[int, ...]
-T = TypeVar("T", int, tuple[float, Position], tuple[float, JobId], Position)
 
 SIZES = ("cpus_milli", "memory_mib", "disk_mib", "gpu_memory_mib")
 # No verdict depends on the values of these, only on whether they are set.
@@ -227,7 +226,9 @@ def _has_surplus(job: Job) -> bool:
     return surplus(job, during_updates=True) > 0
 
 
-def _change(ordered: list[T], item: T, *, is_added: bool) -> None:
+def _change[T: (int, tuple[float, Position], tuple[float, JobId], Position)](
+    ordered: list[T], item: T, *, is_added: bool
+) -> None:
     if is_added:
         insort(ordered, item)
     else:

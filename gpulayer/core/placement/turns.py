@@ -186,7 +186,7 @@ def _worth_a_turn(index: Index, draft: Draft, family: Family) -> Iterator[Job]:
     for position in family.positions:
         job = jobs[position[2]]
         size = size_of(job)
-        is_hopeless = any(all(map(le, each, size)) for each in refused)
+        is_hopeless = any(all(map(le, each, size, strict=False)) for each in refused)
         if not is_hopeless:
             yield job
             if draft.result_of(job) is not Result.NOTHING:

@@ -15,7 +15,6 @@ import difflib
 import re
 import shlex
 from collections.abc import Iterable, Sequence
-from typing import TypeVar
 
 from gpulayer.core.placement.refusal import (
     BlockedDevices,
@@ -59,7 +58,6 @@ from gpulayer.model.scheduling.quota import command_to_allow
 from gpulayer.model.units import MILLI, format_gpus, format_size
 
 MODELS_SHOWN = 8
-_Kind = TypeVar("_Kind", bound=Refusal)
 
 
 def quota_reason(over: OverQuota) -> Reason:
@@ -103,7 +101,7 @@ def _all_are(kind: type[Refusal], refusals: Iterable[Refusal]) -> bool:
     return all(isinstance(refusal, kind) for refusal in refusals)
 
 
-def _of_kind(kind: type[_Kind], refusals: Iterable[Refusal]) -> list[_Kind]:
+def _of_kind[Kind: Refusal](kind: type[Kind], refusals: Iterable[Refusal]) -> list[Kind]:
     return [refusal for refusal in refusals if isinstance(refusal, kind)]
 
 

@@ -98,7 +98,7 @@ def _changed(old: Sequence[Replica], new: Sequence[Replica]) -> tuple[list[Repli
 
 
 def _shared_length(old: Sequence[Replica], new: Sequence[Replica]) -> int:
-    return indexOf(chain(map(is_not, old, new), (True,)), True)
+    return indexOf(chain(map(is_not, old, new, strict=False), (True,)), True)
 
 
 def _holders(replicas: Iterable[Replica]) -> dict[AttemptId, Assignment]:

@@ -113,7 +113,7 @@ def is_output(path: str, patterns: Iterable[str]) -> bool:
     for pattern in patterns:
         parts = pattern.removeprefix("/").split("/")
         compared = names if pattern.startswith("/") else names[-1:]
-        if len(parts) == len(compared) and all(map(fnmatchcase, compared, parts)):
+        if len(parts) == len(compared) and all(map(fnmatchcase, compared, parts, strict=False)):
             return True
     return False
 

@@ -45,7 +45,7 @@ def _through_link(snapshot: str, root: str, path: str) -> str | None:
             is_named = named == link or named.startswith(f"{link}/")
             if is_named and os.path.isabs(target) and os.readlink(link) == target:
                 return _below(os.path.realpath(target), os.path.realpath(named))
-    except (OSError, ValueError, TypeError):  # the job may have damaged its manifest
+    except OSError, ValueError, TypeError:  # the job may have damaged its manifest
         return None
     return None
 

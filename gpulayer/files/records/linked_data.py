@@ -11,7 +11,6 @@ import os
 import time
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -21,8 +20,6 @@ from gpulayer.files.records.listing import FILES_MAX, Limits, Listing, add_files
 from gpulayer.files.records.versions import Version, version_of
 from gpulayer.files.snapshots.manifest import read_manifest
 from gpulayer.model.jobs.code import OWN_DIRECTORY, changed_text
-
-T = TypeVar("T")
 
 AT_SUBMIT = f"{OWN_DIRECTORY}/linked.json"
 AT_FIRST_START = f"{OWN_DIRECTORY}/linked-start.json"
@@ -133,10 +130,10 @@ def save(path: str, record: object, *, replaces: bool = True) -> None:
             os.unlink(temporary)
 
 
-def load(path: str, kind: type[T]) -> T | None:
+def load[T](path: str, kind: type[T]) -> T | None:
     """Return None if the record is missing or damaged."""
     try:
         with open(path, "rb") as file:
             return msgspec.convert(json.loads(file.read(_FILE_BYTES_MAX)), kind)
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return None

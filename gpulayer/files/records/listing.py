@@ -118,7 +118,7 @@ def add_files(listing: Listing, base: str, paths: Iterable[str], deadline: float
             break
         try:
             listing.files[path] = stamp_from(os.stat(f"{base}/{path}"))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             missing.append(path)
         except OSError:
             continue

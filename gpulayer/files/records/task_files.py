@@ -40,7 +40,7 @@ def unpacked(content: bytes) -> TaskFiles | None:
     """Return None if the record is missing or damaged."""
     try:
         return msgspec.convert(json.loads(zlib.decompressobj().decompress(content, _RECORD_BYTES_MAX)), TaskFiles)
-    except (zlib.error, ValueError):
+    except zlib.error, ValueError:
         return None
 
 

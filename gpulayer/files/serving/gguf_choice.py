@@ -68,7 +68,7 @@ def choose_projector(sizes: Mapping[str, int], model: str) -> str:
         precision = quantization_of(path)
         order = _PROJECTOR_PRECISIONS.index(precision) if precision in _PROJECTOR_PRECISIONS else 4
         is_elsewhere = path.rpartition("/")[0] != model.rpartition("/")[0]
-        common_letters = sum(takewhile(bool, map(eq, _title(path), _title(model))))
+        common_letters = sum(takewhile(bool, map(eq, _title(path), _title(model), strict=False)))
         return -common_letters, is_elsewhere, order
 
     return min(filter(is_projector, gguf_files(sizes)), key=rank, default="")

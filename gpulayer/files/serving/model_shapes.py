@@ -33,14 +33,14 @@ def shape_of_config(config: Mapping[str, Any]) -> Shape | None:
     keys = Keys({**config, **_DEFAULTS.get(str(text.get("model_type")), {}), **text})
     try:
         return msgspec.convert(_dimensions(keys), Shape)
-    except (TypeError, ValueError, ZeroDivisionError):  # msgspec's ValidationError is a ValueError
+    except TypeError, ValueError, ZeroDivisionError:  # msgspec's ValidationError is a ValueError
         return None
 
 
 def shape_of_gguf(metadata: Mapping[str, Any]) -> Shape | None:
     try:
         return shape_of_config(config_of_gguf(metadata))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -31,8 +31,6 @@ _LINES: Mapping[str, str] = {
     "messages": "MESSAGE",
     "adapter": "ADAPTER",
 }
-
-_T = TypeVar("_T")
 
 
 class _Layer(Struct, rename="camel"):
@@ -96,7 +94,7 @@ def _line_of(layer: _Layer, blobs: Path) -> str:
     return " ".join([_LINES[layer.kind], *names])
 
 
-def _read(path: Path, kind: type[_T]) -> _T | None:
+def _read[T](path: Path, kind: type[T]) -> T | None:
     with suppress(OSError, ValueError, msgspec.DecodeError, RecursionError):
         if path.is_file() and path.stat().st_size <= _FILE_BYTES_MAX:
             return msgspec.json.decode(path.read_bytes(), type=kind)

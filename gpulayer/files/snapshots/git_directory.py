@@ -101,7 +101,7 @@ def recorded_changes(snapshot: str) -> Changes | None:
         with open(f"{snapshot}/{_CHANGES}", "rb") as file:
             content = json.load(file)
         return Changes(removed=list(content["removed"]), modified=list(content["modified"]))
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return None
 
 

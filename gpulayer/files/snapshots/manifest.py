@@ -72,7 +72,7 @@ def read_manifest(snapshot: str) -> Manifest:
             options=convert([*content.get("options", (True, (), ()))[1:], content.get("copied_outputs", ())], Sharing),
             copied_for=dict(content.get("copied_for", {})),
         )
-    except (ValueError, LookupError, TypeError, ValidationError):
+    except ValueError, LookupError, TypeError, ValidationError:
         raise OSError(0, "the file is damaged", path) from None
 
 
@@ -99,9 +99,9 @@ def removed_files(directory: str) -> list[str]:
     try:
         with open(f"{directory}/{REMOVED_PATH}", "rb") as file:
             listed = [str(path) for path in json.load(file)]
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise OSError(0, "the file is damaged", f"{directory}/{REMOVED_PATH}") from None
     return [path for path in listed if not os.path.lexists(f"{directory}/{path}")]
 

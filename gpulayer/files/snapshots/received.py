@@ -88,7 +88,7 @@ def _read(directory: str) -> Received:
     try:
         with open(f"{directory}/{_RECORD_PATH}", "rb") as file:
             return msgspec.convert(json.loads(file.read(_RECORD_BYTES_MAX)), Received)
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return Received()
 
 

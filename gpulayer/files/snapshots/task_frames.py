@@ -20,10 +20,10 @@ from gpulayer.model.jobs.code import RUNS_DIRECTORY
 from gpulayer.model.jobs.session import Frame, Kind
 from gpulayer.model.jobs.snapshot_paths import frozen_directory, project_around
 
-_FramesOf = Callable[[str, str], Generator[Frame, None, None]]
+_FramesOf = Callable[[str, str], Generator[Frame]]
 
 
-def whole_frames(frames_of: _FramesOf, source: str, name: str, exclude: Sequence[str]) -> Generator[Frame, None, None]:
+def whole_frames(frames_of: _FramesOf, source: str, name: str, exclude: Sequence[str]) -> Generator[Frame]:
     """`frames_of` takes a real path, and the name under which it arrives. Any other source is sent as it is."""
     if (directory := _thinned_directory_of(source)) is None:
         yield from frames_of(source, name)
@@ -78,7 +78,7 @@ def _thinned_directory_of(path: str) -> str | None:
     return None
 
 
-def _without_end(frames: Generator[Frame, None, None]) -> Iterator[Frame]:
+def _without_end(frames: Generator[Frame]) -> Iterator[Frame]:
     with closing(frames):
         yield from (frame for frame in frames if frame.kind != Kind.EOF)
 

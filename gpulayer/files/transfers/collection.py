@@ -170,7 +170,7 @@ class CollectionReceiver:
         try:
             indices = ranges.parsed(tasks)
             self._task = indices[0], job
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             raise malformed(f"{tasks!r:.80} names no tasks") from None
         if problem:
             self._missing_count += ranges.count(indices)

@@ -71,6 +71,6 @@ def _git(directory: str, *arguments: str) -> str | None:
         done = subprocess.run(
             command, env=env, stdin=subprocess.DEVNULL, capture_output=True, timeout=GIT_SECONDS_MAX, check=True
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     return os.fsdecode(done.stdout)

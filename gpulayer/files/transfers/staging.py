@@ -79,7 +79,7 @@ class Staging:
                     os.mkdir(self.path, PRIVATE_DIRECTORY_MODE)
                     is_new = True
                 self._lock_fd = self._locked(boot)
-            except (BlockingIOError, FileNotFoundError):  # another copy has it, or has just removed it
+            except BlockingIOError, FileNotFoundError:  # another copy has it, or has just removed it
                 if time.monotonic() < deadline:
                     time.sleep(POLL_SECONDS)
                     continue

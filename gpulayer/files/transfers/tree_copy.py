@@ -82,7 +82,7 @@ class CopiedEntry(Struct, omit_defaults=True):
             with suppress(msgspec.DecodeError):
                 return msgspec.json.decode(frame.payload, type=cls)
             return msgspec.convert(json.loads(frame.payload), cls)
-        except (msgspec.DecodeError, ValueError, RecursionError):
+        except msgspec.DecodeError, ValueError, RecursionError:
             raise malformed("a frame of kind ENTRY needs path, type, size, mode, mtime_ns, target") from None
 
 
@@ -141,7 +141,7 @@ def frames_of(
     is_for_its_job: bool = False,
     held: Mapping[str, int] | None = None,
     pass_file: Callable[[int], None] | None = None,
-) -> Generator[Frame, None, None]:
+) -> Generator[Frame]:
     """Yield a tree. With `may_grow`, a file that is being appended to is sent up to its initial size.
 
     Below the top, it skips virtual environments, entries that have vanished, names or paths that match `exclude`,

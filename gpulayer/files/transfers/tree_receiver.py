@@ -419,7 +419,7 @@ def _refuse_source_itself(entry: CopiedEntry, target: str) -> None:
     """A process that has the file open would go on writing to the one that the copy has replaced."""
     try:
         is_source = entry.is_from(os.lstat(target))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return
     if is_source:
         raise same_as_source(target)

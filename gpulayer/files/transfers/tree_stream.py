@@ -33,7 +33,7 @@ def is_stream(path: str) -> bool:
     """Return whether `path` is, or links to, a device, a socket, a pipe or an open descriptor."""
     try:
         mode = os.stat(path).st_mode
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return not stat.S_ISDIR(mode) and (not stat.S_ISREG(mode) or names_descriptor(path))
 

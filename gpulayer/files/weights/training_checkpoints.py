@@ -109,6 +109,6 @@ def _state_of(checkpoint: Path) -> dict[str, Any]:
         return {}
     try:
         state = json.loads(path.read_bytes())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return state if isinstance(state, dict) else {}

@@ -67,5 +67,5 @@ def tokens_of(counts: Counts) -> int:
 
 def add_rows(totals: dict[Account, Counts], rows: Iterable[tuple[Account, Counts]]) -> dict[Account, Counts]:
     for account, counts in rows:
-        totals[account] = tuple(map(add, totals[account], counts)) if account in totals else counts
+        totals[account] = tuple(map(add, totals[account], counts, strict=False)) if account in totals else counts
     return totals

@@ -46,7 +46,7 @@ class JobSpec(JobFields, frozen=True, kw_only=True):
             return None
         return WantedImage(reference=self.image, revision=revision, pull=self.pull, pin=self.image_pin)
 
-    def named(self, name: str) -> "JobSpec":
+    def named(self, name: str) -> JobSpec:
         if name == self.name:
             return self
         renamed = copy(self)  # `replace` would validate every field again

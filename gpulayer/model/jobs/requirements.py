@@ -275,7 +275,7 @@ class Requirements(Struct, frozen=True, kw_only=True):
                 hint = "raise {field}, or lower {other}"
                 raise InvalidOption(_OPTIONS[limit], problem, hint=hint, other=_OPTIONS[reserved])
 
-    def without_gpus(self) -> "Requirements":
+    def without_gpus(self) -> Requirements:
         """Return these requirements with no GPU, and without the options that select one."""
         unset = {name: getattr(Requirements(), name) for name in _WHICH_GPUS}
         return replace(self, gpus_milli=0, accelerator="cpu" if self.accelerator == "cpu" else None, **unset)

@@ -73,7 +73,7 @@ class Frame(NamedTuple):
         try:
             document = json.loads(self.payload)
             values = [document[name] for name in types]
-        except (ValueError, LookupError, TypeError, RecursionError):
+        except ValueError, LookupError, TypeError, RecursionError:
             values = []
         if [type(value) for value in values] != list(types.values()):
             raise malformed(f"a frame of kind {self.kind.name} needs {', '.join(types)}")

@@ -5,12 +5,9 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from heapq import heapify, heappop, heappush
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def eviction_order(oldest_first: Iterable[tuple[T, str, int]]) -> Iterator[T]:
+def eviction_order[T](oldest_first: Iterable[tuple[T, str, int]]) -> Iterator[T]:
     """Order (item, owner, size) so that each is the oldest of the owner who has the most left.
 
     An owner therefore loses nothing while another has more. Between equal owners, the older item goes first.

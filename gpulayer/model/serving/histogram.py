@@ -24,7 +24,7 @@ class Histogram(Struct, frozen=True):
         return sum(self.counts)
 
     def __add__(self, other: Histogram) -> Histogram:
-        return Histogram(tuple(map(add, self.counts, other.counts)), self.sum_seconds + other.sum_seconds)
+        return Histogram(tuple(map(add, self.counts, other.counts, strict=False)), self.sum_seconds + other.sum_seconds)
 
 
 class Recorder:

@@ -123,7 +123,7 @@ class PlanRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
 def record_in(env: Mapping[str, str]) -> PlanRecord | None:
     try:
         return msgspec.json.decode(env.get(VARIABLE, ""), type=PlanRecord)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return None
 
 

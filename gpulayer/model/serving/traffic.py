@@ -46,7 +46,7 @@ class Traffic(Struct, frozen=True, kw_only=True):
 
     def __add__(self, other: Traffic) -> Traffic:
         return Traffic(
-            by_status=tuple(map(add, self.by_status, other.by_status)),
+            by_status=tuple(map(add, self.by_status, other.by_status, strict=False)),
             replica_errors=self.replica_errors + other.replica_errors,
             gateway_errors=self.gateway_errors + other.gateway_errors,
             cut_responses=self.cut_responses + other.cut_responses,

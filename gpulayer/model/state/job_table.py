@@ -6,7 +6,7 @@ The indexes are derived from the jobs and are not stored.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Protocol, TypeAlias, TypeVar
+from typing import Protocol
 
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.reported import StoredResults
@@ -33,12 +33,11 @@ class _Indexed(Protocol):
     def reported(self) -> StoredResults | None: ...
 
 
-Job = TypeVar("Job", bound=_Indexed)
-_Changes: TypeAlias = Sequence[tuple[Job | None, Job | None]]
+type _Changes[Job] = Sequence[tuple[Job | None, Job | None]]
 """Each changed job, before and after. None means that it is not in the table."""
 
 
-class JobTable(SharedMap[JobId, Job]):
+class JobTable[Job: _Indexed](SharedMap[JobId, Job]):
     __slots__ = ("_suffixes", "active", "live_names", "reported_bytes", "reserving")
 
     def __init__(self, jobs: Mapping[JobId, Job] | None = None) -> None:
@@ -119,7 +118,7 @@ class JobTable(SharedMap[JobId, Job]):
         return {stem: taken or None for stem, taken in suffixes.items()}
 
 
-def _updated_subset(
+def _updated_subset[Job: _Indexed](
     subset: SharedMap[JobId, Job], changes: _Changes[Job], belongs: Callable[[Job], bool]
 ) -> SharedMap[JobId, Job]:
     entries: dict[JobId, Job | None] = {}

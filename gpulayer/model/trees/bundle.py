@@ -12,7 +12,7 @@ import hashlib
 import re
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Annotated, Literal, TypeAlias, TypeVar
+from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 from msgspec import Meta, Struct
@@ -23,7 +23,6 @@ from gpulayer.model.trees.tree_rules import TreeCheck
 # Names the node that has the earlier parts of an upload, of a bundle or of weights.
 UPLOAD_NODE_HEADER = "Gpulayer-Upload-Node"
 UPLOAD_NODE_LOST = "upload_node_lost"
-T = TypeVar("T")
 
 # One chunk fits into a request body and into a peer frame.
 CHUNK_BYTES = 2**20
@@ -109,7 +108,7 @@ def _draw(path: str) -> int:
     return zlib.crc32(path.encode())
 
 
-def decoded(content: bytes, kind: type[T]) -> T:
+def decoded[T](content: bytes, kind: type[T]) -> T:
     """Decode a root or a page. Raises InvalidRequest."""
     try:
         return msgspec.json.decode(content, type=kind)

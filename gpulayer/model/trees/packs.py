@@ -88,7 +88,7 @@ def files_in(index: bytes, pack: Pack) -> list[File] | None:
         return None
     try:
         files = msgspec.json.decode(index, type=list[File])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise InvalidRequest("weights: a pack has a malformed index", hint="upload with gpulayer's client") from None
     validate_files(files, "a pack")
     return files if pack_of(files) == pack else None

@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import structlog
 import trio
@@ -52,7 +52,6 @@ from gpulayer.runtime.process.sandbox.found_directories import found_directories
 from gpulayer.runtime.storage.room import Demand, fits, space_of
 from gpulayer.runtime.ticks import next_tick
 
-T = TypeVar("T")
 log = structlog.get_logger()
 
 POLL_SECONDS = 1.0
@@ -264,13 +263,13 @@ class DiskKeeper:
             return True
         try:
             return trio.from_thread.run(self.make_room, demand, trio_token=self._token)
-        except (trio.Cancelled, trio.RunFinishedError):
+        except trio.Cancelled, trio.RunFinishedError:
             return False  # the daemon is stopping
 
     def is_needed_in_thread(self, attempt: AttemptId) -> bool:
         try:
             return trio.from_thread.run(records.is_needed, self._node(), attempt, trio_token=self._token)
-        except (trio.Cancelled, trio.RunFinishedError):
+        except trio.Cancelled, trio.RunFinishedError:
             return True  # the daemon is stopping
 
     async def service_directories(self, jobs: Collection[JobId], used_since_utc: float | None) -> NoteDirectories:
@@ -345,7 +344,7 @@ class DiskKeeper:
 
     # --- the steps --------------------------------------------------------------------------------------------------
 
-    async def _in_thread(self, work: Callable[..., T], *args: object) -> T:
+    async def _in_thread[T](self, work: Callable[..., T], *args: object) -> T:
         # A daemon that is stopping does not wait for a walk of the disk.
         return await trio.to_thread.run_sync(work, *args, abandon_on_cancel=True, limiter=self._one_thread)
 

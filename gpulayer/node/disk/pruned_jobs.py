@@ -45,7 +45,7 @@ def unlisted(sandboxes: Sandboxes, ended: Iterable[EndedSandbox], standings: Sta
 def read(sandboxes: Sandboxes) -> list[EndedJob]:
     try:
         jobs = msgspec.json.decode((sandboxes.root.parent / _FILE).read_bytes(), type=list[EndedJob])
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return []
     return _with_sandboxes(sandboxes, jobs)
 

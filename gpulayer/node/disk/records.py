@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from typing import TypeVar
 
 import structlog
 import trio
@@ -35,7 +34,6 @@ from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.runtime.weights.store import Stored
 from gpulayer.wire.peer.messages import RequestHead
 
-T = TypeVar("T")
 log = structlog.get_logger()
 
 # Longer than an election.
@@ -149,7 +147,7 @@ async def announce_shortage(node: NodeFacade, text: str) -> bool:
     return await _unless_leaderless(lambda: to_leader(node, query)) is not None
 
 
-async def _unless_leaderless(request: Callable[[], Awaitable[T]]) -> T | None:
+async def _unless_leaderless[T](request: Callable[[], Awaitable[T]]) -> T | None:
     try:
         with trio.move_on_after(LEADER_SECONDS_MAX):
             return await request()

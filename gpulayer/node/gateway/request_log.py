@@ -58,7 +58,7 @@ class RequestLog:
                         self._removed.add(msgspec.json.decode(line, type=RemovedKey))
                     elif (record := msgspec.json.decode(line, type=RequestRecord)).id.isascii():
                         self._recent.add(record)
-                except (msgspec.DecodeError, ValueError, RecursionError):
+                except msgspec.DecodeError, ValueError, RecursionError:
                     damaged += 1
         if damaged:
             log.warning("gateway.requests_unreadable", path=str(self._path), reason=f"damaged lines: {damaged}")

@@ -146,7 +146,7 @@ def _noted(data_dir: Path) -> tuple[str, bool]:
     try:
         text = (data_dir / _FILE).read_bytes()[:64].decode("ascii").strip()
         return str(ip_address(text.removesuffix(_GUESS))), text.endswith(_GUESS)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return "", False
 
 

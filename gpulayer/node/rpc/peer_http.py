@@ -271,7 +271,7 @@ async def _read(
                         return  # the handler either takes the link over, or refuses the request
                 else:
                     return
-    except (LinkEnded, trio.WouldBlock):
+    except LinkEnded, trio.WouldBlock:
         pass
     finally:
         gone.set()

@@ -68,7 +68,7 @@ def _read(path: Path) -> _Boot | None:
     try:
         with open(path, "rb") as file:
             return msgspec.json.decode(file.read(_BYTES_MAX), type=_Boot)
-    except (OSError, ValueError, RecursionError, msgspec.DecodeError):
+    except OSError, ValueError, RecursionError, msgspec.DecodeError:
         return None
 
 

@@ -14,14 +14,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import FrameType
-from typing import TypeVar
 
 from gpulayer.cli.render import print_now
 from gpulayer.client.internal import connect_as_account
 from gpulayer.model.errors import GpulayerError
 from gpulayer.runtime.accelerators.host_root import ROOT_VARIABLE
-
-T = TypeVar("T")
 
 NODES = 3
 # Generous, so that the demo also works on a busy laptop.
@@ -32,7 +29,7 @@ LEAVE_SECONDS_MAX = 15.0
 _MARK = "DEMO_OF_GPULAYER"
 
 
-def wait_for(what: Callable[[], T], description: str) -> T:
+def wait_for[T](what: Callable[[], T], description: str) -> T:
     deadline = time.monotonic() + WAIT_SECONDS_MAX
     while not (found := what()):
         if time.monotonic() > deadline:

@@ -53,7 +53,7 @@ def cpu_build(config: Config) -> Iterator[Finding]:
         done = subprocess.run(
             command, env=env, stdin=subprocess.DEVNULL, capture_output=True, timeout=ASK_SECONDS_MAX, check=False
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return
     if slow := slow_build(os.fsdecode(done.stdout + done.stderr).splitlines(), cpuinfo()):
         yield Finding("serve", "warning", slow.text, slow.hint)

@@ -18,7 +18,7 @@ from concurrent.futures import Future
 from functools import partial
 from itertools import islice
 from types import TracebackType
-from typing import Any, Literal, ParamSpec, TypeVar
+from typing import Any, Literal
 
 from gpulayer.client.internal import is_on_job_socket
 from gpulayer.client.requests import JobRequest, batch
@@ -30,9 +30,6 @@ from gpulayer.optional.executor.payload import Outcome, Stage, command, pickler
 from gpulayer.optional.executor.watcher import Array, TaskFuture, Watcher
 from gpulayer.system.files import with_slashes
 from gpulayer.wire.options.arguments import whole
-
-T = TypeVar("T")
-P = ParamSpec("P")
 
 # Every task gets a copy of its array's bundle, so a map with more arguments than this becomes several arrays.
 ARRAY_BYTES_MAX = 16 * 2**20
@@ -82,18 +79,26 @@ class Executor(concurrent.futures.Executor):
         self._watcher = Watcher(client, stage, max_workers)
         _watchers.add(self._watcher)
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Run `fn(*args, **kwargs)` as a job with one task. The function and its arguments are pickled now."""
         return self._add(fn, [[(args, kwargs)]], is_chunked=False)[0]
 
-    def map(
-        self, fn: Callable[..., T], *iterables: Iterable[Any], timeout: float | None = None, chunksize: int = 1
+    def map[T](
+        self,
+        fn: Callable[..., T],
+        *iterables: Iterable[Any],
+        timeout: float | None = None,
+        chunksize: int = 1,
+        buffersize: int | None = None,
     ) -> Iterator[T]:
         """Run `fn` on every item, as one array with `chunksize` calls in each task, and yield the results in order.
 
         The iterator raises a call's exception in its place, and TimeoutError `timeout` seconds after this call. In both
-        cases, and when it is closed, the remaining tasks are cancelled.
+        cases, and when it is closed, the remaining tasks are cancelled. With `buffersize`, each call is a job of its
+        own, and only that many are submitted ahead of the iterator.
         """
+        if buffersize is not None:
+            return super().map(fn, *iterables, timeout=timeout, buffersize=buffersize)
         if whole("chunksize", chunksize) < 1:
             raise InvalidRequest(f"chunksize: {chunksize} is below 1", hint="use 1 or more", field="chunksize")
         deadline = None if timeout is None else time.monotonic() + timeout

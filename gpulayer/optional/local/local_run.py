@@ -235,7 +235,7 @@ class _LocalJob(Job):
     seen: JobStatusJson | None = None
     """The latest status from `watch`."""
 
-    def watch(self, timeout: float | None = None) -> Generator[JobStatusJson, None, None]:
+    def watch(self, timeout: float | None = None) -> Generator[JobStatusJson]:
         for status in super().watch(timeout):
             status["reason"] = _reason_for_here(status["reason"])
             for replica in status["replicas"]:

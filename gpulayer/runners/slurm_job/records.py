@@ -104,7 +104,7 @@ class Record:
     def indices(self) -> str:
         chosen = set(self.tasks)
         firsts, lasts = ([each for each in self.tasks if each + step not in chosen] for step in (-1, 1))
-        return ",".join(f"{first}-{last}" if last > first else str(first) for first, last in zip(firsts, lasts))  # noqa: B905
+        return ",".join(f"{first}-{last}" if last > first else str(first) for first, last in zip(firsts, lasts))
 
     @property
     def path(self) -> str:

@@ -91,7 +91,7 @@ def pdsh(arguments: list[str]) -> int:
         _run_hosts_own("pdsh", arguments, f"it needs a command, and hosts among {','.join(job.node_names()):.200}")
     flags = dict(options)
     codes = _run_on_each(hosts, command, has_labels="-N" not in flags)
-    for host, code in zip(hosts, codes):  # noqa: B905
+    for host, code in zip(hosts, codes):
         if code:
             print(f"pdsh: {host}: exited with code {code}", file=sys.stderr)
     return max(codes) if "-S" in flags else 0

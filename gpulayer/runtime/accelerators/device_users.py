@@ -120,7 +120,7 @@ def _without_stat(pid: int) -> SeenProcess:
         os.kill(pid, 0)
     except ProcessLookupError:
         return SeenProcess(kind="gone")
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         pass
     return SeenProcess(kind="foreign")
 

@@ -326,7 +326,7 @@ class _Child:
     def ask(self) -> None:
         try:
             os.write(self._requests, b"%d\n" % (self._number + 1))
-        except (BrokenPipeError, BlockingIOError):
+        except BrokenPipeError, BlockingIOError:
             return  # it has exited, which `take` detects, or its pending response will do
         self._number += 1
 

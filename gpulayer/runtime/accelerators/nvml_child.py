@@ -486,7 +486,7 @@ class Driver:
         """Return the NUMA node of the GPU's bus, from sysfs. NVML's number refers to the GPU's own memory instead."""
         try:
             node = int((self._root / "sys/bus/pci/devices" / (pci_bus_id or "?") / "numa_node").read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return node if node >= 0 else None
 

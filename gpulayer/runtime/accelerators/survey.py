@@ -343,7 +343,7 @@ def _node_id(data_dir: Path) -> NodeId:
     try:
         with open(data_dir / "node.json", "rb") as file:
             record = json.loads(file.read(_NODE_JSON_BYTES_MAX))
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return _NODE_TO_BE
     found = record.get("node_id") if isinstance(record, dict) else None
     return NodeId(found) if isinstance(found, str) and found else _NODE_TO_BE

@@ -154,7 +154,7 @@ class ArchiveReader:
     def _decoded(self, block: bytes) -> tarfile.TarInfo:
         try:
             return tarfile.TarInfo.frombuf(block, "utf-8", "surrogateescape")
-        except (tarfile.HeaderError, ValueError):
+        except tarfile.HeaderError, ValueError:
             if self._count == 0 and block.startswith(_COMPRESSED):
                 raise invalid("it is compressed", "decompress it first") from None
             raise invalid("it is no tar archive, or is damaged") from None
@@ -168,7 +168,7 @@ class ArchiveReader:
         if comment.startswith(_MANIFEST_PREFIX):
             try:
                 self.manifest = msgspec.json.decode(comment.removeprefix(_MANIFEST_PREFIX), type=Manifest)
-            except (msgspec.DecodeError, ValueError, RecursionError):
+            except msgspec.DecodeError, ValueError, RecursionError:
                 raise invalid("it is damaged: its first header is not valid") from None
 
     def _member(self, info: tarfile.TarInfo, records: dict[str, str]) -> Member:

@@ -95,7 +95,7 @@ def _lacks_tensors(fd: int) -> bool:
                 return False
             with archive.open(records["data.pkl"]) as pickled:
                 keys = _TENSOR.findall(pickled.read(_TORCH_BYTES_MAX))
-    except (zipfile.BadZipFile, OSError, ValueError, RuntimeError, EOFError, OverflowError, struct.error):
+    except zipfile.BadZipFile, OSError, ValueError, RuntimeError, EOFError, OverflowError, struct.error:
         return False
     return any(f"data/{key.decode()}" not in records for key in keys)
 
@@ -108,7 +108,7 @@ def _of_safetensors(fd: int, size: int, header_bytes: int) -> Literal["whole", "
     try:
         header = msgspec.json.decode(os.pread(fd, header_bytes, 8), type=dict[str, msgspec.Raw])
         tensors = [msgspec.json.decode(raw, type=_Tensor) for name, raw in header.items() if name != "__metadata__"]
-    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+    except msgspec.DecodeError, RecursionError, UnicodeDecodeError:
         return None
     return "cut" if size < 8 + header_bytes + max((each.data_offsets[1] for each in tensors), default=0) else "whole"
 
@@ -117,6 +117,6 @@ def _is_closed(content: bytes) -> bool:
     # Raw checks the syntax without building the objects. Python writes NaN and Infinity, which JSON lacks.
     try:
         msgspec.json.decode(content.replace(b"NaN", b"0").replace(b"Infinity", b"0"), type=msgspec.Raw)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return False
     return content.rstrip().endswith((b"}", b"]"))

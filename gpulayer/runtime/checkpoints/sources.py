@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -24,7 +23,6 @@ from gpulayer.runtime.checkpoints.tree import Changed, Damaged, NewTree, Tree
 from gpulayer.runtime.net.blob_links import BlobLink, BlobLinks, LinkBroken
 from gpulayer.runtime.storage.arrivals import Arrival
 
-T = TypeVar("T")
 # A holder's daemon may be restarting. Only after this long does an older copy, or the queue, get its turn.
 PATIENCE_SECONDS = 20.0
 RETRY_SECONDS = 0.5
@@ -69,7 +67,7 @@ class Sources:
     is_directory: bool = False
     """The source is a service's whole working directory."""
 
-    async def despite_interruptions(self, fill: Callable[[], Awaitable[T]]) -> T:
+    async def despite_interruptions[T](self, fill: Callable[[], Awaitable[T]]) -> T:
         """Try a source again, because the next one may be an older save."""
         assert self.arrival is not None
         meter = self.arrival.meter
@@ -98,7 +96,7 @@ class Sources:
                 try:
                     source = await self._source(stack, name, saved)
                     problem = source.offer.problem
-                except (GpulayerError, LinkBroken):
+                except GpulayerError, LinkBroken:
                     problem = "the node is unreachable"
                 if not problem:
                     try:
@@ -211,7 +209,7 @@ class Sources:
 def _filling(tree: NewTree | None, entries: Sequence[CheckpointEntry]) -> Iterator[None]:
     try:
         yield
-    except (LinkBroken, Changed, Damaged):
+    except LinkBroken, Changed, Damaged:
         if tree is not None:
             tree.clear()
         raise

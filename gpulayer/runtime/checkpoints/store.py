@@ -21,7 +21,7 @@ import time
 from collections.abc import Iterable
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -46,7 +46,6 @@ from gpulayer.runtime.storage.removal import make_writable, remove_tree
 from gpulayer.runtime.storage.room import Demand, MakeRoomInThread, fits, space_of
 from gpulayer.shim import linux
 
-T = TypeVar("T")
 INCOMING = "incoming-"
 SUMS = ".sums"
 STARTING_SECONDS = 10.0
@@ -196,7 +195,7 @@ class CheckpointStore:
         work = os.open(self._work(attempt), _DIRECTORY)
         try:
             fd = open_below(work, parent)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return  # the job has removed a directory on the way, or has replaced it by a link
         finally:
             os.close(work)
@@ -419,7 +418,7 @@ class CheckpointStore:
         atomic_write(self.root / str(Name(attempt)), msgspec.msgpack.encode(_Restored(path, received, inherited)))
 
 
-def _read(path: Path, kind: type[T]) -> T:
+def _read[T](path: Path, kind: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(path.read_bytes(), type=kind)
     except msgspec.DecodeError:

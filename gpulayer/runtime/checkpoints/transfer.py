@@ -15,7 +15,7 @@ import errno
 import os
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 from msgspec import Struct
@@ -31,7 +31,6 @@ from gpulayer.runtime.checkpoints.tree import Changed, Damaged, Tree
 from gpulayer.runtime.net.blob_links import BlobLink, LinkBroken
 from gpulayer.runtime.storage.arrivals import Arrival
 
-T = TypeVar("T")
 MESSAGE_BYTES_MAX = 64 * 2**20
 DIGEST_BYTES = 32
 UNKNOWN_DIGEST = bytes(DIGEST_BYTES)
@@ -95,7 +94,7 @@ def send(link: BlobLink, message: Struct) -> None:
     link.send_sized(msgspec.msgpack.encode(message))
 
 
-def receive(link: BlobLink, kind: type[T]) -> T:
+def receive[T](link: BlobLink, kind: type[T]) -> T:
     try:
         message = msgspec.msgpack.decode(link.receive_sized(MESSAGE_BYTES_MAX), type=kind)
     except msgspec.DecodeError as error:

@@ -67,7 +67,7 @@ def alias_of(sandbox: Path) -> Alias | None:
     """Return how a copy of the sandbox's files translates the paths that its job has seen."""
     try:
         seen_as = json.loads((sandbox / "attempt.json").read_bytes()).get("work_path")
-    except (OSError, ValueError, AttributeError, RecursionError):
+    except OSError, ValueError, AttributeError, RecursionError:
         return None
     root = os.path.realpath(sandbox / "work")
     temporary = f"{root}/{TEMPORARY}" if seen_as == MOUNTED else ""

@@ -198,7 +198,7 @@ def _encode_request(connection: h11.Connection, check: HealthCheck, target: Targ
     try:
         head = h11.Request(method=check.method, target=check.path or "/", headers=headers)
         return b"".join(connection.send(event) or b"" for event in (head, h11.Data(data=body), h11.EndOfMessage()))
-    except (h11.LocalProtocolError, UnicodeError):
+    except h11.LocalProtocolError, UnicodeError:
         # h11's message would quote the value.
         raise _Failed("a header is invalid after its variables were expanded") from None
 

@@ -120,7 +120,7 @@ class EngineClient:
             try:
                 info = json.loads(await self._call("info", "--format={{json .}}"))
                 version, directories = str(info["ServerVersion"]), tuple(map(str, info.get("CDISpecDirs") or ()))
-            except (ValueError, LookupError, TypeError, AttributeError):
+            except ValueError, LookupError, TypeError, AttributeError:
                 raise EngineFailed("`docker info` printed no description of the engine") from None
             if not version:  # with a format, an old client prints its own part although the engine is down
                 raise EngineFailed(one_line(" ".join(info.get("ServerErrors") or ["it does not respond"])))
@@ -175,14 +175,14 @@ class EngineClient:
                 entry_point=tuple(map(str, config.get("Entrypoint") or ())),
                 command=tuple(map(str, config.get("Cmd") or ())),
             )
-        except (ValueError, LookupError, TypeError, AttributeError):
+        except ValueError, LookupError, TypeError, AttributeError:
             raise EngineFailed(f"`{self.engine.kind} image inspect` printed no description of {name}") from None
 
     async def is_index(self, digest: str) -> bool:
         """Ask the registry whether NAME@sha256:… lists the images of several architectures."""
         try:
             return bool(json.loads(await self._call("manifest", "inspect", "--", digest))["manifests"])
-        except (EngineFailed, ValueError, LookupError, TypeError):
+        except EngineFailed, ValueError, LookupError, TypeError:
             return False
 
     async def own_containers(self) -> list[str]:

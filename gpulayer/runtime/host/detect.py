@@ -160,7 +160,7 @@ class _HostReader:
         while True:
             try:
                 found = os.statvfs(path)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 path = os.path.dirname(path)
             except (OSError, ValueError) as error:
                 self._note(f"disk: cannot query the file system of {path} ({_why(error)})")

@@ -99,7 +99,7 @@ def _cpu_ticks() -> tuple[int, int]:
     """Return the busy and total CPU ticks since boot."""
     try:
         fields = [int(text) for text in Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:9]]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0, 0
     idle = sum(fields[3:5])  # idle and iowait
     return sum(fields) - idle, sum(fields)
@@ -110,7 +110,7 @@ def memory_figures() -> dict[str, int]:
     try:
         lines = Path("/proc/meminfo").read_text().splitlines()
         return {name: int(rest.split()[0]) * 1024 for name, _, rest in (line.partition(":") for line in lines) if rest}
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return {}
 
 

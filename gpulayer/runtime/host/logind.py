@@ -88,6 +88,6 @@ def _loginctl(*arguments: str) -> str | None:
             capture_output=True,
             timeout=LOGINCTL_SECONDS_MAX,
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
     return os.fsdecode(done.stdout) if done.returncode == 0 else None

@@ -66,7 +66,7 @@ def _candidates(prefixes: Sequence[str]) -> Iterator[Python]:
             path = f"{prefix}/bin/python{version}"
             try:
                 level, flags = _release_of(path, os.stat(path).st_ctime_ns)
-            except (OSError, ValueError, subprocess.SubprocessError):
+            except OSError, ValueError, subprocess.SubprocessError:
                 continue
             if level == "final":
                 yield _described(path, version, flags, f"{prefix}/include/python{version}")

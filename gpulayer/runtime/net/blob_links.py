@@ -17,7 +17,7 @@ import struct
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 import trio
 
@@ -30,7 +30,6 @@ from gpulayer.runtime.net.tls import BlockingTls
 from gpulayer.runtime.storage.chunk_store import ChunksMissing, ChunkStore
 from gpulayer.runtime.weights.store import WeightStore
 
-T = TypeVar("T")
 OpenStream: TypeAlias = Callable[[NodeId], Awaitable[FrameStream]]
 Serve: TypeAlias = Callable[["BlobLink"], None]
 
@@ -52,7 +51,7 @@ class LinkBroken(Exception):
     """The peer is gone, or has violated the protocol. An OSError, in contrast, concerns the local disk."""
 
 
-def _in_background(work: Callable[[], T]) -> T:
+def _in_background[T](work: Callable[[], T]) -> T:
     """Run `work` without preempting other threads. A lower priority could starve it while it holds the GIL."""
     is_lowered = False
     with suppress(OSError):
@@ -74,7 +73,7 @@ class BlobLink:
         self._threads = threads
         self._unsent = bytearray()
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run `work` in a thread. A cancellation breaks the link, and waits until the thread has ended."""
         results: list[T] = []
         errors: list[Exception] = []

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 import trio
@@ -27,7 +27,6 @@ from gpulayer.runtime.storage.bundle_unpack import unpack
 from gpulayer.runtime.storage.chunk_store import ChunksMissing, ChunkStore
 from gpulayer.wire.peer.messages import RequestHead
 
-T = TypeVar("T")
 log = structlog.get_logger()
 
 CHUNK_PATH = "/v1/local/chunks/{digest}"
@@ -73,7 +72,7 @@ class BundleFetcher:
             task_status.started()
             await trio.sleep_forever()
 
-    async def in_thread(self, work: Callable[..., T], *args: Any) -> T:
+    async def in_thread[T](self, work: Callable[..., T], *args: Any) -> T:
         try:
             return await trio.to_thread.run_sync(work, *args, limiter=self._threads, abandon_on_cancel=True)
         except OSError as error:

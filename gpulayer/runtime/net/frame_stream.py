@@ -208,7 +208,7 @@ class FrameStream:
                     # Wait for the peer to close: closing with unread data resets the connection and loses the goodbye.
                     while await self._tls.receive_some(RECEIVE_BYTES):
                         pass
-        except (LinkEnded, trio.BrokenResourceError, trio.ClosedResourceError, trio.BusyResourceError):
+        except LinkEnded, trio.BrokenResourceError, trio.ClosedResourceError, trio.BusyResourceError:
             pass
         finally:
             self.close()
@@ -289,7 +289,7 @@ async def _send_alert(tls: Tls) -> None:
         # Closing with unread data would reset the connection and could lose the alert.
         while await tls.plain.receive_some(RECEIVE_BYTES):
             pass
-    except (trio.BrokenResourceError, trio.ClosedResourceError):
+    except trio.BrokenResourceError, trio.ClosedResourceError:
         pass
 
 

@@ -168,7 +168,7 @@ def _describe_owner(family: socket.AddressFamily, port: int) -> str:
         if not pids:
             return f" by a process of uid {found[0][7]}"
         return f" by pid {pids[0]} ({Path(f'/proc/{pids[0]}/comm').read_text().strip()})"
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return ""
 
 

@@ -122,7 +122,7 @@ class RaftLinks:
             return False
         try:
             is_sent = line.stream.send_nowait(RaftBatch(messages=(message,)))
-        except (LinkEnded, EncodeError):
+        except LinkEnded, EncodeError:
             return False  # the link's task hits the same error and handles it
         if line.stream.has_unsent:
             line.news.set()

@@ -51,7 +51,7 @@ class SecretKey(WithSecrets, frozen=True):
         """Return the padded value, or None if it was not encrypted with this key."""
         try:
             return ChaCha20Poly1305(self.key).decrypt(sealed.nonce, sealed.ciphertext, None)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             return None
 
 

@@ -47,6 +47,6 @@ def _has_daemon(data_dir: Path) -> bool:
             pid = int(file.read(32))
     except FileNotFoundError:
         return False
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return True  # unreadable, or a new daemon is about to write its pid
     return str(lock) in open_files(pid)

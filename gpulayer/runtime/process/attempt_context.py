@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import structlog
 import trio
@@ -19,7 +18,6 @@ from gpulayer.runtime.process.run_account import RunAccount
 from gpulayer.runtime.process.services import Services
 from gpulayer.runtime.process.shim_link import Json
 
-T = TypeVar("T")
 PROGRESS_SECONDS = 2.0
 STOP_POLL_SECONDS = 0.1
 
@@ -70,7 +68,7 @@ class AttemptContext:
             nursery.cancel_scope.cancel()
         return result
 
-    async def with_progress(self, run: int, what: Reason, transfer: Callable[[Meter], Awaitable[T]]) -> T:
+    async def with_progress[T](self, run: int, what: Reason, transfer: Callable[[Meter], Awaitable[T]]) -> T:
         """Show a transfer's progress as the reason why the run has not started."""
         reader = MeterReader(Meter(), trio.current_time())
 

@@ -8,22 +8,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar, cast, get_type_hints
+from typing import cast, get_type_hints
 
 import msgspec
 import trio
 
 from gpulayer.runtime.process.children import ask_child
 
-_Request = TypeVar("_Request")
-_Result = TypeVar("_Result")
 # The most threads that a dead file system may hold.
 _threads = trio.CapacityLimiter(16)
 
 
-async def call_as_job(
-    function: Callable[[_Request], _Result], request: _Request, sandbox: Path, *, has_account: bool
-) -> _Result:
+async def call_as_job[Request, Result](
+    function: Callable[[Request], Result], request: Request, sandbox: Path, *, has_account: bool
+) -> Result:
     """Return the function's result. Raises OSError. The caller sets the time limit.
 
     The function is defined at the top of its module, with annotations that msgspec can convert. That module must import
@@ -45,6 +43,6 @@ async def call_as_job(
         response = await ask_child("function", call)
         if "error" in response:
             raise OSError(*response["error"])
-        return cast(_Result, msgspec.convert(response["result"], get_type_hints(function)["return"]))
-    except (ValueError, LookupError, TypeError):
+        return cast(Result, msgspec.convert(response["result"], get_type_hints(function)["return"]))
+    except ValueError, LookupError, TypeError:
         raise OSError(0, "a helper process has failed") from None

@@ -14,12 +14,9 @@ import subprocess
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from gpulayer.model.access.created_accounts import account_name
 from gpulayer.shim import tree
-
-_Entry = TypeVar("_Entry")
 
 _MARK = "gpulayer person "
 _PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
@@ -119,14 +116,14 @@ def _run(tool: str, *arguments: str) -> None:
             env={"PATH": _PATH, "LC_ALL": "C"},
             timeout=_TOOL_SECONDS_MAX,
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         raise NotCreated(f"{failure}: {tool} has not finished") from None
     if done.returncode != 0:
         output = " ".join(done.stderr.decode(errors="replace").split())
         raise NotCreated(f"{failure}: {output[-200:]}")
 
 
-def _found(look_up: Callable[[], _Entry]) -> _Entry | None:
+def _found[Entry](look_up: Callable[[], Entry]) -> Entry | None:
     try:
         return look_up()
     except KeyError:

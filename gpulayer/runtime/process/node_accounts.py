@@ -158,7 +158,7 @@ class NodeAccounts:
                 account = await trio.to_thread.run_sync(
                     account_of, user, self._settings, offer, limiter=self._lookups, abandon_on_cancel=True
                 )
-        except (OSError, trio.TooSlowError):
+        except OSError, trio.TooSlowError:
             raise NoAccount("the user database does not respond") from None
         if account is not None and self._error:
             raise NoAccount(self._error)

@@ -65,7 +65,7 @@ def _has_same_inode(survey: SurveyBody) -> bool:
     """This proves it only under one kernel: two clones of a disk image have the same numbers."""
     try:
         found = os.stat(survey.directory)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False  # also for root below a home with root_squash, where the marker decides
     return survey.inode == f"{found.st_dev}:{found.st_ino}"
 
@@ -87,7 +87,7 @@ def _look_as(account: Account | None, survey: SurveyBody) -> tuple[Lack, str] | 
             timeout=SECONDS_MAX,
             **switch,
         )
-    except (OSError, ValueError, subprocess.TimeoutExpired):
+    except OSError, ValueError, subprocess.TimeoutExpired:
         return "response", "could not look at this directory"
     if done.returncode == _NO_DIRECTORY:
         return "directory", "does not see this directory"

@@ -219,7 +219,7 @@ class ShimLink:
                 for line in lines:
                     if not self._take(line):
                         return
-        except (OSError, trio.ClosedResourceError):
+        except OSError, trio.ClosedResourceError:
             return
         finally:
             self.close()

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from threading import Condition, Thread
-from typing import Any, Generic, NewType, TypeVar
+from typing import Any, NewType
 
 import structlog
 import trio
@@ -34,7 +34,6 @@ from gpulayer.runtime.failpoints import failpoint
 from gpulayer.runtime.storage.sqlite_file import ensure_schema
 from gpulayer.runtime.ticks import Pace
 
-T = TypeVar("T")
 Offset = NewType("Offset", str)
 _Number = tuple[int, int]
 
@@ -220,7 +219,7 @@ class EventStore:
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(self._thread.join, CLOSE_SECONDS_MAX)
 
-    async def _request(self, act: Callable[[], T], after: int = 0) -> T:
+    async def _request[T](self, act: Callable[[], T], after: int = 0) -> T:
         request = _Request(act, after=after)
         with self._changed:
             if self._closing:
@@ -305,7 +304,7 @@ class EventStore:
             self._token.run_sync_soon(act)
 
 
-class _Request(Generic[T]):
+class _Request[T]:
     """A call to run in the writer thread, once `after` events have been processed."""
 
     def __init__(self, act: Callable[[], T], *, after: int = 0) -> None:

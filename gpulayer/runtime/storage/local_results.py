@@ -78,7 +78,7 @@ def _has_changed(run: Path, sandbox: Path, work: Path) -> bool:
         _, groups = ChunkStore(run).manifest(digest)
         sizes = {entry.path: entry.size for group in groups for entry in group.entries}
         return _has_other_files(work, sizes, marker.stat().st_mtime_ns)
-    except (OSError, ValueError, ChunksMissing, GpulayerError):
+    except OSError, ValueError, ChunksMissing, GpulayerError:
         return True
 
 

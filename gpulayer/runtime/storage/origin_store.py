@@ -79,7 +79,7 @@ class OriginStore:
         try:
             content = json.loads(self._path(uid, id).read_bytes())
             return ShellState(**{name: content[name] for name in ShellState.__struct_fields__ if name in content})
-        except (OSError, ValueError, LookupError, TypeError):
+        except OSError, ValueError, LookupError, TypeError:
             return None
 
     def empty_sandbox(self) -> Path:

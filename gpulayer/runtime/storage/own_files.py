@@ -59,7 +59,7 @@ def own_files(sandbox: Path, workdir: str | None) -> OwnFiles:
                 return "from_use"
             if changed_at_ns > prepared_at_ns:
                 found = "from_start"
-    except (OSError, GpulayerError):
+    except OSError, GpulayerError:
         return "from_start"
     return found
 
@@ -88,7 +88,7 @@ def has_left_no_files(sandbox: Path) -> bool:
         steps = ("bundle.done", "inputs.done") if is_first_use else ()
         prepared_at_ns = max((_written_at_ns(sandbox / name) for name in steps), default=0)
         return all(at_ns <= prepared_at_ns for _, at_ns in _changes(str(work), with_logs=True))
-    except (OSError, GpulayerError):
+    except OSError, GpulayerError:
         return False
 
 

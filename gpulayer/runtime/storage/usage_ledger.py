@@ -13,7 +13,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import structlog
 import trio
@@ -30,7 +29,6 @@ from gpulayer.runtime.ticks import next_tick
 from gpulayer.runtime.watch import Watch
 
 log = structlog.get_logger()
-T = TypeVar("T")
 
 FLUSH_SECONDS = 60.0
 # About 20 MB. While writes fail, older segments are dropped and become gaps.
@@ -168,7 +166,7 @@ class UsageLedger:
         await self.flush()
         return await self._in_thread("read", partial(usage_db.first_segment, self.path, period))
 
-    async def _in_thread(self, verb: str, call: Callable[[], T]) -> T:
+    async def _in_thread[T](self, verb: str, call: Callable[[], T]) -> T:
         """Run a transaction. A damaged file is set aside, so that recording continues and other nodes can refill it."""
         run = partial(
             trio.to_thread.run_sync, limiter=self._reading if verb == "read" else None, abandon_on_cancel=True

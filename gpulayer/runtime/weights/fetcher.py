@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 import trio
@@ -47,7 +47,6 @@ from gpulayer.runtime.weights.store import WeightStore, hash_file
 from gpulayer.runtime.weights.warmer import WeightWarmer
 from gpulayer.wire.peer.weights import FetchOrder, FetchReport
 
-T = TypeVar("T")
 log = structlog.get_logger()
 
 FILES_AT_ONCE = 4
@@ -122,7 +121,7 @@ class WeightFetcher:
         assert self._nursery is not None
         self._nursery.start_soon(task, *args)
 
-    async def in_thread(self, work: Callable[..., T], *args: Any) -> T:
+    async def in_thread[T](self, work: Callable[..., T], *args: Any) -> T:
         """Call a method of the store, and publish any change of its sets."""
         before = self.store.sets
         try:

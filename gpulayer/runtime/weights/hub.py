@@ -108,7 +108,7 @@ class Hub:
             hint = f"wait; an account has a higher limit, so store its token with: gpulayer secret set {TOKEN_SECRET}"
             raise Refused(text, hint=hint, code="hub_rate_limited")
 
-    async def _ask(self, reference: Reference, token: Token, **request: object) -> AsyncGenerator[dict[str, Any], None]:
+    async def _ask(self, reference: Reference, token: Token, **request: object) -> AsyncGenerator[dict[str, Any]]:
         """Yield the child's responses. Its exit is an error, because the caller stops before that."""
         bucket = token, "download" in request
         self._check_limit(bucket)

@@ -81,7 +81,7 @@ class ReleaseSite:
     async def _on_github(self, release: Release, name: str) -> File:
         try:
             listing = msgspec.json.decode(await self._read(release, f"{API}/{release.tag}"), type=_Listing)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise _unreachable(release, API, "its response is malformed") from None
         for asset in listing.assets:
             if asset.name == name:

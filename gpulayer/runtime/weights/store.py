@@ -304,7 +304,7 @@ class WeightStore:
             try:
                 found = os.stat(self.directory(key) / file.path)
                 is_intact &= (found.st_size, found.st_mtime_ns) == (file.size, modified_ns)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 is_intact = False
         if is_intact:
             with suppress(OSError):

@@ -8,15 +8,13 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from functools import cache
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec import Meta, Struct, inspect
 
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.wire.api.fields import Fields, Json, invalid, parse_json, shown
-
-S = TypeVar("S", bound=Struct)
 
 _FLAGS = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 # int() alone would also accept "1_0", " 7 " and the digits of other scripts.
@@ -39,7 +37,7 @@ class _Field(NamedTuple):
     hint: str
 
 
-def parse_body(struct: type[S], body: bytes) -> S:
+def parse_body[S: Struct](struct: type[S], body: bytes) -> S:
     """Parse a JSON body. An empty body means `{}`. Raises InvalidRequest."""
     try:
         return from_document(struct, parse_json(body) if body.strip() else {})
@@ -52,7 +50,7 @@ def parse_body(struct: type[S], body: bytes) -> S:
     raise InvalidRequest("the body is not the expected JSON object", hint=f"send {{{wanted}}}", code=code)
 
 
-def parse_query(struct: type[S], pairs: Iterable[tuple[str, str]]) -> S:
+def parse_query[S: Struct](struct: type[S], pairs: Iterable[tuple[str, str]]) -> S:
     """Parse query parameters. Raises InvalidRequest."""
     declared = _fields_of(struct)
     document: Json = {}
@@ -78,7 +76,7 @@ def _from_text(info: inspect.Type, text: str) -> object:
     return text
 
 
-def from_document(struct: type[S], document: object) -> S:
+def from_document[S: Struct](struct: type[S], document: object) -> S:
     """Read a parsed JSON object. Raises InvalidRequest."""
     declared = _fields_of(struct)
     fields = Fields(document, tuple(declared))

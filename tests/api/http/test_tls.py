@@ -180,7 +180,7 @@ async def test_one_address_does_not_take_all_places(tmp_path: Path, monkeypatch:
                 try:
                     assert (await in_thread(ask, node, get("/healthz"))).endswith(b"ok\n")
                     break
-                except (ssl.SSLError, ConnectionError):
+                except ssl.SSLError, ConnectionError:
                     await trio.sleep(0.05)
 
 
@@ -219,7 +219,7 @@ async def test_a_stream_over_tls_ends_with_the_daemon(tmp_path: Path) -> None:
             try:
                 while part := sock.recv(65536):
                     parts.append(part)
-            except (ssl.SSLError, ConnectionError):
+            except ssl.SSLError, ConnectionError:
                 pass  # the transport was closed under it
             return b"".join(parts)
 

@@ -69,7 +69,7 @@ def logs_of_tests(captured, level):
                 state = decode(ClusterState, cbor2.dumps(snapshot))
                 check(state)
                 entries = list(as_a_leader_appends(state, map(cbor2.loads, payloads), level))
-            except (AssertionError, DecodeError):
+            except AssertionError, DecodeError:
                 continue  # the test has made a state that no daemon can have
             if entries and rejection(state, level) is None:
                 yield Log(name, snapshot=snapshot, entries=entries)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -45,7 +45,6 @@ from gpulayer.model.nodes.node import Accelerator
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import NEVER, Instant
 
-E = TypeVar("E")
 NODE = NodeId("n-1")
 SERVICE = JobSpec(kind="service", name="chat", argv=("serve",))
 BATCH = JobSpec(kind="batch", name="train", argv=("train",), restart="never")
@@ -109,7 +108,7 @@ class Table:
         self.now += seconds
         return self.observe(Tick()) if self.agent.deadline <= self.now else []
 
-    def asked(self, kind: type[E]) -> list[tuple[AttemptId, E]]:
+    def asked[E](self, kind: type[E]) -> list[tuple[AttemptId, E]]:
         return [(told.attempt, told.effect) for told in self.effects if isinstance(told.effect, kind)]
 
     def state(self, ordered: Order) -> str:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from itertools import permutations, product
 from random import Random
-from typing import TypeVar
 
 import pytest
 
@@ -55,9 +54,6 @@ from tests.core.consensus.world import Disk, World, life
 PROFILE = Profile(trailing=0)
 T = PROFILE.election_min
 OTHER_SESSION = 77
-
-M = TypeVar("M", bound=Message)
-E = TypeVar("E", bound=ConsensusEffect)
 
 
 def ids(letters: str) -> frozenset[NodeId]:
@@ -230,10 +226,10 @@ class Server:
 
     # --- what came of it ----------------------------------------------------------------------------------------------
 
-    def effects(self, kind: type[E]) -> list[E]:
+    def effects[E: ConsensusEffect](self, kind: type[E]) -> list[E]:
         return [effect for effect in self.done if isinstance(effect, kind)]
 
-    def sent(self, kind: type[M], to: str | None = None) -> list[M]:
+    def sent[M: Message](self, kind: type[M], to: str | None = None) -> list[M]:
         sends = [send for send in self.effects(Send) if to is None or send.to == to]
         return [send.message for send in sends if isinstance(send.message, kind)]
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 import pytest
 
 from gpulayer.core.base import Tick
@@ -36,7 +34,6 @@ from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.units import NEVER, Instant
 from tests.wording import pin
 
-E = TypeVar("E")
 LEADER, OTHER, HERE = NodeId("n-1"), NodeId("n-2"), NodeId("n-3")
 
 
@@ -87,7 +84,7 @@ class Node:
         [wanted] = self.asked(Persist)
         return self.observe(OrdersPersisted(stamp=wanted.stamp))
 
-    def asked(self, kind: type[E]) -> list[E]:
+    def asked[E](self, kind: type[E]) -> list[E]:
         return [effect for effect in self.effects if isinstance(effect, kind)]
 
     @property

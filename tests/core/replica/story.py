@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 from gpulayer.core.base import Tick
 from gpulayer.core.replica import life_status, lifecycle
@@ -26,7 +26,6 @@ from gpulayer.model.units import Instant
 
 EPOCH_UTC = 1_700_000_000.0
 CANCELLED = Reason(code="cancelled", text="cancelled by ann")
-E = TypeVar("E")
 
 
 def service(**changes: Any) -> JobSpec:
@@ -118,7 +117,7 @@ class Story:
         self.effects = effects
         return effects
 
-    def asked(self, kind: type[E]) -> list[E]:
+    def asked[E](self, kind: type[E]) -> list[E]:
         return [effect for effect in self.effects if isinstance(effect, kind)]
 
     def announced(self) -> list[str]:

@@ -126,7 +126,7 @@ def test_a_wrong_body_is_refused_and_changes_nothing(daemon_of_all: Daemon, what
     before = index_of(daemon_of_all)
     try:
         answered, content = daemon_of_all.request("POST", "/v1/jobs", body)
-    except (BrokenPipeError, ConnectionResetError):
+    except BrokenPipeError, ConnectionResetError:
         # For an oversized body, the server responds and closes without reading the rest.
         assert status == 413
     else:
@@ -182,7 +182,7 @@ def test_noise_on_the_socket_disturbs_nobody(daemon_of_all: Daemon) -> None:
         connection.connect(str(daemon_of_all.socket))
         try:
             connection.sendall(noise)
-        except (BrokenPipeError, ConnectionResetError):
+        except BrokenPipeError, ConnectionResetError:
             pass
         silent.append(connection)
     assert daemon_of_all.is_ready()

@@ -32,7 +32,7 @@ def submit_until_it_dies(daemon: Daemon, most: int = 30) -> tuple[dict[str, str]
         key = f"key-{number}"
         try:
             answer = daemon.call("POST", "/v1/jobs", WAITS, headers={"Idempotency-Key": key}, timeout=60)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return acknowledged, key
         acknowledged[key] = answer["id"]
     raise AssertionError(f"{most} jobs submitted, and the daemon still lives")

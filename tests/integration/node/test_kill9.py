@@ -89,7 +89,7 @@ class Customer(threading.Thread):
                 if error.status != 503:
                     self.problems.append(f"{method} {path}: {error}")
                     return None
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 pass
             time.sleep(0.01)
         self.problems.append(f"{method} {path}: not answered by a daemon that nobody killed")

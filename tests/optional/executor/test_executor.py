@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import signal
 import subprocess
@@ -35,6 +36,12 @@ def test_a_map_is_one_array_with_results_in_order(client: Any) -> None:
         assert list(executor.map(abs, [])) == []
     (job,) = jobs(client, "squares")
     assert (job["tasks"]["succeeded"], job["tasks"]["parallelism"]) == (40, 4)
+
+
+def test_a_map_with_a_buffer_takes_an_endless_input(client: Any) -> None:
+    with gl.Executor(2, client=client, name="endless") as executor:
+        results = executor.map(abs, itertools.count(-2), buffersize=1)
+        assert [next(results), next(results)] == [2, 1]
 
 
 def test_an_exception_arrives_in_its_place_with_the_remote_traceback(client: Any) -> None:

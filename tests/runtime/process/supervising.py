@@ -9,7 +9,7 @@ import signal
 import string
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import trio
@@ -47,7 +47,6 @@ from gpulayer.shim import tree
 # A supervisor kills its node's shims in other data directories, so each test process needs its own id.
 NODE = NodeId(f"n-{os.getpid():016x}")
 BOOT = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-E = TypeVar("E")
 SECONDS_MAX = 60.0
 """The timeout of every wait; generous, for a busy machine."""
 
@@ -105,7 +104,7 @@ class Daemon:
     def stop_run(self, order: Order, run: int = 1, *, grace_seconds: float = 5.0) -> None:
         self.do(order, StopRun(run=run, signal="TERM", grace_seconds=grace_seconds, why="test"))
 
-    async def event(self, order: Order, kind: type[E], run: int = 1) -> E:
+    async def event[E](self, order: Order, kind: type[E], run: int = 1) -> E:
         """Wait for the run's first event of this kind."""
 
         def those(told: tuple[AttemptEvent, ...]) -> list[E]:
@@ -180,7 +179,7 @@ def _clean_up(data_dir: Path) -> None:
         try:
             cgroups.add(json.loads((sandbox / "attempt.json").read_text()).get("cgroup"))
             shim = living_shim(json.loads((sandbox / "shim.json").read_text()), BOOT)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
         if shim is not None and (stat := tree.process_stat(shim.pid)) is not None and stat.comm.startswith("gpulayer"):
             tree.signal_process(stat, signal.SIGKILL)

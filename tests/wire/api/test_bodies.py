@@ -138,7 +138,7 @@ def test_what_is_read_is_what_was_written(document: object) -> None:
     try:
         body = json.dumps(document, allow_nan=False).encode()
         assert fields.parse_json(body) == document
-    except (ValueError, InvalidRequest):
+    except ValueError, InvalidRequest:
         pass  # a number out of range
 
 

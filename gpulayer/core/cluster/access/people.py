@@ -17,7 +17,6 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from itertools import count
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -44,8 +43,6 @@ from gpulayer.model.state.cluster import ClusterState, Token
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import LEVEL_OF_0_8
 from gpulayer.model.units import counted
-
-T = TypeVar("T")
 
 _DAY_SECONDS = 86400.0
 _LIST_HINT = "gpulayer cluster people shows the names"
@@ -339,7 +336,7 @@ def _too_many() -> Rejected:
     return Rejected(code="refused", message=message, hint="use a token from gpulayer token create")
 
 
-def _without(mapping: Mapping[str, T], key: str) -> dict[str, T]:
+def _without[T](mapping: Mapping[str, T], key: str) -> dict[str, T]:
     return {each: value for each, value in mapping.items() if each != key}
 
 

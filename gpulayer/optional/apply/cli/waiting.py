@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from gpulayer.cli.errors import Interrupted
 from gpulayer.cli.jobs.kept_files import note_kept_files
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson
     from gpulayer.wire.api.responses.administration import AppliedJson, HandoverJson
 
-T = TypeVar("T")
 
 _PAUSE_SECONDS_MIN = 0.2
 # A round of polls takes at most this share of the daemon's time, however large the set is.
@@ -104,7 +103,7 @@ class Waiter:
         except KeyboardInterrupt:
             raise Interrupted("the changes are committed, and continue", hint="see gpulayer job list") from None
 
-    def until_names_are_free(self, attempt: Callable[[], T]) -> T:
+    def until_names_are_free[T](self, attempt: Callable[[], T]) -> T:
         """Repeat an apply while a stopping service has a name that it needs, as when a prune is reverted at once."""
         while True:
             began = time.monotonic()

@@ -65,7 +65,7 @@ def handovers(before: ClusterState, after: ClusterState, pruned: Collection[JobI
         routes = {route for route in before.routes if old_targets[route] & old}
         routes |= {route for route in after.routes if new_targets[route] & new}
         joined = Handover(old, new, frozenset(routes))
-        for other in [each for each in found if any(map(frozenset.intersection, each, joined))]:
+        for other in [each for each in found if any(map(frozenset.intersection, each, joined, strict=False))]:
             found.remove(other)
             joined = Handover(joined.old | other.old, joined.new | other.new, joined.routes | other.routes)
         found.append(joined)

@@ -29,7 +29,7 @@ def start_time(given: Given, now: datetime) -> datetime | None:
     try:
         # A change of the clocks must not lengthen or shorten an interval.
         start = _on_calendar(text, now) if seconds is None else datetime.fromtimestamp(now.timestamp() + seconds)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         hint = "use a value such as now+2hours, 16:00, tomorrow or 2030-01-20T12:34"
         raise given.invalid("is not a time", hint) from None
     return start if start > now else None

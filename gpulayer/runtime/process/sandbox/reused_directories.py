@@ -110,7 +110,7 @@ class ReusedDirectories:
         try:
             with self._transfers.excluded_from(link.sandbox.name):
                 os.rename(link.sandbox / "work", sandbox / "work")
-        except (BlockingIOError, FileNotFoundError):
+        except BlockingIOError, FileNotFoundError:
             return False
         return True
 

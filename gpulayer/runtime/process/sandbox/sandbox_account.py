@@ -30,7 +30,7 @@ def account_in(sandbox: Path) -> Account | None:
     """Return the account that the sandbox's job ran as, or None for the daemon's. Raises ValueError if unknown."""
     try:
         return parse_account(json.loads((sandbox / "attempt.json").read_bytes()).get("account"))
-    except (OSError, AttributeError, RecursionError):
+    except OSError, AttributeError, RecursionError:
         raise ValueError("attempt.json is missing or damaged") from None
 
 
@@ -38,7 +38,7 @@ def is_of_another(sandbox: Path, user: str | None) -> bool:
     """Return whether the sandbox is recorded as somebody else's. Without a record, nothing can enter it anyway."""
     try:
         return bool(json.loads((sandbox / "attempt.json").read_bytes()).get("user") != user)
-    except (OSError, ValueError, AttributeError, RecursionError):
+    except OSError, ValueError, AttributeError, RecursionError:
         return False
 
 

@@ -300,6 +300,6 @@ def _read_json(path: Path) -> Json | None:
     try:
         with open(path, "rb") as file:
             content = json.loads(file.read(JSON_BYTES_MAX))
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return None
     return content if isinstance(content, dict) else None

@@ -41,7 +41,7 @@ def read(sandbox: Path) -> Usage | None:
     try:
         with open(sandbox / _NAME, "rb") as file:
             return msgspec.json.decode(file.read(_BYTES_MAX), type=Usage)
-    except (OSError, ValueError, RecursionError, msgspec.DecodeError):
+    except OSError, ValueError, RecursionError, msgspec.DecodeError:
         return None
 
 

@@ -133,6 +133,6 @@ async def _ask_child(context: AttemptContext, code: Code, shell: ShellState, req
     request = {**request, "code": msgspec.to_builtins(code), "sandbox": sandbox, "umask": shell.umask}
     try:
         result: dict[str, Any] = await ask_child("code", request)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {"problem": "a helper process has failed"}
     return result

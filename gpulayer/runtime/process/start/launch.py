@@ -94,5 +94,5 @@ class Launcher:
         self._context.log.warning("start.hangs", run=run.number)
         try:
             await link.stop_run("KILL", 0, "start_hangs")
-        except (ShimGone, ShimSilent):
+        except ShimGone, ShimSilent:
             await self._connection.kill(link.shim)
