@@ -985,7 +985,7 @@ DATA = (
         file="core/orders/reports.py",
         old="filled_disk=filled_disk,",
         new="",
-        test=f"{DISK}test_a_replica_that_fills_the_disk_moves_and_takes_no_smaller_owners_result",
+        test=f"{DISK}test_a_replica_that_fills_the_disk_moves_and_takes_no_result",
         fails_at='{("n1", "ready")}',
         times_out=True,
     ),

@@ -3,9 +3,15 @@
 import os
 import time
 
-from gpulayer.core.disk.budget import expired, removable
+from gpulayer.core.disk.budget import Shortage, choose, expired
+from gpulayer.core.disk.ranks import FOR_A_JOB
 from gpulayer.runtime.storage.kept_directories import KEPT_SECONDS
 from gpulayer.runtime.storage.setup_cache import SetupCache
+
+
+def removable(items):
+    everything = Shortage(cause="count", unit="count", amount=len(items))
+    return [each.item for each in choose(items, [everything], FOR_A_JOB).victims]
 
 
 def sandboxes(root, count):
