@@ -155,7 +155,13 @@ class User:
             options = ["--env", f"SETTING={setting}"]
         if what != "nothing":
             self.services[name].append([version, setting])
-        self.replace(name, "job", "update", name, "--min-healthy", "0s", *options)
+        arguments = ("job", "update", name, "--min-healthy", "0s", *options)
+        old_pids = [replica["pid"] for replica in self.status(name)["replicas"]]
+        has_succeeded = self.gpulayer(*arguments)
+        if "add --stateful to keep them" in self.transcript[-1]:
+            has_succeeded = self.gpulayer(*arguments, "--stateful")
+        self.note("`job update` succeeds", has_succeeded)
+        self.visit(name, old_pids)
 
     def fail_update(self, name, what):
         options = ["--env", "SETTING=broken"]
@@ -290,6 +296,8 @@ class User:
         started.unlink(missing_ok=True)
         go.unlink(missing_ok=True)
         options = {"": [], "retries": ["--retries", "3"], "checkpoint": ["--checkpoint", "saved"]}[option]
+        if how == "run" and not options:  # as the release notes of 0.10.0 advise, so that a drain starts it again
+            options = ["--preemptible"]
         save = writing("saved/model.pt", label, 1)
         save = f"test $GPULAYER_ATTEMPT != 1 || {save}" if option == "checkpoint" else save
         # Whether a later attempt gets as far as writing depends on the timing of the next event.

@@ -22,6 +22,7 @@ ROOT = Path(__file__).parents[2]
 DECISIONS = ROOT / "docs/contributing/decisions"
 TOP_LEVEL = {"gpulayer", "tests", "executable", "fuzz", "docs", "examples", ".ci", ".gitignore", "pyproject.toml"} | {
     ".github",
+    ".python-version",
     "deploy",
     "README.md",
     "CHANGELOG.md",

@@ -302,4 +302,4 @@ def _why_left(left: RemainingReplica, until: str) -> str:
         return "is moving"
     if not until:
         return "runs to its end"
-    return f"runs to its end or until {until}, when it is stopped and queued to start over"
+    return f"runs to its end or until {until}, when it is stopped"

@@ -99,7 +99,8 @@ def resolve(reference: Reference, token: _Token) -> dict[str, Any]:
     files = _listed(pinned, token)
     # A gated repository shows its list of files to anyone.
     if (is_private := bool(info.gated or info.private)) and files:
-        hub.get_hf_file_metadata(_url_of(pinned, max(files, key=lambda each: each.size).path), token=token)
+        largest = max(files, key=lambda each: each.size)
+        hub.get_hf_file_metadata(_url_of(pinned, largest.path), token=token, timeout=SILENCE_SECONDS_MAX)
     return {"commit": info.sha, "files": files, "is_private": is_private}
 
 

@@ -56,10 +56,10 @@ exec "$server" "$@"
 
 
 class _BoundedGzip(gzip.GzipFile):
-    """tarfile reads an extended header in one piece, whatever size that claims."""
+    """tarfile reads an extended header into memory, whatever size that claims, in pieces of 1 MiB."""
 
     def read(self, size: int | None = -1) -> bytes:
-        if size is None or not 0 <= size <= _HEADER_BYTES_MAX:
+        if size is None or not 0 <= size < _HEADER_BYTES_MAX:
             raise tarfile.TarError("a header is too long")
         return super().read(size)
 

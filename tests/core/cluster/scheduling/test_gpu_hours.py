@@ -195,7 +195,7 @@ def test_the_state_keeps_a_bounded_part_of_a_sweeps_results_and_none_beside_olde
         (b'{"a": "\xff"}', "", "not valid JSON"),
         (b"0.3", "", "not a JSON object"),
         (b"\n", "", "empty"),
-        (b"[" * 4000, "", "nested"),
+        (b"[" * 2000 + b"]" * 2000, "", "nested"),
     ],
     ids=range(9),
 )
