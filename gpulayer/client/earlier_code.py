@@ -26,19 +26,13 @@ OTHER_CODE_WARNING = "warning: its code differs from that of"
 def status_of_run(transport: Transport, job: str, task: int | None) -> JobStatusJson:
     """Return the status of the job, or of the run that has this task. After `rerun --failed`, their code may differ."""
     call = calls.find_job(job, task)
-    try:
-        return transport.call(call)
-    except NotFound:
-        if task is not None:
-            with suppress(InvalidRequest):  # before 0.8.0
-                return transport.call(replace(call, path=f"{call.path}&earlier_runs=true"))
-        raise
+    return transport.call(call if task is None else replace(call, path=f"{call.path}&earlier_runs=true"))
 
 
 def code_in(status: JobStatusJson) -> Code | None:
     """Return a job's recorded code, without its snapshot."""
     origin = status.get("origin")
-    if not origin or not (found := origin.get("code")):  # absent before 0.7.0
+    if not origin or not (found := origin.get("code")):
         return None
     return Code(
         basis=found["basis"],

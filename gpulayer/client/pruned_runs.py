@@ -51,7 +51,7 @@ class Report(NamedTuple):
 
 
 def snapshots_of(jobs: Sequence[PrunedJobJson]) -> list[str]:
-    return sorted({snapshot for job in jobs if (snapshot := job.get("snapshot"))})  # absent before 0.7.0
+    return sorted({snapshot for job in jobs if (snapshot := job.get("snapshot"))})
 
 
 def prune_call[T](body: Mapping[str, object], convert: Callable[[Report], T]) -> Call[T]:
@@ -64,7 +64,7 @@ def prune_call[T](body: Mapping[str, object], convert: Callable[[Report], T]) ->
 
         def read(response: Any) -> T:
             removed = _pruned_jobs(response)
-            staying = response.get("staying", [])  # absent before 0.7.0
+            staying = response["staying"]
             needed_ids = {job["id"] for job in staying}  # since the dry run
             needed = {job["snapshot"] for job in listed if job["id"] in needed_ids}
             thinned = [job for job in listed if job["snapshot"] not in needed]
@@ -113,17 +113,11 @@ def clean_up(
 
 
 def _pruned_jobs(response: Any) -> Any:
-    if "details" in response:
-        return array(response["details"])
-    # A leader before release 0.6.0 reports no more than this.
-    return [
-        {"id": job["id"], "name": job["name"], "owner": None, "files": [], "unanswered": [], "snapshot": None}
-        for job in array(response["jobs"])
-    ]
+    return array(response["details"])
 
 
 def _spared_in(jobs: Sequence[PrunedJobJson], named: Container[str]) -> dict[str, Spared]:
-    """Return the snapshots that have something to spare. A leader before 0.9.0 gives no end, and keeps no job."""
+    """Return the snapshots that have something to spare."""
     if sys.platform != "linux":
         return {}
     from gpulayer.files.snapshots.sparing import edited_sources, own_files, written_after

@@ -2,7 +2,6 @@
 
 import pytest
 
-from gpulayer.cli.connection import LOCAL
 from gpulayer.cli.run.advice import advise
 from gpulayer.client.origin import NOT_SHARED
 from gpulayer.model.errors import Refused
@@ -20,5 +19,5 @@ from gpulayer.model.errors import Refused
 )
 def test_the_suggested_submit_asks_for_what_run_would_have_got(typed, options):
     error = Refused("no node sees the directory", code=NOT_SHARED)
-    advise(error, {**typed, "command": ["python", "train.py"]}, LOCAL, has_gpus_key="gpus" in typed)
+    advise(error, {**typed, "command": ["python", "train.py"]}, has_gpus_key="gpus" in typed)
     assert error.hint == f"ship the directory instead: gpulayer submit {options} -- python train.py"

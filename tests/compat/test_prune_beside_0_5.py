@@ -17,10 +17,9 @@ def test_an_old_leader_refuses_to_free_and_an_old_node_is_named(release, tmp_pat
     try:
         hosts.start()
         client = leader.client()
-        first, second, third = (result(client, name, 0, node="n2") for name in "abc")
+        second, third = (result(client, name, 0, node="n2") for name in "bc")
         with pytest.raises(gl.InvalidRequest, match=r"needs gpulayer 0\.6\.0"):
             client.prune(free=True)
-        assert [(job["id"], job["files"]) for job in client.prune(first)] == [(first.id, [])]
 
         leader.kill9()  # an orderly stop could lend its vote to the old node
         upgrade(leader)

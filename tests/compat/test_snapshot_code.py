@@ -1,35 +1,12 @@
-"""The code of a snapshot comes back also if the last release has made the snapshot, and runs the daemon."""
+"""A snapshot whose links the last release has guessed is still of use."""
 
 import subprocess
 from contextlib import closing
 
-import pytest
-
 from tests.compat.release import extract
 from tests.integration.daemon import Daemon
-from tests.integration.run.repository import commit, declare_as_advised, git, write
+from tests.integration.run.repository import commit, declare_as_advised, write
 from tests.integration.running import Project
-
-
-@pytest.mark.full
-def test_the_code_of_an_old_snapshot_comes_back_through_an_old_daemon(tmp_path):
-    release = extract("0.7.0")
-    daemon = release.start(Daemon(tmp_path))
-    try:
-        with closing(Project(daemon, tmp_path / "project")) as project:
-            root = project.directory
-            commit(root, {"model.py": "old"})
-            write(root, {"model.py": "new"})
-            run = [*release.command, "run", "--snapshot", "--name", "grid", "--completions", "1", "true"]
-            subprocess.run(run, cwd=root, env=project.env, stdin=subprocess.DEVNULL, check=True)
-            git(root, "checkout", "model.py")
-
-            assert b"+new" in project.cli("job", "diff", "grid.0")[1]
-            assert "needs release 0.8.0" in project.run("--after", "grid", "--same-code", "true")[2]
-            assert project.cli("job", "cp", "--overwrite", "grid.0:.", ".")[0] == 0
-            assert git(root, "status", "--short", "--branch") == "## main\n M model.py"
-    finally:
-        daemon.end()
 
 
 def test_a_guessed_snapshot_is_repeated_and_followed_in_private_and_can_be_pruned(tmp_path):

@@ -7,13 +7,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from gpulayer.cli.connection import Connection
 from gpulayer.cli.render import note, note_hint
-from gpulayer.cli.run.own_release import upgrade_advice
 from gpulayer.client.origin import NOT_SHARED, OTHER_ACCOUNT
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client
-from gpulayer.model.errors import GpulayerError, Refused
+from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.locations import CONFIG_PATH, USER_SOCKET
 
@@ -23,14 +21,12 @@ if TYPE_CHECKING:
 _SHIP_IT = "gpulayer submit --bundle . ships this directory to any node"
 
 
-def advise(error: GpulayerError, typed: Mapping[str, Any], connection: Connection, *, has_gpus_key: bool) -> None:
+def advise(error: GpulayerError, typed: Mapping[str, Any], *, has_gpus_key: bool) -> None:
     """Replace the hint of a refusal by the set-up or the command that works."""
     if error.code == NOT_SHARED:
         error.hint = f"ship the directory instead: {_submit_line(typed, has_gpus_key)}"
     elif error.code == OTHER_ACCOUNT:
         error.hint = f"{account_setup()}. Or ship the directory: {_submit_line(typed, has_gpus_key)}"
-    elif isinstance(error, Refused) and error.field == "snapshot" and (advice := upgrade_advice(connection)):
-        error.hint = f"{advice}; or add --no-snapshot"
 
 
 def account_setup() -> str:

@@ -136,7 +136,7 @@ def run(
             note(f"gpulayer: {error.message}")
             note_hint(error.hint)
             return _EXIT_CODES[error.code]
-        advise(error, typed | given_keys({"file": file, "detach": detach}), connection, has_gpus_key="gpus" in keys)
+        advise(error, typed | given_keys({"file": file, "detach": detach}), has_gpus_key="gpus" in keys)
         raise
 
 

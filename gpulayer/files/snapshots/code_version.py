@@ -22,10 +22,10 @@ from typing import NamedTuple
 
 from gpulayer.files.jobs.code_record import digest_of
 from gpulayer.files.jobs.project import is_among_outputs
-from gpulayer.files.snapshots.frozen_code import has_stamp, is_result, size_of
+from gpulayer.files.snapshots.frozen_code import is_result, size_of
 from gpulayer.files.snapshots.git_directory import Changes, recorded_changes
 from gpulayer.files.snapshots.git_program import run_git, split
-from gpulayer.files.snapshots.manifest import read_manifest
+from gpulayer.files.snapshots.manifest import has_stamp, read_manifest
 from gpulayer.files.snapshots.plan import LARGE_BYTES
 from gpulayer.files.snapshots.scratch_repository import LINK_MODE, SUBMODULE_MODE, Entry, ScratchRepository
 from gpulayer.model.jobs.code import Code, is_source

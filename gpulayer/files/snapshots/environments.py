@@ -20,8 +20,8 @@ from urllib.parse import unquote
 
 from gpulayer.files.snapshots.manifest import MANIFEST_PATH, read_manifest
 from gpulayer.files.transfers.environments import is_environment
-from gpulayer.model.jobs.code import OWN_DIRECTORY, RUNS_DIRECTORY
-from gpulayer.model.jobs.snapshot_paths import run_directory
+from gpulayer.model.jobs.code import OWN_DIRECTORY
+from gpulayer.model.jobs.snapshot_paths import project_around, run_directory
 from gpulayer.system.files import O_NONBLOCK
 
 _RECORD_PATH = f"{OWN_DIRECTORY}/environments.json"
@@ -90,26 +90,31 @@ def _imports_from(environment: str, run: str) -> bool:
 
 
 def _repair(environment: str, run: str) -> str:
-    installs = list(_installs_from(environment, run)) or [("pip", run.rpartition(f"/{RUNS_DIRECTORY}/")[0])]
+    installs = [
+        (installer, _in_project(source, run))
+        for source, installer in editable_installs(environment)
+        if f"{source}/".startswith(f"{run}/")
+    ]
+    installs = installs or [("pip", project_around(run))]
     commands = (_install_command(installer, environment, source) for installer, source in installs)
     return " && ".join(dict.fromkeys(map(shlex.join, commands)))
 
 
-def _installs_from(environment: str, run: str) -> Iterator[tuple[str, str]]:
-    """Yield the installer of each package, and its directory in the project. PEP 376 and 610 define these files."""
+def editable_installs(environment: str) -> Iterator[tuple[str, str]]:
+    """Yield the real directory of each such package, and its installer. PEP 376 and 610 define these files."""
     for path in _in_site_packages(environment, "*.dist-info/direct_url.json"):
         with suppress(ValueError, LookupError, TypeError, AttributeError):
-            source = os.path.realpath(unquote(json.loads(_read(path))["url"].removeprefix("file://")))
-            if f"{source}/".startswith(f"{run}/"):
+            record = json.loads(_read(path))
+            if record["dir_info"]["editable"]:
                 installer = _read(f"{os.path.dirname(path)}/INSTALLER").lower().partition(" ")[0].strip()
-                yield installer, _in_project(source, run)
+                yield os.path.realpath(unquote(record["url"].removeprefix("file://"))), installer
 
 
 def _in_project(source: str, run: str) -> str:
     root = source
     while root != run and not os.path.exists(f"{root}/{MANIFEST_PATH}"):
         root = os.path.dirname(root)
-    return run.rpartition(f"/{RUNS_DIRECTORY}/")[0] + source.removeprefix(root)
+    return project_around(run) + source.removeprefix(root)
 
 
 def _install_command(installer: str, environment: str, source: str) -> list[str]:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import filecmp
 import hashlib
-import os
-import stat
 from collections.abc import Container, Iterable, Sequence
 from contextlib import suppress
 
@@ -14,7 +12,7 @@ from msgspec.structs import replace
 from gpulayer.files.jobs.code_record import digest_of
 from gpulayer.files.jobs.project import DATABASE_SUFFIXES, OUTPUTS, is_among_outputs
 from gpulayer.files.snapshots.git_program import GitFailed, ignored_among
-from gpulayer.files.snapshots.manifest import Manifest, stamp_of
+from gpulayer.files.snapshots.manifest import Manifest, has_stamp
 from gpulayer.files.snapshots.plan import WEIGHTS_SUFFIXES
 from gpulayer.files.transfers.git_tree import tracked_paths
 from gpulayer.model.jobs.code import Code
@@ -67,14 +65,6 @@ def differing_code(snapshot: str, manifest: Manifest, project: str) -> list[str]
     # An edit that has been undone changes only the time.
     same = {path for path in _worth_reading(touched, manifest) if _is_frozen_as(project, path, snapshot, manifest)}
     return sorted(set(touched) - same)
-
-
-def has_stamp(path: str, stamp: str) -> bool:
-    try:
-        found = os.lstat(path)
-    except OSError:
-        return False
-    return stat.S_ISREG(found.st_mode) and stamp_of(found) == stamp
 
 
 def size_of(path: str, manifest: Manifest) -> int:

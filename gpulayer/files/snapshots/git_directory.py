@@ -54,9 +54,9 @@ def add_git_directory(directory: str, root: str, commit: str, manifest: Manifest
         _link_repository(repository, common)
         hide_links(directory, (path for path, target in manifest.links.items() if os.path.isabs(target)))
     os.makedirs(f"{directory}/{_OWN}")
-    _write(f"{directory}/{_OWN}/HEAD", f"{commit}\n")
-    _write(f"{directory}/{_OWN}/commondir", f"{common}\n")
-    _write(f"{directory}/.git", f"gitdir: {_OWN}\n")
+    write_text(f"{directory}/{_OWN}/HEAD", f"{commit}\n")
+    write_text(f"{directory}/{_OWN}/commondir", f"{common}\n")
+    write_text(f"{directory}/.git", f"gitdir: {_OWN}\n")
     if os.path.isdir(f"{repository}/reftable"):  # Git then keeps HEAD in a table, and ignores the file
         os.mkdir(f"{directory}/{_OWN}/reftable")
         with suppress(GitFailed):
@@ -72,7 +72,7 @@ def add_git_directory(directory: str, root: str, commit: str, manifest: Manifest
         changes = _changes_of(root, commit) if source == root else None
         _hide_tracked_files(directory, root, manifest, changes.removed if changes else ())
         if changes is not None:
-            _write(f"{directory}/{_CHANGES}", json.dumps(changes._asdict()))
+            write_text(f"{directory}/{_CHANGES}", json.dumps(changes._asdict()))
 
 
 def reset_to(snapshot: str, commit: str) -> None:
@@ -179,6 +179,6 @@ def _read(path: str) -> str:
         return os.fsdecode(file.readline()).rstrip("\r\n")
 
 
-def _write(path: str, text: str) -> None:
+def write_text(path: str, text: str) -> None:
     with open(path, "wb") as file:
         file.write(os.fsencode(text))

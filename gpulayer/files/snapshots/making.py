@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from gpulayer.files.jobs.project import NO_OPTIONS, Sharing, parents_of
-from gpulayer.files.snapshots.git_directory import add_git_directory, remove_repository_links
+from gpulayer.files.snapshots.git_directory import add_git_directory, remove_repository_links, write_text
 from gpulayer.files.snapshots.manifest import (
     MANIFEST_PATH,
     PYTHON_DIRECTORY,
@@ -183,7 +183,7 @@ def add_structure(root: str, directory: str, manifest: Manifest) -> None:
         os.symlink(target, f"{directory}/{path}")
     os.makedirs(f"{directory}/{PYTHON_DIRECTORY}")
     _ignore_everything_in(os.path.dirname(f"{directory}/{PYTHON_DIRECTORY}"))
-    _write(f"{directory}/{PYTHON_DIRECTORY}/sitecustomize.py", hook_source(root, directory))
+    write_text(f"{directory}/{PYTHON_DIRECTORY}/sitecustomize.py", hook_source(root, directory))
 
 
 def _mode_of(directory: str) -> int:
@@ -196,9 +196,4 @@ def _mode_of(directory: str) -> int:
 def _ignore_everything_in(directory: str) -> None:
     for name in (".gitignore", ".gpulayerignore"):
         if not os.path.exists(f"{directory}/{name}"):
-            _write(f"{directory}/{name}", "*\n")
-
-
-def _write(path: str, text: str) -> None:
-    with open(path, "wb") as file:
-        file.write(os.fsencode(text))
+            write_text(f"{directory}/{name}", "*\n")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import stat
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Literal, NamedTuple
@@ -78,7 +79,7 @@ def read_manifest(snapshot: str) -> Manifest:
 
 def write_manifest(snapshot: str, manifest: Manifest) -> None:
     path = f"{snapshot}/{MANIFEST_PATH}"
-    # Earlier releases expect `is_private` first, and 0.8.0 refuses a fourth option.
+    # Release 0.9.0 reads this layout.
     options = {
         "options": (manifest.is_private, *manifest.options[:2]),
         "copied_outputs": manifest.options.copied_outputs,
@@ -91,7 +92,7 @@ def write_manifest(snapshot: str, manifest: Manifest) -> None:
 def edited_files(snapshot: str, within: str | None = None) -> list[str]:
     """Return the files that have been changed or removed, in the snapshot or `within` its project. Raises OSError."""
     files = read_manifest(snapshot).files
-    return [path for path, stamp in files.items() if _stamp_at(f"{within or snapshot}/{path}") != stamp]
+    return [path for path, stamp in files.items() if not has_stamp(f"{within or snapshot}/{path}", stamp)]
 
 
 def removed_files(directory: str) -> list[str]:
@@ -107,12 +108,13 @@ def removed_files(directory: str) -> list[str]:
 
 
 def outdated_data(manifest: Manifest, project: str) -> list[str]:
-    """Return the data that differs between the manifest and the project, or that only one of them has."""
-    return sorted(path for path in manifest.data if _stamp_at(f"{project}/{path}") != manifest.files.get(path))
+    """Return the data of which the project and the snapshot do not both have the same version."""
+    return sorted(path for path in manifest.data if not has_stamp(f"{project}/{path}", manifest.files.get(path, "")))
 
 
-def _stamp_at(path: str) -> str | None:
+def has_stamp(path: str, stamp: str) -> bool:
     try:
-        return stamp_of(os.lstat(path))
+        found = os.lstat(path)
     except OSError:
-        return None
+        return False
+    return stat.S_ISREG(found.st_mode) and stamp_of(found) == stamp

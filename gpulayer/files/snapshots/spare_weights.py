@@ -11,9 +11,9 @@ import os
 from pathlib import Path
 
 from gpulayer.files.jobs.project import parents_of
-from gpulayer.files.snapshots.frozen_code import has_stamp, size_of
+from gpulayer.files.snapshots.frozen_code import size_of
 from gpulayer.files.snapshots.git_program import ignored_among
-from gpulayer.files.snapshots.manifest import REMOVED_PATH, read_manifest
+from gpulayer.files.snapshots.manifest import REMOVED_PATH, has_stamp, read_manifest
 from gpulayer.files.snapshots.outputs import written_in
 from gpulayer.files.snapshots.plan import LARGE_BYTES, WEIGHTS_SUFFIXES
 from gpulayer.files.transfers.git_tree import tracked_paths

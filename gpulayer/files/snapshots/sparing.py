@@ -12,20 +12,18 @@ import re
 import sys
 from collections.abc import Collection, Iterator
 from contextlib import suppress
-from fnmatch import fnmatchcase
 from glob import escape, glob
 from operator import attrgetter
 from pathlib import Path
 
-from gpulayer.files.jobs.project import is_among_outputs, project_of, settings_of
-from gpulayer.files.snapshots.frozen_code import has_stamp, is_result
+from gpulayer.files.jobs.project import is_among_outputs
+from gpulayer.files.snapshots.frozen_code import is_result
 from gpulayer.files.snapshots.git_directory import remove_repository_links
 from gpulayer.files.snapshots.making import is_snapshot, remove_snapshot
-from gpulayer.files.snapshots.manifest import MANIFEST_PATH, Manifest, read_manifest, stamp_of
+from gpulayer.files.snapshots.manifest import MANIFEST_PATH, Manifest, has_stamp, read_manifest, stamp_of
 from gpulayer.files.snapshots.outputs import written_in
 from gpulayer.files.snapshots.received import received_in
 from gpulayer.files.transfers.environments import is_environment
-from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.code import OWN_DIRECTORY, is_source
 from gpulayer.model.jobs.snapshot_paths import PRUNED_PATH, TASK_PREFIX, project_around, run_directory
 
@@ -124,24 +122,11 @@ def _is_only_in(snapshot: str, path: str) -> bool:
 
 def _declared_links(snapshot: str) -> set[str]:
     manifest = read_manifest(snapshot)
-    patterns = _link_patterns(snapshot, manifest)
-    targets = {path: target for path, target in manifest.links.items() if not is_environment(target)}
-    declared = [path for path, target in targets.items() if any(fnmatchcase(target, each) for each in patterns)]
+    declared = [path for path, target in manifest.links.items() if os.path.isabs(target) and not is_environment(target)]
     tasks = glob(f"{escape(os.path.dirname(snapshot))}/{TASK_PREFIX}*") if manifest.role == "sweep" else []
     directories = (snapshot, *filter(is_snapshot, tasks))
     paths = (os.path.normpath(f"{directory}/{path}") for directory in directories for path in declared)
     return set(filter(os.path.islink, paths))
-
-
-def _link_patterns(snapshot: str, manifest: Manifest) -> list[str]:
-    """For a snapshot whose links release 0.9.0 has guessed, the project's present settings tell."""
-    if manifest.is_private:
-        return ["/*"]
-    project = project_around(snapshot)
-    links = list(manifest.options.links)
-    with suppress(InvalidRequest):
-        links += settings_of(project_of(project), project).with_options(manifest.options).links
-    return [pattern for link in links for pattern in (link.rstrip("/"), escape(link.rstrip("/")))]
 
 
 def _remove_others(snapshot: str, left: Collection[str], skipped: Collection[str]) -> None:

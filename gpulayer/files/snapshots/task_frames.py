@@ -12,8 +12,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing
 
 from gpulayer.files.jobs.project import parents_of
-from gpulayer.files.snapshots.frozen_code import has_stamp
-from gpulayer.files.snapshots.manifest import REMOVED_PATH, read_manifest, removed_files
+from gpulayer.files.snapshots.manifest import REMOVED_PATH, has_stamp, read_manifest, removed_files
 from gpulayer.files.transfers.tree_copy import CopiedEntry, explained, is_excluded
 from gpulayer.model.errors import Refused
 from gpulayer.model.jobs.code import RUNS_DIRECTORY

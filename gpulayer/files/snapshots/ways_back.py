@@ -6,14 +6,11 @@ that redirects an editable install. That is a guess from its text, so it only ev
 
 from __future__ import annotations
 
-import glob
-import json
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
-from urllib.parse import unquote
+from collections.abc import Mapping, Sequence
 
+from gpulayer.files.snapshots.environments import editable_installs
 from gpulayer.files.snapshots.manifest import Manifest
 from gpulayer.model.jobs.code import is_source
 
@@ -63,13 +60,5 @@ def _names_code(text: str, root: str, manifest: Manifest) -> bool:
 
 
 def _is_installed_editable(root: str, environments: Sequence[str]) -> bool:
-    return any(f"{source}/".startswith(f"{root}/") for each in environments for source in _editable_sources(each))
-
-
-def _editable_sources(environment: str) -> Iterator[str]:
-    """Installers record these in the format of PEP 610."""
-    for path in glob.glob(f"{glob.escape(environment)}/lib/*/site-packages/*.dist-info/direct_url.json"):
-        with suppress(OSError, ValueError, LookupError, TypeError, AttributeError), open(path, "rb") as file:
-            record = json.loads(file.read(_READ_BYTES_MAX))
-            if record["dir_info"]["editable"]:
-                yield os.path.realpath(unquote(record["url"].removeprefix("file://")))
+    sources = (source for each in environments for source, _ in editable_installs(each))
+    return any(f"{source}/".startswith(f"{root}/") for source in sources)

@@ -11,7 +11,7 @@ from gpulayer.cli.run.advice import OtherNodes, account_setup, advise, gpu_notes
 from gpulayer.cli.run.borrowing import Lender, find_lender, run_borrowing
 from gpulayer.client import requests
 from gpulayer.client.origin import NOT_SHARED, OTHER_ACCOUNT
-from gpulayer.model.errors import InvalidRequest, NotFound, Refused
+from gpulayer.model.errors import NotFound, Refused
 from tests.cli import transcripts
 from tests.cli.statuses import batch, replica
 
@@ -35,18 +35,14 @@ def test_a_refusal_gets_the_command_that_works_instead(shown, monkeypatch):
     monkeypatch.setattr(advice, "account_setup", lambda: "join the group")
     typed = {"command": ["python", "a b.py"], "workdir": "src", "env": ["A=1", "B=2"], "preemptible": True}
     cases = [
-        (Refused("not shared", code=NOT_SHARED), typed, False, ""),
-        (Refused("not shared, on a CPU", code=NOT_SHARED), {"accelerator": "cpu"}, False, ""),
-        (Refused("another account", code=OTHER_ACCOUNT), {"gpus": 2, "gpu_model": "A100"}, True, ""),
-        (Refused("no snapshots in its own daemon", field="snapshot", hint="unchanged"), {}, True, "upgrade it"),
-        (Refused("no snapshots in another daemon", field="snapshot", hint="unchanged"), {}, True, ""),
-        (Refused("another field", field="gpus", hint="unchanged"), {}, True, "upgrade it"),
-        (InvalidRequest("another error", field="snapshot", hint="unchanged"), {}, True, "upgrade it"),
+        (Refused("not shared", code=NOT_SHARED), typed, False),
+        (Refused("not shared, on a CPU", code=NOT_SHARED), {"accelerator": "cpu"}, False),
+        (Refused("another account", code=OTHER_ACCOUNT), {"gpus": 2, "gpu_model": "A100"}, True),
+        (Refused("another error", hint="unchanged"), {}, True),
     ]
-    for error, options, has_gpus_key, upgrade in cases:
-        monkeypatch.setattr(advice, "upgrade_advice", lambda connection, text=upgrade: text)
+    for error, options, has_gpus_key in cases:
         with shown.case(error.message):
-            advise(error, options, None, has_gpus_key=has_gpus_key)
+            advise(error, options, has_gpus_key=has_gpus_key)
             shown.returns(error.hint)
     assert shown.text == shown.snapshot
 

@@ -182,8 +182,6 @@ def test_the_running_daemon_of_the_last_release_is_upgraded_by_the_command_that_
     before = pid_of(project)
     code, _, errors = call(project, "job", "list")
     assert (code, "0.6.0; `gpulayer up --restart`" in errors, pid_of(project)) == (0, True, before), errors
-    code, _, errors = project.run("--snapshot", "true")
-    assert (code, "gpulayer up --restart" in errors.partition("hint:")[2]) == (125, True), errors
 
     assert call(project, "up", "--restart")[0] == 0
     assert call(project, "job", "list")[::2] == (0, "")
