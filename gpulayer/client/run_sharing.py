@@ -5,11 +5,20 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 
-from gpulayer.files.jobs.project import NO_OPTIONS, Project, Sharing, is_output, parents_of, project_of, settings_of
+from gpulayer.files.jobs.project import (
+    NO_OPTIONS,
+    OUTPUTS,
+    Project,
+    Sharing,
+    is_output,
+    parents_of,
+    project_of,
+    settings_of,
+)
 from gpulayer.files.snapshots.declaration import declared_links, declared_outputs, named_paths
 from gpulayer.files.snapshots.manifest import read_manifest
 from gpulayer.files.snapshots.plan import ENTRIES_MAX, Plan
@@ -22,7 +31,7 @@ from gpulayer.model.jobs.job import JobSpec
 # They say where the user is or has been, and not what the command reads.
 _PLACES = ("PWD", "OLDPWD")
 _RESUME = re.compile(r"(?<![a-z])(?<!no[-_])resume", re.IGNORECASE)
-_RESUMED_MAX = 4
+_ADVISED_MAX = 8
 
 
 def planned(
@@ -55,16 +64,27 @@ def planned(
 
 
 def resume_notes(spec: JobSpec, root: str, plan: Plan) -> Iterator[str]:
-    """Name the outputs that start empty, at each submit. Any program may look for its checkpoint there."""
-    lineages = ([*parents_of(path), path] for path in (each.removesuffix("/") for each in plan.left_out))
-    tops = {next((each for each in lineage if is_output(each, plan.outputs)), None) for lineage in lineages}
-    paths = sorted(f"{root}/{top}" for top in tops if top and _has_files(f"{root}/{top}"))
-    shown = [os.path.relpath(path, os.path.realpath(spec.workdir or "")) for path in paths]
-    if shown:
-        options = shlex.join(word for path in shown[:_RESUMED_MAX] for word in ("--copy-output", path))
+    """Say whether the job starts with earlier outputs. Any program may look for its checkpoint there."""
+    if empty := _outputs_around(plan.left_out, plan.outputs, root, spec):
         kind = "warning" if any(map(_RESUME.search, spec.argv)) else "note"
-        text = f"it starts without the earlier outputs in {changed_text(shown)}"
-        yield escaped(f"{kind}: {text}; to resume from them, give gpulayer run: {options}")
+        text = f"it starts without the earlier outputs in {changed_text(empty)}"
+        yield escaped(f"{kind}: {text}; to resume from them, give gpulayer run: {_options('--copy-output', empty)}")
+    # A project that declares its outputs means the other directories to be copied.
+    if not plan.outputs and (copied := _outputs_around(plan.with_untracked, OUTPUTS, root, spec)):
+        text = f"it starts with copies of the files in {changed_text(copied)}, and a program may resume from them"
+        yield escaped(f"warning: {text}; to start without them, give gpulayer run: {_options('--outputs', copied)}")
+
+
+def _outputs_around(paths: Iterable[str], patterns: Sequence[str], root: str, spec: JobSpec) -> list[str]:
+    """Return the outermost outputs that have these paths, as seen from the job's directory."""
+    lineages = ([*parents_of(path), path] for path in (each.removesuffix("/") for each in paths))
+    tops = {next((each for each in lineage if is_output(each, patterns)), None) for lineage in lineages}
+    found = sorted(f"{root}/{top}" for top in tops if top and _has_files(f"{root}/{top}"))
+    return [os.path.relpath(path, os.path.realpath(spec.workdir or "")) for path in found]
+
+
+def _options(option: str, paths: Sequence[str]) -> str:
+    return shlex.join(word for path in paths[:_ADVISED_MAX] for word in (option, path))
 
 
 def _has_files(path: str) -> bool:

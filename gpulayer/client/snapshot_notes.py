@@ -16,8 +16,8 @@ from gpulayer.model.units import format_bytes
 def plan_notes(plan: Plan, *, has_earlier_jobs: bool = False) -> Iterator[str]:
     if plan.shared:
         yield Detail(f"  shared with the project, also for writing: {changed_text(sorted(plan.shared))}")
-    if copied := sorted(plan.copied_whole):
-        yield Detail(f"  copied as they are now: {changed_text(copied)}")
+    if copied := changed_text(sorted(plan.copied_whole)):
+        yield f"  copied, so the job's changes stay in its snapshot (--link shares a table or a cache): {copied}"
     if plan.uncopyable:
         yield Detail(f"  {left_out_text(PRIVATE_COPY, plan.uncopyable)}")
     if named := _named_outputs(plan):

@@ -48,7 +48,7 @@ def test_a_link_wins_over_an_output_and_a_tracked_file_is_never_emptied(tmp_path
     snapshot, prepared = snapshot_of(tmp_path, settings + 'outputs = ["checkpoints", "out*", "/runs", "*.pth"]')
     copies = ["a.log", "a/runs/x", "checkpoints/README", "outline.txt", "study.db", "wandb/x"]
     assert content_of(snapshot) == sorted([*copies, "cache ->", "checkpoints/base ->", "data ->", "env ->"])
-    assert prepared.notes[2] == "  copied as they are now: a.log, wandb/"
+    assert prepared.notes[2].endswith("a table or a cache): a.log, wandb/")
     assert (tmp_path / "cache").is_dir()
 
 

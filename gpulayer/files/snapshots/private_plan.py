@@ -227,6 +227,8 @@ class _Planner:
             return None  # an editor's temporary file, for example, has just been removed
         self._count(directory, path, size_bytes, is_ignored=is_excluded)
         self.plan.copies.append(path)
+        if not is_tracked and not is_setting(path):
+            self.plan.with_untracked.add(directory.prefix)
         if is_weights(path) or size_bytes >= LARGE_BYTES or (is_excluded and not is_setting(path)):
             self.plan.data.append(path)
         return None

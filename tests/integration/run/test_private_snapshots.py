@@ -34,7 +34,8 @@ def test_each_task_of_a_private_sweep_has_its_own_files(project):
     command = ("--name", "grid", "--completions", "3", PYTHON, "train.py", f"{root}/scores")
     code, output, errors = project.run("--detach", *command, env={"LOG": f"{root}/log"})
     assert code == 0, errors
-    assert "also for writing: data/\n  copied as they are now: best.bin\n" in errors
+    assert "also for writing: data/\n  copied, so" in errors
+    assert "a cache): best.bin\n" in errors
     assert "give gpulayer run: --copy-output out\n" in errors
     grid = output.decode().strip()
     status, said = ended(project, grid)

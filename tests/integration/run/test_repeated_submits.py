@@ -1,4 +1,4 @@
-"""In an ordinary week, a user reads only what is new."""
+"""In an ordinary week, each submit says what matters, and little else."""
 
 import json
 
@@ -9,26 +9,19 @@ from tests.integration.run.repository import PYTHON, blocker, commit, ended, wri
 pytestmark = pytest.mark.shared_daemon
 
 
-def submit(project, *options):
-    code, output, errors = project.run("--link", "data", "--outputs", "checkpoints", "--detach", *options, "true")
-    assert code == 0, errors
-    return output.decode().strip(), errors
+def test_each_submit_names_undeclared_copies_and_its_advice_works(project):
+    script = "cat out/last.pt; echo 1 >> results.csv"
+    commit(project.directory, {".gitignore": "out/\n*.csv\n", "train.sh": script, "results/table.txt": ""})
+    write(project.directory, {"out/last.pt": "old", "results.csv": ""})
+    for _ in range(2):
+        _, output, errors = project.run("--snapshot", "sh", "train.sh")
+        assert (output, (project.directory / "results.csv").read_text()) == (b"old", "")
+        assert "(--link shares a table or a cache): out/, results.csv\n" in errors
+        assert "may resume from them; to start without them, give gpulayer run: --outputs out\n" in errors
 
-
-def test_the_tenth_submit_of_an_unchanged_project_prints_only_its_job_its_directory_and_warnings(project):
-    commit(project.directory, {".gitignore": "checkpoints/\nmodels/\ndata/\nmore/\n"})
-    write(project.directory, {"checkpoints/w": "", "data/a.csv": ""})
-    first = submit(project)[1]
-    assert ("data/" in first, "--copy-output checkpoints" in first) == (True, True)
-    job, tenth = [submit(project) for _ in range(9)][-1]
-    assert len([job, *tenth.splitlines()]) <= 4, tenth
-    assert "--copy-output checkpoints" in tenth
-    status = project.cli("job", "status", job)[1].decode()
-    assert all(line.strip() in status for line in first.splitlines() if line.startswith("  ")), status
-
-    write(project.directory, {"models/m": ""})
-    changed = submit(project)[1]
-    assert ("shared with the project" in changed, "are now: models/" in changed) == (False, True), changed
+    _, output, errors = project.run("--outputs", "out", "--link", "results.csv", "sh", "train.sh")
+    assert (output, (project.directory / "results.csv").read_text()) == (b"", "1\n")
+    assert ("warning" in errors, "copied" in errors, "--copy-output out\n" in errors) == (False, False, True)
 
 
 @pytest.mark.parametrize(("script", "is_blamed"), [("undefined_name", False), ("open('../data/a')", True)])

@@ -42,7 +42,7 @@ def test_an_edit_while_queued_is_named_everywhere_and_does_not_reach_a_snapshot(
         "--detach", "--link", "data/*", *after, PYTHON, f"{project.directory}/train.py", "a"
     )
     assert "also for writing: data/train.bin\n" in errors
-    assert "copied as they are now: out/\n" in errors
+    assert "a cache): out/\n" in errors
     frozen = output.decode().strip()
     reader = project.queue("--snapshot", "--after", plain, "grep", "plain", "out/result")
     second_commit = commit(project.directory, {"model.py": "NAME = 'second'"})
