@@ -75,8 +75,8 @@ def test_an_installed_engine_reports_its_version_and_that_of_its_cuda(tmp_path):
 
 @pytest.mark.full
 def test_an_account_can_run_an_environment_although_the_daemons_python_is_private():
-    if not (system := Path(f"/usr/bin/python3.{sys.version_info.minor}")).exists():
-        pytest.skip(f"needs {system}")
+    if not (system := shutil.which(f"python3.{sys.version_info.minor}", path="/usr/bin:/usr/local/bin")):
+        pytest.skip("needs this version of Python under /usr")
     with open_directory() as home:
         (private := home / "private").mkdir(mode=0o700)
         python = shutil.copy(system, private)

@@ -40,8 +40,8 @@ CPU_SIZE = CpuSize(context=4096, memory_mib=1024)
 
 def as_nobody(home):
     """Return a gpulayer that nobody may run, although this interpreter and this clone may be private."""
-    if not (python := Path(f"/usr/bin/python3.{sys.version_info.minor}")).exists():
-        pytest.skip(f"needs {python}")
+    if not (python := shutil.which(f"python3.{sys.version_info.minor}", path="/usr/bin:/usr/local/bin")):
+        pytest.skip("needs this version of Python under /usr")
     shutil.copytree(sysconfig.get_path("purelib"), home / "packages", copy_function=shutil.copy, symlinks=True)
     shutil.copytree(Path(gpulayer.__file__).parent, home / "packages/gpulayer", dirs_exist_ok=True)
     shutil.copy(find_uv(os.environ), home)

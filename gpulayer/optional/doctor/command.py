@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.responses.cluster import StatusJson
     from gpulayer.wire.api.responses.diagnosis import ConnectivityJson
 
-IMAGE = "python:3.13-slim"
+IMAGE = "python:3.14-slim"
 _INDENT = " " * 18
 
 
@@ -73,7 +73,7 @@ def doctor(
     all
         With --gpus: test every node, and the connections between them.
     image
-        With --gpus: the image for the test in containers. It needs Python. Default: python:3.13-slim.
+        With --gpus: the image for the test in containers. It needs Python. Default: python:3.14-slim.
     containers
         With --gpus: also test in containers, on the nodes that have an engine.
     timeout
