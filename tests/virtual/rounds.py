@@ -115,7 +115,7 @@ class Save(Routine):
 
 
 class Resume(Routine):
-    """Each cancelled job keeps its copy of the files. The disk has room for only some of them."""
+    """Each job takes the directory over. The disk would have room for only some copies of it."""
 
     ended_attempts = 1
     ended_jobs = 1

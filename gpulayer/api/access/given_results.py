@@ -217,7 +217,8 @@ async def give_own_sandboxes(node: NodeFacade, wanted: SandboxesWanted) -> Sandb
     if not attempts:
         return SandboxesResult()
 
-    paths = [sandboxes.path(each) for each in attempts]
+    holders = await trio.to_thread.run_sync(lambda: [sandboxes.resumed_holder(each) for each in attempts])
+    paths = [*map(sandboxes.path, attempts), *filter(None, holders)]
     try:
         files = await trio.to_thread.run_sync(_divide, paths, wanted, abandon_on_cancel=True)
         if wanted.user is not None:

@@ -50,6 +50,7 @@ from gpulayer.model.jobs.limits import STRING_BYTES_MAX
 from gpulayer.model.jobs.session import MEDIA_TYPE, RESUME_HEADER
 from gpulayer.model.jobs.snapshot_paths import workdir_of_task
 from gpulayer.runtime.process.local_end import local_end
+from gpulayer.runtime.process.sandbox.inherited_directories import owning_job
 from gpulayer.runtime.process.sandbox.sandbox_account import account_in, is_of_another, is_of_root
 from gpulayer.runtime.process.session_command import Surroundings
 from gpulayer.wire.api.fields import Json, invalid
@@ -412,6 +413,11 @@ async def _require_own_attempt(request: Request, place: _Place) -> None:
     """A session has its attempt's account, which is the former owner's in a model that was given to the caller."""
     supervisor = node_of(request).replicas.supervisor
     sandbox = supervisor.sandbox_path(place.attempt)
+    # The job that has resumed a service may have another owner by now.
+    job = await trio.to_thread.run_sync(owning_job, sandbox, abandon_on_cancel=True)
+    if job != place.attempt.replica.job:
+        message = f"the directory of {place.name} belongs to {job}, because of a resume"
+        raise Refused(message, hint=f"name {job} instead")
     if place.avoids_root:
         # A replica that has started before `run_as` was set is still root.
         was_root = await trio.to_thread.run_sync(is_of_root, sandbox, abandon_on_cancel=True)

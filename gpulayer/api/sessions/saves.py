@@ -103,8 +103,8 @@ async def save(source: Source, is_held: bool, stream: CopyStream) -> Json:
         if not await in_thread(source.work.is_dir):
             hint = "it has not started, or its files were removed; see gpulayer job status"
             raise NotFound(f"the directory of {source.name} does not exist on {source.node.node_name}", hint=hint)
-        # It may be about to get the files of a resume or a load. Its empty archive would replace a good one.
-        if not await in_thread(partial(has_been_used, holder_of(source.sandbox))):
+        # It may be about to get the files of a load. Its empty archive would replace a good one.
+        if not await in_thread(partial(has_been_used, source.sandbox)):
             raise Refused(f"{source.name} has not run in its directory yet", hint="see gpulayer job status")
         if is_held:
             await _wait_until_stopped(source)

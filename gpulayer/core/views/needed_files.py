@@ -8,7 +8,7 @@ says where its files stay.
     kept         the results of a job that its owner keeps
     protected    those of a stateful service that has ended within 30 days
     input        named by a live job, with --after JOB:PATH or as a path in its command, variables or --workdir;
-                 or yet to be copied by a stateful service that resumes them
+                 or yet to be taken over by a stateful service that resumes them
     weights      yet to be stored as the weights of a model
     resume       the checkpoint of an ended job, from which a live job resumes
     checkpoint   the latest checkpoint of a live job

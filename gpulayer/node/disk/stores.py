@@ -201,7 +201,7 @@ class Stores:
         """Delete those that are neither in use nor being copied."""
         before = self._bytes_by_job(attempts)
         for attempt in attempts:
-            if not self.is_any_in_use([attempt], live):
+            if not self.is_any_in_use(self.sandboxes.users_of(attempt), live):
                 self._usage.remove(attempt, keeps_logs=False)
         self._usage.remove_unowned()
         return self._job_files(before, after=self._bytes_by_job(self.sandboxes.attempts_of(before)))

@@ -39,9 +39,9 @@ def note_first_ready(sandbox: Path) -> None:
         (holder_of(sandbox) / _READY).touch(exist_ok=False)
 
 
-def has_been_ready(holder: Path) -> bool:
+def has_been_ready(sandbox: Path) -> bool:
     """Return whether a service that may have files of its own has been ready in this sandbox's directory."""
-    return os.path.exists(holder / _READY)
+    return os.path.exists(holder_of(sandbox) / _READY)
 
 
 def own_files(sandbox: Path, workdir: str | None) -> OwnFiles:

@@ -15,9 +15,9 @@ from contextlib import contextmanager
 class Transfers:
     """Any thread may call the methods. The names are those of sandboxes, such as j-abcdefghij.0.1."""
 
-    def __init__(self, holder_of: Callable[[str], str] = str) -> None:
-        """`holder_of` returns the sandbox that has another one's working directory."""
-        self._holder_of = holder_of
+    def __init__(self, owner_of: Callable[[str], str] = str) -> None:
+        """`owner_of` returns the sandbox that owns another one's working directory."""
+        self._owner_of = owner_of
         self._lock = threading.Lock()
         self._counts = Counter[str]()
 
@@ -28,8 +28,8 @@ class Transfers:
     @contextmanager
     def holding(self, names: Collection[str]) -> Iterator[None]:
         """Keep these sandboxes' files in place. Check afterwards that they exist. Blocks for at most a rename."""
-        # A first attempt has inherited nothing, which spares a large array as many system calls.
-        names = {*names, *(self._holder_of(name) for name in names if not name.endswith(".1"))}
+        # A first attempt owns its directory, which spares a large array as many system calls.
+        names = {*names, *(self._owner_of(name) for name in names if not name.endswith(".1"))}
         with self._lock:
             self._counts.update(names)
         try:

@@ -1,6 +1,7 @@
 """`job rerun --resume` starts an ended stateful service with its files, and never without them (P18)."""
 
 import shutil
+import tarfile
 
 import pytest
 
@@ -23,29 +24,73 @@ def cancelled_with_rows(node, found, *options):
     return node.job("db")["id"], ok(node, "job", "cancel", "db", "--wait", "30s").stderr
 
 
-def test_the_first_advice_after_a_cancel_brings_the_files_back(daemon, found):
-    setup = "python3 -m venv --without-pip env; pwd > env/bin/built-in"
-    old, printed = cancelled_with_rows(daemon, found, "--setup", setup)
+def test_the_first_advice_after_a_cancel_takes_the_directory_over(daemon, found):
+    old, printed = cancelled_with_rows(daemon, found, "--setup", 'echo first > rows; echo "$(pwd -P)/uploads" > stored')
     assert "job rerun db --resume" in ok(daemon, "job", "status", "db").stdout
 
     resumed = ok(daemon, *advice(printed))
     assert "without" not in resumed.stderr
-    wait_for(lambda: found.read_text() == "\nmine\n")
-    assert run(daemon, "cat env/bin/built-in") == run(daemon, "pwd")
+    wait_for(lambda: found.read_text() == "first\nmine\n")
+    assert run(daemon, "cat stored") == run(daemon, 'echo "$(pwd -P)/uploads"')
 
-    run(daemon, "echo more >> rows")
-    assert next(daemon.data_dir.glob(f"sandboxes/{old}.*/work/rows")).read_text() == "mine\n"
+    run(daemon, 'echo photo > "$(cat stored)"')
+    assert daemon.job("db")["id"] in daemon.cli("job", "cp", f"{old}:rows", ".").stderr
     ok(daemon, "job", "prune", "--free", old)
-    assert run(daemon, "cat rows") == "mine\nmore\n"
+    ok(daemon, "job", "files", "db", "--save", "db.tar", "--stop")
+    with tarfile.open(daemon.home / "db.tar") as saved:
+        assert saved.extractfile("uploads").read() == b"photo\n"
+
+
+@pytest.mark.full
+def test_a_directory_goes_only_with_the_last_job_that_has_resumed_it(daemon, found):
+    first, printed = cancelled_with_rows(daemon, found)
+    ok(daemon, *advice(printed))
+    second, path = daemon.job("db")["id"], run(daemon, "head -c 4M /dev/zero > large; pwd")
+    ok(daemon, "job", "update", "db", "--env", "X=1")
+    ok(daemon, *advice(ok(daemon, "job", "cancel", "db", "--wait", "30s").stderr))
+    last = daemon.job("db")["id"]
+    ok(daemon, "job", "cancel", "db", "--wait", "30s")
+
+    ok(daemon, "job", "rerun", first, "--resume", "--detach")
+    reason = daemon.wait_replica("db", lambda each: last in str(each["reason"]))["reason"]
+    ok(daemon, "job", "cancel", "db", "--wait", "30s")
+    ok(daemon, "job", "prune", "--free", daemon.job("db")["id"])
+    assert "MiB" not in ok(daemon, "job", "prune", "--free", first, second).stderr
+    ok(daemon, *advice(reason["hint"]))
+    assert run(daemon, "cat rows; pwd") == f"mine\n{path}"
+
+    ok(daemon, "job", "cancel", "db", "--wait", "30s")
+    assert "freed 4." in ok(daemon, "job", "prune", "--free", daemon.job("db")["id"], last).stderr
+    assert not list(daemon.data_dir.glob("sandboxes/j-*"))
+
+
+@pytest.mark.full
+def test_a_resumed_directory_moves_and_is_then_left_behind(cluster, found):
+    n1 = cluster(2)[1]
+    old, printed = cancelled_with_rows(n1, found)
+    ok(n1, *advice(printed))
+    ok(n1, "job", "move", "db", "n2" if n1.replica("db")["node"] == "n1" else "n1")
+    ok(n1, "job", "prune", "--free", old)
+    assert run(n1, "cat rows; echo moved > rows") == "mine\n"
+    ok(n1, "job", "files", "db", "--restore", "1")
+    assert run(n1, "cat rows") == "mine\n"
+
+
+def resumed_into_its_setup(daemon, found, tmp_path):
+    """Another bundle makes the setup run again. Return the ended job, and the file that holds the setup up."""
+    gate = tmp_path / "closed"
+    old, printed = cancelled_with_rows(daemon, found, "--setup", f"while [ -e {gate} ]; do sleep 0.1; done")
+    gate.touch()
+    (tmp_path / "code").mkdir()
+    (tmp_path / "code/app.py").touch()
+    ok(daemon, *advice(printed), "--bundle", str(tmp_path / "code"), "--detach")
+    daemon.wait_replica("db", lambda each: each["pid"])
+    return old, gate
 
 
 @pytest.mark.full
 def test_a_resume_that_is_cancelled_in_its_setup_can_be_resumed(daemon, found, tmp_path):
-    gate = tmp_path / "closed"
-    old, printed = cancelled_with_rows(daemon, found, "--setup", f"while [ -e {gate} ]; do sleep 0.1; done")
-    gate.touch()
-    ok(daemon, *advice(printed), "--detach")
-    daemon.wait_replica("db", lambda each: each["pid"])
+    old, gate = resumed_into_its_setup(daemon, found, tmp_path)
     daemon.cli("job", "prune", "--free", old)  # the new job still needs its files
 
     printed = ok(daemon, "job", "cancel", "db", "--wait", "30s").stderr
@@ -78,18 +123,12 @@ def test_a_service_in_a_workdir_returns_to_the_host_that_has_it(cluster, found, 
 
 
 @pytest.mark.full
-def test_a_resume_survives_a_power_cut_in_the_middle_of_its_copy(daemon, found):
-    submit(daemon, DB, "--env", f"FOUND={found}")
-    checksum = "cat rows part-* | sha256sum"
-    before = run(daemon, f"echo mine > rows; head -c 20M /dev/urandom | split -b 4K -a 4 - part-; {checksum}")
-    ok(daemon, *advice(ok(daemon, "job", "cancel", "db", "--wait", "30s").stderr), "--detach")
-    wait_for(lambda: any(daemon.data_dir.glob("sandboxes/*/checkpoint.new/**/part-*")))
+def test_a_resume_survives_a_power_cut_in_its_setup(daemon, found, tmp_path):
+    _, gate = resumed_into_its_setup(daemon, found, tmp_path)
     cut_power(daemon)
-    assert found.read_text() == "\n"
-
+    gate.unlink()
     daemon.start()
     wait_for(lambda: found.read_text() == "\nmine\n")
-    assert run(daemon, checksum) == before
 
 
 @pytest.mark.full
@@ -116,15 +155,9 @@ def test_each_replica_keeps_its_index_and_one_that_was_scaled_away_its_files(clu
     assert ok(n1, "job", "exec", "db.0", "--", "cat", "rows").stdout == "0\n"
 
 
-def test_the_empty_directory_of_a_resume_is_neither_saved_nor_offered(daemon, found, tmp_path):
-    gate = tmp_path / "closed"
-    old, printed = cancelled_with_rows(daemon, found, "--setup", f"while [ -e {gate} ]; do sleep 0.1; done")
-    gate.touch()
-    ok(daemon, *advice(printed), "--detach")
-    daemon.wait_replica("db", lambda each: each["pid"])
-    assert "has not run" in daemon.cli("job", "files", "db", "--save", "db.tar", "--stop").stderr
-    assert not (daemon.home / "db.tar").exists()
-
+@pytest.mark.full
+def test_the_files_stay_the_ended_jobs_until_the_setup_of_a_resume_has_run(daemon, found, tmp_path):
+    old, _ = resumed_into_its_setup(daemon, found, tmp_path)
     ok(daemon, "job", "cancel", "db", "--wait", "30s")
     assert advice(submit(daemon, ["sleep", "300"], "--detach").stderr, "--load")[-1] == old
 

@@ -92,7 +92,8 @@ def test_a_job_that_has_run_keeps_the_fallback_account(site):
 
 
 @pytest.mark.full
-def test_a_load_gives_the_files_of_the_fallback_account_to_the_created_one():
+@pytest.mark.parametrize("how", ["load", "resume"])
+def test_the_files_of_the_fallback_account_pass_to_the_created_one(how):
     with node_with(FALLBACK) as site:
         carol = UserOf(site.daemon, "carol")
         old = carol.submit(DIARY, "service", port=False, stateful=True, name="diary")
@@ -100,10 +101,13 @@ def test_a_load_gives_the_files_of_the_fallback_account_to_the_created_one():
         site.daemon.cli("policy", "set", "--create-accounts")
         assert carol.cli("job", "cancel", old).returncode == 0
         site.daemon.wait_ended(old)
-        new = carol.submit(DIARY, "service", port=False, stateful=True, name="diary")
-        wait_for(lambda: site.daemon.output(new))
-        loaded = carol.cli("job", "files", new, "--load", old)
-        assert loaded.returncode == 0, loaded.stderr
+        if how == "resume":
+            new = carol.client().job(old).rerun(resume=True).id
+        else:
+            new = carol.submit(DIARY, "service", port=False, stateful=True, name="diary")
+            wait_for(lambda: site.daemon.output(new))
+            loaded = carol.cli("job", "files", new, "--load", old)
+            assert loaded.returncode == 0, loaded.stderr
         wait_for(lambda: carol.cli("job", "exec", new, "--", "cat", "diary").stdout == "guests\ngl-70000\n")
 
 

@@ -237,12 +237,13 @@ def test_a_setup_does_not_run_again_in_the_directory_that_it_has_filled(context)
     def line(**keys):
         return setup_line(context, order_of(**{"setup": "make", "node": "n-1"} | keys))
 
+    assert line(node="n-2") == "make"
     take_over(context.directory, context.sandboxes.path(FIRST))
     assert line() == "make"
     note_used(context.directory)
-    assert line() == "echo 'gpulayer: the setup has already run in this directory' >&2"
-    assert [line(node="n-2"), line(inherits=None), line(revision=2, stateful=True)] == ["make"] * 3
+    assert line() == line(inherits=None) == "echo 'gpulayer: the setup has already run in this directory' >&2"
+    assert line(revision=2, stateful=True) == "make"
     forgiving = "(make\n) || echo 'gpulayer: the setup has failed in the restored directory; starting anyway' >&2"
     assert line(revision=2) == forgiving
     require_setup(context.sandboxes.path(FIRST))
-    assert line() == forgiving
+    assert line() == line(inherits=None, stateful=True) == forgiving

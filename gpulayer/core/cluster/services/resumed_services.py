@@ -1,8 +1,8 @@
 """Start an ended stateful service again with its files (`job rerun --resume`). Pure.
 
 For example, db.0 was cancelled on gpu1. The replica of the new job is bound to gpu1, and is given the old sandbox as a
-load (directories.py). Its node copies the files before the command first runs. The ended job's files are only read, so
-it can be resumed again.
+load (directories.py). Its node lets it work in that sandbox's directory, which then belongs to the new job
+(runtime/process/sandbox/inherited_directories.py).
 """
 
 from __future__ import annotations

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Container
-from contextlib import suppress
 from pathlib import Path
 
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.restores import FOUND_MAX, FoundDirectory
-from gpulayer.runtime.process.sandbox.inherited_directories import is_handed_on
-from gpulayer.runtime.process.sandbox.placed_files import has_been_used
+from gpulayer.runtime.process.sandbox.inherited_directories import holder_of, owner_of
+from gpulayer.runtime.process.sandbox.placed_files import has_been_used, placed_bundle
 from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes, revision_in
 from gpulayer.runtime.storage.own_files import has_been_ready
 
@@ -39,7 +38,9 @@ def found_directories(
 
 
 def _has_own_directory(sandbox: Path) -> bool:
-    return not is_handed_on(sandbox) and os.path.isdir(sandbox / "work") and has_been_used(sandbox)
+    # The backup may be from before or after a resume.
+    is_its_own = sandbox in (holder_of(sandbox), owner_of(sandbox))
+    return is_its_own and os.path.isdir(sandbox / "work") and has_been_used(sandbox)
 
 
 def _has_files(sandbox: Path) -> bool:
@@ -52,19 +53,13 @@ def _has_files(sandbox: Path) -> bool:
 
 def _described(sandboxes: Sandboxes, node: NodeId, attempt: AttemptId) -> FoundDirectory:
     path = sandboxes.path(attempt)
-    directory = Directory(node=node, attempt=attempt.attempt, revision=revision_in(path) or 1, bundle=_bundle_in(path))
+    bundle = placed_bundle(path)  # the backup may lack the revision that had it
+    directory = Directory(node=node, attempt=attempt.attempt, revision=revision_in(path) or 1, bundle=bundle)
+    users = [each for each in sandboxes.users_of(attempt) if each.replica == attempt.replica]
     return FoundDirectory(
         job=attempt.replica.job,
         job_name=str((sandboxes.read_attempt(attempt) or {}).get("job_name", attempt.replica.job)),
         replica=attempt.replica.index,
         directory=directory,
-        last_attempt=sandboxes.users_of(attempt)[-1].attempt,
+        last_attempt=users[-1].attempt,
     )
-
-
-def _bundle_in(sandbox: Path) -> str | None:
-    """Return the digest of the bundle that was applied last. The backup may lack the revision that had it."""
-    with suppress(OSError, ValueError):
-        *digest, _boot_id = (sandbox / "bundle.done").read_text().split()
-        return "".join(digest) or None
-    return None

@@ -62,8 +62,9 @@ def note_used(sandbox: Path) -> None:
     (holder_of(sandbox) / _USED).touch()
 
 
-def has_been_used(holder: Path) -> bool:
-    """Return whether anything but a bundle and a setup may have written to the directory."""
+def has_been_used(sandbox: Path) -> bool:
+    """Return whether anything but a bundle and a setup may have written to the sandbox's directory."""
+    holder = holder_of(sandbox)
     return (holder / _USED).exists() or any(not is_setup(run.marker) for run in notes.read_all(f"{holder}/runs"))
 
 

@@ -16,7 +16,7 @@ from gpulayer.core.disk.results import EndedSandbox
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.checkpoints.work_path import moved_work
 from gpulayer.runtime.process.sandbox import saved_usage
-from gpulayer.runtime.process.sandbox.inherited_directories import holder_of, is_handed_on
+from gpulayer.runtime.process.sandbox.inherited_directories import holder_of, is_handed_on, later_owner_of, owner_of
 from gpulayer.runtime.process.sandbox.removed_packages import require_setup
 from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
 from gpulayer.runtime.storage.installed_packages import environments_with_packages, package_directories, remove_packages
@@ -58,7 +58,8 @@ class SandboxUsage:
         budget = MEASURED_AGAIN_MAX
         listed = list(self._sandboxes.listed())
         # The size of a running attempt includes the directory that it has inherited.
-        lent = {holder_of(self._sandboxes.root / name).name for name, attempt in listed if attempt in in_use}
+        running = [self._sandboxes.root / name for name, attempt in listed if attempt in in_use]
+        lent = {lender.name for each in running for lender in (holder_of(each), owner_of(each))}
         for name, attempt in listed:
             if attempt in in_use:
                 others.append(attempt)
@@ -76,7 +77,8 @@ class SandboxUsage:
                 found = None  # a later sandbox has taken its directory
             if found is not None and found.sandbox.is_being_read != (name in self._sandboxes.transfers):
                 found = None
-            self._known[name] = found or self._measure(attempt)
+            if found is not None or later_owner_of(self._sandboxes.root / name) is None:
+                self._known[name] = found or self._measure(attempt)
         return [each.sandbox for each in self._known.values()], others
 
     def size_of(self, attempt: AttemptId) -> Size:
@@ -89,7 +91,9 @@ class SandboxUsage:
 
     def is_as_surveyed(self, attempt: AttemptId) -> bool:
         """Measure a sandbox that is about to go. If it has changed, the next survey has the new figures."""
-        before = self._known.get(str(attempt))
+        before = self._known.pop(str(attempt), None)
+        if later_owner_of(self._sandboxes.path(attempt)) is not None:
+            return False
         now = self._measure(attempt, trusts_saved=False)
         self._known[str(attempt)] = now
         return before is not None and before.sandbox == now.sandbox
@@ -101,8 +105,9 @@ class SandboxUsage:
         saved = saved_usage.read(path)
         if trusts_saved and saved is not None and saved.stamp == stamp:
             return saved
-        environments = () if is_handed_on(path) else package_directories(path / _WORK)
-        packages = freed_by_removing(path / _WORK / each for each in environments)
+        work = holder_of(path) / _WORK
+        environments = () if is_handed_on(path) else package_directories(work)
+        packages = freed_by_removing(work / each for each in environments)
         usage = saved_usage.Usage(stamp=stamp, files=Size(*freed_by_removing(roots)), packages=Size(*packages))
         if usage != saved:
             saved_usage.save(path, usage)
@@ -136,15 +141,20 @@ class SandboxUsage:
         """Remove a sandbox, or only its job's files, unless a copy has just begun. Then call `remove_unowned`."""
         path = self._sandboxes.path(attempt)
         self._known.pop(str(attempt), None)
+        if later_owner_of(path) is not None:
+            return
+        holder = self._sandboxes.resumed_holder(attempt)
         remove_tree(path / _REMOVED)  # what a crash has left
         try:
             with self._sandboxes.transfers.excluded_from(path.name):
-                _detach_work(path)
+                _detach_work(holder or path)
         except BlockingIOError:
             return
         except OSError:
             pass  # it has no working directory any more, or one that cannot be moved
         targets = [path / name for name in _OF_THE_JOB] if keeps_logs else [path]
+        if holder is not None:
+            targets.insert(0, holder)
         for target in targets:
             remove_tree(target)
         if not keeps_logs:
@@ -161,6 +171,7 @@ class SandboxUsage:
         # A copy that begins meanwhile need not wait, because it skips environments.
         if self._is_being_read(attempt):
             return
+        path = self._sandboxes.resumed_holder(attempt) or path
         emptied = environments_with_packages(path / _WORK)
         _note_emptied(path, emptied)
         with suppress(OSError), saved_usage.keeping_time(path):

@@ -36,7 +36,15 @@ from gpulayer.model.jobs.check import CheckStage
 from gpulayer.model.jobs.replica import Exit, SandboxState
 from gpulayer.runtime.checkpoints.work_path import moved_work
 from gpulayer.runtime.process.sandbox import saved_usage
-from gpulayer.runtime.process.sandbox.inherited_directories import heir_of, holder_of, is_handed_on, take_over
+from gpulayer.runtime.process.sandbox.inherited_directories import (
+    heir_of,
+    holder_of,
+    is_handed_on,
+    later_owner_of,
+    owner_of,
+    owning_job,
+    take_over,
+)
 from gpulayer.runtime.process.sandbox.reused_directories import ReusedDirectories, link_in
 from gpulayer.runtime.process.sandbox.sandbox_account import account_in, hand_over
 from gpulayer.runtime.storage.job_caches import Fate, JobCaches
@@ -66,7 +74,7 @@ def attempt_id(name: str) -> AttemptId | None:
 class Sandboxes:
     def __init__(self, data_dir: Path) -> None:
         self.root = data_dir / "sandboxes"
-        self.transfers = Transfers(lambda name: holder_of(self.root / name).name)
+        self.transfers = Transfers(lambda name: owner_of(self.root / name).name)
         self.reused = ReusedDirectories(self.root, self.transfers)
         self.setups = SetupCache(self.root)
         self.caches = JobCaches(self.root)
@@ -117,7 +125,7 @@ class Sandboxes:
             if not self.work(holder).is_dir():  # that attempt was stopped before it had a sandbox
                 self.make(holder, {**content, "attempt": holder.attempt})
             saved_usage.discard(self.path(holder))
-            take_over(path, self.path(holder))
+            take_over(path, holder_of(self.path(holder)))
         elif reuse is None:
             (path / "work").mkdir(mode=0o700, exist_ok=True)
         else:
@@ -162,7 +170,15 @@ class Sandboxes:
         return sorted(attempt for _, attempt in self.listed())
 
     def attempts_of(self, jobs: Container[str]) -> list[AttemptId]:
-        return [attempt for _, attempt in self.listed(lambda name: name.partition(".")[0] in jobs)]
+        """Leave out a sandbox that has become a part of another job's."""
+        listed = self.listed(lambda name: name.partition(".")[0] in jobs)
+        return [attempt for name, attempt in listed if later_owner_of(self.root / name) is None]
+
+    def resumed_holder(self, attempt: AttemptId) -> Path | None:
+        """Return the ended job's sandbox that has become a part of this one."""
+        sandbox = self.path(attempt)
+        holder = holder_of(sandbox)
+        return holder if holder != sandbox and later_owner_of(holder) == sandbox else None
 
     def unfinished(self, replicas: Iterable[ReplicaId]) -> list[AttemptId]:
         """Return the attempts of `replicas`, and those whose shim is alive or died without cleaning up.
@@ -230,12 +246,15 @@ class Sandboxes:
                 found.append(link.directory)
             elif (moved := moved_work(found[0])) is not None:
                 found.append(moved)
+            elif (holder := self.resumed_holder(attempt)) is not None:
+                found.append(holder / "work")
         return found
 
     def directories_in_use(self, attempt: AttemptId) -> list[Path]:
         """Like `directories`, for a running attempt. It answers for the directory that it has inherited, too."""
         sandbox = self.path(attempt)
-        inherited = [(sandbox / "work").resolve()] if is_handed_on(sandbox) else []
+        is_inherited = is_handed_on(sandbox) and owning_job(sandbox) == attempt.replica.job
+        inherited = [(sandbox / "work").resolve()] if is_inherited else []
         return self.directories(attempt) + inherited
 
     def sizes(self, attempts: Iterable[AttemptId]) -> dict[AttemptId, int]:
@@ -269,7 +288,7 @@ class Sandboxes:
 
     def users_of(self, attempt: AttemptId) -> list[AttemptId]:
         """Return the attempt, and the later one that has last worked in its directory."""
-        heir = heir_of(self.path(attempt))
+        heir = heir_of(self.resumed_holder(attempt) or self.path(attempt))
         later = None if heir is None else attempt_id(heir.name)
         return [attempt] if later is None else [attempt, later]
 

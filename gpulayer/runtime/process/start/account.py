@@ -63,7 +63,7 @@ class AccountChoice:
     def _offer(self, order: Order) -> AccountOffer | None:
         """Insist on the created account that owns an inherited directory, even if its user has got another since."""
         offer = order.assignment.account_offer
-        holder = holder_for(order)
+        holder = holder_for(self._context, order)
         if offer is None or holder is None:
             return offer
         earlier = self._context.host.sandboxes.read_attempt(holder) or {}

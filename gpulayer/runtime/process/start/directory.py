@@ -1,7 +1,7 @@
 """Give a service's instance the directory that its assignment names (core/cluster/services/directories.py).
 
-One on this node is taken over as it is (inherited_directories.py). One on another node is copied, and stays there too.
-So is that of an ended service that is resumed.
+One on this node is taken over as it is (inherited_directories.py), and so is that of an ended service that is resumed.
+One on another node is copied, and stays there too.
 The copy follows the setup, which thus runs in a new directory as usual. Only its environments are kept.
 An instance that depends on those files never starts without them: it waits for their node, or fails.
 """
@@ -15,7 +15,7 @@ from functools import partial
 import trio
 
 from gpulayer.core.replica.messages import Order, StartDelayed, StartRefused
-from gpulayer.model.ids import AttemptId, ReplicaId
+from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.directories import Directory, resumed_sandbox
 from gpulayer.model.jobs.setup_cache import is_cached
 from gpulayer.model.reasons.files import FETCHING
@@ -28,6 +28,7 @@ from gpulayer.runtime.checkpoints.restore import Restorer
 from gpulayer.runtime.checkpoints.sources import Unusable
 from gpulayer.runtime.checkpoints.transfer import BUSY
 from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.sandbox.inherited_directories import become_owner, holder_of, is_handed_on, owning_job
 from gpulayer.runtime.process.sandbox.placed_files import (
     UNCOPIED,
     has_been_used,
@@ -45,23 +46,38 @@ POLL_SECONDS = 0.2
 _COPIED = "copied.done"
 
 
-def holder_for(order: Order) -> AttemptId | None:
-    """Return the earlier attempt on this node in whose directory the instance works."""
+def holder_for(context: AttemptContext, order: Order) -> AttemptId | None:
+    """Return the attempt on this node in whose directory the instance works, unless it has a new one."""
     own = order.assignment
-    return None if own.directory_attempt == own.attempt else AttemptId(own.replica, own.directory_attempt)
+    if (resumed := resumed_sandbox(own.load)) is not None:
+        return resumed
+    if own.directory_attempt != own.attempt:
+        return AttemptId(own.replica, own.directory_attempt)
+    # Once a resumed instance has its files, only its sandbox says where they are.
+    return context.id if order.spec.stateful and holder_of(context.directory) != context.directory else None
 
 
-async def await_directory(context: AttemptContext, order: Order, run: int) -> Reason | None:
+def own_resumed_directory(context: AttemptContext, order: Order) -> None:
+    """Call this once the cluster has recorded the directory as the new job's. Blocks, and raises OSError."""
+    own = order.assignment
+    become_owner(context.host.sandboxes.path(AttemptId(own.replica, own.directory_attempt)))
+
+
+async def await_directory(context: AttemptContext, order: Order, run: int) -> Reason | StartRefused | None:
     """Wait until no earlier attempt uses the directory on this node. Return why the run cannot start, or None."""
-    if (holder := holder_for(order)) is None:
+    holder = holder_for(context, order)
+    if holder is None or holder == context.id:
         return None
+    is_resumed = holder.replica.job != context.id.replica.job
+    if is_resumed and (obstacle := await trio.to_thread.run_sync(_prepare_resume, context, order, holder, run)):
+        return obstacle
     is_required = order.spec.stateful or order.assignment.gate != "open"
     if not await trio.to_thread.run_sync(os.path.isdir, context.host.sandboxes.work(holder)):
         if is_required and not works_elsewhere(order.spec):
             return _unavailable(order, f"the directory of attempt {holder.attempt} is no longer on its node")
         # It is created again. If its sandbox still has the logs, they suggest that the setup has run there.
         with suppress(OSError):
-            await trio.to_thread.run_sync(require_setup, context.host.sandboxes.path(holder))
+            await trio.to_thread.run_sync(require_setup, holder_of(context.host.sandboxes.path(holder)))
 
     async def wait() -> None:
         why = STARTING.reason("waiting until the earlier attempt in its directory has stopped")
@@ -77,6 +93,22 @@ async def await_directory(context: AttemptContext, order: Order, run: int) -> Re
     has_plain_setup = order.spec.setup is not None and not is_cached(order.spec.setup)
     if has_plain_setup and not is_required:
         await trio.to_thread.run_sync(_drop_unfinished_setup, context, holder)
+    return None
+
+
+def _prepare_resume(context: AttemptContext, order: Order, ended: AttemptId, run: int) -> Reason | StartRefused | None:
+    """Return why the ended service's directory cannot be taken over, or None. Blocks."""
+    sandbox = context.host.sandboxes.path(ended)
+    if is_handed_on(sandbox):
+        job = owning_job(sandbox)
+        hint = f"cancel it, and run `gpulayer job rerun {job} --resume`"
+        return FILES_UNAVAILABLE.reason(f"the directory of {ended.replica.job} now belongs to {job}", hint=hint)
+    if (context.directory / "work").is_dir() and holder_of(context.directory) == context.directory:
+        # Release 0.9.0 has begun this attempt, and would have copied the files over that directory.
+        return StartRefused(run=run, reason=STARTING.reason("starting again, in the directory that it resumes"))
+    if placed_bundle(sandbox) != order.spec.bundle:
+        with suppress(OSError):  # a setup that fails would not stop the service either
+            require_setup(holder_of(sandbox))
     return None
 
 
@@ -108,15 +140,16 @@ async def place_copied_directory(
     restorer = context.sources.checkpoints
     if restorer is None or order.assignment.gate == "open":
         return None
-    origin = await trio.to_thread.run_sync(_to_copy, context, order)
-    if origin is None or await trio.to_thread.run_sync(is_placed, context, _COPIED):
+    source = order.assignment.inherits
+    if source is None or source.node == order.assignment.node:
         return None
-    replica, source = origin
+    if await trio.to_thread.run_sync(is_placed, context, _COPIED):
+        return None
     if await trio.to_thread.run_sync(has_been_used, context.directory):
         return _unavailable(order, "the copy would replace a directory that is already in use")
     # The files that arrive after this count as the service's work (runtime/storage/own_files.py).
     await trio.to_thread.run_sync(note_first_ready, context.directory)
-    copy = partial(_copy, context, order, restorer, replica, source, run, notes)
+    copy = partial(_copy, context, order, restorer, source, run, notes)
     if failure := await context.until_stopped(run, copy, "its files were being copied"):
         goes_back = order.assignment.may_return and failure.code == FILES_UNAVAILABLE.code
         return StartRefused(run=run, reason=failure) if goes_back else failure
@@ -124,30 +157,13 @@ async def place_copied_directory(
     return None
 
 
-def _to_copy(context: AttemptContext, order: Order) -> tuple[ReplicaId, Directory] | None:
-    """Return the directory that the instance starts with a copy of, and whose it is. Blocks."""
-    own = order.assignment
-    if (resumed := resumed_sandbox(own.load)) is not None:
-        bundle = placed_bundle(context.host.sandboxes.path(resumed))
-        return resumed.replica, Directory(node=own.node, attempt=resumed.attempt, revision=own.revision, bundle=bundle)
-    if own.inherits is None or own.inherits.node == own.node:
-        return None
-    return own.replica, own.inherits
-
-
 async def _copy(
-    context: AttemptContext,
-    order: Order,
-    restorer: Restorer,
-    replica: ReplicaId,
-    source: Directory,
-    run: int,
-    notes: list[str],
+    context: AttemptContext, order: Order, restorer: Restorer, source: Directory, run: int, notes: list[str]
 ) -> Reason | None:
     node = restorer.name_of(source.node)
     account = context.runs_as.account
     owner = None if account is None else (account.uid, account.gid)
-    copy = partial(copy_directory, restorer.sources(), replica, source, context.directory / "work", owner)
+    copy = partial(copy_directory, restorer.sources(), context.id.replica, source, context.directory / "work", owner)
     copying = FETCHING.reason(f"copying its files from {node}")
     while True:
         try:
@@ -163,8 +179,7 @@ async def _copy(
                 why = FETCHING.reason(f"waiting until its earlier instance on {node} has stopped")
         context.emit(StartDelayed(run=run, reason=why))
         await trio.sleep(POLL_SECONDS if why.code == FETCHING.code else RETRY_SECONDS)
-    of_job = "" if replica == context.id.replica else f" of {replica.job}"
-    notes.append(f"starting with the files of attempt {source.attempt}{of_job}, copied from {node}")
+    notes.append(f"starting with the files of attempt {source.attempt}, copied from {node}")
     await trio.to_thread.run_sync(save_names, context.directory, UNCOPIED, list(map(os.fsdecode, skipped)))
     return None
 

@@ -34,7 +34,7 @@ from gpulayer.runtime.process.start.code import prepare_code
 from gpulayer.runtime.process.start.container import open_to_any_user
 from gpulayer.runtime.process.start.data import check_job_data
 from gpulayer.runtime.process.start.devices import gpu_readings
-from gpulayer.runtime.process.start.directory import holder_for, place_copied_directory
+from gpulayer.runtime.process.start.directory import holder_for, own_resumed_directory, place_copied_directory
 from gpulayer.runtime.process.start.gate import pass_gate
 from gpulayer.runtime.process.start.image import RunImage
 from gpulayer.runtime.process.start.inputs import place_inputs
@@ -73,7 +73,7 @@ class RunFiles:
         # 1. A service's earlier files: from another node, from an archive, or in the sandbox of an earlier attempt.
         if is_command and (failure := await self._place_earlier_directory(effect, order, lines)):
             return failure
-        holder = None if holder_for(order) is None else holder_of(context.directory)
+        holder = None if holder_for(context, order) is None else holder_of(context.directory)
         if holder is not None:
             lines += await trio.to_thread.run_sync(set_aside_environments, holder, context.id.attempt)
 
@@ -90,6 +90,7 @@ class RunFiles:
         if is_command and (obstacle := await self._pass_gate(effect.run, order)):
             return StartRefused(run=effect.run, reason=obstacle) if obstacle.code in REFUSALS else obstacle
         if is_command and holder is not None:
+            await trio.to_thread.run_sync(own_resumed_directory, context, order)
             await trio.to_thread.run_sync(note_used, context.directory)
             await trio.to_thread.run_sync(note_setup_done, holder)
 

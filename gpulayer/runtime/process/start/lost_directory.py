@@ -41,7 +41,7 @@ async def lost_directory(context: AttemptContext, order: Order) -> Path | None:
     holder = resumed_sandbox(own.load) or AttemptId(own.replica, own.directory_attempt)
     if not order.spec.stateful or (holder == context.id and own.gate == "closed"):
         return None
-    sandbox = context.host.sandboxes.path(holder)
+    sandbox = holder_of(context.host.sandboxes.path(holder))
     is_there = await trio.to_thread.run_sync(_is_there, sandbox, order.spec, abandon_on_cancel=True)
     return None if is_there else _directory_of(sandbox, order.spec)
 

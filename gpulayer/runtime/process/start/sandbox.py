@@ -16,6 +16,7 @@ from gpulayer.model.nodes.accounts import reuse_key
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.memory_limit import policy_limit_mib
 from gpulayer.runtime.process.sandbox.given_sandboxes import give_to_account
+from gpulayer.runtime.process.sandbox.inherited_directories import holder_of
 from gpulayer.runtime.process.sandbox.result_file import make_result_directory
 from gpulayer.runtime.process.sandbox.sandbox_account import is_of_root
 from gpulayer.runtime.process.start.confinement import confinement
@@ -38,10 +39,10 @@ def make_sandbox(context: AttemptContext, order: Order, live: Container[AttemptI
         context.content["policy_limit_mib"] = policy_mib
     key = reuse_key(spec.reuse, spec.requirements.user)
     bytes_max = order.assignment.sandbox_mib_max * 2**20
-    if (holder := holder_for(order)) is not None:
+    if (holder := holder_for(context, order)) is not None:
         # Programs store the paths that they are given, such as $HOME, and this sandbox may go before the directory.
         context.content["work_path"] = os.path.realpath(context.host.sandboxes.work(holder))
-        _hand_over_from_root(context, holder)
+        _hand_over(context, holder)
     context.host.sandboxes.make(context.id, context.content, reuse=key, live=live, bytes_max=bytes_max, holder=holder)
     if spec.kind == "batch":
         make_result_directory(context.directory, context.runs_as.account, has_image=spec.image is not None)
@@ -49,11 +50,15 @@ def make_sandbox(context: AttemptContext, order: Order, live: Container[AttemptI
         write_group_file(context.directory, context.runs_as.account)
 
 
-def _hand_over_from_root(context: AttemptContext, holder: AttemptId) -> None:
-    """A service that ran as root until `run_as` was set must still be able to write its files."""
-    path = context.host.sandboxes.path(holder)
-    if (account := context.runs_as.account) is not None and context.content["user"] is None and is_of_root(path):
-        give_to_account([path], None, account)
+def _hand_over(context: AttemptContext, holder: AttemptId) -> None:
+    """A service must be able to write its files, also if it ran as root, or is resumed under another account."""
+    if (account := context.runs_as.account) is None:
+        return
+    path = holder_of(context.host.sandboxes.path(holder))
+    user = context.content["user"]
+    is_resumed = holder.replica.job != context.id.replica.job
+    if is_resumed or (user is None and is_of_root(path)):
+        give_to_account([path], user, account)
 
 
 def _choose_cgroup(context: AttemptContext, limits: Sequence[Group]) -> None:

@@ -112,11 +112,13 @@ def _in_inherited_directory(context: AttemptContext, order: Order, line: str) ->
     """A setup such as `git clone` would fail in the directory that it has filled, or overwrite the service's work."""
     own = order.assignment
     holder = holder_of(context.directory)
-    if own.inherits is None or own.inherits.node != own.node or not has_been_used(holder):
+    if holder == context.directory or not has_been_used(holder):
         return line
-    if own.inherits.revision == own.revision and not is_setup_due(holder):
+    # Without `inherits`, the directory is that of an ended service which is resumed.
+    is_unchanged = own.inherits is None or own.inherits.revision == own.revision
+    if is_unchanged and not is_setup_due(holder):
         return "echo 'gpulayer: the setup has already run in this directory' >&2"
-    if order.spec.stateful:
+    if order.spec.stateful and own.inherits is not None:
         return line  # an update, which is rolled back if its setup fails
     # The owner has put back an earlier directory, and wants its files above all.
     return f"({line}\n) || echo 'gpulayer: the setup has failed in the restored directory; starting anyway' >&2"

@@ -10,7 +10,7 @@ import trio
 from gpulayer.core.replica.messages import Order
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.run_notes import RunNotes
-from gpulayer.runtime.process.sandbox.inherited_directories import is_handed_on
+from gpulayer.runtime.process.sandbox.inherited_directories import holder_of
 from gpulayer.runtime.process.sandbox.reused_directories import link_in
 from gpulayer.runtime.process.sandbox.sandbox_account import hand_over
 from gpulayer.runtime.process.shim_connection import ShimConnection
@@ -60,7 +60,8 @@ class RunShim:
         self._verified = stat.st_ino, stat.st_mtime_ns
         with suppress(FileExistsError):
             work = self._context.directory / "work"
-            os.makedirs(work.resolve() if link_in(work.parent) or is_handed_on(work.parent) else work, 0o700)
+            is_elsewhere = link_in(work.parent) or holder_of(work.parent) != work.parent
+            os.makedirs(work.resolve() if is_elsewhere else work, 0o700)
         if (account := self._context.runs_as.account) is not None:
             hand_over(self._context.directory, account)
         return True
