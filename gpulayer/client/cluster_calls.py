@@ -128,7 +128,7 @@ def prune(
 ) -> Call[list[PrunedJobJson]]:
     """Remove ended jobs (default: all), and return the `id`, `name`, `owner` and `files` of each.
 
-    Their logs and files can no longer be requested. `state`, `owner` and `older_than`, in seconds since a job ended,
+    Their logs can no longer be requested. `state`, `owner` and `older_than`, in seconds since a job ended,
     narrow the selection. Raises Refused if a named job is live. A job whose files a live job needs stays.
 
     `free` also deletes their files, and those of unlisted jobs. It takes only your own jobs, unless you

@@ -172,7 +172,6 @@ class Daemon:
                 config.local_results_dir,
             ),
             lambda: self.facade,
-            self._own_events,
             free_min_bytes=config.disk_free_min_mib * 2**20,
             on_report=host.own_record.set_disks,
         )

@@ -37,7 +37,7 @@ def decision(count):
         for each in range(count)
     ]
     standings = Standings({each.job: Standing(keeps_no_files=True) for each in sandboxes})
-    shortage = Shortage(cause="space", unit="bytes", amount=sum(each.size.bytes for each in sandboxes) // 10)
+    shortage = Shortage(unit="bytes", amount=sum(each.size.bytes for each in sandboxes) // 10)
     samples = []
     for _ in range(5):
         began = time.process_time()

@@ -4,7 +4,6 @@ import os
 
 import pytest
 
-from gpulayer.core.disk.budget import Victim
 from gpulayer.core.disk.ranks import Cost
 from gpulayer.core.weights.eviction import Needed
 from gpulayer.node.disk.stores import Needs, Stores
@@ -44,7 +43,7 @@ def files(stores, tmp_path):
 
 def victims(stores, kind, weights):
     [disk] = stores.survey([], [], {}, Needs(None, weights, None), {}).values()
-    return [Victim(item, "space") for item in disk.items if item.store == kind and item.cost is not Cost.IN_USE]
+    return [item for item in disk.items if item.store == kind and item.cost is not Cost.IN_USE]
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -116,6 +116,7 @@ def test_the_cluster_view_shows_the_limits_of_models_and_those_of_a_newer_leader
     limits = region(page, "Limits of owners")
     expect(limits.locator("th")).to_have_text(["Owner", "Requests/min", "Tokens/day", "max new things"])
     expect(limits.get_by_role("row").filter(has_text="ivan").locator("td")).to_have_text(["ivan", "30", "2,000", "7"])
+    expect(region(page, "Retention")).to_contain_text("stay until somebody deletes them")
 
 
 @pytest.mark.full

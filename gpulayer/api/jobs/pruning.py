@@ -11,6 +11,7 @@ For example, `gpulayer job prune train --free` takes these steps:
 3. The leader commits that the others are forgotten. Only then are the nodes asked to delete the files.
 
 With `node`, nothing is forgotten, because a job may have other files elsewhere. Only that node deletes its sandboxes.
+The id of a live service then stands for those of its earlier directories that nothing needs.
 
 A job is *kept* after `gpulayer job keep`. A stateful service is *protected* for 30 days after its end, unless a request
 with `free` gives its id, or gives as `owner` a person who was removed.
@@ -44,6 +45,7 @@ from gpulayer.model.errors import InvalidRequest, Refused, Unreachable
 from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId
 from gpulayer.model.jobs.snapshot_paths import divided_snapshot, run_directory
 from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.features import level_of
 from gpulayer.model.units import DURATION_MAX
 from gpulayer.wire.api.responses.job_actions import (
     PrunedFilesJson,
@@ -102,7 +104,7 @@ class PruneBody(Struct, frozen=True):
 
 @operation("POST", "/v1/prune", role="submit", users="all", agents=True, errors=(404, 409, 507))
 async def prune(request: Request, body: PruneBody) -> PrunedJson:
-    """Remove ended jobs from the cluster's state. Their logs and files can no longer be requested.
+    """Remove ended jobs from the cluster's state. Their logs can no longer be requested.
 
     A user removes only their own. Kept jobs stay, and so do those whose files a live job needs. A stateful service
     stays for 30 days after its end, unless `free` is set, and `jobs` has its id or `owner` was removed.
@@ -111,10 +113,14 @@ async def prune(request: Request, body: PruneBody) -> PrunedJson:
     earlier = await pruned_earlier(node) if body.free or body.node else []
     state = node.cluster.state
     until_utc = node.cluster.time_utc() - body.older_than_seconds
-    candidates = _candidates(state, caller_of_request(request), body, earlier)
+    caller = caller_of_request(request)
+    services = [] if body.node is None else _live_services(state, caller, body.jobs or ())
+    if services and body.jobs is not None:
+        body = replace(body, jobs=tuple(set(body.jobs) - {each.id for each in services}))
+    candidates = _candidates(state, caller, body, earlier)
     selected = [job for job in candidates if _passes_filters(job, body, until_utc)]
     if body.node is not None:
-        return await _free_on_node(node, body, body.node, selected)
+        return await _free_on_node(node, body, body.node, selected, services)
     thinned = _with_kept_tasks(state, selected) if body.free else {}
     chosen, staying = _removable(state, body, [job for job in selected if job.id not in thinned])
     if thinned:
@@ -137,13 +143,27 @@ async def prune(request: Request, body: PruneBody) -> PrunedJson:
     return {"jobs": [{"id": job.id, "name": job.name} for job in chosen], "details": details, "staying": staying}
 
 
-async def _free_on_node(node: NodeFacade, body: PruneBody, name: str, selected: Sequence[EndedJob]) -> PrunedJson:
+def _live_services(state: ClusterState, caller: Caller, given: Sequence[str]) -> list[EndedJob]:
+    # A node of release 0.9.0 would delete their needed directories too.
+    if state.feature_level < level_of("SetRetention"):
+        return []
+    named = (state.jobs[JobId(id)] for id in given if id in state.jobs)
+    services = (job for job in named if job.is_live and job.spec.kind == "service" and caller.may_enter(job))
+    # With --reuse, a directory may be meant for another job.
+    services = (job for job in services if job.spec.reuse is None)
+    return [ended_job(job) for job in services if not (caller.avoids_root and may_run_as_root(state, job.spec))]
+
+
+async def _free_on_node(
+    node: NodeFacade, body: PruneBody, name: str, selected: Sequence[EndedJob], services: Sequence[EndedJob]
+) -> PrunedJson:
     if not (body.free or body.dry_run):
         raise InvalidRequest("--node selects files, and removes no job from the list", hint="add --free or --dry-run")
     state = node.cluster.state
     holder = resolve_node({id: each.name for id, each in state.nodes.items()}, name)
     # The sandbox of a job with a snapshot has only its log.
     chosen, staying = _removable(state, body, [job for job in selected if job.snapshot is None])
+    chosen += services
     answers = await prune_files(node, FilesQuery(tuple(chosen), "measure"), holder)
     if chosen and holder not in answers:
         raise Unreachable(f"{name} has not answered", hint=f"see gpulayer node status {name}")
@@ -153,7 +173,7 @@ async def _free_on_node(node: NodeFacade, body: PruneBody, name: str, selected: 
         await _end_protections(node, chosen)
         # A job may have been kept, or become needed, during the measuring.
         needed = {*needed_files(node.cluster.state), *shared_files(node.cluster.state, chosen)}
-        chosen = [job for job in chosen if job.id not in needed]
+        chosen = [job for job in chosen if job.is_live or job.id not in needed]
         answers = await prune_files(node, FilesQuery(tuple(chosen), "delete"), holder)
     others: dict[NodeId, list[JobFiles]] = {id: [] for id in state.nodes if id != holder}
     details = _details(state, chosen, {**answers, **others}, spared=set())

@@ -39,7 +39,8 @@ from gpulayer.api.sessions.attach import attach
 from gpulayer.api.sessions.copy_stream import CopyRelayResponse, CopyResponse, CopyStream
 from gpulayer.api.sessions.duplex import Duplex, RelayResponse, SessionResponse
 from gpulayer.api.sessions.streams import relay_streams
-from gpulayer.api.transfers.result_gathering import find_end, successful_attempts
+from gpulayer.api.transfers.pruned_files import pruned_earlier
+from gpulayer.api.transfers.result_gathering import find_end, latest_attempts, successful_attempts
 from gpulayer.core.root_jobs import only_for_admins
 from gpulayer.core.views.resolve import check_replica, resolve_job
 from gpulayer.model.access.principal import Principal
@@ -509,6 +510,11 @@ async def _locate(
         if recorded is None:
             raise
         job = recorded
+    except NotFound:
+        unlisted = None if source is None else await _job_from_sandboxes(current, text, caller)
+        if unlisted is None:
+            raise
+        job = unlisted
     if not caller.may_enter_jobs_of(job.principal):
         raise not_own(caller, job.name, job.principal.owner)
     if index is None:
@@ -595,6 +601,17 @@ async def _job_from_leader(
             if each["state"] == "waiting"
         },
     )
+
+
+async def _job_from_sandboxes(current: ClusterView, id: str, caller: Caller) -> _FoundJob | None:
+    """Find a job that is no longer listed, if it still has files that the caller may read."""
+    replicas = await latest_attempts(current.node, JobId(id)) if id.startswith("j-") else {}
+    if not replicas:
+        return None
+    for job in await pruned_earlier(current.node):
+        if job.id == id and caller.may_enter_jobs_of(job.principal):
+            return _FoundJob(id=job.id, name=job.id, principal=job.principal, replicas={**replicas}, has_ended=True)
+    return None
 
 
 def _job_from_records(current: ClusterView, text: str, caller: Caller) -> _FoundJob | None:

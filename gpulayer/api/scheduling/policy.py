@@ -19,7 +19,7 @@ from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.scheduling.memory_policy import unenforcing_nodes
 from gpulayer.model.scheduling.owner_limits import EVERYONE, GPU_HOURS, GPUS, LIMITS, OUTSIDE_BUDGET
 from gpulayer.model.scheduling.quota import limits_set_for, owners_with_limits
-from gpulayer.model.units import DURATION_MAX, format_bytes
+from gpulayer.model.units import DURATION_MAX, format_bytes, format_exact_duration
 from gpulayer.wire.api.description import Owner, limits_from_json, limits_to_json
 from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.responses.access import PolicyJson
@@ -71,7 +71,7 @@ async def set_policy(request: Request, body: PolicyRequestBody) -> PolicyJson:
         if body.owner is not None:
             raise InvalidRequest("the retention period is the same for all owners", hint="remove the owner")
         if body.retention_seconds and not body.yes:
-            await _require_nothing_expiring(node_of(request), body.retention_seconds)
+            await require_nothing_expiring(node_of(request), body.retention_seconds)
         await cluster.propose(SetRetention(seconds=body.retention_seconds))
     if body.limit_memory is not None:
         if body.owner is not None:
@@ -88,8 +88,10 @@ async def set_policy(request: Request, body: PolicyRequestBody) -> PolicyJson:
     return _document(request)
 
 
-async def _require_nothing_expiring(node: NodeFacade, seconds: float) -> None:
-    """Raise Refused, with a list of what this retention period would delete now."""
+async def require_nothing_expiring(node: NodeFacade, seconds: float) -> None:
+    """Raise Refused, with a list of what this retention period would delete now, unless it is set already."""
+    if seconds == node.cluster.state.policy.retention_seconds:
+        return
     answers = await expiring(node, node.cluster.time_utc() - seconds)
     names = {id: each.name for id, each in node.cluster.state.nodes.items()}
     found = [(each, names.get(id, id)) for id, removals in answers.items() for each in removals]
@@ -99,7 +101,8 @@ async def _require_nothing_expiring(node: NodeFacade, seconds: float) -> None:
         lines.append(f"at least {len(others)} smaller ones, with {format_bytes(sum(e.size_bytes for e, _ in others))}")
     lines += [f"{name}: unknown files, because it has not answered" for id, name in names.items() if id not in answers]
     if lines:
-        hint = "protect jobs with gpulayer job keep, and repeat the command with --yes"
+        command = f"gpulayer policy set --retention {format_exact_duration(seconds)} --yes"
+        hint = f"protect jobs with gpulayer job keep; then run {command}"
         raise Refused(f"nothing is set yet, because this period would delete {'; '.join(lines)}", hint=hint)
 
 

@@ -109,6 +109,13 @@ async def successful_attempts(node: NodeFacade, replica: ReplicaId) -> list[Atte
     return [AttemptId(replica, each.attempt) for each in sandboxes if each.has_succeeded]
 
 
+async def latest_attempts(node: NodeFacade, job: JobId) -> dict[int, tuple[int, NodeId]]:
+    """Ask every node for a job's sandboxes. Return each replica's successful or else latest attempt, with its node."""
+    kept, _ = await _list_everywhere(node, frozenset({job}))
+    found = sorted((each.has_succeeded, each.attempt, each.index, id) for id, own in kept.items() for each in own)
+    return {index: (attempt, id) for _, attempt, index, id in found}
+
+
 async def collect(
     node: NodeFacade,
     plan: CollectionPlan,

@@ -12,13 +12,13 @@ from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.serving.ollama_names import find_gguf
 from gpulayer.model.serving.plan_record import engine_of
 from gpulayer.model.state.cluster import ClusterState
-from gpulayer.model.trees.weights import Reference, parse_reference
+from gpulayer.model.trees.weights import Reference, key_of, parse_reference
 
 
 def references_named(state: ClusterState, stored: Sequence[str], name: str, owner: str) -> list[str]:
     """Return those of the `stored` references that `owner` means. A short name never means another owner's upload."""
     parsed = {text: parse_reference(text) for text in stored}
-    if listed := [text for text, found in parsed.items() if name in (text, found.name, f"hf://{found.name}")]:
+    if listed := [text for text, found in parsed.items() if name in _names_of(text, found)]:
         return listed
     if quantized := [text for text, found in parsed.items() if _is_quantization(found, name)]:
         return quantized
@@ -30,6 +30,11 @@ def references_named(state: ClusterState, stored: Sequence[str], name: str, owne
         return []
     pulled = references_named(state, stored, repository + (quantization and f":{quantization}"), owner)
     return pulled if len(pulled) == 1 else []  # a name in Ollama's library means one file
+
+
+def _names_of(text: str, reference: Reference) -> tuple[str, ...]:
+    """The advice for a full disk uses the key (core/weights/eviction.py)."""
+    return text, reference.name, f"hf://{reference.name}", key_of(text)
 
 
 def _is_quantization(reference: Reference, name: str) -> bool:

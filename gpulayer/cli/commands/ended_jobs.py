@@ -210,8 +210,8 @@ def job_prune(
 ) -> int:
     """Remove ended jobs from the cluster, and print their ids and names. Live and kept jobs are never removed.
 
-    Neither is a job whose files a live job needs. The logs and files of a removed job can no longer be
-    requested, so copy its results first. Without --free, its files stay on the disk until a later --free.
+    Neither is a job whose files a live job needs. The logs of a removed job can no longer be requested.
+    Without --free, its files stay on the disk until a later --free, and job cp finds them by the job's id.
 
     --free deletes a snapshot with the outputs in it. A --workdir and files that a live job needs stay. For 30 days
     after its end, a stateful service is deleted only by its id, or with --owner if its owner was removed. A snapshot's
@@ -233,7 +233,8 @@ def job_prune(
         Also delete their files and snapshots, and those of jobs that are no longer listed. Takes only your own jobs,
         unless you give ids or --owner.
     node
-        Only the jobs' files on this node. The jobs stay listed, and snapshots stay. Needs --free or --dry-run.
+        Only the jobs' files on this node. The jobs stay listed, and snapshots stay. With the id of a live service, its
+        earlier directories that are not needed. Needs --free or --dry-run.
     dry_run
         List the jobs without removing them. With --free, also list each snapshot with its size.
     """
@@ -328,6 +329,8 @@ def _print_report(report: Report, *, free: bool, dry_run: bool, json: bool, node
         what = "" if node is None else f"from {node} the files of "
         note(f"{done} {what}{counted(len(removed), 'ended job')}{_owners_of(removed)}")
         _note_files(removed, free=free, dry_run=dry_run)
+        if node is not None and dry_run and removed:
+            note_hint(f"to fetch a job's files first: gpulayer job cp {removed[0]['id']}:. {removed[0]['id']}")
     if free:
         partial = {*report.spared, *(job.get("snapshot") for job in report.staying)}
         whole = {snapshot: each for snapshot, each in removals.items() if each.obstacle or snapshot not in partial}

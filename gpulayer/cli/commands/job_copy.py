@@ -27,7 +27,7 @@ from gpulayer.cli.render import note, print_json
 from gpulayer.client.sync import Job
 from gpulayer.files.transfers.tree_copy import is_excluded, name_of
 from gpulayer.files.transfers.tree_stream import is_standard_output
-from gpulayer.model.errors import GpulayerError, InvalidRequest
+from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound
 from gpulayer.model.jobs.session import Copied, CopyProgress
 from gpulayer.model.trees.ways import COPY, left_out_text
 from gpulayer.model.units import counted
@@ -94,7 +94,12 @@ def job_cp(
     if attempt is not None and not is_download:
         raise InvalidRequest("--attempt is only for copying from a replica", hint="remove it")
     client = connection.client()
-    job = job_with_its_owner_noted(client, name)
+    try:
+        job = job_with_its_owner_noted(client, name)
+    except NotFound:
+        if not (is_download and name.startswith("j-")):
+            raise
+        job = Job(client, name, name)  # the nodes may still have the files of a job that is no longer listed
     if is_download:
         if replica is not None:
             job = run_with_task(client, job, replica)

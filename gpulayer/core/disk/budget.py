@@ -18,51 +18,44 @@ from msgspec import Struct
 
 from gpulayer.core.disk.items import Item, Store, Unit
 from gpulayer.core.disk.ranks import FOR_A_JOB, Cost
-from gpulayer.model.jobs.retention import RemovalCause
 
 
 class Shortage(Struct, frozen=True, kw_only=True):
-    cause: RemovalCause
     unit: Unit
     amount: int
     among: tuple[Store, ...] = ()
     """If set, only these stores count, as for storage.weights_max."""
 
 
-class Victim(NamedTuple):
-    item: Item
-    cause: RemovalCause
-
-
 class Choice(NamedTuple):
-    victims: list[Victim]
+    victims: list[Item]
     is_enough: bool
 
 
-def expired(items: Iterable[Item], now_utc: float) -> list[Victim]:
+def expired(items: Iterable[Item], now_utc: float) -> list[Item]:
     removable = (each for each in items if each.cost <= FOR_A_JOB)
-    return [Victim(each, "expired") for each in removable if each.expires_at_utc and each.expires_at_utc <= now_utc]
+    return [each for each in removable if each.expires_at_utc and each.expires_at_utc <= now_utc]
 
 
-def beyond_retention(items: Iterable[Item], before_utc: float) -> list[Victim]:
+def beyond_retention(items: Iterable[Item], before_utc: float) -> list[Item]:
     """Return the results and uploads that nothing has used since then. A local run is not the cluster's to delete."""
     results = (each for each in items if each.cost is Cost.RESULT and each.store != "local_results")
-    return [Victim(each, "expired") for each in results if each.used_at_utc < before_utc]
+    return [each for each in results if each.used_at_utc < before_utc]
 
 
 def choose(items: Sequence[Item], shortages: Iterable[Shortage], up_to: Cost) -> Choice:
     """Return what to remove, of at most the cost `up_to`. What goes for one shortage counts towards the next."""
     candidates = [each for each in items if each.cost <= min(up_to, FOR_A_JOB)]
     candidates.sort(key=lambda each: (each.cost, *age_of(each)))
-    victims: dict[tuple[Store, str], Victim] = {}
+    victims: dict[tuple[Store, str], Item] = {}
     is_enough = True
     for shortage in shortages:
-        freed = sum(each.item.size.of(shortage.unit) for each in victims.values() if _counts(each.item, shortage))
+        freed = sum(each.size.of(shortage.unit) for each in victims.values() if _counts(each, shortage))
         for item in candidates:
             if freed >= shortage.amount:
                 break
             if _counts(item, shortage) and (item.store, item.name) not in victims:
-                victims[item.store, item.name] = Victim(item, shortage.cause)
+                victims[item.store, item.name] = item
                 freed += item.size.of(shortage.unit)
         is_enough = is_enough and freed >= shortage.amount
     return Choice(list(victims.values()), is_enough)

@@ -72,6 +72,6 @@ class Space(Struct, frozen=True, kw_only=True):
         return self.free_bytes - expected_bytes < self.room_bytes or self.free_inodes < self.room_inodes
 
     def shortages(self) -> list[Shortage]:
-        of_bytes = Shortage(cause="space", unit="bytes", amount=self.room_bytes - self.free_bytes)
-        of_inodes = Shortage(cause="inodes", unit="inodes", amount=self.room_inodes - self.free_inodes)
+        of_bytes = Shortage(unit="bytes", amount=self.room_bytes - self.free_bytes)
+        of_inodes = Shortage(unit="inodes", amount=self.room_inodes - self.free_inodes)
         return [each for each in (of_bytes, of_inodes) if each.amount > 0]

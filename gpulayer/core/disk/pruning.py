@@ -25,6 +25,8 @@ class EndedJob(Struct, frozen=True, kw_only=True):
     agent: str | None = None
     kept_tasks: tuple[int, ...] = ()
     """Set if the job stays listed, and only its other tasks lose their files."""
+    is_live: bool = False
+    """It is a live service, which loses only the sandboxes that nothing needs."""
 
     @property
     def principal(self) -> Principal:
@@ -48,13 +50,13 @@ class JobFiles(Struct, frozen=True, kw_only=True):
 
 
 def ended_job(job: Job) -> EndedJob:
-    assert job.outcome is not None
     return EndedJob(
         id=job.id,
         name=job.name,
         owner=job.owner,
         user=job.spec.requirements.user,
-        result=job.outcome.result,
+        result="" if job.outcome is None else job.outcome.result,
+        is_live=job.is_live,
         ended_at_utc=job.ended_at_utc or 0.0,
         reuse=job.spec.reuse,
         agent=job.agent,

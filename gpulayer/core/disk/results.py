@@ -216,12 +216,13 @@ def _is_old_directory(sandbox: EndedSandbox, standing: Standing) -> bool:
 
 def _remedy(sandbox: EndedSandbox, standing: Standing | None, need: Need | None, owner: str) -> str:
     """Return the command that deletes the sandbox, or nothing if a live job needs it."""
+    prune = "gpulayer job prune --free --node {node}"
     if standing is not None and standing.is_live_service:
-        is_listed = standing.record_of(sandbox) is not None
-        return f"gpulayer job files {sandbox.job}.{sandbox.replica} --discard {sandbox.attempt}" if is_listed else ""
+        if standing.record_of(sandbox) is not None:
+            return f"gpulayer job files {sandbox.job}.{sandbox.replica} --discard {sandbox.attempt}"
+        return f"{prune} {sandbox.job}" if need is None else ""
     if standing is not None and standing.is_live_batch:
         return ""
-    prune = "gpulayer job prune --free --node {node}"
     if need is None:
         return f"{prune} --owner {owner}" if owner else f"{prune} {sandbox.job}"
     if need.cause == "kept":
@@ -231,4 +232,4 @@ def _remedy(sandbox: EndedSandbox, standing: Standing | None, need: Need | None,
 
 def too_many(sandboxes: Collection[EndedSandbox]) -> list[Shortage]:
     surplus = len(sandboxes) - SANDBOXES_MAX
-    return [Shortage(cause="count", unit="count", amount=surplus, among=("results",))] if surplus > 0 else []
+    return [Shortage(unit="count", amount=surplus, among=("results",))] if surplus > 0 else []

@@ -68,8 +68,8 @@ def _unsized(stored: StoredSet, needed: Needed | None) -> Item:
         size=Size(),
         used_at_utc=used_at_utc,
         owner=stored.uploader or "",
-        # The name of an upload is private to its owner.
-        remedy="gpulayer model remove NAME, with an unused upload from gpulayer model list" if kind == "result" else "",
+        # Others read this, and the name of an upload is private to its owner.
+        remedy=f"gpulayer model remove {stored.key}" if kind == "result" else "",
     )
 
 

@@ -22,7 +22,7 @@ from gpulayer.api.transfers.retention_requests import standings_of
 from gpulayer.core.cluster.commands import NoteDirectories
 from gpulayer.core.disk import budget
 from gpulayer.core.disk.arrivals import ArrivalKinds, Claim
-from gpulayer.core.disk.budget import Shortage, Victim
+from gpulayer.core.disk.budget import Shortage
 from gpulayer.core.disk.items import Item
 from gpulayer.core.disk.levels import Space
 from gpulayer.core.disk.needs import Need
@@ -44,7 +44,6 @@ from gpulayer.node.disk import pruned_jobs, records
 from gpulayer.node.disk.empty_jobs import EmptyJobs
 from gpulayer.node.disk.left_files import LeftFilesWatch
 from gpulayer.node.disk.stores import FileSystem, Stores
-from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.runtime.checkpoints.directory_size import bytes_to_copy
 from gpulayer.runtime.checkpoints.restore import arrival_key
 from gpulayer.runtime.drive import now
@@ -83,7 +82,6 @@ class DiskKeeper:
         self,
         stores: Stores,
         node: Callable[[], NodeFacade],
-        own_events: NodeEvents,
         *,
         free_min_bytes: int,
         on_report: Callable[[Sequence[Report]], None],
@@ -96,7 +94,6 @@ class DiskKeeper:
         self._left_files = LeftFilesWatch(stores.sandboxes, node, delete=self._discard, on_change=self.survey_soon)
         self._arrival_kinds = ArrivalKinds()
         self._node = node
-        self._own_events = own_events
         self._free_min_bytes = free_min_bytes
         self._on_report = on_report
         self._paths = {"data": stores.data_dir}
@@ -163,7 +160,8 @@ class DiskKeeper:
         retry = now() // UPGRADE_POLL_SECONDS if self._left_files.awaits_upgrade else None
         # The user may link this directory to a larger disk, and the next plan of a model must know that disk.
         weights = len(self._stores.weights.sets), os.path.islink(self._stores.weights.root)
-        return attempts, weights, frozenset(node.prefetching.orders), leader, retry
+        period = node.cluster.state.policy.retention_seconds
+        return attempts, weights, frozenset(node.prefetching.orders), leader, retry, period
 
     async def _read_spaces(self) -> dict[str, Space]:
         # Another disk may be on a network, and hang. For the data directory alone, a thread would cost more than this.
@@ -213,7 +211,7 @@ class DiskKeeper:
         if now() >= self._shortage_announced_at + REMINDER_SECONDS:
             self._shortage = f"{self._node().node_name} {problem}, and refuses new work: {report.advice}"
 
-    def _for_shortages(self, survey: _Survey) -> list[Victim]:
+    def _for_shortages(self, survey: _Survey) -> list[Item]:
         victims = []
         for each in survey.file_systems.values():
             with suppress(OSError):
@@ -306,30 +304,24 @@ class DiskKeeper:
         return ""
 
     async def needed_sandboxes(self) -> list[tuple[EndedSandbox, Need]]:
-        node = self._node()
-        async with self._lock:
-            ended, _ = await self._in_thread(self._stores.survey_sandboxes, node.replicas.supervisor.live)
-        standings = await standings_of(node, {each.job for each in ended})
-        needs = (
-            (each, need_of(each, standings.jobs.get(each.job))) for each in self._left_files.marked(ended, standings)
-        )
-        return [(sandbox, need) for sandbox, need in needs if need is not None]
+        return [(sandbox, need) for sandbox, need in await self._sandboxes_with_needs() if need is not None]
 
     async def pruned_jobs(self) -> list[EndedJob]:
-        node = self._node()
-        async with self._lock:
-            ended, _ = await self._in_thread(self._stores.survey_sandboxes, node.replicas.supervisor.live)
-        standings = await standings_of(node, {each.job for each in ended})
+        ended, standings = await self._ended_sandboxes()
         return await self._in_thread(pruned_jobs.unlisted, self._stores.sandboxes, ended, standings)
 
     async def prune_files(self, query: FilesQuery) -> list[JobFiles]:
         stores = self._stores
         live = self._node().replicas.supervisor.live
         if query.action != "measure":
-            await self._in_thread(pruned_jobs.add, stores.sandboxes, [job for job in query.jobs if not job.kept_tasks])
+            whole = [job for job in query.jobs if not (job.kept_tasks or job.is_live)]
+            await self._in_thread(pruned_jobs.add, stores.sandboxes, whole)
         attempts = await self._in_thread(stores.sandboxes.attempts_of, {job.id for job in query.jobs})
         kept = {(job.id, task) for job in query.jobs for task in job.kept_tasks}
         attempts = [each for each in attempts if (each.replica.job, each.replica.index) not in kept]
+        if services := {job.id for job in query.jobs if job.is_live}:
+            unneeded = {each.attempt_id for each, need in await self._sandboxes_with_needs() if need is None}
+            attempts = [each for each in attempts if each in unneeded or each.replica.job not in services]
         if not attempts:
             return []
         if query.action != "delete":
@@ -347,6 +339,18 @@ class DiskKeeper:
     async def _in_thread[T](self, work: Callable[..., T], *args: object) -> T:
         # A daemon that is stopping does not wait for a walk of the disk.
         return await trio.to_thread.run_sync(work, *args, abandon_on_cancel=True, limiter=self._one_thread)
+
+    async def _ended_sandboxes(self) -> tuple[list[EndedSandbox], Standings]:
+        """Raises GpulayerError without a leader."""
+        node = self._node()
+        async with self._lock:
+            ended, _ = await self._in_thread(self._stores.survey_sandboxes, node.replicas.supervisor.live)
+        return ended, await standings_of(node, {each.job for each in ended})
+
+    async def _sandboxes_with_needs(self) -> list[tuple[EndedSandbox, Need | None]]:
+        ended, standings = await self._ended_sandboxes()
+        marked = self._left_files.marked(ended, standings)
+        return [(each, need_of(each, standings.jobs.get(each.job))) for each in marked]
 
     async def _survey(self) -> _Survey:
         node = self._node()
@@ -368,25 +372,25 @@ class DiskKeeper:
         self._paths = {each.name: each.path for each in file_systems.values()}
         return _Survey(ended, needs.standings, file_systems, needs.expiry_utc)
 
-    async def _remove(self, victims: list[Victim], survey: _Survey) -> bool:
+    async def _remove(self, victims: list[Item], survey: _Survey) -> bool:
         """Remove the caches, and then the expired results that the leader allows. Return whether that was all."""
         node = self._node()
         live = node.replicas.supervisor.live
         if not await records.may_still_go(node, victims, survey.ended):
             return False
-        if caches := [each for each in victims if each.item.cost is not Cost.RESULT]:
-            log.info("disk.freed", items=len(caches), bytes=sum(each.item.size.bytes for each in caches))
+        if caches := [each for each in victims if each.cost is not Cost.RESULT]:
+            log.info("disk.freed", items=len(caches), bytes=sum(each.size.bytes for each in caches))
             await self._remove_in_thread(caches, live)
-        results = (each for each in victims if each.item.cost is Cost.RESULT)
+        results = (each for each in victims if each.cost is Cost.RESULT)
         groups = await self._in_thread(records.grouped, results, survey.ended, self._stores.weights.sets)
         for start in range(0, len(groups), REMOVALS_MAX):
             batch = groups[start : start + REMOVALS_MAX]
-            if not await records.record(node, self._own_events, tuple(removal for removal, _ in batch)):
+            if not await records.record(node, tuple(removal for removal, _ in batch)):
                 return False
             await self._remove_in_thread([victim for _, group in batch for victim in group], live)
         return True
 
-    async def _remove_in_thread(self, victims: list[Victim], live: Container[AttemptId]) -> None:
+    async def _remove_in_thread(self, victims: list[Item], live: Container[AttemptId]) -> None:
         sets = self._stores.weights.sets
         await self._in_thread(self._stores.remove, victims, live)
         if self._stores.weights.sets is not sets:
@@ -416,7 +420,7 @@ def _claims(node: NodeFacade) -> Iterator[Claim]:
             yield Claim(arrival_key(id.replica, order.assignment.checkpoints), has_started)
 
 
-def _expired(survey: _Survey) -> list[Victim]:
+def _expired(survey: _Survey) -> list[Item]:
     return [*budget.expired(survey.items(), time.time()), *budget.beyond_retention(survey.items(), survey.expiry_utc)]
 
 
@@ -429,5 +433,5 @@ def _items_beside(survey: _Survey, demand: Demand) -> list[Item]:
 def _for_demand(survey: _Survey, demand: Demand) -> budget.Choice:
     """Raises OSError."""
     lacking = demand.size_bytes + demand.reserve_bytes - space_of(demand.path).free_bytes
-    shortage = Shortage(cause="space", unit="bytes", amount=lacking)
+    shortage = Shortage(unit="bytes", amount=lacking)
     return budget.choose(_items_beside(survey, demand), [*demand.limits, shortage], demand.up_to)

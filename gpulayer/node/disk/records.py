@@ -22,7 +22,7 @@ from gpulayer.core.cluster.commands import (
     RemoveResults,
 )
 from gpulayer.core.cluster.jobs.retention import describe_removal
-from gpulayer.core.disk.budget import Victim
+from gpulayer.core.disk.items import Item
 from gpulayer.core.disk.results import EndedSandbox, may_lose_packages, obstacle_to_expiry
 from gpulayer.core.weights.eviction import Needed
 from gpulayer.model.errors import GpulayerError
@@ -30,7 +30,6 @@ from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.jobs.retention import Removal
 from gpulayer.model.trees.weights import key_of, parse_reference
 from gpulayer.node.disk.stores import Needs
-from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.runtime.weights.store import Stored
 from gpulayer.wire.peer.messages import RequestHead
 
@@ -66,10 +65,10 @@ async def _needed_bundles(node: NodeFacade) -> list[str]:
     return list(json.loads(await ask_leader(node, head))["bundles"])
 
 
-async def may_still_go(node: NodeFacade, victims: Collection[Victim], sandboxes: Iterable[EndedSandbox]) -> bool:
+async def may_still_go(node: NodeFacade, victims: Collection[Item], sandboxes: Iterable[EndedSandbox]) -> bool:
     """Ask the leader again, because files may have become needed while their sandbox was being measured."""
-    results = {each.item.name for each in victims if each.item.store == "results"}
-    environments = {each.item.name for each in victims if each.item.store == "environments"}
+    results = {each.name for each in victims if each.store == "results"}
+    environments = {each.name for each in victims if each.store == "environments"}
     chosen = [each for each in sandboxes if each.name in results or each.name in environments]
     if not chosen:
         return True
@@ -96,23 +95,22 @@ async def is_needed(node: NodeFacade, attempt: AttemptId) -> bool:
 
 
 def grouped(
-    victims: Iterable[Victim], sandboxes: Iterable[EndedSandbox], sets: Mapping[str, Stored]
-) -> list[tuple[Removal, list[Victim]]]:
+    victims: Iterable[Item], sandboxes: Iterable[EndedSandbox], sets: Mapping[str, Stored]
+) -> list[tuple[Removal, list[Item]]]:
     """Return one removal for each job and upload, with its victims."""
     by_name = {each.name: each for each in sandboxes}
-    groups: dict[str, list[Victim]] = {}
-    for victim in victims:
-        item = victim.item
-        groups.setdefault(by_name[item.name].job if item.store == "results" else item.name, []).append(victim)
+    groups: dict[str, list[Item]] = {}
+    for item in victims:
+        groups.setdefault(by_name[item.name].job if item.store == "results" else item.name, []).append(item)
 
     found = []
     for group in groups.values():
-        first = group[0].item
-        size = sum(each.item.size.bytes for each in group)
-        removal = Removal(cause=group[0].cause, size_bytes=size, owner=first.owner)
+        first = group[0]
+        size = sum(each.size.bytes for each in group)
+        removal = Removal(cause="expired", size_bytes=size, owner=first.owner)
         if first.store == "results":
             sandbox = by_name[first.name]
-            with_files = sum(each.item.size != by_name[each.item.name].logs for each in group)
+            with_files = sum(each.size != by_name[each.name].logs for each in group)
             found.append((replace(removal, job=sandbox.job, name=sandbox.job_name, sandboxes=with_files), group))
         elif first.name in sets:
             # The name of the directory is private to its owner.
@@ -121,16 +119,15 @@ def grouped(
     return found
 
 
-async def record(node: NodeFacade, own_events: NodeEvents, removals: tuple[Removal, ...]) -> bool:
+async def record(node: NodeFacade, removals: tuple[Removal, ...]) -> bool:
     """Return whether the node may remove these results."""
     query = Query(removal=RemoveResults(node=node.node_id, removals=removals))
-    if (answer := await _unless_leaderless(lambda: to_leader(node, query))) is None:
+    answer = await _unless_leaderless(lambda: to_leader(node, query))
+    if answer is None or not answer.is_recorded:
         return False
     for removal in removals:
         kind, text = describe_removal(removal, node.node_name)
         log.info(kind, text=text)
-        if not answer.is_recorded:
-            own_events.report_removal(kind, text, removal.job or "")
     return True
 
 

@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 import structlog
 
-from gpulayer.core.disk.budget import Victim
 from gpulayer.core.disk.items import Item, Size, Store
 from gpulayer.core.disk.pruning import JobFiles
 from gpulayer.core.disk.ranks import Kind
@@ -138,17 +137,17 @@ class Stores:
             found.setdefault(device, FileSystem(name, path)).items += items.get(name, ())
         return found
 
-    def are_as_surveyed(self, victims: Sequence[Victim]) -> bool:
+    def are_as_surveyed(self, victims: Sequence[Item]) -> bool:
         """Measure the results among the victims again. They may have been changed by hand, or be being copied."""
-        names = {each.item.name for each in victims if each.item.store in ("results", "environments")}
+        names = {each.name for each in victims if each.store in ("results", "environments")}
         attempts = filter(None, map(attempt_id, names))
         changed = [each for each in attempts if not self._usage.is_as_surveyed(each)]
         return not changed
 
-    def remove(self, victims: Iterable[Victim], live: Container[AttemptId]) -> None:
+    def remove(self, victims: Iterable[Item], live: Container[AttemptId]) -> None:
         """Remove the victims, except those that have come into use since the survey."""
         has_removed_sandbox = False
-        for item, _ in victims:
+        for item in victims:
             match item.store:
                 case "results":
                     attempt = attempt_id(item.name)
@@ -204,7 +203,7 @@ class Stores:
             if not self.is_any_in_use(self.sandboxes.users_of(attempt), live):
                 self._usage.remove(attempt, keeps_logs=False)
         self._usage.remove_unowned()
-        return self._job_files(before, after=self._bytes_by_job(self.sandboxes.attempts_of(before)))
+        return self._job_files(before, after=self._bytes_by_job(attempts))
 
     def _bytes_by_job(self, attempts: Iterable[AttemptId]) -> Counter[JobId]:
         by_job = defaultdict[JobId, list[AttemptId]](list)

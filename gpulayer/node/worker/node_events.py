@@ -109,10 +109,6 @@ class NodeEvents:
         """Report that acknowledged log entries are missing from the disk."""
         self._add("log.shortened", text, self._name, ())
 
-    def report_removal(self, kind: str, text: str, job: str) -> None:
-        """Report a removal of results in a cluster whose log cannot record it yet."""
-        self._add(kind, text, self._name, (), job=job)
-
     def _add(
         self,
         kind: str,

@@ -420,9 +420,9 @@ class WeightStore:
             within_limit = self._bytes_max - self._used_bytes(arriving) - of_others
             room, where = min((room, where), (within_limit, "storage.weights_max"))
             if missing > within_limit:
-                limits.append(Shortage(cause="weights_max", unit="bytes", amount=missing - within_limit, among=_STORES))
+                limits.append(Shortage(unit="bytes", amount=missing - within_limit, among=_STORES))
         if (surplus := len(self.sets) + len(arriving) - SETS_PER_NODE_MAX) > 0:
-            limits.append(Shortage(cause="count", unit="count", amount=surplus, among=_STORES))
+            limits.append(Shortage(unit="count", amount=surplus, among=_STORES))
 
         up_to = FOR_A_JOB if is_required else FOR_A_GUESS
         demand = Demand(

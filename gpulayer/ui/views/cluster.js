@@ -2,7 +2,7 @@
 
 import { poll } from "../api.js";
 import { h } from "../dom.js";
-import { NONE, latency, number } from "../format.js";
+import { NONE, duration, latency, number } from "../format.js";
 import { live } from "../live.js";
 import { ago, badge, card, facts, loaded, nodeLink, table } from "../widgets.js";
 import { limitsTable } from "./limits.js";
@@ -41,8 +41,15 @@ export function clusterView(signal) {
         card("Versions", table(VERSION_COLUMNS, cluster.versions)),
       ]),
       card("Limits of owners", loaded(policy, limitsTable)),
+      card("Retention", loaded(policy, retention)),
     ];
   };
+}
+
+function retention({ retention_seconds: seconds }) {
+  if (seconds) return h("div", `Results and uploads are deleted once they have been unused for ${duration(seconds)}.`);
+  const command = h("code", "gpulayer policy set --retention 90d");
+  return h("div.hint", "Results and uploads stay until somebody deletes them. ", command, " sets a period.");
 }
 
 function summary(cluster) {

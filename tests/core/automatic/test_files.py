@@ -96,7 +96,7 @@ def test_only_a_directory_that_a_service_has_left_loses_its_packages(needs, chan
     items = results.items_of_sandbox(left, Standings({"web": replace(standing, **changes)}), 0)
     space = Space(total_bytes=100 * GIB, free_bytes=GIB // 2, free_min_bytes=0)
     victims = choose([*items, result()], space.shortages(), FOR_A_JOB).victims
-    assert [each.item.store for each in victims] == (["environments"] if is_removed else [])
+    assert [each.store for each in victims] == (["environments"] if is_removed else [])
 
 
 @pytest.mark.parametrize(

@@ -17,8 +17,8 @@ def item(name, size, cost=Cost.RESULT, at=0, **more):
 
 
 def gone(items, amount, **more):
-    victims = choose(items, [Shortage(cause="space", unit="bytes", amount=amount, **more)], FOR_A_JOB).victims
-    return [each.item.name for each in victims]
+    victims = choose(items, [Shortage(unit="bytes", amount=amount, **more)], FOR_A_JOB).victims
+    return [each.name for each in victims]
 
 
 def sandbox(job, size=MIB, at=0.0):

@@ -30,16 +30,14 @@ def test_a_shared_blob_counts_towards_the_set_that_goes_last():
     sets = [StoredSet("old", None, {**shared, "own": Size(1, 1)}, 1.0), StoredSet("new", None, shared, 2.0)]
     assert gone(items_of(sets, Needed(), ()), 50) == ["old", "new"]
     assert gone(items_of(sets, Needed(wanted=frozenset({"old"})), ()), 50) == ["new", "old"]
-    assert not choose(
-        items_of(sets, Needed(), {"shared"}), [Shortage(cause="space", unit="bytes", amount=2)], FOR_A_JOB
-    )[1]
+    assert not choose(items_of(sets, Needed(), {"shared"}), [Shortage(unit="bytes", amount=2)], FOR_A_JOB)[1]
 
 
 def test_too_many_sandboxes_cost_only_logs_and_then_close_the_node(monkeypatch):
     monkeypatch.setattr(results, "SANDBOXES_MAX", 2)
     monkeypatch.setattr(report, "SANDBOXES_MAX", 2)
     items = [item("cache", 1, Cost.UNUSED), item("ann-1", 1), replace(item("log", 1), kind="unlisted_log")]
-    assert [each.item.name for each in choose(items, results.too_many("abcd"), FOR_A_JOB).victims] == ["log"]
+    assert [each.name for each in choose(items, results.too_many("abcd"), FOR_A_JOB).victims] == ["log"]
     roomy = replace(SHORT, free_bytes=900 * MIB)
     assert [report_of("data", roomy, [item("ann", 1)] * count, "n1").is_full for count in (4, 5)] == [False, True]
 
@@ -51,6 +49,11 @@ SHORT = Space(total_bytes=1000 * MIB, free_bytes=90 * MIB, free_min_bytes=64 * M
 def test_a_node_is_full_only_if_it_cannot_restore_its_reserve(cache_mib, is_full):
     items = [item("ann", 500 * MIB), item("cache", cache_mib * MIB, Cost.UNUSED)]
     assert report_of("data", SHORT, items, "n1").is_full == is_full
+
+
+def test_a_node_at_the_limits_that_0_9_has_kept_refuses_nobody():
+    at_reserve = replace(SHORT, free_bytes=SHORT.room_bytes)
+    assert not report_of("data", at_reserve, [item("ann", 1)] * results.SANDBOXES_MAX, "n1").is_full
 
 
 PRUNE = "gpulayer job prune --free --node n1"
@@ -88,7 +91,7 @@ def test_the_retention_period_begins_at_the_jobs_end_or_release(standing, is_del
 
 
 def shortage(amount, **more):
-    return Shortage(cause="space", unit="bytes", amount=amount, **more)
+    return Shortage(unit="bytes", amount=amount, **more)
 
 
 @pytest.mark.parametrize(
@@ -108,4 +111,4 @@ def test_no_more_goes_than_all_shortages_need_together(shortages, up_to, names, 
     items = [item("old", 10, Cost.UNUSED), item("new", 10, Cost.SPARE)]
     items += [item("ann-1", 10)]
     choice = choose(items, shortages, up_to)
-    assert ([each.item.name for each in choice.victims], choice.is_enough) == (names.split(), is_enough)
+    assert ([each.name for each in choice.victims], choice.is_enough) == (names.split(), is_enough)

@@ -301,12 +301,12 @@ def test_only_what_can_be_fetched_again_goes_without_a_retention_period(stories,
     items = disk.items()
 
     def keys(victims):
-        return {(each.item.store, each.item.name) for each in victims}
+        return {(each.store, each.name) for each in victims}
 
     def lost(victims):
         return {disk.promises[key] for key in keys(victims)}
 
-    everything = [Shortage(cause="space", unit=unit, amount=10**9)]
+    everything = [Shortage(unit=unit, amount=10**9)]
     for up_to in Cost:
         assert lost(choose(items, everything, up_to).victims) <= {EXPENDABLE}
     assert lost(expired(items, 100 * NOW)) <= {EXPENDABLE}

@@ -101,11 +101,11 @@ class World(Batches):
         wanted = {each for job in self.live_jobs() for each in job.spec.requirements.weights}
         sets = [StoredSet(each, None, {each: Size(SIZE)}, 0.0) for each in disk if is_required or each not in ordered]
         items = items_of(sets, Needed(required=frozenset(required), wanted=frozenset(wanted)), ())
-        shortage = Shortage(cause="space", unit="bytes", amount=(len(disk) + 1 - self.sets_max) * SIZE)
+        shortage = Shortage(unit="bytes", amount=(len(disk) + 1 - self.sets_max) * SIZE)
         victims, is_enough = choose(items, [shortage], Cost.RESULT if is_required else Cost.UNUSED)
         for each in victims if is_enough else ():
-            assert each.item.name not in (required if is_required else wanted), "needed weights are evicted"
-            del disk[each.item.name]
+            assert each.name not in (required if is_required else wanted), "needed weights are evicted"
+            del disk[each.name]
         return is_enough
 
     def rounds(self, count):

@@ -135,9 +135,9 @@ def test_eviction_spares_needed_and_recent_bundles_and_takes_the_oldest_first(tm
         return [name for name in bundles if (store.root / digest_of(name.encode() * 50_000)).exists()]
 
     def free(amount, needed):
-        shortage = Shortage(cause="space", unit="bytes", amount=amount)
+        shortage = Shortage(unit="bytes", amount=amount)
         for victim in choose(store.items(needed, time.time()), [shortage], FOR_A_JOB).victims:
-            store.remove(victim.item)
+            store.remove(victim)
 
     free(2**30, None)  # no leader has said what is needed
     free(50_000, [bundles["a"].digest, "f" * 64])

@@ -17,6 +17,7 @@ from tests.integration.daemon import wait_for
 from tests.integration.local_cluster import Hosts
 from tests.integration.small_disks import MIB, events, has_files, leave_free, result
 from tests.integration.small_disks import small_disks as small_disks
+from tests.integration.stateful_db import advice
 
 
 def client_of(node, owner):
@@ -66,12 +67,14 @@ def test_a_full_disk_loses_its_caches_and_then_refuses_work_with_a_command_that_
     wait_for(lambda: shutil.disk_usage(node.data_dir).free > 20 * MIB)
 
     leave_free(node, 5)
+    wait_for(lambda: not os.listdir(node.data_dir / "chunks"))
+    leave_free(node, 5)
     wait_for(
         lambda: "disk_low" in leader.client().node("n2")["conditions"] and events(leader, "node.cannot_free_space")
     )
-    assert (has_files(node, hers), has_files(node, his), os.listdir(node.data_dir / "chunks")) == (True, True, [])
+    assert (has_files(node, hers), has_files(node, his)) == (True, True)
 
-    os.truncate(node.data_dir / "foreign", (node.data_dir / "foreign").stat().st_size - 8 * MIB)
+    os.truncate(node.data_dir / "foreign", (node.data_dir / "foreign").stat().st_size - 20 * MIB)
     leave_free(node, 18)
     wait_for(lambda: not leader.client().node("n2")["conditions"])
     leader.wait_ready(leader.submit(["sleep", "600"], port=False, node="n2"))
@@ -101,12 +104,50 @@ def test_a_retention_period_is_first_listed_and_spares_kept_jobs(daemon, tmp_pat
 
     time.sleep(1)
     text = wait_for(listed)
+    (file := tmp_path / "cluster.toml").write_text('[policy]\nretention = "1s"\n')
+    refused = daemon.cli("apply", str(file)).stderr
+    assert "results of old" in refused
     assert ("results of old" in text, "had uploaded" in text, "results of kept" in text) == (True, True, False)
     assert (client.policy()["retention_seconds"], has_files(daemon, old)) == (0, True)
-    assert "retention: 1s" in daemon.cli("policy", "set", "--retention", "1s", "--yes").stdout
+    assert "retention: 1s" in daemon.cli(*advice(refused, "--yes")).stdout
     wait_for(lambda: client.set_policy(half_life_seconds=1) and len(events(daemon, "results.expired")) == 3)
     wait_for(lambda: not (has_files(daemon, old) or has_files(daemon, unlisted) or client.weights()))
     assert has_files(daemon, kept)
+    file.write_text('[policy]\nretention = "90d"\n')
+    assert daemon.cli("apply", str(file)).returncode == 0
+    assert client.policy()["retention_seconds"] == 90 * 86400
+
+
+@pytest.mark.full
+def test_only_its_owner_fetches_the_files_of_an_unlisted_job_from_another_node(cluster):
+    n1, n2 = cluster(2).all
+    job = result(client_of(n1, "ann"), "model", 1, node="n1")
+    n1.wait_nothing_left()
+    client_of(n1, "ann").prune("model")
+    token = n1.call("POST", "/v1/tokens", {"role": "user", "user": "bob"})["token"]
+    with pytest.raises(gl.GpulayerError):
+        gl.Job(gl.connect(f"http://127.0.0.1:{port_of(n2)}", token), job.id, job.id).copy_from(".", n2.home / "bob")
+    assert not (n2.home / "bob").exists()
+    fetched = n2.cli("job", "cp", f"{job.id}:.", "ann")
+    assert len(list((n2.home / "ann").iterdir())) == 1, fetched.stderr
+
+
+@pytest.mark.parametrize("option", ["--preemptible", pytest.param("--stateful", marks=pytest.mark.full)])
+def test_a_live_service_loses_only_the_directories_that_nothing_needs(daemon, option):
+    command = ("sh", "-c", "echo mine > rows; exec sleep 300")
+    daemon.cli("submit", "--service", "--no-port", "--name", "web", option, "--", *command)
+    id = daemon.job("web")["id"]
+    assert daemon.cli("job", "update", "web", "--env", "X=1").returncode == 0
+    first, second = (daemon.data_dir / f"sandboxes/{id}.0.{attempt}/work/rows" for attempt in (1, 2))
+    wait_for(lambda: second.exists() and first.exists())
+
+    def has_freed():
+        done = daemon.cli("job", "prune", "--free", "--node", "n1", id)
+        assert done.returncode == 0, done.stderr
+        return first.exists() == (option == "--stateful")
+
+    wait_for(has_freed)
+    assert (second.read_text(), daemon.job("web")["state"]) == ("mine\n", "running")
 
 
 @pytest.mark.full
@@ -235,11 +276,12 @@ def test_an_upload_is_refused_before_it_costs_an_older_one(small_disks, tmp_path
     age(node.data_dir.glob("weights/sets/*.json"))
     with pytest.raises(gl.StorageFailed) as refused:
         result(node.client(), "next", 0, weights=[str(tmp_path / "second")])
-    assert "gpulayer model remove" in refused.value.hint
-    assert len(node.client().weights()) == 1
+    assert (len(node.client().weights()), "first" in refused.value.hint) == (1, False)
+    follow_advice(node, refused.value.hint)
+    assert result(node.client(), "next", 0, weights=[str(tmp_path / "second")]).status()["state"] == "succeeded"
 
 
-def test_only_the_log_of_an_unlisted_job_expires_and_its_files_can_be_found_and_freed(daemon):
+def test_only_the_log_of_an_unlisted_job_expires_and_its_files_can_be_found_fetched_and_freed(daemon):
     model = result(daemon.client(), "model", 1)
     check = daemon.client().submit(gl.batch(["echo", "fine"]))
     check.wait()
@@ -253,8 +295,10 @@ def test_only_the_log_of_an_unlisted_job_expires_and_its_files_can_be_found_and_
         os.utime(sandbox, (time.time() - 8 * 86400,) * 2)
     daemon.start()
     wait_for(lambda: not sandboxes[1].exists())
-    assert daemon.cli("job", "prune", "--node", "n1", "--dry-run").stdout == f"{model.id} model\n"
-    assert has_files(daemon, model)
+    found = daemon.cli("job", "prune", "--node", "n1", "--dry-run")
+    assert found.stdout == f"{model.id} model\n"
+    fetched = daemon.cli(*advice(found.stderr, "job cp"))
+    assert [each.stat().st_size for each in (daemon.home / model.id).iterdir()] == [MIB], fetched.stderr
     assert daemon.cli("job", "prune", "--free").returncode == 0
     assert not sandboxes[0].exists()
 

@@ -10,8 +10,8 @@ from gpulayer.runtime.storage.setup_cache import SetupCache
 
 
 def removable(items):
-    everything = Shortage(cause="count", unit="count", amount=len(items))
-    return [each.item for each in choose(items, [everything], FOR_A_JOB).victims]
+    everything = Shortage(unit="count", amount=len(items))
+    return choose(items, [everything], FOR_A_JOB).victims
 
 
 def sandboxes(root, count):
@@ -38,7 +38,7 @@ def test_failed_and_expired_builds_go_and_the_others_when_room_is_short_unless_t
 
     def kept(live, seconds, is_short=False):
         items = cache.items(live, now := time.time() + seconds)
-        for item in removable(items) if is_short else [each.item for each in expired(items, now)]:
+        for item in removable(items) if is_short else expired(items, now):
             cache.remove(item)
         return [each.exists() for each in builds]
 

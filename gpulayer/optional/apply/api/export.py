@@ -75,6 +75,7 @@ def _json_of(value: Value | None) -> Any:
                 {"half_life_seconds": value.half_life_seconds} if value.half_life_seconds != HALF_LIFE_SECONDS else {}
             )
             settings |= {"idle_timeout_seconds": value.idle_timeout_seconds} if value.idle_timeout_seconds else {}
+            settings |= {"retention_seconds": value.retention_seconds} if value.retention_seconds else {}
             settings |= {"limit_memory": True} if value.limits_memory else {}
             return {**settings, **limits_to_json(value.limits.get(EVERYONE, {}))}
         case Destination():

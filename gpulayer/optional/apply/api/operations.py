@@ -28,6 +28,7 @@ from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.jobs.submission import warning_of
+from gpulayer.api.scheduling.policy import require_nothing_expiring
 from gpulayer.api.scheduling.queue_limit import after_next_plan, propose_submit
 from gpulayer.api.services.own_files import check_leaves_no_files
 from gpulayer.api.transfers.bundle_copies import require_stored
@@ -266,6 +267,8 @@ async def _checked_changes(
         if change is not None:
             with at_path(change.wanted.path):
                 _check_role(state, caller, change)
+                if change.state.policy.retention_seconds and change.wanted.kind == "policy":
+                    await require_nothing_expiring(node_of(request), change.state.policy.retention_seconds)
                 if isinstance(change.after, JobSpec) and caller.role != "admin":
                     now_utc = node_of(request).cluster.time_utc()
                     check_names_are_free(state, JobId(change.wanted.id), change.wanted.owner, change.after, now_utc)

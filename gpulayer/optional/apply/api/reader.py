@@ -68,7 +68,7 @@ from gpulayer.wire.api.request_structs import from_document
 # As the declaration of a quota: it was written in the owner's table of limits.
 _IN_LIMITS = "limits"
 _NO_MEMBER = SetMember(id="", is_created=False)
-_SETTINGS = ("half_life_seconds", "idle_timeout_seconds")
+_SETTINGS = ("half_life_seconds", "idle_timeout_seconds", "retention_seconds")
 
 
 @contextmanager
@@ -319,7 +319,8 @@ def _policy(entry: Json, current: ClusterPolicy) -> Wanted:
     given = limits_from_json({key: value for key, value in entry.items() if key in LIMITS})
     limits = {key: value for key, value in given.items() if value is not None and value != LIFTED}
     settings = {key: float(fields.number(key, 0, DURATION_MAX)) for key in _SETTINGS if fields.given(key)}
-    # A file from before the setting must not lift the limit.
+    # A file from before these two settings must not turn them off.
+    settings.setdefault("retention_seconds", current.retention_seconds)
     limits_memory = fields.flag("limit_memory") if fields.given("limit_memory") else current.limits_memory
     policy = ClusterPolicy(
         **settings,
@@ -327,8 +328,7 @@ def _policy(entry: Json, current: ClusterPolicy) -> Wanted:
         is_gateway_only=current.is_gateway_only,
         closes_exposed=current.closes_exposed,
         limits_memory=limits_memory,
-        retention_seconds=current.retention_seconds,
     )
     has_switch_on = current.is_gateway_only or current.closes_exposed or current.limits_memory
-    is_empty = policy == ClusterPolicy() and not has_switch_on
+    is_empty = policy == ClusterPolicy() and not (has_switch_on or current.retention_seconds)
     return Wanted("policy", "", "", None if is_empty else policy)

@@ -80,6 +80,7 @@ def schema() -> Json:
     durations = {
         "half_life": _text("After this long, past GPU time counts half."),
         "idle_timeout": _text("The default idle timeout of jobs."),
+        "retention": _text("Delete results and uploads that have been unused for this long."),
     }
     access = {
         "limit_memory": {"type": "boolean", "description": "Give each new job a memory limit."},

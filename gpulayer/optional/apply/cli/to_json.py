@@ -38,7 +38,7 @@ from gpulayer.wire.api.fields import BODY_BYTES_MAX, Json, nearest
 DIGEST_PREFIX = "sha256:"
 NO_BUNDLE = ""
 """As `bundle`: ship nothing, not even a script that lies beside the file."""
-DURATIONS = {"half-life": "half_life_seconds", "idle-timeout": "idle_timeout_seconds"}
+DURATIONS = {"half-life": "half_life_seconds", "idle-timeout": "idle_timeout_seconds", "retention": "retention_seconds"}
 SWITCHES = {"limit-memory": "limit_memory"}
 OF_DESTINATIONS = ("webhook", "webhook-secret", "format", "signing-secret", "events", "owner")
 OF_MODELS = ("source", "engine", "lora", "arguments", "families")

@@ -276,7 +276,9 @@ def _commands(state: ClusterState, wanted: Wanted) -> list[cmd.Command]:
                 half_life_seconds=policy.half_life_seconds, idle_timeout_seconds=policy.idle_timeout_seconds
             )
             commands: list[cmd.Command] = [change, _limits(state, EVERYONE, policy.limits.get(EVERYONE, {}))]
-            # Removing the table lifts no memory limit.
+            # Removing the table lifts no memory limit, and ends no retention period.
+            if value is not None and policy.retention_seconds != state.policy.retention_seconds:
+                commands.insert(0, cmd.SetRetention(seconds=policy.retention_seconds))  # an older cluster refuses it
             if value is not None and policy.limits_memory != state.policy.limits_memory:
                 commands.append(cmd.SetLimitMemory(is_on=policy.limits_memory))
             return commands

@@ -88,7 +88,7 @@ def test_a_retention_period_and_the_clean_up_spare_it_until_it_is_released():
 
     def goes():
         found = result_of(sandbox("j-db"), standings(cluster), 9 * DAY)
-        return [each.item.name for each in beyond_retention([found], float("inf"))]
+        return [each.name for each in beyond_retention([found], float("inf"))]
 
     assert goes() == []
     for command in (removal, ForgetJobs(jobs=("j-db",))):
