@@ -15,7 +15,7 @@ from tests.integration.programs import sh
 from tests.integration.traffic import SERVER, Traffic
 
 pytestmark = [pytest.mark.root, pytest.mark.parametrize("version", ["0.9.0"])]
-ON_HOST = sh("echo hello > index.html; exec busybox httpd -f -p $HOST:$PORT")
+ON_HOST = sh("test -e index.html || echo hello > index.html; exec busybox httpd -f -p $HOST:$PORT")
 
 
 @pytest.fixture
@@ -99,7 +99,7 @@ def test_a_busy_cluster_closes_what_it_can_filter_without_a_failed_request(lab):
 @pytest.mark.full
 def test_a_revision_from_before_the_upgrade_keeps_its_host(lab):
     first, *others = lab.start(3).running()
-    deaf = sh("echo hello > index.html; exec busybox httpd -f -p 0.0.0.0:$PORT")
+    deaf = sh("test -e index.html || echo hello > index.html; exec busybox httpd -f -p 0.0.0.0:$PORT")
     first.submit(deaf, name="deaf", expose=True, exclude_node=["n1"])
     first.submit(ON_HOST, name="web", expose=True, exclude_node=["n1"])
     first.submit([*ON_HOST, "jupyter lab"], name="lab", expose=True, exclude_node=["n1"])

@@ -157,7 +157,8 @@ trio.run(main)
 """
 
 
-@pytest.mark.parametrize("version", gate_runs_only(COMMITS, LATEST))
+# The command line of 0.1.0 does not run on Python 3.13 or newer.
+@pytest.mark.parametrize("version", gate_runs_only([each for each in COMMITS if each != "0.1.0"], LATEST))
 def test_the_old_python_client_and_cli_work_against_the_current_daemon(
     release: Release, make_daemon: DaemonMaker
 ) -> None:

@@ -139,8 +139,8 @@ def test_a_node_that_is_down_holds_the_level_back_and_can_be_downgraded(release:
     assert_refused(n1, f"n3 ({VERSION})")
 
     # A removed node does not count.
-    left = n3.cli("leave")
-    assert left.returncode == 0, left.stderr
+    assert n3.stop() == 0
+    wait_for(lambda: n1.request("POST", "/v1/nodes/n3/remove", {"abandon_replicas": True})[0] < 400)
     wait_for(lambda: level_of(n1) == SUPPORTED_LEVEL, what=hosts.status)
 
 

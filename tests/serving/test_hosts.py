@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 import zipfile
 from contextlib import closing
 from pathlib import Path
@@ -88,7 +89,7 @@ def test_an_account_can_run_an_environment_although_the_daemons_python_is_privat
         accounts = Accounts(home / "accounts")
         jobs = accounts.add("jobs")
         env = {
-            "PYTHONPATH": os.pathsep.join((str(Path(gl.__file__).parents[1]), *filter(None, sys.path))),
+            "PYTHONPATH": os.pathsep.join((str(Path(gl.__file__).parents[1]), sysconfig.get_path("purelib"))),
             "PATH": f"{os.path.dirname(sys.executable)}:/usr/bin:/bin",
             **{"UV_FIND_LINKS": str(home), "UV_OFFLINE": "1"},
         }
