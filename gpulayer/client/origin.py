@@ -418,7 +418,7 @@ def _listed_jobs(transport: Transport) -> set[str]:
 
 def _code_to_json(code: Code) -> dict[str, Any]:
     document: dict[str, Any] = to_builtins(code)
-    if code.sources is None:  # a release before 0.10.0 refuses these keys
+    if code.sources is None and code.guard is None:  # a release before 0.10.0 refuses these keys
         del document["guard"], document["sources"], document["holds_on_overwrite"]
     if code.snapshot is None:
         return document

@@ -17,7 +17,7 @@ from gpulayer.client.requests import JobRequest
 from gpulayer.client.run_again import Earlier, earlier_of
 from gpulayer.client.run_code import Prepared
 from gpulayer.client.transport import Transport
-from gpulayer.files.jobs.code_guard import holding_changes
+from gpulayer.files.jobs.code_guard import has_changed_while_jobs_ran, judged_changes
 from gpulayer.files.jobs.code_record import FOUND, MISSING, Record, Unknown, blob_id, changed_files, id_in
 from gpulayer.files.jobs.project import NO_OPTIONS, parents_of
 from gpulayer.files.snapshots.git_directory import reset_to
@@ -55,10 +55,12 @@ def _release(transport: Transport, job: str, on_note: Callable[[str], None]) -> 
     if not code or not (status.get("held_for") or code.get("guard")):
         message = f"{status['name']} is not held because of its code"
         raise Refused(message, hint=f"see gpulayer job status {status['name']}")
-    if code["snapshot"]:
+    if code["snapshot"] and status.get("held_for") == "predecessor":
         return transport.call(calls.post(path, {}))  # it has its code, and only lacks its predecessor's snapshot
 
     earlier = earlier_of(transport, status)
+    if code["snapshot"]:
+        raise _refusal(earlier, "a snapshot has no copy of a script outside the project")
     origin.require_linux()
     if (recorded := recorded_variables.read(earlier.id)) is None:
         raise _refusal(earlier, f"its variables are not in {recorded_variables.directory()}")
@@ -66,7 +68,8 @@ def _release(transport: Transport, job: str, on_note: Callable[[str], None]) -> 
     if missing := sorted(recorded.credentials.keys() - variables.keys()):
         raise _refusal(earlier, f"credentials are not recorded, and this shell lacks {changed_text(missing)}")
     nodes = origin.find_nodes(transport, earlier.spec, variables)
-    prepared = with_linked_record(_in_snapshot(earlier, code["guard"], variables))
+    writing_utc = (span[0], span[1]) if (span := status.get("writing_utc")) else None
+    prepared = with_linked_record(_in_snapshot(earlier, code["guard"], writing_utc, variables))
     spec = prepared.spec
 
     def send(given: Mapping[str, object]) -> Any:
@@ -78,7 +81,9 @@ def _release(transport: Transport, job: str, on_note: Callable[[str], None]) -> 
     return response
 
 
-def _in_snapshot(earlier: Earlier, guard: str | None, variables: Mapping[str, str]) -> Prepared:
+def _in_snapshot(
+    earlier: Earlier, guard: str | None, writing_utc: tuple[float, float] | None, variables: Mapping[str, str]
+) -> Prepared:
     assert earlier.code is not None
     # In the project, the job would have resumed from these saves.
     saves = os.path.realpath(os.path.join(earlier.spec.workdir or "", earlier.checkpoint or ""))
@@ -93,7 +98,7 @@ def _in_snapshot(earlier: Earlier, guard: str | None, variables: Mapping[str, st
     try:
         if (listing := submitted_code.read(guard)) is None or code.project != earlier.code.project:
             raise Unknown("its sources are not stored on this machine")
-        notes = _restore(Record(earlier.code, json.loads(listing)), code.snapshot.directory, variables)
+        notes = _restore(Record(earlier.code, json.loads(listing), writing_utc), code.snapshot.directory, variables)
     except (Unknown, OSError, ValueError) as error:
         remove_snapshot(code.snapshot.directory)
         raise _refusal(earlier, str(error)) from None
@@ -105,11 +110,16 @@ def _restore(submitted: Record, snapshot: str, variables: Mapping[str, str]) -> 
     """Return notes for the user. Raises Unknown and OSError."""
     manifest = read_manifest(snapshot)
     changed = changed_files(submitted, variables)
-    holding = holding_changes(submitted, changed, variables)
-    wanted = [path for path in changed if path in holding or not submitted.fingerprints.get(path, "").startswith(FOUND)]
-    left = [path for path in wanted if not _put_back(submitted, path, snapshot, manifest)]
-    if lost := [path for path in left if path in holding]:
+    holding, doubtful = judged_changes(submitted, changed, variables)
+    if lost := [path for path in holding if not _put_back(submitted, path, snapshot, manifest)]:
         raise Unknown(f"a snapshot cannot have the submitted version of {changed_text(lost)}")
+    left = list(doubtful)
+    for path in sorted(set(changed).difference(holding, doubtful)):
+        if submitted.fingerprints.get(path, "").startswith(FOUND):
+            continue
+        # The job needs what an earlier one has written.
+        if has_changed_while_jobs_ran(submitted, path) or not _put_back(submitted, path, snapshot, manifest):
+            left.append(path)
     write_manifest(snapshot, manifest)
     if submitted.code.commit is not None:
         reset_to(snapshot, submitted.code.commit)

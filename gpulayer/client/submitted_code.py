@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from gpulayer.client import calls, recorded_variables
 from gpulayer.client.transport import Transport
-from gpulayer.files.jobs.code_guard import SMALL_BYTES, guarded
+from gpulayer.files.jobs.code_guard import SMALL_BYTES, guarded, with_outside_programs
 from gpulayer.files.jobs.code_record import INPUT, Record, Unknown, blob_id, id_in
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.inputs import job_and_task
@@ -34,18 +34,20 @@ _SWEEP_SECONDS = 3600.0
 
 
 def with_guard(transport: Transport, prepared: Prepared, *, current_code: bool) -> Prepared:
-    """Do nothing for a snapshot, or without a record."""
     spec = prepared.spec
     record = prepared.record
-    if record is None or record.code.snapshot is not None or record.code.basis == "unknown":
+    if record is None or record.code.basis == "unknown":
         return prepared
+    is_guarded = not current_code and not spec.interactive  # the person at its terminal works with today's files
+    if record.code.snapshot is not None:
+        return prepared._replace(record=with_outside_programs(record)) if is_guarded else prepared
     directory = os.path.realpath(spec.workdir or "")
     try:
         record = guarded(record, spec.argv, directory, _awaited_commands(transport, spec), prepared.variables)
     except Unknown as error:
         return prepared._replace(notes=[*prepared.notes, f"note: an edit will not hold this job: {error}"])
     code = replace(record.code, holds_on_overwrite=spec.completions is not None)
-    if current_code or spec.interactive:  # the person at its terminal works with today's files
+    if not is_guarded:
         code = replace(code, guard=None)
     else:
         with suppress(OSError):  # the job is still held, and `--as-submitted` says what it lacks

@@ -73,6 +73,7 @@ def _bash_without_first_line(case: Case) -> str:
 
 
 DIFFERENCES = (
+    Difference("If you edit its code while it waits, the job is held."),
     Difference(
         "gpulayer writes its own messages to standard error, also in place of the shell's, such as `not found`.",
         _without_own_messages,

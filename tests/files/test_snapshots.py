@@ -82,7 +82,7 @@ def test_outputs_are_handed_on_once_and_never_through_a_link(tmp_path, monkeypat
     monkeypatch.setattr(outputs, "COPIED_BYTES_MAX", 1000)
     (first / "out/last").symlink_to(first / "scores/r")
     wanted = Snapshot(directory=str(second), after=(str(first),))
-    assert outputs.take_outputs(str(tmp_path), wanted) == (["out/large"], ["a.py"], [], [], "", [])
+    assert outputs.take_outputs(str(tmp_path), wanted) == (["out/large"], ["a.py"], [], [], "")
     assert [(each / "scores/r").read_text() for each in (tmp_path, second)] == ["of the project", "of the first"]
     assert (edited_files(str(second)), (second / "best.yaml").read_text()) == ([], "tuned")
     write(second, {"out/last": "of the second"})

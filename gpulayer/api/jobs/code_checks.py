@@ -18,7 +18,7 @@ from gpulayer.api.http.operations import BINARY, operation
 from gpulayer.api.http.request_context import body_of, node_of
 from gpulayer.api.weights.weight_sets import ask
 from gpulayer.core.cluster.commands import ReportCode
-from gpulayer.core.cluster.jobs.start_holds import is_watched
+from gpulayer.core.cluster.jobs.start_holds import is_watched, writing_utc
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.code import Code, changed_text
 from gpulayer.model.jobs.job import JobSpec
@@ -41,6 +41,7 @@ class _Check(Struct, frozen=True):
     user: str | None
     origin: str
     code: Code
+    writing_utc: tuple[float, float] | None
 
 
 class _Changes(Struct, frozen=True):
@@ -53,7 +54,7 @@ async def watch_code(node: NodeFacade) -> None:
     while True:
         await next_tick(POLL_SECONDS)
         started_at = trio.current_time()
-        if groups := _groups(node.cluster.state.live_jobs() if node.cluster.leads else ()):
+        if groups := _groups(node, node.cluster.state.live_jobs() if node.cluster.leads else ()):
             for group in groups:
                 await _compare(node, group)
             await trio.sleep(min(_REST_SECONDS_MAX, _REST_FACTOR * (trio.current_time() - started_at)))
@@ -69,7 +70,7 @@ async def held_jobs_notes(node: NodeFacade, spec: JobSpec, owner: str) -> list[s
         return []
     unheld = (job for job in of_project() if job.start_hold is None and _key(job.spec) != _key(spec))
     with trio.move_on_after(_SUBMIT_SECONDS_MAX):
-        for group in _groups(unheld)[:_GROUPS_AT_SUBMIT_MAX]:
+        for group in _groups(node, unheld)[:_GROUPS_AT_SUBMIT_MAX]:
             await _compare(node, group)
     names = [job.name for job in of_project() if job.start_hold is not None and job.start_hold.cause == "code"]
     if not names:
@@ -87,12 +88,13 @@ def _key(spec: JobSpec) -> tuple[object, ...]:
     return spec.requirements.user, spec.origin.nodes, spec.code.project, spec.code.commit, spec.code.guard
 
 
-def _groups(jobs: Iterable[Job]) -> list[list[Job]]:
+def _groups(node: NodeFacade, jobs: Iterable[Job]) -> list[list[Job]]:
     """The newest come first."""
     groups = defaultdict(list)
     for job in sorted(filter(is_watched, jobs), key=lambda job: -job.submitted_at_index):
         if not job.is_held_for_owner:  # Git runs a repository's own programs
-            groups[_key(job.spec), job.start_hold and job.start_hold.node].append(job)
+            decider = job.start_hold and job.start_hold.node
+            groups[_key(job.spec), decider, writing_utc(node.cluster.state, job)].append(job)
     return list(groups.values())
 
 
@@ -106,7 +108,7 @@ async def _compare(node: NodeFacade, group: list[Job]) -> None:
     names = [first.start_hold.node] if first.start_hold is not None else []
     if (name := next(filter(alive.__contains__, (*names, *origin.nodes)), None)) is None:
         return
-    check = _Check(first.spec.requirements.user, origin.id, origin.code)
+    check = _Check(first.spec.requirements.user, origin.id, origin.code, writing_utc(node.cluster.state, first))
     with suppress(GpulayerError):  # the next round tries again
         member = alive[name]
         changes = await (
@@ -129,4 +131,5 @@ async def peer_check_code(request: Request) -> dict[str, str | None]:
 
 async def _check(node: NodeFacade, check: _Check) -> _Changes:
     supervisor = node.replicas.supervisor
-    return _Changes(await hold_text(supervisor.accounts, supervisor.origins, check.user, check.origin, check.code))
+    asked = (check.user, check.origin, check.code, check.writing_utc)
+    return _Changes(await hold_text(supervisor.accounts, supervisor.origins, *asked))

@@ -54,7 +54,8 @@ async def release(request: Request, body: HoldBody) -> HeldJson:
     if body.snapshot is None and not is_for_start:
         return await _change(request, body.replica, held=False)
     spec = job.spec if body.snapshot is None else _moved(job, body.snapshot, caller_of_request(request).user)
-    moved = None if spec.snapshot is None else with_earlier_snapshots(node.cluster.state, spec)
+    is_moving = body.snapshot is not None or (job.start_hold is not None and job.start_hold.cause == "predecessor")
+    moved = with_earlier_snapshots(node.cluster.state, spec) if is_moving and spec.snapshot is not None else None
     await node.cluster.propose(ReleaseStart(job=job.id, spec=moved))
     followers: list[str] = [] if moved is None else [each.id for each in followers_in_project(node.cluster.state, job)]
     return {"id": job.id, "name": job.name, "replicas": [0], "whole_job": True, "followers": followers}

@@ -27,6 +27,7 @@ from gpulayer.api.http.request_context import (
 )
 from gpulayer.api.jobs.job_filters import JobFilter
 from gpulayer.api.jobs.status_builder import status_of
+from gpulayer.core.cluster.jobs.start_holds import is_watched, writing_utc
 from gpulayer.core.views.dependencies import run_with_task
 from gpulayer.core.views.resolve import check_replica, resolve_job
 from gpulayer.core.views.status_types import JobView, ReplicaView
@@ -103,7 +104,10 @@ async def job_status(request: Request, query: _StatusQuery) -> JobStatusJson:
     also = () if query.task is None or job.tasks is None else (query.task,)
     for index in also:
         check_replica(job, index)
-    return await status_of(current, job, caller_of_request(request), is_latest_wanted=True, also=also)
+    status = await status_of(current, job, caller_of_request(request), is_latest_wanted=True, also=also)
+    if (job.start_hold or is_watched(job)) and (span := writing_utc(current.state, job)):
+        status["writing_utc"] = list(span)
+    return status
 
 
 @operation(

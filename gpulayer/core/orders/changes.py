@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.access.secrets import assigned_secrets
+from gpulayer.core.cluster.jobs.start_holds import writing_utc
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.job import JobSpec
@@ -63,6 +64,7 @@ def _orders(state: ClusterState, job: Job, replica: Replica) -> list[Order]:
             job_number=job.number,
             is_of_agent=job.agent is not None,
             awaited_end_utc=_awaited_end_utc(state, job.spec),
+            writing_utc=None if job.spec.code is None else writing_utc(state, job, starting=1),
             save_seconds_max=job.save_seconds_max,
             is_first_rank_gone=_saves_as_gang(job) and not job.replicas[0].instances,
         )

@@ -400,6 +400,8 @@ class Order(Struct, frozen=True, kw_only=True):
     is_of_agent: bool = False
     awaited_end_utc: float | None = None
     """For a snapshot that takes outputs from its project: when the last job that it runs after has ended."""
+    writing_utc: tuple[float, float] | None = None
+    """For a job from `run`: when it, and the jobs that it runs after, may have written to its project."""
 
 
 class OrdersChanged(Struct, frozen=True, kw_only=True):

@@ -8,12 +8,14 @@ from collections.abc import Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.files.jobs.code_guard import holding_changes
+from gpulayer.files.jobs.code_guard import Changes, has_changed_while_jobs_ran, judged_changes
 from gpulayer.files.jobs.code_record import FOUND, Record, Unknown, changed_files
 from gpulayer.files.snapshots.manifest import edited_files, outdated_data, read_manifest
-from gpulayer.model.jobs.code import changed_text, is_source
+from gpulayer.model.jobs.code import Snapshot, changed_text, is_source
 from gpulayer.model.jobs.start_hold import is_program
 from gpulayer.model.jobs.warnings import TEXT_LENGTH_MAX
+
+_DATA_SUFFIXES = (".json", ".jsonl", ".csv", ".tsv", ".txt")
 
 
 class Verdict(Struct, frozen=True):
@@ -31,8 +33,8 @@ def check_code(recorded: Record, name: str, environ: Mapping[str, str]) -> Verdi
     snapshot = recorded.code.snapshot
     try:
         changed = changed_files(recorded, environ)
-        holding = holding_changes(recorded, changed, environ) if recorded.code.guard else []
-        verdict = Verdict() if snapshot is None else _check_snapshot(snapshot.directory, recorded.code.project)
+        holding, doubtful = judged_changes(recorded, changed, environ) if recorded.code.guard else Changes([], [])
+        verdict = Verdict() if snapshot is None else _check_snapshot(snapshot, recorded)
     except Unknown as error:
         return Verdict(problem=str(error))
     except OSError as error:
@@ -40,9 +42,8 @@ def check_code(recorded: Record, name: str, environ: Mapping[str, str]) -> Verdi
     if holding:
         return Verdict(hold_text=f"its code has changed since the submit: {changed_text(holding, 4)}"[:TEXT_LENGTH_MAX])
     # What only the search for code has found is probably another job's result.
-    changed = [
-        path for path in changed if is_program(path) or not recorded.fingerprints.get(path, "").startswith(FOUND)
-    ]
+    found = {path for path in changed if recorded.fingerprints.get(path, "").startswith(FOUND)}
+    changed = [path for path in changed if is_program(path) or path in doubtful or path not in found]
     changed += verdict.changed
     program = recorded.code.program
     if program is not None and (now := _found_on_path(name, environ)) not in (None, program):
@@ -50,7 +51,9 @@ def check_code(recorded: Record, name: str, environ: Mapping[str, str]) -> Verdi
     return replace(verdict, changed=tuple(changed))
 
 
-def _check_snapshot(snapshot: str, project: str) -> Verdict:
+def _check_snapshot(described: Snapshot, recorded: Record) -> Verdict:
+    snapshot = described.directory
+    project = recorded.code.project
     manifest = read_manifest(snapshot)
     edited = set(edited_files(snapshot))
     untouched = manifest.files.keys() - edited
@@ -59,7 +62,11 @@ def _check_snapshot(snapshot: str, project: str) -> Verdict:
         warnings.append(
             f"it starts with files that are not as they were at the first submit: {changed_text(rewritten)}"
         )
-    if outdated := [path for path in outdated_data(manifest, project) if path in untouched]:
+    newer = set(outdated_data(manifest, project))
+    if described.project_outputs_since_utc is not None:  # it gets no tracked file that such a job has rewritten
+        data = (path for path in edited_files(snapshot, within=project) if path.endswith(_DATA_SUFFIXES))
+        newer.update(path for path in data if has_changed_while_jobs_ran(recorded, path))
+    if outdated := sorted(newer & untouched):
         warnings.append(
             f"its snapshot has older copies of files that have changed in the project: {changed_text(outdated)}"
         )

@@ -24,8 +24,8 @@ from gpulayer.model.jobs.code import FINGERPRINTS_BYTES_MAX, FINGERPRINTS_MAX, C
 
 SECONDS_MAX = 2.0
 MISSING = "missing"
-# A fingerprint may begin with one of these (code_guard.py): the command reads the file, a command writes it, or only
-# the search for code beside Git has found it.
+# A fingerprint may begin with one of these (code_guard.py): the command reads the file, whose size follows; a command
+# writes it; or only the search for code beside Git has found it.
 INPUT = "input:"
 OUTPUT = "output:"
 FOUND = "found:"
@@ -50,6 +50,8 @@ class Record(NamedTuple):
     code: Code
     fingerprints: dict[str, str]
     """By the path within the project, or by an absolute path."""
+    writing_utc: tuple[float, float] | None = None
+    """From when until when the job itself, and those that it runs after, may have written files."""
 
 
 class _Status(NamedTuple):
@@ -86,8 +88,10 @@ class Examiner:
         ids = {path: id_in(known) for path, known in fingerprints.items() if known != OUTPUT}
         return [path for path, id in ids.items() if self._fingerprint(path, commit) != id]
 
-    def tracked(self) -> list[str]:
-        return self._git("ls-files", "-z")
+    def tracked(self) -> dict[str, str]:
+        """Return the staged id of each file."""
+        lines = (line.partition("\t") for line in self._git("ls-files", "-z", "--stage"))
+        return {path: description.split()[1] for description, _, path in lines}
 
     def changed_in_git(self, commit: str | None, fingerprints: Mapping[str, str]) -> list[str]:
         """Return the files that were as in `commit`, and no longer are."""

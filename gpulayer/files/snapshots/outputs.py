@@ -74,8 +74,6 @@ class Taken(NamedTuple):
     """Several tasks of an earlier sweep have written these, so the job gets none of them."""
     sweep: str
     """The name of that sweep."""
-    pruned: Sequence[str] = ()
-    """The tasks of an earlier sweep whose outputs are deleted."""
 
 
 NOTHING_TAKEN = Taken([], [], [], [], "")
@@ -108,6 +106,11 @@ def take_outputs(
         for directory in wanted.after:
             if os.path.exists(f"{run_directory(directory)}/{PRUNED_PATH}"):
                 raise OSError(0, "job prune --free has deleted the earlier job's outputs", directory)
+            if directory not in paired and os.path.isdir(marks := f"{directory}/{PRUNED_PATH}"):
+                raise OSError(
+                    f"job prune --free has deleted the outputs of {changed_text(sorted(os.listdir(marks)))}; "
+                    f"submit it with --after {job_name_of(directory)}.N for each task N that is kept"
+                )
             outputs, ambiguous = (_by_path(directory), set()) if directory in paired else _outputs_of(directory)
             latest = {path: output for path, output in (latest | outputs).items() if path not in ambiguous}
             collided |= ambiguous
@@ -127,8 +130,6 @@ def take_outputs(
         with open(f"{snapshot}/{OUTPUTS_DONE_PATH}", "wb"):
             pass
     late = [path for path, output in latest.items() if awaited_end_utc and output.written_at_utc > awaited_end_utc]
-    marks = (f"{each}/{PRUNED_PATH}" for each in wanted.after if each not in paired)
-    taken = taken._replace(pruned=sorted(name for each in filter(os.path.isdir, marks) for name in os.listdir(each)))
     return taken._replace(late=sorted(late), collided=sorted(collided - latest.keys()), sweep=sweep)
 
 

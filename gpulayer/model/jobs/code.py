@@ -63,7 +63,7 @@ class Code(Struct, frozen=True, kw_only=True):
     guard: str | None = None
     """A digest of the fingerprints. While it is set, a change of the code holds the job (files/jobs/code_guard.py)."""
     sources: str | None = None
-    """Without a snapshot: a digest of the programs and settings that the commit lacks. No document changes it."""
+    """Without a snapshot: a digest of the programs and settings. No document or commit changes it."""
     holds_on_overwrite: bool = False
     """The remaining tasks are held when two have written the same weights."""
 

@@ -48,14 +48,14 @@ def held_for_owner(owner: str) -> Reason:
 
 _AS_SUBMITTED = "`gpulayer job release --as-submitted JOB` runs the submitted code in a snapshot"
 _START_HOLD_HINTS = {
-    "code": f"undo the edit; or `gpulayer job release JOB` runs today's code; or {_AS_SUBMITTED}",
+    "code": f"to lift the hold, undo the edit; or `gpulayer job release JOB` runs today's code; or {_AS_SUBMITTED}",
     "weights": "cancel it, and submit it with --snapshot; or `gpulayer job release JOB` lets the tasks go on",
     "predecessor": f"{_AS_SUBMITTED} with those outputs",
 }
 
 
 def held_at_start(hold: StartHold) -> Reason:
-    return HELD.reason(f"held: {hold.text}", hint=_START_HOLD_HINTS[hold.cause])
+    return HELD.reason(hold.text, hint=_START_HOLD_HINTS[hold.cause])
 
 
 HELD_BY_USER = HELD.reason("held by a user", hint="`gpulayer job release JOB` returns it to the queue")

@@ -584,6 +584,7 @@ _ROWS: tuple[Feature, ...] = (
             *("StartHold.cause=code", "StartHold.cause=weights", "StartHold.cause=predecessor"),
         ),
     ),
+    Feature(level=0, name="the time in which jobs have written to a project", formats=("Order.writing_utc",)),
     Feature(level=9, name="refusing work on a full disk", formats=("Capabilities.full_disk",)),
     Feature(level=9, name="a retention period", formats=("SetRetention", "ClusterPolicy.retention_seconds")),
     # Add new features above this line.

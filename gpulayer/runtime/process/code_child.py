@@ -42,15 +42,14 @@ def serve(request: dict[str, Any]) -> dict[str, Any]:
         return {"problem": f"{error.filename}: {error.strerror}" if error.filename else str(error)}
     except ValueError as error:
         return {"problem": str(error)}
-    verdict = check_code(Record(code, request["fingerprints"]), request["name"], request["variables"])
+    recorded = Record(code, request["fingerprints"], request.get("writing_utc"))
+    verdict = check_code(recorded, request["name"], request["variables"])
     response: dict[str, Any] = msgspec.to_builtins(verdict)
     return response
 
 
 def main() -> None:
-    response = serve(json.load(sys.stdin))
-    response.pop("pruned", None)  # such a daemon accepts no key that it does not know
-    print(json.dumps(response), flush=True)
+    print(json.dumps(serve(json.load(sys.stdin))), flush=True)
     if os.getpgrp() == os.getpid():
         os.killpg(0, signal.SIGKILL)  # a filter that Git has started may still be running
 

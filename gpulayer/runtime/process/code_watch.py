@@ -22,7 +22,12 @@ _threads = trio.CapacityLimiter(4)
 
 
 async def hold_text(
-    accounts: NodeAccounts, origins: OriginStore, user: str | None, origin: str, code: Code
+    accounts: NodeAccounts,
+    origins: OriginStore,
+    user: str | None,
+    origin: str,
+    code: Code,
+    writing_utc: tuple[float, float] | None,
 ) -> str | None:
     """Return why the job is to be held, or an empty string. Return None if that is unknown."""
     with suppress(NoAccount, OSError, ValueError), trio.move_on_after(2 * SECONDS_MAX):
@@ -31,13 +36,14 @@ async def hold_text(
         if shell is None:
             return None
         if account is None:
-            check = partial(check_code, Record(code, shell.fingerprints), "", shell.variables)
+            check = partial(check_code, Record(code, shell.fingerprints, writing_utc), "", shell.variables)
             verdict = await trio.to_thread.run_sync(check, limiter=_threads, abandon_on_cancel=True)
         else:
             request = {
                 "action": "check",
                 "code": msgspec.to_builtins(code),
                 "fingerprints": shell.fingerprints,
+                "writing_utc": writing_utc,
                 "name": "",
                 "variables": shell.variables,
                 "umask": shell.umask,

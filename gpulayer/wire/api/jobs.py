@@ -418,6 +418,9 @@ class JobStatusJson(JobFields):
         Annotated[str, doc("Set if its name alone is not enough to change it, because several other owners use it.")]
     ]
     open_port: NotRequired[OpenPort]
+    writing_utc: NotRequired[
+        Annotated[list[float], doc("For a waiting `run`: from when until when it and its predecessors have run.")]
+    ]
     result: ReportedValues
     failure: Failure
     gpu_hours: Annotated[float | None, doc("Of all its attempts. Null if they were not recorded.")]

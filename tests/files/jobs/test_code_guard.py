@@ -1,11 +1,12 @@
 """Ten harmless edits hold no waiting job, and each of ten edits to what the job loads does, in and outside Git."""
 
 import os
+import time
 
 import pytest
 
 from gpulayer.files.jobs.code_check import check_code
-from gpulayer.files.jobs.code_guard import guarded
+from gpulayer.files.jobs.code_guard import guarded, judged_changes
 from gpulayer.files.jobs.code_record import named_files, record
 from gpulayer.files.jobs.project import project_of
 from tests.integration.run.repository import commit, git, write
@@ -19,7 +20,7 @@ HARMLESS = (
 )
 LOADED = (
     *("train.py", "model.py", "pkg/layers/attention.py", "run.sh", "conf/base.yaml"),
-    *("local.yaml", "private/keys.toml", "hparams.json", "labels.json", "prompt.txt"),
+    *("local.yaml", "private/settings.toml", "hparams.json", "labels.json", "prompt.txt"),
 )
 PROGRAMS = {
     "train.py": "import json\nlabels = json.load(open('labels.json'))\njson.load(open('vocab.json'))\n",
@@ -57,6 +58,32 @@ def test_only_an_edit_of_what_the_job_loads_holds_it(tmp_path, place):
         assert path in hold_text(found)
         write(tmp_path, {path: files[path]})
         assert hold_text(found) == ""
+
+
+@pytest.mark.parametrize("in_git", [True, False])
+def test_data_holds_nothing_only_if_it_has_changed_while_jobs_ran(tmp_path, in_git):
+    of_jobs = ["a.txt", "best_params.json", "labels.json"]
+    of_person = ["conf.py", "conf.yaml", "hparams.json", "local.yaml", "pkg/model.py", "prompt.txt"]
+    files = dict.fromkeys((*of_jobs, *of_person), "1") | {"train.py": "load('labels.json', 'best_params.json')"}
+    (commit if in_git else write)(tmp_path, files)
+    found = submitted(tmp_path, ["python", "train.py", "a.txt", "prompt.txt"])
+    changed = sorted((*of_jobs, *of_person))
+    write(tmp_path, dict.fromkeys(changed, "2"))
+
+    now = time.time()
+    spans = [(now - 60, now + 60), (now - 60, now - 30), (now + 30, now + 60), None]
+    judged = [judged_changes(found._replace(writing_utc=span), changed, os.environ) for span in spans]
+    assert judged == [(of_person, of_jobs), *[(changed, [])] * 3]
+
+
+def test_an_unrelated_job_may_append_to_a_table_and_rewrite_ignored_files(tmp_path):
+    commit(tmp_path, {".gitignore": "exp/", "table.csv": "a\n"})
+    write(tmp_path, {"exp/args.yaml": "1", "gen/k.py": "1"})
+    found = submitted(tmp_path, ["python", "t.py", "--csv", "table.csv"])
+    write(tmp_path, {"table.csv": "a\nb\n", "exp/args.yaml": "2", "gen/k.py": "2"})
+    assert check_code(found, "python", os.environ).changed == ("exp/args.yaml", "gen/k.py", "table.csv")
+    write(tmp_path, {"table.csv": "b\nb\n"})
+    assert hold_text(found).endswith(": table.csv")
 
 
 def test_a_staged_new_file_and_a_staged_edit_that_was_undone_hold_nothing(tmp_path):

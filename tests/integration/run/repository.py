@@ -34,7 +34,7 @@ def commit(directory, files):
 
 def blocker(project):
     """Queue a job that ends at `project.go()`, and return the options that make another one wait for it."""
-    return "--after", project.queue("--gpus", "0", "--no-snapshot", "sh", "-c", UNTIL_GO)
+    return "--after", project.queue("--gpus", "0", "--no-snapshot", "--current-code", "sh", "-c", UNTIL_GO)
 
 
 def ended(project, job):

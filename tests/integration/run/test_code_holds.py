@@ -1,6 +1,7 @@
 """A plain `run` does not start with other code than was submitted, unless its owner has said so."""
 
 import json
+import re
 import shlex
 import subprocess
 from pathlib import Path
@@ -39,7 +40,7 @@ def test_three_rates_queued_by_editing_one_file_give_three_results(project, in_g
     assert "held, because the code has changed since their submit" in errors
     if in_git:
         commit(project.directory, {})
-    assert "held: its code has changed since the submit: conf.py" in project.cli("job", "list")[1].decode()
+    assert "  held: its code has changed since the submit: conf.py" in project.cli("job", "list")[1].decode()
     assert follow_hint(project, errors, "note: `")[0] == 0
     project.go()
 
@@ -67,6 +68,81 @@ def test_a_sweep_stops_at_an_edit_and_a_release_runs_todays_code(project):
     assert "have already run in the project" in project.cli("job", "release", "--as-submitted", job)[2]
     assert project.cli("job", "release", job)[0] == 0
     assert "the code has changed since the submit: a.sh (tasks 1-2)" in ended(project, job)[1]
+
+
+def test_what_an_earlier_job_has_written_holds_nothing_and_is_never_put_back(project):
+    prep = "import os\nfor name in ('vocab.json', 'a.txt'): open(os.path.join('data', name), 'w').write('new')"
+    train = "import conf, sys\nprint(conf.LR, open('data/vocab.json').read(), open(sys.argv[1]).read())"
+    commit(
+        project.directory, FILES | {"prep.py": prep, "train.py": train, "data/vocab.json": "old", "data/a.txt": "old"}
+    )
+    first = project.queue(*blocker(project), PYTHON, "prep.py")
+    between = project.queue("--after", first, "true")
+    job = project.queue("--after", between, PYTHON, "-B", "train.py", "data/a.txt")
+    write(project.directory, {"conf.py": "LR = 'second'"})
+    wait_held(project, job)
+    assert [project.cli("job", "release", each)[0] for each in (first, between)] == [0, 0]
+    project.go()
+    ended(project, between)
+    code, _, errors = project.cli("job", "release", "--as-submitted", job)
+    assert code == 0, errors
+    ended(project, job)
+    assert b"first new new\n" in project.cli("job", "logs", job)[1]
+
+
+WRITER = """
+import os, sys
+for path in sys.argv[1:] or ["seen.json", os.path.join("exp", "args.yaml"), os.path.join("gen", "k.py")]:
+    print(os.getpid(), file=open(path, "a"))
+"""
+WRITTEN = dict.fromkeys(("table.csv", "seen.json", "exp/args.yaml", "gen/k.py"), "1\n")
+
+
+@pytest.mark.parametrize(
+    ("in_git", "options", "arguments"),
+    [
+        (False, ("--completions", "2", "--parallelism", "1"), ()),
+        pytest.param(True, ("--completions", "2", "--parallelism", "1"), ("table.csv",), marks=pytest.mark.full),
+        pytest.param(True, ("--retries", "1"), (), marks=pytest.mark.full),
+    ],
+)
+def test_a_job_is_not_held_by_its_own_files(project, in_git, options, arguments):
+    fails_once = "if not os.path.exists('tried'): sys.exit(open('tried', 'w').write('1'))" * ("--retries" in options)
+    (commit if in_git else write)(project.directory, {"t.py": WRITER + fails_once, ".gitignore": "exp/\ngen/\n"})
+    write(project.directory, WRITTEN)
+    job = project.queue(*options, PYTHON, "t.py", *arguments)
+    status = project.daemon.wait_job(job, lambda status: status["held_for"] or status["ended_at_utc"])
+    assert (status["held_for"], status["state"]) == (None, "succeeded")
+
+
+@pytest.mark.full
+def test_a_follower_starts_with_the_files_of_its_predecessor(project):
+    write(project.directory, WRITTEN | {"t.py": WRITER, "a.txt": "1"})
+    prep = project.queue(*blocker(project), PYTHON, "t.py", "seen.json", "a.txt")
+    job = project.queue("--after", prep, "cat", "a.txt")
+    project.go()
+    status = project.daemon.wait_job(job, lambda status: status["held_for"] or status["ended_at_utc"])
+    assert (status["held_for"], status["warning_codes"]) == (None, ["code_changed"])
+
+
+def test_a_snapshot_is_held_for_a_script_outside_its_project(project, tmp_path):
+    write(tmp_path, {"tool.sh": "true"})
+    job = project.queue("--snapshot", *blocker(project), "sh", str(tmp_path / "tool.sh"))
+    write(tmp_path, {"tool.sh": "echo new"})
+    project.go()
+    wait_held(project, job)
+    refusal = project.cli("job", "release", "--as-submitted", job)[2]
+    assert follow_hint(project, refusal, "run today's code with ")[0] == 0
+    assert ended(project, job)[0]["warning_codes"] == ["code_changed"]
+
+
+@pytest.mark.full
+def test_a_snapshot_names_a_tracked_file_that_its_predecessor_has_rewritten(project):
+    commit(project.directory, {"vocab.json": "old"})
+    prep = project.queue(*blocker(project), "sh", "-c", "echo new > vocab.json")
+    job = project.queue("--snapshot", "--after", prep, "true")
+    project.go()
+    assert "have changed in the project: vocab.json" in ended(project, job)[1]
 
 
 def test_a_sweep_whose_tasks_write_the_same_weights_is_held(project):
@@ -102,7 +178,8 @@ def test_a_waiting_run_reports_its_hold_and_its_follower_moves_with_it(project):
     wait_for(lambda: project.cli("job", "status", "fit")[0] == 0)
     follower = project.queue("--after", "fit", "--current-code", "cp", "result", "seen")
     (project.directory / "conf.py").unlink()
-    assert any(b"job release --as-submitted fit" in line for line in waiting.stderr)
+    assert any(b"its code has changed" in line for line in waiting.stderr)
+    assert re.search(b"lift the hold.*job release --as-submitted fit", next(waiting.stderr))
     code, _, errors = project.cli("job", "release", "--as-submitted", "fit")
     assert code == 0, errors
     project.go()
@@ -146,12 +223,15 @@ def test_another_experiment_resumes_from_a_checkpoint_only_on_request(project):
 
 @pytest.mark.full
 def test_a_checkpoint_is_refused_for_other_code_but_not_for_the_same_or_once_it_is_empty(project):
-    write(project.directory, {"t.sh": ". ./conf.sh; echo $LR > ck/state.json", "conf.sh": "LR=1"})
+    commit(project.directory, {".gitignore": "ck/"})
+    write(project.directory, {"t.sh": ". ./conf.sh; echo $LR > ck/config.json", "conf.sh": "LR=1"})
     command = ("--checkpoint", "ck", "sh", "t.sh")
-    assert [project.run(*command)[0] for _ in range(2)] == [0, 0]
-    write(project.directory, {"conf.sh": "LR=2"})
+    assert project.run(*command)[0] == 0
+    commit(project.directory, {"README.md": "new"})
+    assert project.run(*command)[0] == 0
+    commit(project.directory, {"conf.sh": "LR=2"})
     assert "which has other code" in project.run(*command)[2]
-    (project.directory / "ck/state.json").unlink()
+    (project.directory / "ck/config.json").unlink()
     assert project.run(*command)[0] == 0
 
 

@@ -246,4 +246,7 @@ def test_a_pruned_task_is_missed_by_those_that_follow_its_sweep(project):
     status = project.daemon.wait_ended(project.queue("--completions", "2", "--after-each", sweep, "touch", "ran"))
     assert [path.parent.name for path in project.directory.glob(".gpulayer/runs/*/*/ran")] == ["task-1"], status
     assert "inputs_unavailable" in json.dumps(status)
-    assert re.search("warning: .*job prune.*task-0", project.run("--after", sweep, "true")[2])
+    code, _, errors = project.run("--after", sweep, "true")
+    assert code != 0
+    kept = re.search(r"outputs of task-0; submit it with --after (\S+)\.N", errors)[1]
+    assert project.run("--after", f"{kept}.1", "cat", "out/ckpt.pt")[:2] == (0, b"1\n")

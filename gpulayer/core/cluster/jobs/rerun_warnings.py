@@ -82,16 +82,18 @@ def require_own_checkpoint(state: ClusterState, spec: JobSpec, owner: str, *, ha
     sharing = (job for job in state.jobs.values() if _shares_directory(job.spec, spec))
     writers = (job for job in sharing if job.is_live or (has_saves and job.attempts))
     latest = max(writers, key=lambda job: job.submitted_at_index, default=None)
-    if latest is None or (latest.spec.argv, _version_of(latest.spec)) == (spec.argv, _version_of(spec)):
+    if latest is None or (latest.spec.argv == spec.argv and not _has_other_sources(latest.spec, spec)):
         return
     name = latest.name if latest.owner == owner else "another owner's job"
     difference = "other code" if latest.spec.argv == spec.argv else "another command"
     message = f"the job would resume from the saves of {name} in {directory}, which has {difference}"
-    raise Refused(message, hint="give it a --checkpoint of its own; or add --resume to continue from those saves")
+    raise Refused(message, hint="add --resume to continue from those saves; or give it a --checkpoint of its own")
 
 
-def _version_of(spec: JobSpec) -> object:
-    return None if spec.code is None else (spec.code.commit, spec.code.sources or spec.code.changes)
+def _has_other_sources(earlier: JobSpec, spec: JobSpec) -> bool:
+    """Return False if that is unknown, as for a job of release 0.9.0."""
+    before, now = (each.code and each.code.sources for each in (earlier, spec))
+    return bool(before and now and before != now)
 
 
 def _directory_of(spec: JobSpec) -> str | None:

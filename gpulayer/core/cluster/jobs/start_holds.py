@@ -15,11 +15,14 @@ from gpulayer.core.cluster.instances import with_job
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.code import Code
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.job_end import NOT_YET_UTC
 from gpulayer.model.jobs.snapshot_paths import is_same_project
 from gpulayer.model.jobs.start_hold import StartHold
 from gpulayer.model.reasons.commands import held_at_start
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
+
+_PREDECESSORS_MAX = 256
 
 
 def is_watched(job: Job) -> bool:
@@ -31,11 +34,30 @@ def is_watched(job: Job) -> bool:
     return bool(job.queueing.unplaced or job.awaited_tasks)
 
 
+def writing_utc(state: ClusterState, job: Job, *, starting: int = 0) -> tuple[float, float] | None:
+    """Return from when until when the job and its predecessors have run. `starting` attempts have not run yet."""
+    always = (job.submitted_at_utc, NOT_YET_UTC)
+    if job.attempts - _unstarted_attempts(job) > starting:
+        return always
+    spans = []
+    ids = list(job.spec.dependencies)
+    for id in ids:  # it grows, because an evaluation also reads what the job before its training has written
+        if (earlier := state.jobs.get(JobId(id))) is None or len(ids) > _PREDECESSORS_MAX:
+            return always
+        ids += [each for each in earlier.spec.dependencies if each not in ids and each in state.jobs]
+        if earlier.spec.workdir is not None and earlier.attempts > _unstarted_attempts(earlier):
+            # The state has only the time of the latest placement or preemption.
+            has_run_once = earlier.attempts == 1 and not any(each.preemptions for each in earlier.replicas)
+            from_utc = earlier.turn_at_utc if has_run_once else earlier.submitted_at_utc
+            spans.append((from_utc, earlier.ended_at_utc or NOT_YET_UTC))
+    return (min(spans)[0], max(until_utc for _, until_utc in spans)) if spans else None
+
+
 def held(state: ClusterState, job: Job, hold: StartHold) -> tuple[Job, tuple[Event, ...]]:
     is_news = job.start_hold is None or job.start_hold.cause != hold.cause
     job = replace(job, start_hold=hold, claims=(), reservation=None)
     reason = held_at_start(hold)
-    text = f"{job.name} is {reason.text}; {reason.hint.replace('JOB', job.name)}"
+    text = f"{job.name} is held: {hold.text}; {reason.hint.replace('JOB', job.name)}"
     return job, (event_of(state, "job.needs_release", text, job=job.id),) if is_news else ()
 
 

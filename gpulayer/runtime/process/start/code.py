@@ -97,9 +97,6 @@ async def _report_outputs(context: AttemptContext, order: Order, taken: Taken, n
     if taken.skipped:
         text = f"it keeps its own version of files that an earlier job has written: {changed_text(taken.skipped)}"
         await record_warning(context, "input_changed", text, notes)
-    if taken.pruned:
-        text = f"job prune --free has deleted the outputs of these earlier tasks: {changed_text(list(taken.pruned))}"
-        await record_warning(context, "input_changed", text, notes)
     # A job that names inputs has followed this advice.
     if taken.collided and not order.spec.inputs:
         await record_warning(context, "input_changed", _collision_text(order, taken), notes)
@@ -120,10 +117,12 @@ async def _check(context: AttemptContext, order: Order, code: Code, shell: Shell
     variables = shell.variables | dict(order.spec.env)
     with trio.move_on_after(CHECK_SECONDS_MAX):
         if context.runs_as.account is None:  # a thread saves the start of a process
-            check = partial(check_code, code_record.Record(code, shell.fingerprints), name, variables)
+            check = partial(
+                check_code, code_record.Record(code, shell.fingerprints, order.writing_utc), name, variables
+            )
             return await trio.to_thread.run_sync(check, limiter=_threads, abandon_on_cancel=True)
         request = {"action": "check", "fingerprints": shell.fingerprints, "name": name, "variables": variables}
-        result = await _ask_child(context, code, shell, request)
+        result = await _ask_child(context, code, shell, {**request, "writing_utc": order.writing_utc})
         return msgspec.convert(result, Verdict)
     return Verdict(problem="its file system does not respond")
 

@@ -1,9 +1,12 @@
 """A job whose code has changed keeps its turn, is notified like a failure, and is independent of a person's hold."""
 
+import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Rejected
 from gpulayer.core.cluster.commands import HoldJob, RaiseFeatureLevel, ReleaseStart, ReportCode, SetDestination
+from gpulayer.core.cluster.jobs.rerun_warnings import require_own_checkpoint
+from gpulayer.model.errors import Refused
 from gpulayer.model.jobs.code import Code
 from gpulayer.model.jobs.origin import Origin
 from gpulayer.model.jobs.start_hold import StartHold
@@ -41,3 +44,22 @@ def test_neither_undoing_nor_a_release_lifts_a_persons_hold_and_a_late_report_is
     cluster.do(EDITED, HoldJob(job="j-web", held=True), UNDONE, EDITED, ReleaseStart(job="j-web"))
     assert cluster.job().queueing.hold == "by_user"
     assert isinstance(cluster.do(EDITED).result, Rejected)
+
+
+def test_a_checkpoint_is_refused_only_for_sources_that_are_known_to_differ():
+    def with_code(spec, **fields):
+        return replace(spec, origin=replace(spec.origin, checkpoint="ck", code=replace(spec.code, **fields)))
+
+    cluster = queued()
+    job = cluster.job()
+    spec = with_code(job.spec, commit="b" * 40, sources="2" * 64)
+
+    def submit_after(sources):
+        earlier = replace(job, spec=with_code(job.spec, commit="a" * 40, sources=sources))
+        require_own_checkpoint(replace(cluster.state, jobs={job.id: earlier}), spec, job.owner, has_saves=True)
+
+    submit_after(None)  # a job of release 0.9.0
+    submit_after("2" * 64)
+    with pytest.raises(Refused, match="other code") as refusal:
+        submit_after("1" * 64)
+    assert refusal.value.hint.startswith("add --resume")
