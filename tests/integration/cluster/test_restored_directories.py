@@ -107,3 +107,21 @@ def test_a_service_that_has_only_restarted_in_its_directory_needs_no_choice(clus
     n1.wait_replica("db", lambda each: each["state"] == "ready" and each["attempt"] != 2)
     assert (shell(n1, "db", "cat rows"), n1.replica("untouched")["pid"]) == ("tuesday\n", pid)
     assert problems(n1, "newer_files") == []
+
+
+@pytest.mark.full
+def test_a_service_that_was_resumed_since_the_backup_takes_its_directory_back(daemon, tmp_path):
+    run(daemon, "submit", "--service", "--no-port", "--stateful", "--name", "db", "--", "sleep", "300")
+    shell(daemon, "db", "echo monday > rows")
+    run(daemon, "cluster", "backup", backup := str(tmp_path / "backup"))
+    run(daemon, "job", "cancel", "db", "--wait", "30s")
+    run(daemon, "job", "rerun", "db", "--resume")
+    shell(daemon, "db", "echo tuesday >> rows")
+    resumed = daemon.job("db")["id"]
+    run(daemon, "job", "cancel", "db", "--wait", "30s")
+    daemon.stop()
+
+    restore_on_same_host(daemon, backup)
+    daemon.wait_replica("db", lambda each: each["state"] == "ready")
+    daemon.cli("job", "prune", "--free", resumed)
+    assert shell(daemon, "db", "cat rows").split() == ["monday", "tuesday"]
