@@ -6,7 +6,7 @@ import os
 import warnings
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
@@ -21,6 +21,15 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson
 
 OTHER_CODE_WARNING = "warning: its code differs from that of"
+
+
+class Awaited(NamedTuple):
+    """A job that the new one runs after, and that has a snapshot of the same project."""
+
+    text: str
+    """As given to --after."""
+    name: str
+    snapshot: str
 
 
 def status_of_run(transport: Transport, job: str, task: int | None) -> JobStatusJson:
@@ -77,22 +86,26 @@ def awaited_code(transport: Transport, spec: JobSpec) -> tuple[str, Code, str]:
     return frozen[0]["name"], codes[0], snapshot
 
 
+def awaited_snapshots(transport: Transport, spec: JobSpec, project: str) -> Iterator[Awaited]:
+    for text in spec.dependencies:
+        with suppress(NotFound, InvalidRequest):  # the submit reports these
+            status = _status_of(transport, text)
+            code = code_in(status)
+            if code is not None and code.project == project and (snapshot := snapshot_in(status)):
+                yield Awaited(text, status["name"], snapshot)
+
+
 def awaited_code_notes(transport: Transport, spec: JobSpec, own: Code, *, has_same_code: bool) -> Iterator[str]:
-    """Warn if the outputs that a job waits for may not fit its code, or may not be those of the task that it names."""
+    """Warn if awaited outputs may not reach the job, fit its code, or be those of the task that it names."""
     from gpulayer.files.snapshots.frozen_code import differing_code
     from gpulayer.files.snapshots.manifest import read_manifest
 
-    project = own.project
-    for text in spec.dependencies:
-        with suppress(NotFound, InvalidRequest, OSError):  # the submit, or the job's start, reports these
-            status = _status_of(transport, text)
-            code = code_in(status)
-            snapshot = snapshot_in(status)
-            if code is None or snapshot is None or code.project != project:
-                continue
+    for text, name, snapshot in awaited_snapshots(transport, spec, own.project):
+        if own.snapshot is None:
+            yield f"warning: the outputs of {name} are in its snapshot, but this job works in the project"
+        with suppress(OSError):  # the job's start reports that
             manifest = read_manifest(snapshot)
-            name = status["name"]
-            if not has_same_code and (differing := differing_code(snapshot, manifest, project)):
+            if not has_same_code and (differing := differing_code(snapshot, manifest, own.project)):
                 yield f"{OTHER_CODE_WARNING} {name}: {changed_text(differing)}"
                 yield f"  add --same-code to run it in the code of {name}"
             follows_each_task = text in spec.after_each and spec.completions is not None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from gpulayer.client.repeated_notes import Detail
 from gpulayer.client.run_code import Prepared
 from gpulayer.files.jobs.code_record import named_files
 from gpulayer.model.errors import escaped
@@ -10,14 +9,14 @@ from gpulayer.model.errors import escaped
 
 def with_linked_record(prepared: Prepared, repeated: str | None = None) -> Prepared:
     """`repeated` is the snapshot of the run that this one repeats. A job must run even if the record fails."""
-    code = None if prepared.record is None else prepared.record.code
-    if code is None or code.snapshot is None:
+    code = prepared.record.code
+    if code.snapshot is None:
         return prepared
     from gpulayer.files.records.linked_data import record_at_submit
 
     named = named_files(prepared.spec.argv, prepared.spec.workdir or "", code.snapshot.directory)
     try:
-        notes: list[str] = list(map(Detail, record_at_submit(code.project, code.snapshot.directory, named, repeated)))
+        notes = record_at_submit(code.project, code.snapshot.directory, named, repeated)
     except OSError as error:
         notes = [escaped(f"note: changes to its linked data will be unknown: {error.strerror}")]
     return prepared._replace(notes=[*prepared.notes, *notes])

@@ -205,16 +205,8 @@ def _refusal(directory: str, nodes: Sequence[SurveyedNode]) -> Refused:
     return Refused(f"{how_many} can run the job as you in {directory}: {why}", hint=_SHIP_IT, code=NOT_SHARED)
 
 
-def records_code(nodes: Iterable[SurveyedNode]) -> bool:
-    return all(node.get("records_code") for node in nodes if node["lacks"] is None)  # absent before 0.7.0
-
-
 def _holds_on_changes(nodes: Iterable[SurveyedNode]) -> bool:
     return all(node.get("holds_on_changes") for node in nodes if node["lacks"] is None)  # absent before 0.10.0
-
-
-def _has_private_snapshots(nodes: Iterable[SurveyedNode]) -> bool:
-    return all(node.get("has_private_snapshots") for node in nodes if node["lacks"] is None)  # absent before 0.8.0
 
 
 def shell_variables(forced: Iterable[str]) -> dict[str, str]:
@@ -262,16 +254,15 @@ def store_shell(transport: Transport, prepared: Prepared, nodes: Iterable[Survey
         largest = max(variables, key=lambda name: len(variables[name]))
         message = f"the variables have {len(content) // 1024} KiB, and the limit is {VARIABLES_BYTES_MAX // 1024} KiB"
         raise InvalidRequest(message, hint=f"unset the largest, {largest:.80}")
+    listing = os.fsencode("\0".join(f"{each}={path}" for path, each in prepared.record.fingerprints.items()))
     body = {
         "nodes": usable_names(nodes),
         "variables": b2a_base64(content, newline=False).decode(),
         "umask": _umask(),
         "open_files": min(resource.getrlimit(resource.RLIMIT_NOFILE)[0], _OPEN_FILES_MAX),
+        "fingerprints": b2a_base64(listing, newline=False).decode(),
         **_identity(),
     }
-    if prepared.record is not None:
-        listing = os.fsencode("\0".join(f"{each}={path}" for path, each in prepared.record.fingerprints.items()))
-        body["fingerprints"] = b2a_base64(listing, newline=False).decode()
     return transport.call(calls.post("/v1/origins", body))
 
 
@@ -285,7 +276,6 @@ def submit(
 ) -> SubmittedJson:
     from gpulayer.client.earlier_code import awaited_code_notes
     from gpulayer.client.linked_record import with_linked_record
-    from gpulayer.client.run_code import missed_outputs_notes
 
     call = calls.submit(run.request, None, begin, path="/v1/runs")
     if call.local_weights:  # first, because the nodes keep variables without a job only briefly
@@ -293,12 +283,10 @@ def submit(
 
         call = with_weights(call, transport, on_upload)
     variables = shell_variables(run.forced_variables) | variables_of_agent(transport)
-    prepared = _prepared(transport, run, nodes, variables)
-    prepared = with_linked_record(prepared)
-    notes = [*prepared.notes, *missed_outputs_notes(transport, prepared)]
-    if prepared.record is not None and prepared.spec.dependencies:
-        notes += awaited_code_notes(transport, prepared.spec, prepared.record.code, has_same_code=run.same_code)
-    prepared = prepared._replace(notes=notes)
+    prepared = with_linked_record(_prepared(transport, run, variables))
+    if prepared.spec.dependencies:
+        notes = awaited_code_notes(transport, prepared.spec, prepared.record.code, has_same_code=run.same_code)
+        prepared = prepared._replace(notes=[*prepared.notes, *notes])
     spec = cast(dict[str, Any], call.body)
     if prepared.spec is not run.request.spec:
         spec = {**spec, "command": list(prepared.spec.argv), "workdir": prepared.spec.workdir}
@@ -321,18 +309,14 @@ def submit(
     return send_job(transport, run, prepared, variables, nodes, send, on_note, is_new_snapshot=True)
 
 
-def _prepared(transport: Transport, run: Run, nodes: Sequence[SurveyedNode], variables: dict[str, str]) -> Prepared:
+def _prepared(transport: Transport, run: Run, variables: dict[str, str]) -> Prepared:
     from gpulayer.client import run_code
     from gpulayer.client.environment_check import require_environment
-    from gpulayer.client.repeated_notes import Detail
 
     spec = run.request.spec
     cause = run_code.wants_snapshot(transport, spec) if run.snapshot is None else None
     if not (run.snapshot or cause):
-        return run_code.in_place(spec, variables) if records_code(nodes) else run_code.Prepared(spec, variables)
-    if not _has_private_snapshots(nodes):
-        message = "a snapshot needs release 0.8.0 on every node"
-        raise Refused(message, hint="upgrade and restart the daemons, or add --no-snapshot", field="snapshot")
+        return run_code.in_place(spec, variables)
     # A setup may install what the command needs.
     of_environment = (
         [] if spec.setup else require_environment(spec.argv, spec.workdir or "", variables | dict(spec.env))
@@ -343,11 +327,9 @@ def _prepared(transport: Transport, run: Run, nodes: Sequence[SurveyedNode], var
         name, code, earlier = awaited_code(transport, spec)
         prepared = run_code.in_earlier_code(spec, variables, code, earlier, gets_its_outputs=True)
         return prepared._replace(notes=[f"it has the code of {name}", *prepared.notes, *of_environment])
-    awaited = run_code.awaited_options(transport, spec)
-    links = tuple(dict.fromkeys(awaited.links + run.sharing.links))
-    options = run.sharing._replace(links=links, outputs=tuple(dict.fromkeys(awaited.outputs + run.sharing.outputs)))
+    options = run_code.with_awaited_options(transport, spec, run.sharing)
     prepared = run_code.in_snapshot(spec, variables, run.checkpoint, options)
-    why = [Detail(f"the job gets a snapshot, because {cause}")] if cause is not None and spec.dependencies else []
+    why = [f"the job gets a snapshot, because {cause}"] if cause is not None and spec.dependencies else []
     return prepared._replace(notes=[*why, *prepared.notes, *of_environment])
 
 
@@ -367,37 +349,30 @@ def send_job[Submitted: "SubmittedJson"](
 
     if _holds_on_changes(nodes):
         prepared = with_guard(transport, prepared, current_code=run.current_code)
-    code = None if prepared.record is None else prepared.record.code
-    if code is not None and prepared.spec.completions:
+    code = prepared.record.code
+    if prepared.spec.completions:
         code = replace(code, variables=recorded_variables.keyed_digest(variables))
     try:
-        document = None if code is None else _code_to_json(code)
         stored = store_shell(transport, prepared, nodes)
-        origin = {"id": stored["id"], "nodes": stored["nodes"], "streams": run.streams}
-        # Before every node has 0.8.0, the cluster cannot store these.
-        if _has_private_snapshots(nodes) and (named := named_snapshots(prepared.spec, prepared.variables)):
+        origin = {"id": stored["id"], "nodes": stored["nodes"], "streams": run.streams, "code": _code_to_json(code)}
+        if named := named_snapshots(prepared.spec, prepared.variables):
             origin["named_snapshots"] = named
-        response = send(origin if document is None else {**origin, "code": document})
+        response = send(origin)
     except InvalidRequest, NotFound, PermissionDenied, Refused:  # after any other error, the job may exist
-        if is_new_snapshot and code is not None and code.snapshot is not None:
+        if is_new_snapshot and code.snapshot is not None:
             from gpulayer.files.snapshots.making import remove_snapshot
 
             with suppress(OSError):
                 remove_snapshot(code.snapshot.directory)
         raise
-    if code is not None and code.snapshot is not None:
+    if code.snapshot is not None:
         from gpulayer.files.snapshots.making import record_job
 
         with suppress(OSError):  # `job prune --free` then keeps the snapshot, and says so
             record_job(code.snapshot.directory, response["id"])
-    notes = prepared.notes
-    if is_new_snapshot and code is not None and code.snapshot is not None:
-        from gpulayer.client.repeated_notes import new_lines
-
-        notes = new_lines(notes, code.snapshot.directory)
-    for text in notes:
+    for text in prepared.notes:
         on_note(text)
-    cluster = max(node.get("cluster", "") for node in nodes)  # absent before 0.7.0
+    cluster = max(node.get("cluster", "") for node in nodes)  # a node that has not responded lacks it
     # Without a writable home, a job must still run. Its rerun says that nothing was recorded.
     with suppress(OSError):
         recorded_variables.save(response["id"], cluster, variables)

@@ -92,7 +92,6 @@ def _in_snapshot(
     prepared = run_code.in_snapshot(earlier.spec, variables, earlier.checkpoint, options)
     if guard is None:
         return prepared  # it was to run today's code
-    assert prepared.record is not None
     code = prepared.record.code
     assert code.snapshot is not None
     try:

@@ -57,10 +57,7 @@ def earlier_run(transport: Transport, job: str, call: Call[RerunJobJson]) -> Ear
 def earlier_of(transport: Transport, status: JobStatusJson) -> Earlier:
     spec = _spec_of(transport, status["id"])
     assert status["origin"] is not None
-    checkpoint = status["origin"]["checkpoint"]
-    if not (found := status["origin"].get("code")):  # absent before 0.7.0
-        return Earlier(status["id"], spec, None, None, checkpoint)
-    return Earlier(status["id"], spec, code_in(status), found["snapshot"], checkpoint)
+    return Earlier(status["id"], spec, code_in(status), snapshot_in(status), status["origin"]["checkpoint"])
 
 
 def _spec_of(transport: Transport, job_id: str) -> JobSpec:
@@ -99,9 +96,7 @@ def rerun(
         if recorded is not None and variables.get("PATH") != recorded.variables.get("PATH"):
             error.hint = f"it ran with another PATH; to repeat it: {_command(earlier, body, '--recorded-variables')}"
         raise
-    prepared = Prepared(spec, variables)
-    if origin.records_code(nodes):
-        prepared = _prepared(earlier, spec, variables, choices, body)
+    prepared = _prepared(earlier, spec, variables, choices, body)
     changes = {"command": list(prepared.spec.argv), "workdir": prepared.spec.workdir} if _is_variant(body) else {}
 
     def send(given: dict[str, Any]) -> RerunJobJson:
@@ -204,7 +199,7 @@ def _spec_to_run(earlier: Earlier, choices: Choices) -> JobSpec:
 
 
 def _code_notes(earlier: Earlier, prepared: Prepared, choices: Choices, body: Mapping[str, Any]) -> Iterator[str]:
-    if earlier.code is None or prepared.record is None:
+    if earlier.code is None:
         return
     if earlier.snapshot is not None and not choices.current_code:
         yield f"it has the earlier job's code; for today's: {_command(earlier, body, '--current-code')}"
@@ -213,8 +208,7 @@ def _code_notes(earlier: Earlier, prepared: Prepared, choices: Choices, body: Ma
     now = prepared.record.code
     if earlier.snapshot is None and now.snapshot is not None:
         # The record of a snapshot covers more files, so it would always differ.
-        in_project = run_code.in_place(earlier.spec, prepared.variables).record
-        now = now if in_project is None else in_project.code
+        now = run_code.in_place(earlier.spec, prepared.variables).record.code
     if "unknown" in (before.basis, now.basis):
         yield "warning: whether its code is that of the earlier job is unknown"
     elif before.commit != now.commit:

@@ -3,27 +3,24 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from gpulayer.client import calls
+from gpulayer.client.earlier_code import awaited_snapshots
 from gpulayer.client.programs import which
-from gpulayer.client.repeated_notes import Detail
 from gpulayer.client.transport import Transport
 from gpulayer.files.jobs.code_record import Examiner, Record, Unknown, is_input, named_files, record
 from gpulayer.files.jobs.project import NO_OPTIONS, Project, Sharing, is_among_outputs, project_of, settings_of
-from gpulayer.model.errors import InvalidRequest, NotFound, Refused, StorageFailed, escaped
+from gpulayer.model.errors import InvalidRequest, Refused, StorageFailed, escaped
 from gpulayer.model.jobs.code import LEFT_OUT_CHARS_MAX, LEFT_OUT_NAMES_MAX, Code, Snapshot, changed_text
-from gpulayer.model.jobs.inputs import job_and_task
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.snapshot_paths import PRUNED_PATH, TASK_PREFIX, has_independent_tasks, moved, run_directory
 
 if TYPE_CHECKING:
     from gpulayer.files.snapshots.manifest import Manifest
-    from gpulayer.wire.api.jobs import JobCode
 
 
 class Prepared(NamedTuple):
@@ -31,7 +28,7 @@ class Prepared(NamedTuple):
 
     spec: JobSpec
     variables: Mapping[str, str]
-    record: Record | None = None
+    record: Record
     notes: Sequence[str] = ()
     """Lines for the user."""
 
@@ -42,42 +39,18 @@ def wants_snapshot(transport: Transport, spec: JobSpec) -> str | None:
     project = project_of(directory)
     if settings_of(project, directory).snapshot:
         return "pyproject.toml asks for one"
-    name = awaited_snapshot(transport, spec, project.root)
-    return None if name is None else f"it runs after {name}, whose outputs are in a snapshot"
+    awaited = next(awaited_snapshots(transport, spec, project.root), None)
+    return None if awaited is None else f"it runs after {awaited.name}, whose outputs are in a snapshot"
 
 
-def missed_outputs_notes(transport: Transport, prepared: Prepared) -> list[str]:
-    """Warn if a job may read old files of the project, while the outputs that it waits for are in a snapshot."""
-    code = None if prepared.record is None else prepared.record.code
-    if code is None or code.snapshot is not None:
-        return []
-    if (name := awaited_snapshot(transport, prepared.spec, code.project)) is None:
-        return []
-    return [f"warning: the outputs of {name} are in its snapshot, but this job works in the project"]
-
-
-def awaited_snapshot(transport: Transport, spec: JobSpec, root: str) -> str | None:
-    """Return a job that this one runs after, and that has a snapshot of the same project."""
-    return next((name for name, _ in _awaited_snapshots(transport, spec, root)), None)
-
-
-def awaited_options(transport: Transport, spec: JobSpec) -> Sharing:
-    """Return what was declared by options for the job that this one runs after, so that both see the same files."""
+def with_awaited_options(transport: Transport, spec: JobSpec, own: Sharing) -> Sharing:
+    """Add what was declared by options for the job that this one runs after, so that both see the same files."""
     from gpulayer.client.run_sharing import options_of
 
     root = project_of(os.path.realpath(spec.workdir or "")).root
-    for _, code in _awaited_snapshots(transport, spec, root):
-        return options_of(code["snapshot"])
-    return NO_OPTIONS
-
-
-def _awaited_snapshots(transport: Transport, spec: JobSpec, root: str) -> Iterator[tuple[str, JobCode]]:
-    for name in spec.dependencies:
-        with suppress(NotFound, InvalidRequest):  # the submit reports that
-            origin = transport.call(calls.find_job(job_and_task(name.partition(":")[0])[0])).get("origin")
-            code = origin.get("code") if origin else None
-            if code and code["snapshot"] and code["project"] == root:
-                yield name, code
+    earlier = options_of(next((each.snapshot for each in awaited_snapshots(transport, spec, root)), None))
+    links = tuple(dict.fromkeys(earlier.links + own.links))
+    return own._replace(links=links, outputs=tuple(dict.fromkeys(earlier.outputs + own.outputs)))
 
 
 def in_place(spec: JobSpec, variables: Mapping[str, str]) -> Prepared:
@@ -107,7 +80,6 @@ def in_snapshot(
     try:
         project, plan = planned(spec, variables, checkpoint, options)
         original = _recorded(spec, variables, project, directory)
-        assert original.record is not None
         code = original.record.code
         if code.basis == "unknown" and project.is_git:  # otherwise Git would answer with the project's later commits
             with suppress(Unknown):
@@ -172,7 +144,7 @@ def _moved_into(
     directory = os.path.realpath(spec.workdir or "")
     argv = _moved(spec.argv, directory, code, snapshot, manifest)
     if redirected := [typed for typed, word in zip(spec.argv, argv, strict=True) if snapshot in word]:
-        notes = [*notes, Detail(f"  these now lead into the snapshot: {changed_text(redirected)}")]
+        notes = [*notes, f"  these now lead into the snapshot: {changed_text(redirected)}"]
     env = tuple(_moved_variables(dict(spec.env), code, snapshot, manifest).items())
     spec = replace(spec, argv=argv, env=env, workdir=snapshot + directory.removeprefix(code.project))
     return _frozen(spec, variables, code, snapshot, manifest)._replace(notes=notes)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from gpulayer.client.repeated_notes import Detail
 from gpulayer.files.jobs.project import is_output
 from gpulayer.files.snapshots.plan import Plan
 from gpulayer.files.snapshots.private_plan import NAMED_BYTES_MAX
@@ -15,11 +14,11 @@ from gpulayer.model.units import format_bytes
 
 def plan_notes(plan: Plan, *, has_earlier_jobs: bool = False) -> Iterator[str]:
     if plan.shared:
-        yield Detail(f"  shared with the project, also for writing: {changed_text(sorted(plan.shared))}")
+        yield f"  shared with the project, also for writing: {changed_text(sorted(plan.shared))}"
     if copied := changed_text(sorted(plan.copied_whole)):
         yield f"  copied, so the job's changes stay in its snapshot (--link shares a table or a cache): {copied}"
     if plan.uncopyable:
-        yield Detail(f"  {left_out_text(PRIVATE_COPY, plan.uncopyable)}")
+        yield f"  {left_out_text(PRIVATE_COPY, plan.uncopyable)}"
     if named := _named_outputs(plan):
         yield f"warning: the command names {changed_text(named)}, so the job starts with its earlier files"
         yield "  a program may resume from them; to start from nothing, name a new directory"

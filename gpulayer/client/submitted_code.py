@@ -36,7 +36,7 @@ _SWEEP_SECONDS = 3600.0
 def with_guard(transport: Transport, prepared: Prepared, *, current_code: bool) -> Prepared:
     spec = prepared.spec
     record = prepared.record
-    if record is None or record.code.basis == "unknown":
+    if record.code.basis == "unknown":
         return prepared
     is_guarded = not current_code and not spec.interactive  # the person at its terminal works with today's files
     if record.code.snapshot is not None:

@@ -98,8 +98,6 @@ def _print_submission(found: JobStatusJson, task: int | None) -> None:
         print_line(f"directory: {_directory_text(workdir, code, task)}")
     if code and code.get("left_out"):  # absent before 0.8.0
         print_line(f"left out of its snapshot: {_left_out_text(code)}")
-    if code and code["snapshot"]:
-        _print_details(code["snapshot"])
     if found["command"]:
         print_line(f"command: {shlex.join(found['command'])}")
     if code and code["program"]:
@@ -132,16 +130,6 @@ def _directory_text(workdir: str, code: JobCode | None, task: int | None) -> str
     if task is not None:
         return f"{workdir_of_task(workdir, code['snapshot'], task)} for task {task}"
     return f"{workdir_of_task(workdir, code['snapshot'], 0)} for task 0, and so on"
-
-
-def _print_details(snapshot: str) -> None:
-    """A submit prints these only when they are new."""
-    from gpulayer.client.repeated_notes import details_of
-
-    if details := details_of(snapshot):
-        print_line("at its submit:")
-        for line in "\n".join(details).split("\n"):
-            print_line(line)
 
 
 def _left_out_text(code: JobCode) -> str:

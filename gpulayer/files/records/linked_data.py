@@ -92,7 +92,7 @@ def record_at_submit(project: str, snapshot: str, named: Iterable[str], earlier:
     linked = list_linked(project, links)
     add_files(linked.listing, project, _as_linked(project, linked.listing, named), time.monotonic() + SECONDS_MAX)
     linked = with_tables(project, linked, linked.listing.files)
-    notes = [f"  {text}" for text in unknown_notes(linked.listing)]
+    notes = []
     if earlier is not None:
         of_earlier = load(f"{earlier}/{AT_FIRST_START}", Linked) or load(f"{earlier}/{AT_SUBMIT}", Linked)
         if of_earlier is not None:

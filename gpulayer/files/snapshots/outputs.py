@@ -80,7 +80,7 @@ NOTHING_TAKEN = Taken([], [], [], [], "")
 
 
 def take_outputs(
-    project: str, wanted: Snapshot, awaited_end_utc: float | None = None, *, has_inputs: bool = False
+    project: str, wanted: Snapshot, awaited_end_utc: float | None = None, *, has_inputs: bool = False, workdir: str = ""
 ) -> Taken:
     """`awaited_end_utc` is when the last of the earlier jobs has ended. Raises OSError.
 
@@ -116,9 +116,10 @@ def take_outputs(
             collided |= ambiguous
             sweep = job_name_of(directory) if ambiguous else sweep
         if not has_inputs and (weights := sorted(filter(is_weights, collided - latest.keys()))):
+            top = os.path.relpath(f"{wanted.directory}/{weights[0]}", workdir or wanted.directory).partition("/")[0]
             raise OSError(
-                f"several tasks of {sweep} have written {changed_text(weights, 4)}; submit it with "
-                f"--after {sweep}:PATH for each task's files, or --after one task, such as {sweep}.0"
+                f"several tasks of {sweep} have written {changed_text(weights, 4)}; with --after {sweep}:{top}, a job "
+                f"gets each task's below $GPULAYER_INPUTS, and with --after {sweep}.0 only the files of that task"
             )
         taken = _place_beside_own_code(snapshot, manifest, latest, collided)
         # The project's older data must not pass for those of the sweep.

@@ -35,7 +35,13 @@ def serve(request: dict[str, Any]) -> dict[str, Any]:
         if request["action"] == "outputs":
             assert code.snapshot is not None
             has_inputs = request.get("has_inputs", True)
-            taken = take_outputs(code.project, code.snapshot, request["awaited_end_utc"], has_inputs=has_inputs)
+            taken = take_outputs(
+                code.project,
+                code.snapshot,
+                request["awaited_end_utc"],
+                has_inputs=has_inputs,
+                workdir=request.get("workdir", ""),
+            )
             # A daemon of 0.9.0, whose package has been upgraded, needs one more key.
             return taken._asdict() | ({} if "has_inputs" in request else {"of_any_task": []})
     except OSError as error:

@@ -56,7 +56,8 @@ def test_each_task_of_a_private_sweep_has_its_own_files(project):
     code, output, errors = project.run("--after", "grid", "ls", "out")
     assert (code != 0, output) == (True, b"")
     assert "several tasks of grid have written out/model.pt" in errors
-    assert "with --after grid:" in errors
+    assert "with --after grid:out," in errors
+    assert "job rerun" not in errors
     code, output, errors = project.run("--after", "grid:out", "sh", "-c", "cat $GPULAYER_INPUTS/grid/1/out/model.pt")
     assert (code, output, "warning" in errors) == (0, b"old rows 1", False)
 

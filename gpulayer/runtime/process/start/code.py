@@ -60,11 +60,12 @@ async def _prepare(
     if code.snapshot is not None and (code.snapshot.after or code.snapshot.project_outputs_since_utc is not None):
         context.emit(StartDelayed(run=run, reason=FETCHING.reason("copying the outputs of earlier jobs")))
         request = {"action": "outputs", "awaited_end_utc": order.awaited_end_utc, "has_inputs": bool(order.spec.inputs)}
-        result = await _ask_child(context, code, shell, request)
+        result = await _ask_child(context, code, shell, {**request, "workdir": order.spec.workdir})
         context.emit(StartDelayed(run=run, reason=None))
         if problem := result.get("problem"):
             text = escaped(f"cannot copy the outputs of an earlier job: {problem}")
-            return INPUTS_UNAVAILABLE.reason(text, hint="correct that, and run `RERUN`")
+            # Most remedies are options, such as --after, which a rerun cannot change.
+            return INPUTS_UNAVAILABLE.reason(text, hint="correct that, and submit the job again")
         await _report_outputs(context, order, Taken(**result), notes)
     filled = await fill_task_directory(context, order, run)
     if isinstance(filled, Reason):
