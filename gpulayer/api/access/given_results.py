@@ -37,7 +37,7 @@ from gpulayer.model.serving import notebooks
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import LEVEL_OF_0_9, level_of
 from gpulayer.runtime.process.account_lookup import NoAccount
-from gpulayer.runtime.process.sandbox.given_sandboxes import Division, divide, give_to_account
+from gpulayer.runtime.process.sandbox.given_sandboxes import Division, divide, give_to_account, record_owner
 from gpulayer.runtime.process.sandbox.sandbox_account import is_of_another
 from gpulayer.wire.api.responses.job_actions import GivenFilesJson
 from gpulayer.wire.api.updates import GiveBody
@@ -56,6 +56,8 @@ class SandboxesWanted(Struct, frozen=True, kw_only=True):
     user: str | None = None
     """Only for `give`. Release 0.8.0 ignores `step`, but refuses a request without a user."""
     offer: AccountOffer | None = None
+    owner: str = ""
+    """Only for `give`. Empty from a leader before release 0.10.0."""
 
 
 class SandboxesResult(Struct, frozen=True, kw_only=True):
@@ -132,7 +134,7 @@ async def _ended(request: Request, notebook: Job, owner: str) -> Job:
 
 
 async def _hold_back_ahead(request: Request, job: Job) -> None:
-    """`job rerun --resume` copies a service's directory as root, so the new owner must never find her files in it."""
+    """`job rerun --resume` takes a service's directory over, so the new owner must never find her files in it."""
     state = node_of(request).cluster.state
     wanted = SandboxesWanted(job=job.id, step="hold_back")
     _, problems = await _ask_nodes(request, known_holders(state, job), wanted, AHEAD_SECONDS_MAX)
@@ -159,7 +161,7 @@ async def give_sandboxes(request: Request, id: JobId) -> tuple[GivenFilesJson | 
     if not job.results.is_kept or state.feature_level < level_of("GiveResults"):  # it cannot have just been given
         return None, None
     holders = [each for each in state.nodes if may_have_run_on(job, each)]
-    wanted = SandboxesWanted(job=job.id, user=user, offer=offer_for(state, job))
+    wanted = SandboxesWanted(job=job.id, user=user, offer=offer_for(state, job), owner=job.owner)
     files, problems = await _ask_nodes(request, holders, wanted, SANDBOXES_SECONDS_MAX)
     if not problems:
         return files, None
@@ -225,6 +227,8 @@ async def give_own_sandboxes(node: NodeFacade, wanted: SandboxesWanted) -> Sandb
             account = await supervisor.accounts.resolve(wanted.user, wanted.offer)
             assert account is not None  # a user's job never runs as the daemon
             await trio.to_thread.run_sync(give_to_account, paths, wanted.user, account, abandon_on_cancel=True)
+        if wanted.step == "give":
+            await trio.to_thread.run_sync(record_owner, paths, wanted.owner, wanted.user, abandon_on_cancel=True)
     except (NoAccount, OSError, ValueError, RecursionError) as error:
         return SandboxesResult(problem=str(error))
     return SandboxesResult(files=files)

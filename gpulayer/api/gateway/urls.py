@@ -93,7 +93,9 @@ async def _from_leader(current: ClusterView, text: str, caller: Caller, replica:
     if status["kind"] == "batch":
         raise Refused(f"{name} is a batch, which has no URL", hint="submit a service with --service --expose")
     if status["state"] == "stopping" or status["ended_at_utc"] is not None:
-        raise Refused(f"{name} has no URL, because its state is {status['state']}", hint="submit it again")
+        resume = f"start it again with its files: gpulayer job rerun {name} --resume"
+        hint = resume if status.get("stateful") else "submit it again"
+        raise Refused(f"{name} has no URL, because its state is {status['state']}", hint=hint)
     if gateway is None:
         hint = f"expose it without a restart: gpulayer job update {name} --expose"
         known = current.state.jobs.get(JobId(status["id"]))  # only a node with the log has it

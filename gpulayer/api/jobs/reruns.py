@@ -30,7 +30,7 @@ from gpulayer.core.cluster.access.agent_rights import as_rerun_by
 from gpulayer.core.cluster.checkpoints import resumption
 from gpulayer.core.cluster.commands import SubmitJob
 from gpulayer.core.cluster.jobs.rerun_warnings import rerun_warnings
-from gpulayer.core.cluster.services.resumed_services import proven_revision
+from gpulayer.core.cluster.services.resumed_services import obstacle_to_resuming, proven_revision
 from gpulayer.core.cluster.services.rollbacks import restored_spec
 from gpulayer.core.cluster.weights.renewed_updates import left_behind, placeholders_to_submit, waiting_for
 from gpulayer.core.placement.gpu_models import with_gpu_models
@@ -53,6 +53,7 @@ from gpulayer.model.jobs.limits import COMMAND_BYTES_MAX, PATH_BYTES_MAX
 from gpulayer.model.serving.notebooks import copy_command, is_given_notebook
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import LEVEL_OF_0_9, level_of, release_of
+from gpulayer.model.state.hosts import works_elsewhere
 from gpulayer.model.trees.bundle import Digest
 from gpulayer.wire.api.fields import Fields, merged
 from gpulayer.wire.api.job_spec import spec_from_json, spec_to_json
@@ -138,6 +139,8 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
     if resumes_service:
         command = _resuming_service(state, job, command)
     document = await (_commit_resumption(node, job, command) if copies_checkpoint else commit_job(node, command))
+    if resumes_service and not works_elsewhere(spec):
+        document["notes"].append(f"it takes over the directory of {job.id}, which keeps no copy of the files")
     if revision != job.revision:
         document["notes"].append(f"it has the options of revision {revision}, because its update had not succeeded")
     if body.is_variant_of(job):
@@ -233,6 +236,8 @@ def _resuming_service(state: ClusterState, job: Job, command: SubmitJob) -> Subm
         message = f"job {job.name} cannot be resumed: that needs gpulayer {release_of(LEVEL_OF_0_9)} on every node"
         hint = f"submit it again with --begin +5m, and in that time run gpulayer job files {job.name} --load {job.id}"
         raise Refused(message, hint=hint)
+    if (obstacle := obstacle_to_resuming(state, job)) is not None:
+        raise Refused(obstacle.message, hint=obstacle.hint)
     return replace(command, resumes=job.id)
 
 

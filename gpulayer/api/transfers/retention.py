@@ -26,6 +26,7 @@ from gpulayer.api.transfers.retention_requests import (
     obstacles_to_keep,
 )
 from gpulayer.core.cluster.commands import KeepResults
+from gpulayer.core.cluster.services.resumed_services import obstacle_to_keeping
 from gpulayer.core.disk.pruning import FilesQuery
 from gpulayer.core.views.dependencies import run_with_task
 from gpulayer.core.views.needed_files import has_ended_on_former_node
@@ -59,6 +60,8 @@ async def keep(request: Request, body: KeepBody) -> KeptJson:
         check_replica(job, body.task)
     if not body.kept and caller_of_request(request).agent is not None:
         raise not_for_agents("release results, which its person may have kept")
+    if body.kept and (obstacle := obstacle_to_keeping(node.cluster.state, job)) is not None:
+        raise Refused(obstacle.message, hint=obstacle.hint)
     may_record_agent = node.cluster.state.feature_level >= level_of("KeepResults.agent")
     agent = caller_of_request(request).principal.agent if may_record_agent else None
     command = KeepResults(job=job.id, kept=body.kept, agent=agent, task=body.task)

@@ -147,8 +147,10 @@ def job_rerun(
 
 def _note_rerun(response: RerunJobJson, *, resume: bool) -> None:
     tasks = "" if response["tasks"] is None else f"{counted(response['tasks'], 'task')} of "
-    verb = "resuming" if resume else "rerunning"
-    note(f"{verb} {tasks}{response['name']}; the earlier job remains available as {response['rerun_of']}")
+    if resume:
+        note(f"resuming {tasks}{response['name']} from {response['rerun_of']}")
+    else:
+        note(f"rerunning {tasks}{response['name']}; the earlier job remains available as {response['rerun_of']}")
 
 
 def _note_models(response: RerunJobJson) -> None:
@@ -327,7 +329,8 @@ def _print_report(report: Report, *, free: bool, dry_run: bool, json: bool, node
             print_line(f"{each['id']} {each['name']}")
         done = "would remove" if dry_run else "removed"
         what = "" if node is None else f"from {node} the files of "
-        note(f"{done} {what}{counted(len(removed), 'ended job')}{_owners_of(removed)}")
+        noun = "ended job" if node is None else "job"
+        note(f"{done} {what}{counted(len(removed), noun)}{_owners_of(removed)}")
         _note_files(removed, free=free, dry_run=dry_run)
         if node is not None and dry_run and removed:
             note_hint(f"to fetch a job's files first: gpulayer job cp {removed[0]['id']}:. {removed[0]['id']}")

@@ -68,7 +68,7 @@ def report_of(name: str, space: Space, items: Sequence[Item], node_name: str) ->
         used={part: used[part] for part in PARTS},
         freeable={part: freeable[part] for part in PARTS},
         is_full=lacks_bytes or lacks_inodes or has_too_many,
-        advice=_advice(items, unit, node_name),
+        advice=_advice(items, unit, node_name, is_foreign=unit == "bytes" and 2 * used["other"] > used.total()),
     )
 
 
@@ -86,23 +86,28 @@ def _part_of(item: Item) -> str:
     return "results" if item.store in ("local_results", "environments") else item.store
 
 
-def _advice(items: Sequence[Item], unit: Unit, node_name: str) -> str:
+def _advice(items: Sequence[Item], unit: Unit, node_name: str, *, is_foreign: bool) -> str:
+    """With `is_foreign`, other programs take more of the disk than gpulayer. No kept result should go for them."""
     by_owner = Counter[str]()
     by_remedy = Counter[str]()
     for item in items:
         if Cost.RESULT <= item.cost <= Cost.NEEDED:
             by_owner[item.owner] += item.size.of(unit)
-            by_remedy[item.remedy] += item.size.of(unit)
+            if not (is_foreign and item.cost is Cost.KEPT):
+                by_remedy[item.remedy] += item.size.of(unit)
     del by_remedy[""]
     shown = format_bytes if unit == "bytes" else lambda amount: f"{amount} files"
     owners = by_owner.most_common(OWNERS_NAMED_MAX)
     whose = ", ".join(f"{shown(amount)} of {owner or 'an unknown owner'}" for owner, amount in owners)
     stored = f"{node_name} stores results and uploads: {whose}; " if owners else ""
+    if is_foreign:
+        stored = f"other programs' files take more of the disk than gpulayer's, so free those first; {stored}"
     # A few logs are not worth deleting if another program has filled the disk.
     for remedy, amount in by_remedy.most_common(1):
         if unit != "bytes" or amount >= MIB:
             return f"{stored}to delete {shown(amount)}: {remedy.replace('{node}', node_name)}"
-    return f"{stored}running jobs or other programs fill the disk; see gpulayer node status {node_name}"
+    cause = "" if is_foreign else "running jobs or other programs fill the disk; "
+    return f"{stored}{cause}see gpulayer node status {node_name}"
 
 
 def rounded(report: Report) -> DiskUse:

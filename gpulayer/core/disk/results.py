@@ -37,7 +37,7 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     """Why its files on the asking node must stay."""
     service_files: ServiceFiles | None = None
     keeps_no_files: bool = False
-    """It is a model, or another service that has declared its directories to be worthless."""
+    """It is a live model, or another live service that has declared its directories to be worthless."""
     is_live_batch: bool = False
     idle_since_utc: float = 0.0
     """When the job has ended or was released, whichever is later. The retention period begins then."""

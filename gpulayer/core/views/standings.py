@@ -21,6 +21,9 @@ def standing_of(state: ClusterState, job: Job, needs: Sequence[Need] = (), node:
     needs_packages = any(each.cause != "protected" or job.spec.setup is None for each in of_results)
     # The tasks of an array end long before the array does.
     has_ended = not job.is_live or job.tasks is not None
+    # The directories of a service become results when it ends, and its first replica may stop long before the last.
+    is_in_service = job.is_live and job.stopping is None
+    specs = (job.spec, *(each.spec for each in job.past))
     return Standing(
         owner=job.owner,
         is_live_service=job.is_live and job.spec.kind == "service",
@@ -29,7 +32,7 @@ def standing_of(state: ClusterState, job: Job, needs: Sequence[Need] = (), node:
         may_lose_environment=has_ended and job.spec.reuse is None and not needs_packages,
         needs=tuple(each.on_node(node) for each in needs),
         service_files=_service_files(state, job, node),
-        keeps_no_files=all(map(_keeps_no_files, (job.spec, *(each.spec for each in job.past)))),
+        keeps_no_files=is_in_service and all(map(_keeps_no_files, specs)),
         is_live_batch=job.is_live and job.spec.kind == "batch",
         idle_since_utc=max(job.ended_at_utc or 0.0, job.retention.released_at_utc),
     )

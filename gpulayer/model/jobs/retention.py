@@ -41,6 +41,8 @@ class Retention(Struct, frozen=True, kw_only=True):
     """Set while the files of an ended stateful service are protected (core/cluster/jobs/protection.py)."""
     kept_tasks: tuple[int, ...] = ()
     """Set if only some tasks of a sweep are kept. `job prune --free` may then delete the files of the others."""
+    taken_by: JobId | None = None
+    """The job that has resumed this stateful service, once it has taken a directory over."""
 
 
 class Removal(Struct, frozen=True, kw_only=True):

@@ -587,6 +587,7 @@ _ROWS: tuple[Feature, ...] = (
     Feature(level=0, name="the time in which jobs have written to a project", formats=("Order.writing_utc",)),
     Feature(level=9, name="refusing work on a full disk", formats=("Capabilities.full_disk",)),
     Feature(level=9, name="a retention period", formats=("SetRetention", "ClusterPolicy.retention_seconds")),
+    Feature(level=9, name="a record that a resume has taken a directory", formats=("Retention.taken_by",)),
     # Add new features above this line.
 )
 

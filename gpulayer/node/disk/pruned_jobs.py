@@ -30,11 +30,13 @@ def unlisted(sandboxes: Sandboxes, ended: Iterable[EndedSandbox], standings: Sta
         if known is None and len(found) >= FOUND_MAX:
             continue
         ended_at_utc = max(each.ended_at_utc, known.ended_at_utc if known else 0.0)
+        # The survey may be from before a `job give`.
+        record = sandboxes.read_attempt(each.attempt_id) or {}
         found[each.job] = EndedJob(
             id=each.job,
             name=each.job_name,
-            owner=each.user,
-            user=(sandboxes.read_attempt(each.attempt_id) or {}).get("user"),
+            owner=str(record.get("user") or record.get("owner") or ""),
+            user=record.get("user"),
             result="",
             ended_at_utc=ended_at_utc,
             reuse=None,

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import structlog
+from msgspec.structs import replace
 
 from gpulayer.core.disk.items import Item, Size, Store
 from gpulayer.core.disk.pruning import JobFiles
@@ -20,6 +21,7 @@ from gpulayer.core.disk.results import EndedSandbox, Standings, items_of_sandbox
 from gpulayer.core.weights.eviction import Needed
 from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.locations import LOCAL_RESULTS_NAME
+from gpulayer.node.disk import pruned_jobs
 from gpulayer.runtime.checkpoints.store import CheckpointStore
 from gpulayer.runtime.process.sandbox.sandbox_usage import SandboxUsage
 from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes, attempt_id
@@ -87,7 +89,12 @@ class Stores:
         """Return the sandboxes that are results, and the attempts of the others."""
         # One listing costs less than a lookup for each of 100,000 sandboxes.
         with_checkpoint = {each.attempt for each in self._checkpoints.names() if not each.serial}
-        return self._usage.survey(_Protected(live, with_checkpoint))
+        ended, others = self._usage.survey(_Protected(live, with_checkpoint))
+        # A sandbox from before release 0.10.0 may not name its owner.
+        if any(not each.user for each in ended):
+            owners = {job.id: job.owner for job in pruned_jobs.read(self.sandboxes)}
+            ended = [replace(each, user=owners[each.job]) if each.job in owners else each for each in ended]
+        return ended, others
 
     def survey(
         self,

@@ -71,8 +71,18 @@ PRUNE = "gpulayer job prune --free --node n1"
     ],
 )
 def test_the_advice_has_a_command_that_deletes_the_largest_files(standing, advice):
-    found = result_of(sandbox("a", 50 * MIB), Standings({"a": standing} if standing else {}), 0.0)
+    found = result_of(sandbox("a", 500 * MIB), Standings({"a": standing} if standing else {}), 0.0)
     assert report_of("data", SHORT, [found], "n1").advice.endswith(advice)
+
+
+@pytest.mark.parametrize("standing", [Standing("ann", kept_at_utc=1.0), Standing("ann", needs=(Need("protected"),))])
+def test_the_advice_spares_kept_files_if_other_programs_take_more(standing):
+    standings = Standings({"a": standing, "b": Standing("bob")})
+    kept, other = (result_of(each, standings, 0.0) for each in (sandbox("a", 100 * MIB), sandbox("b", 5 * MIB)))
+    advice = report_of("data", SHORT, [kept], "n1").advice
+    assert advice.startswith("other programs")
+    assert "prune" not in advice
+    assert report_of("data", SHORT, [kept, other], "n1").advice.endswith(f"{PRUNE} --owner bob")
 
 
 @pytest.mark.parametrize(

@@ -138,6 +138,19 @@ def movable_service(disk):
     disk.leave_sandbox(files=EXPENDABLE, packages=EXPENDABLE)
 
 
+def cancelled_movable_service(disk):
+    disk.start(service, movable=True)
+    disk.cancel()
+    disk.leave_sandbox(files=RESULT, packages=EXPENDABLE)
+
+
+def stopping_movable_service(disk):
+    """One replica may have stopped long before the others."""
+    disk.start(service, movable=True)
+    disk.cluster.do(cmd.StopJob(job=disk.id, reason=CANCELLED))
+    disk.leave_sandbox(files=RESULT, packages=EXPENDABLE)
+
+
 def cancelled_service(disk):
     disk.start(service)
     disk.cancel()
@@ -250,6 +263,7 @@ STORIES = {
     "forgotten training": forgotten_training,
     "forgotten check": forgotten_check,
     "movable service": movable_service,
+    "cancelled movable service": cancelled_movable_service,
     "cancelled service": cancelled_service,
     "kept model": kept_model,
     "local run": stored("local_results", "result", PROTECTED),
@@ -272,6 +286,7 @@ STORIES = {
     "bundle": stored("bundles", "unused_bundle", EXPENDABLE),
     "input fetched ahead": stored("arriving", "spare_arrival", EXPENDABLE),
     "input of an array": stored("arriving", "array_input", EXPENDABLE),
+    "stopping movable service": stopping_movable_service,
 }
 EVERY_STORY = [(story, "ann", 10, 2) for story in STORIES]
 

@@ -28,8 +28,11 @@ def test_the_first_advice_after_a_cancel_takes_the_directory_over(daemon, found)
     old, printed = cancelled_with_rows(daemon, found, "--setup", 'echo first > rows; echo "$(pwd -P)/uploads" > stored')
     assert "job rerun db --resume" in ok(daemon, "job", "status", "db").stdout
 
-    resumed = ok(daemon, *advice(printed))
+    resumed = ok(daemon, *advice(daemon.cli("job", "url", "db").stderr))
+    assert advice(printed) == ["job", "rerun", "db", "--resume"]
+    assert f"takes over the directory of {old}" in resumed.stderr
     assert "without" not in resumed.stderr
+    assert "remains" not in resumed.stderr
     wait_for(lambda: found.read_text() == "first\nmine\n")
     assert run(daemon, "cat stored") == run(daemon, 'echo "$(pwd -P)/uploads"')
 
@@ -39,6 +42,28 @@ def test_the_first_advice_after_a_cancel_takes_the_directory_over(daemon, found)
     ok(daemon, "job", "files", "db", "--save", "db.tar", "--stop")
     with tarfile.open(daemon.home / "db.tar") as saved:
         assert saved.extractfile("uploads").read() == b"photo\n"
+
+
+def test_a_resume_never_takes_the_directory_of_a_kept_job(daemon, found):
+    old, printed = cancelled_with_rows(daemon, found)
+    ok(daemon, "job", "keep", old)
+    refused = daemon.cli(*advice(printed))
+    assert refused.returncode != 0
+    for command in refused.stderr.split("&&"):
+        ok(daemon, *advice(command))
+    with tarfile.open(daemon.home / f"{old}.0.tar") as saved:
+        assert saved.extractfile("rows").read() == b"mine\n"
+    ok(daemon, *advice(daemon.cli("job", "keep", old).stderr))
+    assert (daemon.job(old)["results"]["kept"], daemon.job("db")["results"]["kept"]) == (False, True)
+
+
+@pytest.mark.full
+def test_a_keep_holds_while_a_resume_has_not_got_the_directory(daemon, found, tmp_path):
+    old, _ = resumed_into_its_setup(daemon, found, tmp_path)
+    assert daemon.job("db")["id"] in daemon.cli("job", "keep", old).stderr
+    printed = ok(daemon, "job", "cancel", "db", "--wait", "30s").stderr
+    ok(daemon, "job", "keep", old)
+    assert f"job keep {old} --release" in daemon.cli(*advice(printed), "--detach").stderr
 
 
 @pytest.mark.full
@@ -51,12 +76,10 @@ def test_a_directory_goes_only_with_the_last_job_that_has_resumed_it(daemon, fou
     last = daemon.job("db")["id"]
     ok(daemon, "job", "cancel", "db", "--wait", "30s")
 
-    ok(daemon, "job", "rerun", first, "--resume", "--detach")
-    reason = daemon.wait_replica("db", lambda each: last in str(each["reason"]))["reason"]
-    ok(daemon, "job", "cancel", "db", "--wait", "30s")
-    ok(daemon, "job", "prune", "--free", daemon.job("db")["id"])
+    refused = daemon.cli("job", "rerun", first, "--resume", "--detach").stderr
+    assert last in refused
     assert "MiB" not in ok(daemon, "job", "prune", "--free", first, second).stderr
-    ok(daemon, *advice(reason["hint"]))
+    ok(daemon, *advice(refused))
     assert run(daemon, "cat rows; pwd") == f"mine\n{path}"
 
     ok(daemon, "job", "cancel", "db", "--wait", "30s")

@@ -144,6 +144,7 @@ def test_a_live_service_loses_only_the_directories_that_nothing_needs(daemon, op
     def has_freed():
         done = daemon.cli("job", "prune", "--free", "--node", "n1", id)
         assert done.returncode == 0, done.stderr
+        assert "ended" not in done.stderr
         return first.exists() == (option == "--stateful")
 
     wait_for(has_freed)

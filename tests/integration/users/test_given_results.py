@@ -71,6 +71,20 @@ def test_kept_results_become_his_and_nothing_outside_the_sandbox_changes(site):
     assert (fetched(site, carol, f"{id}:out/w"), fetched(site, bob, f"{id}:out/w")) == ("tuned\n", None)
 
 
+def test_a_former_owner_cannot_reach_an_unlisted_job_that_went_to_an_admin(site):
+    node, alice = site.node, site.alice
+    alice.run("echo tuned > w", name="gift")
+    id = node.job("gift")["id"]
+    run(node, "job", "give", id, "root", "--trust")
+    run(node, "job", "keep", id, "--release")
+    run(node, "job", "prune", id)
+    (node.data_dir / "pruned.json").unlink()  # as for a job that has dropped off a full list
+    assert fetched(site, alice, f"{id}:w") is None
+    assert id not in alice.cli("job", "prune", "--free", "--dry-run").stdout
+    assert fetched(site, node, f"{id}:w") == "tuned\n"
+    assert id in node.cli("job", "prune", "--free", "--owner", "root").stdout
+
+
 def test_a_repaired_sweep_is_not_parted_from_the_run_that_has_its_other_tasks(site):
     node, alice, bob = site.node, site.alice, site.bob
     repaired = site.home / "repaired"

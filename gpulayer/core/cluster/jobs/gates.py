@@ -20,6 +20,7 @@ from gpulayer.core.cluster.checkpoints import checkpoints
 from gpulayer.core.cluster.commands import FilesArrived, ReplicaPrepared
 from gpulayer.core.cluster.instances import running, with_instance, with_replica
 from gpulayer.core.cluster.jobs.termination import finish
+from gpulayer.core.cluster.services.resumed_services import with_directory_taken
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.jobs.directories import KEPT_FILES_MAX
 from gpulayer.model.jobs.replica import Assignment, Saved
@@ -64,6 +65,7 @@ def replica_prepared(state: ClusterState, command: ReplicaPrepared) -> Applied:
     job, replica, instance = found
     if instance.gate != "closed":
         return finish(state, job, ())
+    state = with_directory_taken(state, instance)
     prepared = replace(instance, gate="prepared", awaits_files=False, kept_files=command.kept_files[:KEPT_FILES_MAX])
     if instance.awaits_copy:  # it has its copy now, and no longer needs the source
         prepared = replace(prepared, inherits=None, load=None, uncopied_files=command.uncopied_files[:KEPT_FILES_MAX])

@@ -99,6 +99,13 @@ def give_to_account(sandboxes: Iterable[Path], user: str | None, account: Accoun
         _give_sandbox(sandbox, user, account)
 
 
+def record_owner(sandboxes: Iterable[Path], owner: str, user: str | None) -> None:
+    """Once the job is unlisted, only this record says who may copy or delete its files. Raises OSError, ValueError."""
+    for sandbox in sandboxes:
+        content = {**_record_of(sandbox), "owner": owner, "user": user}
+        atomic_write(sandbox / "attempt.json", json.dumps(content).encode() + b"\n")
+
+
 def _give_sandbox(sandbox: Path, user: str | None, account: Account) -> None:
     former = account_in(sandbox)
     former_uid = os.geteuid() if former is None else former.uid
