@@ -4,8 +4,10 @@ import os
 
 import pytest
 
+from gpulayer.core.disk.pruning import EndedJob
 from gpulayer.core.disk.ranks import Cost
 from gpulayer.core.weights.eviction import Needed
+from gpulayer.node.disk import pruned_jobs
 from gpulayer.node.disk.stores import Needs, Stores
 from gpulayer.runtime.checkpoints.store import CheckpointStore
 from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
@@ -55,3 +57,11 @@ def test_only_the_chosen_kind_goes(stores, files, kind):
 @pytest.mark.parametrize("needed", [None, Needed(required=frozenset({"a" * 64}))], ids=["no answer", "required"])
 def test_a_partial_download_stays_unless_the_leader_has_said_that_nothing_needs_it(stores, files, needed):
     assert victims(stores, "weights", needed) == []
+
+
+def test_the_record_of_a_prune_names_the_owner_that_an_old_sandbox_lacks(stores):
+    (stores.sandboxes.root / "j-a.0.1/work").mkdir(parents=True)
+    job = EndedJob(id="j-a", name="a", owner="ann", user=None, result="failed", ended_at_utc=1.0, reuse=None)
+    pruned_jobs.add(stores.sandboxes, [job])
+    [sandbox], _ = stores.survey_sandboxes(live=())
+    assert sandbox.user == "ann"

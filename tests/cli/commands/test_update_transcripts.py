@@ -217,7 +217,7 @@ def test_prune_says_what_happens_to_the_files(shell):
         }
 
     def prunes(*jobs, **more):
-        return {"POST /prune": {"details": list(jobs)} | more}
+        return {"POST /prune": {"details": list(jobs), "staying": []} | more}
 
     three = prunes(job("a", "bob", 1024, node="gpu2"), job("b", left=1024), job("c", left=2048))
     for options in ("", "--dry-run", "--free --dry-run", "--free"):
