@@ -5,27 +5,30 @@ from __future__ import annotations
 import json
 import os
 import stat
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
 from gpulayer.client import calls, origin, recorded_variables, run_code, submitted_code
+from gpulayer.client.earlier_code import code_in, snapshot_in
 from gpulayer.client.linked_record import with_linked_record
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.run_again import Earlier, earlier_of
 from gpulayer.client.run_code import Prepared
 from gpulayer.client.transport import Transport
 from gpulayer.files.jobs.code_guard import has_changed_while_jobs_ran, judged_changes
-from gpulayer.files.jobs.code_record import FOUND, MISSING, Record, Unknown, blob_id, changed_files, id_in
-from gpulayer.files.jobs.project import NO_OPTIONS, parents_of
+from gpulayer.files.jobs.code_record import MISSING, OUTPUT, Examiner, Record, Unknown, blob_id, changed_files, id_in
+from gpulayer.files.jobs.project import NO_OPTIONS, OUTPUTS, is_among_outputs, parents_of
 from gpulayer.files.snapshots.git_directory import reset_to
 from gpulayer.files.snapshots.git_program import GitFailed, run_git
 from gpulayer.files.snapshots.making import remove_snapshot
 from gpulayer.files.snapshots.manifest import Manifest, read_manifest, stamp_of, write_manifest
-from gpulayer.model.errors import Refused, escaped
-from gpulayer.model.jobs.code import changed_text
+from gpulayer.files.snapshots.plan import is_weights
+from gpulayer.model.errors import NotFound, Refused, escaped
+from gpulayer.model.jobs.code import Code, changed_text, is_source
+from gpulayer.model.jobs.job_end import NOT_YET_UTC
 from gpulayer.model.jobs.repeated_variables import repeated
 
 if TYPE_CHECKING:
@@ -61,6 +64,7 @@ def _release(transport: Transport, job: str, on_note: Callable[[str], None]) -> 
     earlier = earlier_of(transport, status)
     if code["snapshot"]:
         raise _refusal(earlier, "a snapshot has no copy of a script outside the project")
+    _require_ended_predecessors(transport, earlier, code["project"])
     origin.require_linux()
     if (recorded := recorded_variables.read(earlier.id)) is None:
         raise _refusal(earlier, f"its variables are not in {recorded_variables.directory()}")
@@ -69,7 +73,9 @@ def _release(transport: Transport, job: str, on_note: Callable[[str], None]) -> 
         raise _refusal(earlier, f"credentials are not recorded, and this shell lacks {changed_text(missing)}")
     nodes = origin.find_nodes(transport, earlier.spec, variables)
     writing_utc = (span[0], span[1]) if (span := status.get("writing_utc")) else None
-    prepared = with_linked_record(_in_snapshot(earlier, code["guard"], writing_utc, variables))
+    prepared = with_linked_record(
+        _in_snapshot(earlier, code["guard"], status["submitted_at_utc"], writing_utc, variables)
+    )
     spec = prepared.spec
 
     def send(given: Mapping[str, object]) -> Any:
@@ -81,48 +87,113 @@ def _release(transport: Transport, job: str, on_note: Callable[[str], None]) -> 
     return response
 
 
+def _require_ended_predecessors(transport: Transport, earlier: Earlier, project: str) -> None:
+    """A snapshot would miss what they have yet to write to the project's files. Raises Refused."""
+    for id in earlier.spec.dependencies:
+        with suppress(NotFound):  # it has been pruned
+            status = transport.call(calls.find_job(id))
+            code = code_in(status)
+            if status["ended_at_utc"] or code is None or code.project != project or snapshot_in(status):
+                continue
+            message = f"{earlier.spec.name} cannot run as submitted yet: {status['name']} may still write its inputs"
+            if status["held_for"]:
+                raise Refused(message, hint=f"release that job first; see gpulayer job status {id}")
+            raise Refused(message, hint=f"repeat this after gpulayer job wait {id}")
+
+
 def _in_snapshot(
-    earlier: Earlier, guard: str | None, writing_utc: tuple[float, float] | None, variables: Mapping[str, str]
+    earlier: Earlier,
+    guard: str | None,
+    submitted_at_utc: float,
+    writing_utc: tuple[float, float] | None,
+    variables: Mapping[str, str],
 ) -> Prepared:
     assert earlier.code is not None
     # In the project, the job would have resumed from these saves.
     saves = os.path.realpath(os.path.join(earlier.spec.workdir or "", earlier.checkpoint or ""))
     has_saves = earlier.checkpoint is not None and saves.startswith(f"{earlier.code.project}/") and os.path.isdir(saves)
     options = NO_OPTIONS._replace(copied_outputs=(saves,) if has_saves else ())
-    prepared = run_code.in_snapshot(earlier.spec, variables, earlier.checkpoint, options)
-    if guard is None:
-        return prepared  # it was to run today's code
+    prepared = run_code.in_snapshot(earlier.spec, variables, earlier.checkpoint, options, is_release=True)
     code = prepared.record.code
     assert code.snapshot is not None
+    snapshot = code.snapshot.directory
     try:
-        if (listing := submitted_code.read(guard)) is None or code.project != earlier.code.project:
-            raise Unknown("its sources are not stored on this machine")
-        notes = _restore(Record(earlier.code, json.loads(listing), writing_utc), code.snapshot.directory, variables)
+        manifest = read_manifest(snapshot)._replace(foreign_utc=_foreign_utc(submitted_at_utc, writing_utc))
+        foreign = _written_by_others(code, snapshot, manifest, variables)
+        left: list[str] = []
+        if guard is not None:  # otherwise it was to run today's code
+            if (listing := submitted_code.read(guard)) is None or code.project != earlier.code.project:
+                raise Unknown("its sources are not stored on this machine")
+            submitted = Record(earlier.code, json.loads(listing), writing_utc)
+            left = _restore(submitted, snapshot, manifest, variables)
+            # A recorded file is an input. Only weights that cannot be put back may be another experiment's.
+            inputs = {path for path, each in submitted.fingerprints.items() if each != OUTPUT}
+            foreign -= inputs - {path for path in left if is_weights(path)}
+            code = replace(code, commit=earlier.code.commit, changes=earlier.code.changes)
+        _remove(foreign, snapshot, manifest)
+        write_manifest(snapshot, manifest)
     except (Unknown, OSError, ValueError) as error:
-        remove_snapshot(code.snapshot.directory)
+        remove_snapshot(snapshot)
         raise _refusal(earlier, str(error)) from None
-    code = replace(code, commit=earlier.code.commit, changes=earlier.code.changes)
-    return prepared._replace(record=prepared.record._replace(code=code), notes=[*prepared.notes, *notes])
+    notes = list(prepared.notes)
+    if kept := [path for path in left if path not in foreign]:
+        notes.append(f"note: it has today's version of {changed_text(kept)}")
+    if foreign:
+        notes.append(
+            f"note: it starts without {changed_text(sorted(foreign))}, which others have written since its submit"
+        )
+    if manifest.left_out:
+        notes.append(
+            f"note: it starts without {changed_text(list(manifest.left_out))}, apart from what it gets by --after"
+        )
+    return prepared._replace(record=prepared.record._replace(code=code), notes=notes)
 
 
-def _restore(submitted: Record, snapshot: str, variables: Mapping[str, str]) -> list[str]:
-    """Return notes for the user. Raises Unknown and OSError."""
-    manifest = read_manifest(snapshot)
+def _foreign_utc(submitted_at_utc: float, writing_utc: tuple[float, float] | None) -> tuple[tuple[float, float], ...]:
+    """Return the times since the submit in which neither the job nor one that it runs after has run."""
+    from_utc, until_utc = writing_utc or (0.0, 0.0)
+    return (submitted_at_utc, from_utc), (max(submitted_at_utc, until_utc), NOT_YET_UTC)
+
+
+def _written_by_others(code: Code, snapshot: str, manifest: Manifest, variables: Mapping[str, str]) -> set[str]:
+    """Return the copies that may be another experiment's, from which a program may resume. Raises Unknown, OSError."""
+    tracked = Examiner(code.project, variables).tracked() if code.basis == "git" else {}
+    found = set()
+    for path in manifest.files.keys() - tracked.keys():
+        is_by_a_person = is_source(path) or os.path.basename(path).startswith(".") or path.endswith(".env")
+        if is_by_a_person and not is_among_outputs(path, OUTPUTS):
+            continue
+        if manifest.is_foreign(os.path.getmtime(f"{snapshot}/{path}")):
+            found.add(path)
+    return found
+
+
+def _remove(paths: Collection[str], snapshot: str, manifest: Manifest) -> None:
+    """Updates `manifest`."""
+    for path in paths:
+        os.unlink(f"{snapshot}/{path}")
+        del manifest.files[path]
+    # A program would take an empty out/checkpoint-900/ for a save, but it may expect out/ to exist.
+    for directory in sorted({parent for path in paths for parent in parents_of(path)[1:]}, reverse=True):
+        with suppress(OSError):  # it has a file that stays
+            os.rmdir(f"{snapshot}/{directory}")
+            manifest.directories.remove(directory)
+
+
+def _restore(submitted: Record, snapshot: str, manifest: Manifest, variables: Mapping[str, str]) -> list[str]:
+    """Return the changed files that keep today's version. Updates `manifest`. Raises Unknown and OSError."""
     changed = changed_files(submitted, variables)
-    holding, doubtful = judged_changes(submitted, changed, variables)
+    holding = judged_changes(submitted, changed, variables).holding
     if lost := [path for path in holding if not _put_back(submitted, path, snapshot, manifest)]:
         raise Unknown(f"a snapshot cannot have the submitted version of {changed_text(lost)}")
-    left = list(doubtful)
-    for path in sorted(set(changed).difference(holding, doubtful)):
-        if submitted.fingerprints.get(path, "").startswith(FOUND):
-            continue
+    left = []
+    for path in sorted(set(changed).difference(holding)):
         # The job needs what an earlier one has written.
         if has_changed_while_jobs_ran(submitted, path) or not _put_back(submitted, path, snapshot, manifest):
             left.append(path)
-    write_manifest(snapshot, manifest)
     if submitted.code.commit is not None:
         reset_to(snapshot, submitted.code.commit)
-    return [f"note: it has today's version of {changed_text(left)}"] if left else []
+    return left
 
 
 def _put_back(submitted: Record, path: str, snapshot: str, manifest: Manifest) -> bool:

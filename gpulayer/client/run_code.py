@@ -65,10 +65,11 @@ def in_snapshot(
     options: Sharing = NO_OPTIONS,
     *,
     continues: str | None = None,
+    is_release: bool = False,
 ) -> Prepared:
     """Make a snapshot of the project around the job's directory. Raises GpulayerError.
 
-    `continues` is the snapshot of the job that it resumes.
+    `continues` is the snapshot of the job that it resumes. A release gets no advice on the options of `run`.
     """
     from gpulayer.client.run_sharing import planned, resume_notes
     from gpulayer.client.snapshot_notes import plan_notes
@@ -93,8 +94,9 @@ def in_snapshot(
         raise _failure(error) from None
     code = with_untracked_copies(code, original.record.fingerprints, snapshot, manifest)
     notes = [*original.notes, _place_note(snapshot, manifest)]
-    notes += plan_notes(plan, has_earlier_jobs=bool(spec.dependencies))
-    if continues is None:
+    if not is_release:
+        notes += plan_notes(plan, has_earlier_jobs=bool(spec.dependencies))
+    if continues is None and not is_release:
         notes += resume_notes(spec, project.root, plan)
     if cause is not None:
         notes.append(escaped(f"warning: {cause}, so later edits may reach the job; its status will then say so"))
@@ -191,6 +193,7 @@ def _repeated(spec: JobSpec, variables: Mapping[str, str], code: Code, earlier: 
     from gpulayer.files.snapshots.named_files import add_named_files
 
     manifest = read_manifest(earlier)._replace(role="sweep" if has_independent_tasks(spec) else "job")
+    manifest = manifest._replace(foreign_utc=())  # a rerun may follow later runs of the earlier jobs
     copies: list[str] = []
     if not manifest.is_private:
         manifest, copies = without_guesses(manifest, planned(spec, variables, None, manifest.options)[1])

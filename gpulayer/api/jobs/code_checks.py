@@ -18,7 +18,7 @@ from gpulayer.api.http.operations import BINARY, operation
 from gpulayer.api.http.request_context import body_of, node_of
 from gpulayer.api.weights.weight_sets import ask
 from gpulayer.core.cluster.commands import ReportCode
-from gpulayer.core.cluster.jobs.start_holds import is_watched, writing_utc
+from gpulayer.core.cluster.jobs.start_holds import can_move, is_watched, writing_utc
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.code import Code, changed_text
 from gpulayer.model.jobs.job import JobSpec
@@ -72,14 +72,18 @@ async def held_jobs_notes(node: NodeFacade, spec: JobSpec, owner: str) -> list[s
     with trio.move_on_after(_SUBMIT_SECONDS_MAX):
         for group in _groups(node, unheld)[:_GROUPS_AT_SUBMIT_MAX]:
             await _compare(node, group)
-    names = [job.name for job in of_project() if job.start_hold is not None and job.start_hold.cause == "code"]
-    if not names:
+    held = [job for job in of_project() if job.start_hold is not None and job.start_hold.cause == "code"]
+    if not held:
         return []
+    names = [job.name for job in held]
     which = names[0] if len(names) == 1 else "'*'"
-    return [
-        f"held, because the code has changed since their submit: {changed_text(names)}",
-        f"`gpulayer job release --as-submitted {which}` runs the submitted code, and without that option today's",
-    ]
+    if all(map(can_move, held)):
+        advice = (
+            f"`gpulayer job release --as-submitted {which}` runs the submitted code, and without that option today's"
+        )
+    else:
+        advice = f"`gpulayer job status {names[0]}` says how to release one"
+    return [f"held, because the code has changed since their submit: {changed_text(names)}", advice]
 
 
 def _key(spec: JobSpec) -> tuple[object, ...]:

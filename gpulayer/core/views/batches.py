@@ -8,6 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.checkpoints.checkpoints import is_stranded
+from gpulayer.core.cluster.jobs.start_holds import can_move
 from gpulayer.core.cluster.scheduling import gpu_budgets
 from gpulayer.core.cluster.scheduling.notebook_budgets import hint_without_budget
 from gpulayer.model import ranges
@@ -116,7 +117,7 @@ def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
         case "by_user":
             return HELD_BY_USER
     if job.start_hold is not None:
-        return held_at_start(job.start_hold)
+        return held_at_start(job.start_hold, can_move=can_move(job))
     if job.spent_budget is not None and not replica.attempts:
         return reason_of_budget(job)
     if job.begin_utc:

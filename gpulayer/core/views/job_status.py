@@ -18,6 +18,7 @@ from types import MappingProxyType
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.jobs.shared_directory import overlaps_with_retries
+from gpulayer.core.cluster.jobs.start_holds import can_move
 from gpulayer.core.serving.llama_conda import conda_build_in
 from gpulayer.core.views.away_nodes import with_node_warning
 from gpulayer.core.views.batches import (
@@ -263,7 +264,8 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
         return job.stopping.reason
     if state == "running":
         # These are about the further tasks of an array.
-        return reason_of_budget(job) if job.start_hold is None else held_at_start(job.start_hold)
+        hold = job.start_hold
+        return reason_of_budget(job) if hold is None else held_at_start(hold, can_move=can_move(job))
     if state == "stopping":
         return _reason_of_sync(replicas)
     if state == "parked":

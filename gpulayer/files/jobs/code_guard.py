@@ -56,7 +56,7 @@ _PROGRAMS_READ_MAX = 1000
 _CLOCKS_APART_SECONDS = 2.0
 
 _TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl")
-_SETTINGS = r"config|confs?(?![a-z])|cfg|param|setting|option|prompt(?!s\.)"
+_SETTINGS = r"config|confs?(?![a-z])|cfg|param|setting|option|prompt(?!s\.)|(?:^|/)\.env$"
 # Jobs write best_params.json and tokenizer_config.json.
 _NO_SETTINGS = r"best|tokenizer"
 _GENERATED = r"^(?:[^/]+/)*(?:gen|generated|build|cache|tmp)/"
@@ -234,6 +234,8 @@ def _is_known_input(path: str, named: Collection[str]) -> bool:
 
 def _is_configuration(root: str, path: str) -> bool:
     directory, name = os.path.split(path)
+    if name == ".env":  # not `is_code`, since it may have secrets, of which a submit must store nothing
+        return True
     if not is_code(path) or path.startswith(".") or is_among_outputs(path, OUTPUTS):
         return False
     if re.search(_RESULTS, name.lower()) and not _is_settings(path):

@@ -47,6 +47,11 @@ class Manifest(NamedTuple):
     """What the options of `run` have declared. A job that repeats or follows this one gets them too."""
     copied_for: Mapping[str, str] = MappingProxyType({})
     """The untracked files and directories of outputs, each with the directory in the command that has brought it."""
+    foreign_utc: tuple[tuple[float, float], ...] = ()
+    """After `job release --as-submitted`: the times since the submit in which only others wrote to the project."""
+
+    def is_foreign(self, written_at_utc: float) -> bool:
+        return any(from_utc < written_at_utc < until_utc for from_utc, until_utc in self.foreign_utc)
 
 
 def stamp_of(found: os.stat_result) -> str:
@@ -72,6 +77,7 @@ def read_manifest(snapshot: str) -> Manifest:
             inherited=dict(content.get("inherited", {})),
             options=convert([*content.get("options", (True, (), ()))[1:], content.get("copied_outputs", ())], Sharing),
             copied_for=dict(content.get("copied_for", {})),
+            foreign_utc=convert(content.get("foreign_utc", ()), tuple[tuple[float, float], ...]),
         )
     except ValueError, LookupError, TypeError, ValidationError:
         raise OSError(0, "the file is damaged", path) from None

@@ -95,6 +95,7 @@ def take_outputs(
         latest = {}
         if (since_utc := wanted.project_outputs_since_utc) is not None:
             found = _outputs_in_project(project, manifest, since_utc, awaited_end_utc or since_utc)
+            found = (output for output in found if not manifest.is_foreign(output.written_at_utc))
             latest = {output.path: output for output in islice(found, ENTRIES_MAX + 1)}
             data_bytes = sum(each.size for each in latest.values() if not is_weights(each.path))
             if len(latest) > ENTRIES_MAX or data_bytes > COPIED_BYTES_MAX:

@@ -48,14 +48,16 @@ def held_for_owner(owner: str) -> Reason:
 
 _AS_SUBMITTED = "`gpulayer job release --as-submitted JOB` runs the submitted code in a snapshot"
 _START_HOLD_HINTS = {
-    "code": f"to lift the hold, undo the edit; or `gpulayer job release JOB` runs today's code; or {_AS_SUBMITTED}",
+    "code": "to lift the hold, undo the edit; or `gpulayer job release JOB` runs today's code",
     "weights": "cancel it, and submit it with --snapshot; or `gpulayer job release JOB` lets the tasks go on",
     "predecessor": f"{_AS_SUBMITTED} with those outputs",
 }
 
 
-def held_at_start(hold: StartHold) -> Reason:
-    return HELD.reason(hold.text, hint=_START_HOLD_HINTS[hold.cause])
+def held_at_start(hold: StartHold, *, can_move: bool) -> Reason:
+    """`can_move` means that the job can still move to a snapshot."""
+    hint = _START_HOLD_HINTS[hold.cause]
+    return HELD.reason(hold.text, hint=f"{hint}; or {_AS_SUBMITTED}" if can_move and hold.cause == "code" else hint)
 
 
 HELD_BY_USER = HELD.reason("held by a user", hint="`gpulayer job release JOB` returns it to the queue")

@@ -41,8 +41,9 @@ def test_three_rates_queued_by_editing_one_file_give_three_results(project, in_g
     if in_git:
         commit(project.directory, {})
     assert "  held: its code has changed since the submit: conf.py" in project.cli("job", "list")[1].decode()
-    assert follow_hint(project, errors, "note: `")[0] == 0
     project.go()
+    ended(project, after[1])
+    assert follow_hint(project, errors, "note: `")[0] == 0
 
     statuses = [ended(project, job)[0] for job in jobs]
     assert [Path(each["workdir"], "result").read_text() for each in statuses] == ["first", "second", "third"]
@@ -57,6 +58,7 @@ def test_a_retry_is_held_at_its_start_and_goes_on_when_the_edit_is_undone(projec
     write(project.directory, {"job.sh": script})
     job = project.queue("--retries", "1", "sh", "job.sh")
     wait_held(project, job)
+    assert "would lose its progress" in project.cli("job", "release", "--as-submitted", job)[2]
     write(project.directory, {"job.sh": script})
     assert ended(project, job)[0]["warnings"] == []
 
@@ -65,6 +67,9 @@ def test_a_sweep_stops_at_an_edit_and_a_release_runs_todays_code(project):
     write(project.directory, {"a.sh": "echo >> a.sh\n"})
     job = project.queue("--completions", "3", "--parallelism", "1", "sh", "a.sh")
     wait_held(project, job)
+    assert b"--as-submitted" not in project.cli("job", "status", job)[1] + project.cli("job", "events", job)[1]
+    errors = project.run("true")[2]
+    assert ("held, because" in errors, "--as-submitted" in errors) == (True, False)
     assert "have already run in the project" in project.cli("job", "release", "--as-submitted", job)[2]
     assert project.cli("job", "release", job)[0] == 0
     assert "the code has changed since the submit: a.sh (tasks 1-2)" in ended(project, job)[1]
@@ -174,15 +179,17 @@ def test_a_pattern_lifts_no_hold_of_a_person_and_current_code_is_never_held(proj
 @pytest.mark.full
 def test_a_waiting_run_reports_its_hold_and_its_follower_moves_with_it(project):
     commit(project.directory, FILES | {".gitignore": "result\n", "result": "old"})
-    waiting = project.start("run", *blocker(project), "--name", "fit", PYTHON, "-B", "train.py")
+    after = blocker(project)
+    waiting = project.start("run", *after, "--name", "fit", PYTHON, "-B", "train.py")
     wait_for(lambda: project.cli("job", "status", "fit")[0] == 0)
     follower = project.queue("--after", "fit", "--current-code", "cp", "result", "seen")
     (project.directory / "conf.py").unlink()
     assert any(b"its code has changed" in line for line in waiting.stderr)
     assert re.search(b"lift the hold.*job release --as-submitted fit", next(waiting.stderr))
+    project.go()
+    ended(project, after[1])
     code, _, errors = project.cli("job", "release", "--as-submitted", "fit")
     assert code == 0, errors
-    project.go()
     assert (waiting.stdout.read(), waiting.wait()) == (b"first\n", 0)
     assert Path(ended(project, follower)[0]["workdir"], "seen").read_text() == "first"
     assert (project.directory / "result").read_text() == "old"
@@ -247,3 +254,120 @@ def test_an_attached_run_that_is_held_at_its_very_start_keeps_its_input(project)
     wait_held(project, "reader")
     write(project.directory, {"a.sh": "cat"})
     assert (waiting.stdout.read(), waiting.wait()) == (b"abc\n", 0), waiting.stderr.read()
+
+
+RESUMING = """
+import conf, glob, os
+print(conf.LR, "from", [open(path).read() for path in sorted(glob.glob("out/**/*.pt", recursive=True))])
+os.makedirs(f"out/{conf.LR}", exist_ok=True)
+open(f"out/{conf.LR}/last.pt", "w").write(conf.LR)
+"""
+
+
+@pytest.mark.parametrize(
+    "declaration", ["", pytest.param("[tool.gpulayer]\noutputs = ['out']", marks=pytest.mark.full)]
+)
+def test_a_release_waits_for_its_predecessor_and_gets_no_results_of_another_experiment(project, declaration):
+    files = {"train.py": RESUMING, ".gitignore": "out/", "pyproject.toml": declaration, "vocab.json": "old"}
+    commit(project.directory, FILES | files)
+    script = f"{UNTIL_GO}; mkdir out; printf base > out/base.pt; printf new > vocab.json"
+    prep = project.queue("--current-code", "sh", "-c", script)
+    first = project.queue("--after", prep, PYTHON, "-B", "train.py")
+    write(project.directory, {"conf.py": "LR = 'second'"})
+    second = project.queue("--after", prep, PYTHON, "-B", "train.py")
+    code, _, refusal = project.cli("job", "release", "--as-submitted", first)
+    assert code != 0
+    project.go()
+    assert follow_hint(project, refusal, "repeat this after ")[0] == 0
+    ended(project, second)
+
+    code, _, errors = project.cli("job", "release", "--as-submitted", first)
+    assert (code, "it starts without out/" in errors, "gpulayer run" in errors) == (0, True, False), errors
+    status = ended(project, first)[0]
+    assert b"first from ['base']\n" in project.cli("job", "logs", first)[1]
+    assert Path(status["workdir"], "vocab.json").read_text() == "new"
+    assert not Path(status["workdir"], "out/second").exists()
+    assert status["warnings"] == []
+
+
+@pytest.mark.full
+def test_a_release_gets_no_results_from_while_its_predecessor_waited(project):
+    commit(project.directory, FILES | {"train.py": RESUMING, ".gitignore": "out/"})
+    prep = project.queue("--current-code", "--begin", "+1h", "true")
+    first = project.queue("--after-any", prep, PYTHON, "-B", "train.py")
+    write(project.directory, {"conf.py": "LR = 'second'"})
+    assert project.run(PYTHON, "-B", "train.py")[0] == 0
+    wait_held(project, first)
+    project.cli("job", "cancel", prep)
+    project.cli("job", "wait", prep)
+    assert project.cli("job", "release", "--as-submitted", first)[0] == 0
+    ended(project, first)
+    assert b"first from []\n" in project.cli("job", "logs", first)[1]
+
+
+@pytest.mark.full
+def test_a_release_does_not_resume_from_the_weights_of_a_later_job(project):
+    commit(project.directory, FILES | {"train.py": RESUMING, ".gitignore": "out/\n.env", "note.txt": ""})
+    before = project.queue("--current-code", "sh", "-c", UNTIL_GO)
+    first = project.queue("--after", before, PYTHON, "-B", "train.py")
+    write(project.directory, {"conf.py": "LR = 'second'"})
+    wait_held(project, first)
+    project.go()
+    ended(project, before)
+    write(project.directory, {".env": "A=1", "note.txt": ""})
+    assert project.run(PYTHON, "-B", "train.py")[0] == 0
+    assert project.cli("job", "release", "--as-submitted", first)[0] == 0
+    workdir = Path(ended(project, first)[0]["workdir"])
+    assert b"first from []\n" in project.cli("job", "logs", first)[1]
+    assert [(workdir / name).exists() for name in (".env", "note.txt")] == [True, True]
+
+
+@pytest.mark.full
+def test_a_preempted_job_is_not_restarted_from_zero(project):
+    script = f"test -e out/last.pt && exit; mkdir out; touch out/last.pt; {UNTIL_GO}; exit 1\n"
+    write(project.directory, {"pyproject.toml": "[tool.gpulayer]\noutputs = ['out']", "c.sh": script})
+    job = project.queue("--gpus", "2", "--preemptible", "sh", "c.sh")
+    wait_for((project.directory / "out/last.pt").exists)
+    write(project.directory, {"c.sh": f"{script}# edit"})
+    assert project.run("--gpus", "2", "--priority", "90", "true")[0] == 0
+    wait_held(project, job)
+    assert b"--as-submitted" not in project.cli("job", "status", job)[1]
+    refusal = project.cli("job", "release", "--as-submitted", job)[2]
+    assert follow_hint(project, refusal, "run today's code with ")[0] == 0
+    ended(project, job)
+
+
+@pytest.mark.full
+def test_a_job_that_has_run_takes_its_checkpoint_to_the_snapshot(project):
+    write(project.directory, {"job.sh": "test -e ck/step && exit; echo 1 > ck/step; echo '# edit' >> job.sh; exit 1\n"})
+    job = project.queue("--retries", "1", "--checkpoint", "ck", "sh", "job.sh")
+    wait_held(project, job)
+    assert follow_hint(project, project.cli("job", "status", job)[1].decode(), "today's code; or ")[0] == 0
+    ended(project, job)
+
+
+@pytest.mark.full
+def test_a_job_that_is_held_at_its_very_start_can_run_as_submitted(project):
+    write(project.directory, {"a.sh": "echo old"})
+    editor = project.queue("sh", "-c", f"{UNTIL_GO}; sed -i s/old/new/ a.sh")
+    job = project.queue("--after", editor, "sh", "a.sh")
+    project.go()
+    wait_held(project, job)
+    assert b"--as-submitted" in project.cli("job", "events", job)[1]
+    assert follow_hint(project, project.cli("job", "status", job)[1].decode(), "today's code; or ")[0] == 0
+    ended(project, job)
+    assert b"old\n" in project.cli("job", "logs", job)[1]
+
+
+def test_a_tracked_env_file_holds_a_job_and_is_not_stored(project):
+    commit(project.directory, {".env": "TOKEN=committed"})
+    write(project.directory, {".env": "TOKEN=private"})
+    after = blocker(project)
+    job = project.queue(*after, "true")
+    write(project.directory, {".env": "TOKEN=other"})
+    project.go()
+    assert project.daemon.wait_job(job, lambda status: status["held_for"] or status["ended_at_utc"])["held_for"]
+    ended(project, after[1])
+    assert "submitted version of .env" in project.cli("job", "release", "--as-submitted", job)[2]
+    write(project.directory, {".env": "TOKEN=private"})
+    ended(project, job)

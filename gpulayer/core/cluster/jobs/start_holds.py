@@ -56,7 +56,7 @@ def writing_utc(state: ClusterState, job: Job, *, starting: int = 0) -> tuple[fl
 def held(state: ClusterState, job: Job, hold: StartHold) -> tuple[Job, tuple[Event, ...]]:
     is_news = job.start_hold is None or job.start_hold.cause != hold.cause
     job = replace(job, start_hold=hold, claims=(), reservation=None)
-    reason = held_at_start(hold)
+    reason = held_at_start(hold, can_move=can_move(job))
     text = f"{job.name} is held: {hold.text}; {reason.hint.replace('JOB', job.name)}"
     return job, (event_of(state, "job.needs_release", text, job=job.id),) if is_news else ()
 
@@ -100,10 +100,26 @@ def release_start(state: ClusterState, command: ReleaseStart) -> Applied:
 
 def obstacle_to_snapshot(job: Job) -> str:
     """Return why a job cannot move to a snapshot, or an empty string."""
-    if job.tasks is not None and job.attempts > _unstarted_attempts(job):
-        return f"tasks of {job.name} have already run in the project, and a sweep has only one directory"
+    if progress := _progress_in_project(job):
+        return progress
     if any(replica.instances or replica.outcome for replica in job.replicas):
         return f"{job.name} has started"
+    return ""
+
+
+def can_move(job: Job) -> bool:
+    """Return whether to offer --as-submitted for a held job."""
+    return job.spec.snapshot is None and not _progress_in_project(job)
+
+
+def _progress_in_project(job: Job) -> str:
+    if job.attempts <= _unstarted_attempts(job):
+        return ""
+    if job.tasks is not None:
+        return f"tasks of {job.name} have already run in the project, and a sweep has only one directory"
+    # Only --checkpoint says which of the project's files are its own.
+    if job.spec.origin is not None and job.spec.origin.checkpoint is None:
+        return f"{job.name} has already run in the project without --checkpoint, so it would lose its progress"
     return ""
 
 
