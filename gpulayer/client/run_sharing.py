@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
@@ -72,7 +73,16 @@ def resume_notes(spec: JobSpec, root: str, plan: Plan) -> Iterator[str]:
     # A project that declares its outputs means the other directories to be copied.
     if not plan.outputs and (copied := _outputs_around(plan.with_untracked, OUTPUTS, root, spec)):
         text = f"it starts with copies of the files in {changed_text(copied)}, and a program may resume from them"
-        yield escaped(f"warning: {text}; to start without them, give gpulayer run: {_options('--outputs', copied)}")
+        advice = f"{_declaration(copied, root, spec)}; or give gpulayer run: {_options('--outputs', copied)}"
+        yield escaped(f"warning: {text}; to start without them, {advice}")
+
+
+def _declaration(outputs: Sequence[str], root: str, spec: JobSpec) -> str:
+    """Unlike an option, it also works for `job rerun`. Its paths count from the directory of its file."""
+    directory = os.path.realpath(spec.workdir or "")
+    file = settings_of(project_of(directory), directory).path or f"{root}/pyproject.toml"
+    paths = [f"/{os.path.relpath(f'{directory}/{path}', os.path.dirname(file))}" for path in outputs[:_ADVISED_MAX]]
+    return f"add outputs = {json.dumps(paths, ensure_ascii=False)} to [tool.gpulayer] in {file}"
 
 
 def _outputs_around(paths: Iterable[str], patterns: Sequence[str], root: str, spec: JobSpec) -> list[str]:

@@ -9,7 +9,7 @@ import subprocess
 import pytest
 
 import gpulayer as gl
-from tests.integration.run.repository import PYTHON, blocker, commit, ended, git, write
+from tests.integration.run.repository import PYTHON, blocker, commit, declare_as_advised, ended, git, write
 
 pytestmark = pytest.mark.shared_daemon
 
@@ -115,11 +115,14 @@ def test_a_job_in_the_project_is_repeated_with_another_command_in_a_snapshot(pro
     write(project.directory, {"notes.txt": ""})
     assert project.run("--name", "plain", "sh", "train.sh", "first")[0] == 0
     code, _, errors = project.cli("job", "rerun", "plain", "--", "sh", f"{project.directory}/train.sh", "second")
-    assert (code, "warning" in errors) == (0, False), errors
+    assert (code, "a program may resume from them" in errors) == (0, True), errors
     assert [project.cli("job", "cp", f"{job}:out/w", "-")[1] for job in ("plain", "plain-rerun")] == [
         b"first\n",
         b"second\n",
     ]
+    declare_as_advised(errors)
+    code, _, errors = project.cli("job", "rerun", "plain", "--", "sh", "-c", "test ! -e ou?/w")
+    assert (code, "may resume" in errors) == (0, False), errors
 
 
 def test_a_new_command_gets_the_files_that_it_names_and_the_frozen_code_lacks(project, trial):

@@ -17,7 +17,7 @@ def test_each_submit_names_undeclared_copies_and_its_advice_works(project):
         _, output, errors = project.run("--snapshot", "sh", "train.sh")
         assert (output, (project.directory / "results.csv").read_text()) == (b"old", "")
         assert "(--link shares a table or a cache): out/, results.csv\n" in errors
-        assert "may resume from them; to start without them, give gpulayer run: --outputs out\n" in errors
+        assert "pyproject.toml; or give gpulayer run: --outputs out\n" in errors
 
     _, output, errors = project.run("--outputs", "out", "--link", "results.csv", "sh", "train.sh")
     assert (output, (project.directory / "results.csv").read_text()) == (b"", "1\n")
