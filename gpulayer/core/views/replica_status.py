@@ -43,6 +43,7 @@ from gpulayer.model.reasons.commands import CANCELLED, RESTART_REQUESTED
 from gpulayer.model.reasons.containers import PULLING
 from gpulayer.model.reasons.engines import BUILD_REPLACED
 from gpulayer.model.reasons.exits import EXIT_NONZERO, EXIT_ZERO, INTERRUPTED, OUT_OF_MEMORY, SIGNAL, SUPERVISOR_KILLED
+from gpulayer.model.reasons.files import DISK_FULL
 from gpulayer.model.reasons.gpus import DEVICE_UNHEALTHY, GPU_BROKEN, gpu_shared
 from gpulayer.model.reasons.health import NOT_LISTENING, UNHEALTHY, crash_looping
 from gpulayer.model.reasons.nodes import (
@@ -285,6 +286,8 @@ def _crash_loop(job: Job, assignment: Assignment, status: ReplicaStatus, now_utc
     if runs < (1 if was_moved else CRASH_LOOP_RUNS) or is_steady:
         return None
     name = f"{job.name}.{status.attempt.replica.index}"
+    if DISK_FULL.matches(status.reason):
+        return replace(crash_looping(name, short_runs=runs, last=status.reason), hint=DISK_FULL.hint)
     loop = with_hint(crash_looping(name, short_runs=runs, last=why_restarted(status)), job.name)
     hint = loop.hint
     if job.spec.kind == "service" and not job.spec.has_groups:

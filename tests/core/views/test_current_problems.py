@@ -215,3 +215,9 @@ def test_a_stateful_service_without_a_place_shows_why_also_in_an_update(fields, 
 
     found = job_problems(state, sketch.table(sketch.seen("a")), {}, view, sketch.NOW)
     assert [why.text in each.text and why.hint in each.hint for each in found] == [True] * is_listed
+
+
+def test_a_crash_loop_on_a_full_disk_does_not_blame_the_program():
+    lab = Lab(SERVICE)
+    lab.says("backing_off", "disk_full", 3)
+    assert lab.view(lab.job()).crash_loop.hint == "free space in the node's data directory"
