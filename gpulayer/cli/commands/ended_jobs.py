@@ -235,8 +235,8 @@ def job_prune(
         Also delete their files and snapshots, and those of jobs that are no longer listed. Takes only your own jobs,
         unless you give ids or --owner.
     node
-        Only the jobs' files on this node. The jobs stay listed, and snapshots stay. With the id of a live service, its
-        earlier directories that are not needed. Needs --free or --dry-run.
+        Only the files on this node; jobs and snapshots stay. Also takes a live service's id, for its unneeded
+        directories. Needs --free or --dry-run.
     dry_run
         List the jobs without removing them. With --free, also list each snapshot with its size.
     """

@@ -200,7 +200,7 @@ def test_an_unused_cache_of_a_job_goes_when_room_is_short_and_one_in_use_stays(s
 
 @pytest.mark.root
 @pytest.mark.full
-def test_kept_results_have_a_limit_and_the_advice_releases_them(small_disks):
+def test_kept_results_have_a_limit_and_do_not_go_for_another_program(small_disks):
     node = small_disks()[1]
     ann = client_of(node, "ann")
     model, large = result(ann, "model", 40), result(ann, "large", 20)
@@ -213,7 +213,7 @@ def test_kept_results_have_a_limit_and_the_advice_releases_them(small_disks):
     waiting = node.cli("submit", "--detach", "--begin", "+2s", "--", "true").stdout.strip()
     follow_advice(node, refusal_of(node, waiting))
     assert node.wait_ended(waiting)["state"] == "succeeded"
-    assert (has_files(node, model), has_files(node, large)) == (False, True)
+    assert (has_files(node, model), has_files(node, large)) == (True, False)
 
 
 @pytest.mark.root

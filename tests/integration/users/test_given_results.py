@@ -228,6 +228,7 @@ def test_a_stateful_service_is_given_only_once_its_hidden_files_are_held_back(si
 
     obstacle.unlink()
     run(node, "job", "give", id, "karl")
+    run(karl, "job", "keep", id, "--release")
     resumed = karl.client().job(id).rerun(resume=True).id
     wait_for(lambda: "notes" in node.output(resumed))
     assert ".ssh" not in node.output(resumed)
