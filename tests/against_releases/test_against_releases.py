@@ -43,11 +43,10 @@ def test_a_long_sequence_loses_nothing_of_any_earlier_release(compare, number):
 
 @pytest.mark.full
 @pytest.mark.usefixtures("compare")
-def test_a_live_services_files_come_before_a_batch_result_unlike_in_0_6():
+def test_a_full_disk_spares_a_live_services_files_unlike_in_0_6():
     with comparison(["0.6.0"]) as compare:
         lost, records = compare(draw(117416, 7))
     assert not lost, report(lost, records)
-    assert "the file model-6 survives" in records["0.6.0"].facts - records[None].facts
     assert "the file note-web-1 survives" in records[None].facts - records["0.6.0"].facts
 
 

@@ -158,8 +158,9 @@ class User:
         arguments = ("job", "update", name, "--min-healthy", "0s", *options)
         old_pids = [replica["pid"] for replica in self.status(name)["replicas"]]
         has_succeeded = self.gpulayer(*arguments)
-        if "add --stateful to keep them" in self.transcript[-1]:
-            has_succeeded = self.gpulayer(*arguments, "--stateful")
+        if "--movable if they do not matter" in self.transcript[-1]:  # it then gets a new directory, as before 0.10.0
+            has_succeeded = self.gpulayer(*arguments, "--movable")
+            self.gpulayer("job", "update", name, "--unset", "movable")
         self.note("`job update` succeeds", has_succeeded)
         self.visit(name, old_pids)
 
@@ -361,6 +362,7 @@ class User:
         destination = directory / "latest"
         if onto == "file":
             destination.write_text("outdated")
+            os.utime(destination, (1e9, 1e9))
         elif onto == "directory":
             destination.mkdir()
         elif onto.startswith("link"):

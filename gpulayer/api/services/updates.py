@@ -21,7 +21,7 @@ from gpulayer.api.access.user_jobs import as_changed_by, check_bundle, check_opt
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import caller_of_request, node_of
+from gpulayer.api.http.request_context import caller_of_request, node_of, view_of
 from gpulayer.api.jobs.submission import GIT_HEADERS, warning_of, with_git
 from gpulayer.api.scheduling.explain import require_pinned_node
 from gpulayer.api.services.own_files import check_leaves_no_files
@@ -219,7 +219,9 @@ async def _commit_update(
     rebinds = back_to not in job.open_revisions and must_rebind(node.cluster.state, job, spec)
     if not back_to and (renews or not runs_alike(job.spec, spec) or not needs_key(job.spec)):
         require_closable(node.cluster.state, spec)
-    if not back_to and (renews or rebinds or not runs_alike(job.spec, spec)):
+    # The status of a service that cannot start in its directory advises --renew, to get a new one.
+    is_repair = renews and runs_alike(job.spec, spec) and not view_of(request).view(job).ready
+    if not back_to and not is_repair and (renews or rebinds or not runs_alike(job.spec, spec)):
         await check_leaves_no_files(request, job, spec)
     if spec.bundle is not None and spec.bundle != job.spec.bundle:
         require_level(node, spec, node.cluster.state.feature_level)

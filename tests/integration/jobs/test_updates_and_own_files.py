@@ -1,5 +1,8 @@
 """An update never starts a service without the files that it has written, unless its owner has said so."""
 
+import os
+import signal
+
 import pytest
 
 from tests.integration.stateful_db import ok, run
@@ -33,3 +36,13 @@ def test_apply_is_refused_too_and_a_rollback_is_not(daemon, tmp_path):
     run(daemon, "echo mine > rows")
     assert "has written: rows" in daemon.cli("apply", str(file)).stderr
     ok(daemon, "job", "rollback", "db", "--min-healthy", "0s")
+
+
+@pytest.mark.full
+def test_a_service_that_cannot_start_in_its_directory_is_renewed(daemon):
+    ok(daemon, "submit", "--service", "--name", "db", "--", "sh", "-c", f"test ! -e damaged || exit 1; {SERVER}")
+    run(daemon, "touch damaged")
+    assert daemon.cli("job", "update", "db", "--renew").returncode == 5
+    os.kill(daemon.replica("db")["pid"], signal.SIGKILL)
+    daemon.wait_replica("db", lambda each: each["state"] == "backing_off")
+    assert "stay behind" in ok(daemon, "job", "update", "db", "--renew", "--min-healthy", "0s").stderr
