@@ -118,7 +118,7 @@ def test_a_loaded_save_lets_a_start_script_build_its_environment_again(daemon):
     build = "[ -d venv ] || { mkdir -p venv/bin; touch venv/pyvenv.cfg; ln -s /bin/sleep venv/bin/sleep; }"
     submit(daemon, ["sh", "-c", f"{build}; exec venv/bin/sleep 300"])
     run(daemon, "mkdir -p venv/src; echo mine > venv/src/edited.py")
-    ok(daemon, "job", "files", "db", "--save", "db.tar")
+    ok(daemon, "job", "files", "db", "--save", "db.tar", "--stop")
     ok(daemon, "job", "files", "db", "--load", "db.tar")
     shown = "cat venv.saved-1/src/edited.py; ls venv/bin"
     wait_for(lambda: daemon.cli("job", "exec", "db", "--", "sh", "-c", shown).stdout == "mine\nsleep\n")

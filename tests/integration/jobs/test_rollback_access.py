@@ -18,7 +18,7 @@ from tests.own_ports import free_port
 from tests.serving.trainings import written
 from tests.suite import gate_runs_only
 
-LISTEN = "import os, signal, socket; s = socket.create_server(('', int(os.environ['PORT']))); signal.pause()"
+LISTEN = "import os, signal, socket; s = socket.create_server(('127.0.0.1', int(os.environ['PORT']))); signal.pause()"
 SERVER = [*PYTHON, "-c", LISTEN]
 FAST = ("--min-healthy", "0s")
 
