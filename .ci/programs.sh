@@ -198,9 +198,12 @@ provide_prometheus() {
 
 # Download the wheels with which a node installs from conda-forge, where tests/serving/conda_mirror.py finds them.
 provide_conda_installer() {
-  local wheels=$CACHE/conda-installer tools
+  local wheels=$CACHE/conda-installer tools version
   read -ra tools < <(sed -n 's/^TOOLS = (\(.*\))$/\1/p' gpulayer/runtime/weights/conda_builds.py | sed 's/", "/ /g; s/"//g')
+  # If the engines have no wheels for the daemon's own Python, a node installs with another one.
+  version=$("$PYTHON" -c 'from gpulayer.runtime.host.pythons import choose_python; print(choose_python().version)')
   local download=("$PYTHON" -m pip download -q --disable-pip-version-check --only-binary :all: -d "$wheels" "${tools[@]}")
+  download+=(--python-version "$version")
   "${download[@]}" --no-index --find-links "$wheels" 2>/dev/null && return
   announce "${tools[*]}" "$wheels"
   "${download[@]}" || warn "cannot download py-rattler; tests that need it are skipped"
