@@ -47,7 +47,7 @@ class Login(WithSecrets, frozen=True, kw_only=True):
 
 def certificates_in(ca_pem: str) -> list[str]:
     """Split a PEM text. A cluster has two CAs while one replaces the other."""
-    return re.split(r"(?<=-----)\s+(?=-----BEGIN)", ca_pem.strip())
+    return re.findall(r"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----", ca_pem) or [ca_pem]
 
 
 def fingerprint(ca_pem: str) -> str:
