@@ -1,6 +1,6 @@
 """The parameters with which a list selects jobs."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from operator import attrgetter
 from typing import Annotated, Literal, TypeAlias
 
@@ -8,9 +8,11 @@ from msgspec import Meta, Struct
 
 from gpulayer.api.http.caller import Caller
 from gpulayer.model.access.owners import OWNER_PATTERN
+from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.names.name_patterns import PATTERN, PATTERNS_MAX, matches
 from gpulayer.model.jobs.run.snapshot_paths import as_in_project
 from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.wire.api.jobs import command_line
 from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.schema import doc
 
@@ -75,3 +77,18 @@ class JobFilter(Struct, frozen=True):
     def _has_name(self, job: Job, patterns: list[str], caller: Caller) -> bool:
         is_meant = self.owner is not None or (caller.owns(job) and caller.may_enter(job))
         return is_meant and matches(job.name, patterns)
+
+
+def mentions(job: Job, text: str, caller: Caller, node_names: Mapping[NodeId, str]) -> bool:
+    """Return whether a job's row in a list contains the text, in any case."""
+    texts = [job.name, job.id, str(job.number or ""), job.owner, job.agent, job.spec.kind]
+    texts += [node_names.get(replica.last_node) for replica in job.replicas if replica.last_node]
+    if job.tasks is not None:
+        texts.append("sweep")
+    if job.outcome is not None:
+        texts.append(job.outcome.result)
+    # A match would otherwise reveal a command that the list hides from this caller.
+    if caller.may_enter(job):
+        texts += [command_line(job.spec), job.spec.workdir]
+    wanted = text.lower()
+    return any(wanted in each.lower() for each in texts if each)

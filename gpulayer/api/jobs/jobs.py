@@ -25,7 +25,7 @@ from gpulayer.api.http.request_context import (
     view_of,
     views_of,
 )
-from gpulayer.api.jobs.job_filters import JobFilter
+from gpulayer.api.jobs.job_filters import JobFilter, mentions
 from gpulayer.api.jobs.status_builder import status_of
 from gpulayer.core.cluster.jobs.start_holds import is_watched, writing_utc
 from gpulayer.core.views.dependencies import run_with_task
@@ -58,6 +58,10 @@ ReplicaIndex: TypeAlias = Annotated[int, Meta(ge=0, le=COMPLETIONS_MAX - 1)]
 
 class _ListQuery(JobFilter, frozen=True):
     limit: Annotated[int, Meta(ge=1, le=1000)] = 100
+    match: Annotated[
+        Annotated[str, Meta(max_length=200)],
+        doc("Only the jobs with this text in their name, id, owner, kind, outcome, command, directory or nodes."),
+    ] = ""
     # The submit index of the last job on the previous page. It is unique, and opaque to clients.
     cursor: Annotated[
         Annotated[int, Meta(ge=0, le=2**63 - 1)] | None,
@@ -80,6 +84,8 @@ async def jobs(request: Request, query: _ListQuery) -> JobsJson:
     current = view_of(request)
     caller = caller_of_request(request)
     jobs = query.select(current.state, caller, before=query.cursor)
+    if query.match:
+        jobs = [job for job in jobs if mentions(job, query.match, caller, current.node_names)]
     page = jobs[: query.limit]
     summaries = [
         job_summary(
