@@ -10,7 +10,7 @@ import { h, mount, redraw } from "./dom.js";
 import { duration, sentence } from "./format.js";
 import { ageSeconds, connect, disconnect, isLate, live } from "./live.js";
 import { revokePlaygroundKey } from "./playground_key.js";
-import { pageUrl, pathParts } from "./router.js";
+import { forgetRemembered, pageUrl, pathParts } from "./router.js";
 import { hasRole, hasSignedOutElsewhere, session, signIn, signOut } from "./session.js";
 import { arrive, leave } from "./sign_out.js";
 import { errorBox, hint, tabs } from "./widgets.js";
@@ -85,6 +85,7 @@ function synchronize() {
   if (connection?.token !== session.token) {
     if (connection?.token) endConversation();
     if (connection?.token && !session.token && !session.error?.status) history.replaceState(null, "", pageUrl());
+    forgetRemembered();
     connection?.stop.abort();
     disconnect();
     connection = { token: session.token, stop: new AbortController() };

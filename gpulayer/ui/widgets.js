@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { NONE, date, duration, sentence, codeText } from "./format.js";
 import { colourOf, nowUtc, statesOf } from "./live.js";
-import { pageUrl, param, setParam } from "./router.js";
+import { jobUrl, pageUrl, param, setParam } from "./router.js";
 
 const TONES = {
   good: ["running", "ready", "alive", "succeeded", "healthy", "current", "passing", "leader", "fits", "placed"],
@@ -48,9 +48,9 @@ const UNBROKEN_NAME_MAX = 24;
 export const nameLink = (href, name, mark) =>
   h("a.name", { href, class: name.length > UNBROKEN_NAME_MAX && "wraps" }, mark, name);
 
-export function jobLink(id, name) {
+export function jobLink(id, name, replica) {
   const colour = colourOf(id);
-  return nameLink(pageUrl("jobs", id), name, colour && h("span.swatch", { vars: { job: colour } }));
+  return nameLink(jobUrl(id, "", replica), name, colour && h("span.swatch", { vars: { job: colour } }));
 }
 
 export const nodeLink = (name) => (name ? nameLink(pageUrl("nodes", name), name) : NONE);
@@ -60,8 +60,7 @@ export const muted = (...children) => h("span.muted", children);
 /** Return a command as code, which links to the view that shows the same. */
 function command(text) {
   const [, verb, job, replica] = /^gpulayer job (logs|explain) ([a-z0-9-]+)(?:\.(\d+))?$/.exec(text) ?? [];
-  const href =
-    verb && pageUrl("jobs", job, verb === "logs" ? "logs" : "placement") + (replica ? `?replica=${replica}` : "");
+  const href = verb && jobUrl(job, verb === "logs" ? "logs" : "placement", replica);
   return href ? h("a", { href }, h("code", text)) : h("code", text);
 }
 

@@ -125,11 +125,12 @@ def test_two_runs_of_a_project_are_picked_in_the_plot_and_their_command_works(pa
     sign_in(page, daemon, "read", "/results")
     expect(options_of(page, "Project")).to_have_text(["All projects", f"{MARKUP}/gpt", "new/gpt"])
     expect(options_of(page, "Score")).to_have_text([MARKUP, "accuracy"])
+    page.get_by_label("Score", exact=True).select_option(MARKUP)
     assert_shows_markup_as_text(page, region(page, "Score over time"))
 
     page.get_by_label("Project").select_option(str(gpt))
     expect(options_of(page, "Score")).to_have_text(["accuracy"])
-    page.get_by_label("Higher is better").check()
+    expect(page.get_by_label("Higher is better")).to_be_checked()
     expect(region(page, "Score over time")).to_contain_text("When the run ended")
     plot = page.get_by_role("application")
     # The later and better run is in the upper right corner.

@@ -6,13 +6,13 @@ import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
 import { visibleText } from "../format.js";
 import { hasNoLeader, live } from "../live.js";
-import { pageUrl } from "../router.js";
+import { jobUrl } from "../router.js";
 import { hasRole } from "../session.js";
 import { errorBox, foldedReason, jobBadge, muted, reason, tabs } from "../widgets.js";
 import { copyToNotebook, giveResults, isGivenNotebook } from "./given_results.js";
 import { kindOf } from "./job_cells.js";
 import { eventsTab } from "./job_events.js";
-import { filesTab } from "./job_files.js";
+import { filesTab, namedReplica } from "./job_files.js";
 import { logsTab } from "./job_logs.js";
 import { placementTab } from "./job_placement.js";
 import { revisionsTab } from "./job_revisions.js";
@@ -59,7 +59,7 @@ export function jobView(name, tab, signal) {
     const isPlain = isNotebook(job) && PLAIN_TABS.includes(chosen);
     const entries = [...TABS]
       .filter(([path]) => hasTab(job, path, isPlain))
-      .map(([path, [label]]) => [label, pageUrl("jobs", name, ...(path ? [path] : [])), path === chosen]);
+      .map(([path, [label]]) => [label, jobUrl(name, path, namedReplica()), path === chosen]);
     const actions = isPlain ? actionsOfNotebook(job) : [...keeping(job), ...actionsOf(job)];
     return [
       h(
@@ -67,6 +67,7 @@ export function jobView(name, tab, signal) {
         h("h1", job.name),
         !isPlain && jobBadge(job),
         muted(kindOf(job)),
+        replicaRemark(job, jobUrl(name, chosen)),
         h("div.buttons", [...giving(job), ...actions].map(actionButton)),
       ),
       status.error?.status > 0 && errorBox({ message: `this view is not current: ${status.error.message}` }),
@@ -76,6 +77,12 @@ export function jobView(name, tab, signal) {
       shown.describe(job, fingerprint),
     ];
   };
+}
+
+function replicaRemark(job, urlOfAll) {
+  if (namedReplica() === null || (!job.tasks && job.replicas.length < 2)) return null;
+  const noun = job.tasks ? "task" : "replica";
+  return [h("b", `${noun} ${namedReplica()}`), h("a", { href: urlOfAll }, `Show all ${noun}s`)];
 }
 
 const isFailing = (job) => job.crash_looping || ["failed", "lost", "degraded"].includes(job.state);

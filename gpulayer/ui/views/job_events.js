@@ -2,9 +2,10 @@
 
 import { follow, jobPath } from "../api.js";
 import { h } from "../dom.js";
-import { NONE, clock, date } from "../format.js";
+import { NONE, clock, date, number } from "../format.js";
 import { live } from "../live.js";
 import { ago, errorBox, nodeLink, pager, searchField, searchMatcher, table } from "../widgets.js";
+import { namedReplica, replicaField } from "./job_files.js";
 
 const KEPT_MAX = 2000;
 const COLUMNS = [
@@ -21,17 +22,21 @@ export function eventsTab({ id }, signal) {
   const paging = pager(100);
   const path = () => jobPath(id, `/events?${new URLSearchParams({ follow: 1, after: events.at(-1)?.offset ?? "" })}`);
   const stream = follow(signal, path, (event) => events.push(event) > KEPT_MAX && events.shift());
-  return () => {
+  return (job) => {
     stream.reconnectOn(live.overview?.leader);
     const matches = searchMatcher();
-    const found = events.filter((event) => matches(event.text, event.kind, event.node)).reverse();
+    const replica = namedReplica();
+    // An event without a replica concerns all of them.
+    const isOfReplica = (event) => replica === null || (event.replica ?? replica) === replica;
+    const found = events.filter((event) => isOfReplica(event) && matches(event.text, event.kind, event.node)).reverse();
     found.sort((a, b) => b.at_utc - a.at_utc);
     return h(
       "section.card",
       { "aria-label": "Events" },
-      h("div.toolbar", searchField("Search the events")),
+      h("div.toolbar", searchField("Search the events"), replicaField(job, "all")),
       errorBox(stream.error),
       table(COLUMNS, found, { key: (event) => event.offset, empty: "No events.", paging }),
+      events.length === KEPT_MAX && h("div.hint", `Only the last ${number(KEPT_MAX)} events are listed and searched.`),
     );
   };
 }

@@ -3,7 +3,7 @@
 import { h, redraw } from "../dom.js";
 import { commandLine, fileSize, number, percent } from "../format.js";
 import { listFiles, saveFile } from "../job_files.js";
-import { pageUrl, param, setParam } from "../router.js";
+import { jobUrl, param, setParam, withParams } from "../router.js";
 import { hasRole } from "../session.js";
 import { ago, card, copyable, errorBox, loaded, meter, muted, nodeLink, pager, table } from "../widgets.js";
 import { retentionOf } from "./job_cells.js";
@@ -17,18 +17,22 @@ const failures = new Map();
 
 addEventListener("beforeunload", (event) => downloads.size > 0 && event.preventDefault());
 
+/** Return the index of the task or replica that the URL names, or null. */
+export const namedReplica = () => (/^\d{1,6}$/.test(param("replica")) ? Number(param("replica")) : null);
+
 /** Return the index in the URL, or else that of a task or replica worth looking at: one that has failed comes first. */
 export function chosenReplica({ task_indices: indices, replicas }) {
-  if (/^\d{1,6}$/.test(param("replica"))) return Number(param("replica"));
+  if (namedReplica() !== null) return namedReplica();
   if (indices) return parseInt(indices.failed || indices.succeeded || indices.running || indices.cancelled) || 0;
   const failed = replicas.find(({ last_exit: exit }) => exit?.ended_by === "itself" && exit.code !== 0);
   return (failed ?? replicas[0])?.index ?? 0;
 }
 
-export function replicaField(job) {
+/** `placeholder` says what an empty field shows. */
+export function replicaField(job, placeholder = chosenReplica(job)) {
   if (!job.tasks && job.replicas.length < 2) return null;
   const oninput = (event) => setParam("replica", event.target.value);
-  const field = { type: "number", min: 0, placeholder: chosenReplica(job), value: param("replica"), oninput };
+  const field = { type: "number", min: 0, placeholder, value: param("replica"), oninput };
   return h("label.check", job.tasks ? "Task" : "Replica", h("input.short", field));
 }
 
@@ -77,7 +81,7 @@ async function load(listing, signal) {
 }
 
 function directoryLink({ job, replica }, path, text) {
-  return h("a", { href: `${pageUrl("jobs", job, "files")}?${new URLSearchParams({ replica, path })}` }, text);
+  return h("a", { href: withParams(jobUrl(job, "files"), { replica, path }) }, text);
 }
 
 function trail(job, place) {
@@ -102,13 +106,15 @@ function contents(job, listing, { entries, complete }) {
     ["", (entry) => entry.type === "file" && downloadButton({ ...place, path: pathOf(entry), entry })],
   ];
   const isCollected = job.tasks?.succeeded > 0 && !hasWorkdir(job);
-  const source = `${job.id}.${isCollected ? "*" : place.replica}:${place.path || "."}`;
+  const copyCommand = (replica) =>
+    copyable(commandLine(["gpulayer", "job", "cp", `${job.id}.${replica}:${place.path || "."}`, `./${job.name}`]));
   return [
     h("div.files", table(columns, entries, { key: (entry) => entry.path, empty: "This directory is empty.", paging })),
     !complete && h("div.hint", `Only ${number(entries.length)} entries of this directory are listed.`),
     entries.length > 0 && [
-      h("div.hint", isCollected ? "To copy it from every task that has succeeded:" : "To copy the whole directory:"),
-      copyable(commandLine(["gpulayer", "job", "cp", source, `./${job.name}`])),
+      h("div.hint", "To copy the whole directory:"),
+      copyCommand(place.replica),
+      isCollected && [h("div.hint", "To copy it from every task that has succeeded:"), copyCommand("*")],
     ],
   ];
 }

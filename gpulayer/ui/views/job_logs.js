@@ -4,9 +4,10 @@ import { follow, jobPath } from "../api.js";
 import { h, memoized } from "../dom.js";
 import { clock, counted, number, visibleText } from "../format.js";
 import { live } from "../live.js";
-import { param, setParam } from "../router.js";
+import { param } from "../router.js";
 import { hasRole, session } from "../session.js";
 import { errorBox, muted, searchField } from "../widgets.js";
+import { namedReplica, replicaField } from "./job_files.js";
 
 const TAIL_LINES = 1000;
 const KEPT_LINES_MAX = 20000;
@@ -63,7 +64,7 @@ export function logsTab(opened, signal) {
   // While the user has scrolled up, the lines on screen stay as they are.
   let frozen = null;
   return (job) => {
-    const replica = param("replica") || fallback;
+    const replica = String(namedReplica() ?? fallback);
     if (log?.replica !== replica || log.tail !== tail) {
       log?.stop.abort();
       [log, frozen] = [load(job.id, replica, tail, signal), null];
@@ -78,7 +79,6 @@ export function logsTab(opened, signal) {
       frozen = isAtEnd ? null : lines;
     };
     const after = (element) => frozen || (element.scrollTop = element.scrollHeight);
-    const label = job.tasks ? "Task" : "Replica";
     const state = log.stream.hasEnded ? "ended" : frozen ? "paused" : log.stream.isOpen ? "following" : "connecting";
     const counts = wanted
       ? `${number(found.length)} of ${counted(lines.length, "line")} match`
@@ -89,17 +89,7 @@ export function logsTab(opened, signal) {
       h(
         "div.toolbar",
         searchField("Search the log"),
-        h(
-          "label.check",
-          label,
-          h("input.short", {
-            type: "number",
-            min: 0,
-            placeholder: "all",
-            value: replica,
-            onchange: (event) => setParam("replica", event.target.value),
-          }),
-        ),
+        replicaField(job, fallback || "all"),
         tail < KEPT_LINES_MAX &&
           log.count >= tail &&
           h("button", { onclick: () => (tail = KEPT_LINES_MAX) }, `Load the last ${number(KEPT_LINES_MAX)} lines`),

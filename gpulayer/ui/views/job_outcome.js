@@ -3,7 +3,7 @@
 import { follow, jobPath } from "../api.js";
 import { h } from "../dom.js";
 import { exactDuration, visibleText } from "../format.js";
-import { pageUrl } from "../router.js";
+import { jobUrl } from "../router.js";
 import { hasRole, session } from "../session.js";
 import { card, loaded, muted } from "../widgets.js";
 import { chosenReplica, filesCard, replicaField } from "./job_files.js";
@@ -32,11 +32,14 @@ export function outcomeCards(signal) {
   return (job) => {
     if (session.caller?.role === "user" && !hasRole("submit", job)) return null;
     const replica = chosenReplica(job);
-    if (tail?.replica !== replica) {
+    // A task of a live sweep has more output once it has started or ended.
+    const key = `${replica} ${job.replicas.find((each) => each.index === replica)?.state}`;
+    if (tail?.key !== key) {
       tail?.stop.abort();
       tail = loadTail(job.id, replica, signal);
+      tail.key = key;
     }
-    const wholeLog = h("a.button", { href: `${pageUrl("jobs", job.id, "logs")}?replica=${replica}` }, "Whole log");
+    const wholeLog = h("a.button", { href: jobUrl(job.id, "logs", replica) }, "Whole log");
     const output = loaded({ data: tail.stream.hasEnded && tail.lines, error: tail.stream.error }, (lines) =>
       lines.length ? h("pre.tail", lines) : h("p.empty", "No output."),
     );
@@ -45,7 +48,7 @@ export function outcomeCards(signal) {
 }
 
 function loadTail(job, replica, signal) {
-  const tail = { replica, lines: [], stop: new AbortController() };
+  const tail = { lines: [], stop: new AbortController() };
   const path = () => {
     tail.lines = []; // a stream that was cut starts again
     return jobPath(job, `/logs?${new URLSearchParams({ replica, tail: TAIL_LINES })}`);

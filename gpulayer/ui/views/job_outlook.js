@@ -29,7 +29,7 @@ export function otherJobs(jobs) {
 export function outlookFacts(outlook) {
   const { start, nodes, in_the_way: inTheWay } = outlook;
   const columns = [
-    ["In the way", (each) => jobLink(each.job, `${each.name}.${each.replica}`)],
+    ["In the way", (each) => jobLink(each.job, `${each.name}.${each.replica}`, each.replica)],
     ["Owner", (each) => each.owner ?? NONE],
     ["Node", (each) => nodeLink(each.node)],
     ["How", (each) => (each.how === "ends" && each.gone_by_utc === null ? "has no time limit" : HOW[each.how])],

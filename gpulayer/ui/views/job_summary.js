@@ -7,7 +7,7 @@ import { h } from "../dom.js";
 import { NONE, commandLine, duration, latency, number, percent, size, visibleText } from "../format.js";
 import { gpusOf, idleSecondsOf, live, useOf } from "../live.js";
 import { firstIndex, plot } from "../plot.js";
-import { pageUrl } from "../router.js";
+import { jobUrl } from "../router.js";
 import {
   ago,
   badge,
@@ -25,6 +25,7 @@ import {
   table,
 } from "../widgets.js";
 import { retentionOf } from "./job_cells.js";
+import { namedReplica } from "./job_files.js";
 import { durationOf, hasStarted, outcomeCards } from "./job_outcome.js";
 import { otherJobs, outlookCard } from "./job_outlook.js";
 import { openButton } from "./keys.js";
@@ -48,6 +49,7 @@ export function summaryTab({ id }, signal) {
   let address = null;
   let routes = null;
   return (job) => {
+    const isOfTask = Boolean(job.tasks) && namedReplica() !== null;
     const isExposed = Boolean(job.gateway) && job.ended_at_utc === null;
     if (isExposed) address ??= poll(signal, jobPath(id, "/url"), URL_SECONDS);
     if (isExposed && job.gateway.models.length) routes ??= poll(signal, `/v1/routes?job=${id}`, SERIES_SECONDS);
@@ -74,7 +76,7 @@ export function summaryTab({ id }, signal) {
       h("section.card", summary(job, isExposed ? address.data : null)),
       job.kind === "batch" && result(job),
       isExposed && routesCard(routes?.data),
-      job.ended_at_utc !== null && hasStarted(job) && outcome(job),
+      (job.ended_at_utc !== null || isOfTask) && hasStarted(job) && outcome(job),
       job.replicas.length > 0 &&
         card(job.tasks ? "Tasks in progress, and the latest failures" : "Replicas", replicas(job, paging)),
       historyCard(job, series),
@@ -260,8 +262,7 @@ function rollout(job) {
 function replicas(job, paging) {
   const hasCheck = job.replicas.some((replica) => replica.check);
   const isLiveService = job.kind === "service" && job.ended_at_utc === null;
-  const logs = (replica) =>
-    h("a.button", { href: `${pageUrl("jobs", job.id, "logs")}?replica=${replica.index}` }, "Logs");
+  const logs = (replica) => h("a.button", { href: jobUrl(job.id, "logs", replica.index) }, "Logs");
   const columns = [
     [job.tasks ? "Task" : "Replica", (replica) => h("b", replica.index)],
     job.replicas.some((replica) => replica.rank) && ["Rank", (replica) => replica.rank, "number"],

@@ -5,8 +5,8 @@ import { h, memoized } from "../dom.js";
 import { counted, date } from "../format.js";
 import { param, setParam } from "../router.js";
 import { layOut, scatterPlot } from "../scatter.js";
-import { card, jobLink, muted } from "../widgets.js";
-import { keyOf, nameOf, valueText } from "./result_rows.js";
+import { card, muted } from "../widgets.js";
+import { keyOf, nameOf, runLink, valueText } from "./result_rows.js";
 
 // One run that has diverged would press all others into a line.
 const LOGARITHMIC_RATIO_MIN = 100;
@@ -57,7 +57,7 @@ const describePoint = ({ row, score, rank, event, utc }) => [
   h("div.muted", `${event} ${date(utc)}`),
 ];
 
-const scoreOf = ({ row, score }) => [h("b", valueText(score)), ", from ", jobLink(row.id, nameOf(row))];
+const scoreOf = ({ row, score }) => [h("b", valueText(score)), ", from ", runLink(row)];
 
 /** Return a function that describes the card for a ranking and the picked rows. */
 export function scoreCard(onPick) {

@@ -3,10 +3,17 @@
 import { request } from "../api.js";
 import { downloadCsv } from "../csv.js";
 import { NONE, codeText } from "../format.js";
+import { jobLink } from "../widgets.js";
 
 export const ROWS_MAX = 100_000;
 const KEYS_MAX = 1000;
 const CSV_COLUMNS = "name task id state owner agent gpu_hours commit changes command_line directory".split(" ");
+
+// A result does not say which of its numbers are scores, so their names give the first guess.
+const wordsIn = (words) => new RegExp(`(^|[^a-z])(${words.replaceAll(" ", "|")})($|[^a-z])`, "i");
+const FALLING_SCORES = wordsIn("loss err error perplexity ppl nll mse rmse mae wer cer fid");
+const RISING_SCORES = wordsIn("acc accuracy auc bleu f1 precision recall reward rouge score iou miou top\\d+");
+const SETTINGS = wordsIn("lr learning epochs? steps? seed batch size weight decay dropout momentum warmup scale");
 
 const isObject = (value) => value !== null && typeof value === "object" && !Array.isArray(value);
 export const entriesOf = (result, prefix = "") =>
@@ -16,6 +23,7 @@ export const entriesOf = (result, prefix = "") =>
 
 export const nameOf = (row) => (row.task === null ? row.name : `${row.name}.${row.task}`);
 export const idOf = (job) => (job.task === null ? job.id : `${job.id}.${job.task}`);
+export const runLink = (run) => jobLink(run.id, nameOf(run), run.task);
 export const keyOf = (row) => `${row.id}.${row.task}`;
 export const remarksOf = (row) =>
   [...row.warning_codes.filter((code) => code !== "bad_result").map(codeText), row.note].filter(Boolean).join("; ");
@@ -51,6 +59,15 @@ export function scoreKeys(rows) {
   }
   return [...keys];
 }
+
+/** Return the key that is most likely a score, and not a setting that the job reports beside it. */
+export function likelyScore(keys) {
+  const candidates = keys.filter((key) => !SETTINGS.test(key));
+  return candidates.find((key) => FALLING_SCORES.test(key) || RISING_SCORES.test(key)) ?? candidates[0] ?? keys[0];
+}
+
+/** "top1_error" has a word of each kind, and falls. */
+export const usuallyRises = (key) => RISING_SCORES.test(key) && !FALLING_SCORES.test(key);
 
 /** Return a Map from each project's path to the shortest end of it that no other has, such as "alice/gpt". */
 export function projectNames(rows) {

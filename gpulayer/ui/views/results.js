@@ -1,12 +1,14 @@
 // What batch jobs have written to $GPULAYER_RESULT: the ranking of `job list --sort`, its plot, and two runs compared.
 
-import { poll } from "../api.js";
+import { jobPath } from "../api.js";
+import { changingPoll } from "../changing_poll.js";
 import { h, memoized, redraw } from "../dom.js";
 import { NONE, counted, number } from "../format.js";
 import { nowUtc } from "../live.js";
-import { pageUrl, param, setParam } from "../router.js";
-import { badge, card, errorBox, facts, hint, jobLink, pager, searchField, searchMatcher, table } from "../widgets.js";
+import { keeping, pageUrl, param, remembered, setParam } from "../router.js";
+import { badge, card, errorBox, facts, hint, pager, searchField, searchMatcher, table } from "../widgets.js";
 import { ownerOf } from "./job_cells.js";
+import { namedReplica } from "./job_files.js";
 import { comparisonOf } from "./result_comparison.js";
 import { scoreCard } from "./result_plot.js";
 import {
@@ -15,17 +17,21 @@ import {
   codeOf,
   entriesOf,
   exportCsv,
+  idOf,
   keyOf,
+  likelyScore,
   nameOf,
   projectNames,
   ranked,
   remarksOf,
+  runLink,
   scoreKeys,
+  usuallyRises,
   valueText,
 } from "./result_rows.js";
 
 const POLL_SECONDS = 10;
-const RISING_SCORES = /(^|[^a-z])(acc|accuracy|auc|bleu|f1|precision|recall|reward|rouge|top\d+)($|[^a-z])/i;
+const OTHER_VALUES_MAX = 6;
 // No project's path can be this, because a path begins with a slash.
 const NO_PROJECT = "none";
 
@@ -33,17 +39,32 @@ export const resultsLink = ({ id }) => h("a.button", { href: `${pageUrl("results
 
 /** The card on a job's page. A watch has no result until the job ends, so this asks for it. */
 export function resultCard(id, signal) {
-  let results = null;
+  const pollOf = changingPoll(signal, POLL_SECONDS);
+
+  function ofTask(index) {
+    const task = pollOf(jobPath(id, `?task=${index}`)).data?.replicas.find((each) => each.index === index);
+    return valuesCard(`Result of task ${index}`, task?.result, task?.result_note);
+  }
+
   return (job) => {
-    if (job.tasks) return null; // the card of its tasks has the link
+    if (job.tasks) return namedReplica() !== null && ofTask(namedReplica());
     if (job.replicas.length > 1) return h("div", resultsLink(job));
-    results ??= poll(signal, `/v1/reported-results?state=all&names=${id}`, POLL_SECONDS);
+    const results = pollOf(`/v1/reported-results?state=all&names=${id}`);
     results.refreshOn(job.state);
     const row = results.data?.rows[0];
-    if (!row?.result) return null;
-    const values = Object.fromEntries(entriesOf(row.result).map(([key, value]) => [key, valueText(value)]));
-    return card(row.final ? "Result" : "Result so far", facts(values), row.note && h("div.hint", row.note));
+    return row && valuesCard(row.final ? "Result" : "Result so far", row.result, row.note);
   };
+}
+
+function valuesCard(title, result, note) {
+  const values = Object.fromEntries(entriesOf(result).map(([key, value]) => [key, valueText(value)]));
+  return result && card(title, facts(values), note && h("div.hint", note));
+}
+
+/** Each key has its own direction. A plain `descending` is for the key that a link opens with. */
+function isDescending(key) {
+  const chosen = param(`descending.${key}`) || param("descending");
+  return chosen ? chosen !== "no" : usuallyRises(key);
 }
 
 /** Apply the URL's choices. The page is described again every second, and there may be many rows. */
@@ -51,16 +72,17 @@ const rankingOf = memoized((data) => {
   const project = param("project");
   const ofProject = data.rows.filter((row) => !project || (row.project ?? NO_PROJECT) === project);
   const keys = scoreKeys(ofProject);
-  const key = keys.includes(param("sort")) ? param("sort") : keys[0];
-  const sign = param("descending") ? -1 : 1;
   const matches = searchMatcher();
   const found = ofProject.filter((row) => matches(row.name, row.owner, row.agent, row.command_line, row.commit));
+  const key = keys.includes(param("sort")) ? param("sort") : (likelyScore(scoreKeys(found)) ?? keys[0]);
+  const sign = isDescending(key) ? -1 : 1;
   return {
     keys,
     key,
     sign,
     ...ranked(found, key, sign),
     readAtUtc: data.readAtUtc,
+    hasOtherValues: found.some((row) => row.values.size > Number(row.values.has(key))),
     hasMissing: found.some((row) => row.missing),
     hasEarlierJobs: found.some((row) => row.after.length),
     mixesProjects: new Set(found.map((row) => row.project)).size > 1,
@@ -69,7 +91,10 @@ const rankingOf = memoized((data) => {
 
 /** Each option is [value, text, title]. */
 function choice(label, name, chosen, options) {
-  const onchange = (event) => setParam(name, event.target.value);
+  function onchange(event) {
+    setParam(name, event.target.value);
+    setParam("descending", ""); // the key may have changed
+  }
   const option = ([value, text, title]) => h("option", { key: value, value, title }, text);
   const title = options.find(([value]) => value === chosen)?.[2];
   return h(
@@ -89,33 +114,17 @@ function projectChoice({ projects, hasRowsWithoutProject }) {
   return choice("Project", "project", chosen, options);
 }
 
-/** Both directions stay in view, because nothing but the user knows which one a score has. */
-function directionChoice(sign) {
-  const option = (text, value, checked) =>
-    h(
-      "label",
-      h("input", { type: "radio", name: "direction", checked, onchange: () => setParam("descending", value) }),
-      text,
-    );
+/** Both directions stay in view, because a score's name is only a guess at its direction. */
+function directionChoice(key, sign) {
+  function option(text, value, checked) {
+    const onchange = () => setParam(`descending.${key}`, value);
+    return h("label", h("input", { type: "radio", name: "direction", checked, onchange }), text);
+  }
   return h(
     "div.direction",
     { role: "radiogroup", "aria-label": "Direction" },
-    option("Lower is better", "", sign > 0),
+    option("Lower is better", "no", sign > 0),
     option("Higher is better", "yes", sign < 0),
-  );
-}
-
-/** A name is only a guess at the direction, so this warns and changes nothing. */
-function directionNotice({ key, sign }) {
-  const onclick = () => setParam("descending", "yes");
-  return (
-    sign > 0 &&
-    RISING_SCORES.test(key) &&
-    h(
-      "div.notice.warn.toolbar",
-      `The lowest ${key} is ranked first, but a higher one is usually better.`,
-      h("button", { onclick }, "Rank the highest first"),
-    )
   );
 }
 
@@ -130,21 +139,30 @@ function controls(data, { keys, key, sign }) {
         key,
         keys.map((each) => [each, each]),
       ),
-      directionChoice(sign),
+      directionChoice(key, sign),
     ],
     searchField("Filter by name or command"),
   );
 }
 
-function columnsOf({ scored, key, hasEarlierJobs, mixesProjects }, projects, paging) {
+/** The run's own page has all of them. */
+function otherValues(row, key) {
+  const others = [...row.values].filter(([name]) => name !== key);
+  const texts = others.slice(0, OTHER_VALUES_MAX).map(([name, value]) => `${name} ${valueText(value)}`);
+  const text = texts.join(", ") + (others.length > texts.length ? ", …" : "");
+  return text ? h("div.command-line", { title: text }, text) : NONE;
+}
+
+function columnsOf({ scored, key, hasOtherValues, hasEarlierJobs, mixesProjects }, projects, paging) {
   const ranks = new Map(scored.slice(0, paging.limit).map(({ row }, at) => [row, at + 1]));
-  const afterLinks = (row) => row.after.map((job) => h("div", jobLink(job.id, nameOf(job))));
+  const afterLinks = (row) => row.after.map((job) => h("div", runLink(job)));
   const projectOf = ({ project }) => (project ? h("span.project", { title: project }, projects.get(project)) : NONE);
   return [
     ["Rank", (row) => ranks.get(row) ?? NONE, "number"],
-    ["Job", (row) => jobLink(row.id, nameOf(row)), "nowrap"],
+    ["Job", runLink, "nowrap"],
     ["State", (row) => badge(row.state), "minor"],
     [key, (row) => h("b", valueText(row.values.get(key))), "number score"],
+    hasOtherValues && ["Other values", (row) => otherValues(row, key)],
     ["GPU-hours", (row) => number(row.gpu_hours), "number minor"],
     mixesProjects && ["Project", projectOf],
     ["Code", (row) => h("code", codeOf(row)), "nowrap minor"],
@@ -167,14 +185,21 @@ function emptyCard(data) {
   );
 }
 
+/** Return the rows that the URL's `compare` names, and the comparison if they are two. */
+const pickOf = memoized((data, ids, signal) => {
+  const named = [...new Set(ids.split(","))].slice(0, 2);
+  const picked = named.map((id) => data.rows.find((row) => idOf(row) === id)).filter(Boolean);
+  return { picked, comparison: picked.length === 2 && comparisonOf(picked, signal) };
+});
+
+const pick = (rows) => setParam("compare", rows.map(idOf).join());
+
 export function resultsView(signal) {
-  const paging = pager(100);
+  const paging = remembered("paging", pager(100));
   const plot = scoreCard(togglePick);
   let data = null;
   let error = null;
-  let picked = [];
-  let comparison = null;
-  let showsUnscored = false;
+  const currentPick = () => pickOf(data, param("compare"), signal);
 
   async function load() {
     try {
@@ -182,32 +207,28 @@ export function resultsView(signal) {
       const hasRowsWithoutProject = rows.some((row) => !row.project);
       data = { rows, isCut, hasRowsWithoutProject, projects: projectNames(rows), readAtUtc: nowUtc() };
       error = null;
-      pick([]);
     } catch (problem) {
       error = problem;
     }
     redraw();
   }
 
-  function pick(rows) {
-    picked = rows;
-    comparison = rows.length === 2 && comparisonOf(rows, signal);
-  }
-
   /** A third run replaces the older of the two. */
   function togglePick(row) {
+    const { picked } = currentPick();
     const others = picked.filter((other) => keyOf(other) !== keyOf(row));
     pick(others.length < picked.length ? others : [...others.slice(-1), row]);
   }
 
   function pickBox(row) {
-    const checked = picked.some((other) => keyOf(other) === keyOf(row));
+    const checked = currentPick().picked.includes(row);
     const onchange = () => togglePick(row);
     return h("input", { type: "checkbox", "aria-label": `Compare ${nameOf(row)}`, checked, onchange });
   }
 
   /** The comparison is above the table, and so out of sight for someone who ticks a row far down. */
   function pickBar() {
+    const { picked, comparison } = currentPick();
     const names = picked.map(nameOf).join(" and ");
     const show = () => document.getElementById("comparison").focus();
     return h(
@@ -233,8 +254,8 @@ export function resultsView(signal) {
   function rankingCard(ranking) {
     const { rows, scored, key, sign } = ranking;
     const unscoredCount = rows.length - scored.length;
-    const hidesSome = !showsUnscored && unscoredCount > 0 && scored.length > 0;
-    const showUnscored = () => (showsUnscored = true);
+    const hidesSome = !param("unscored") && unscoredCount > 0 && scored.length > 0;
+    const showUnscored = () => setParam("unscored", "yes");
     const columns = [["Compare", pickBox], ...columnsOf(ranking, data.projects, paging)];
     return card(
       [
@@ -244,7 +265,7 @@ export function resultsView(signal) {
       ],
       table(columns, hidesSome ? rows.slice(0, scored.length) : rows, { key: keyOf, empty: "No job matches.", paging }),
       hidesSome && h("button.more", { onclick: showUnscored }, `Show ${counted(unscoredCount, "run")} without ${key}`),
-      picked.length > 0 && pickBar(),
+      currentPick().picked.length > 0 && pickBar(),
     );
   }
 
@@ -253,11 +274,12 @@ export function resultsView(signal) {
     const heading = h(
       "div.heading",
       h("h1", "Results"),
-      h("a", { href: pageUrl("jobs") }, "Back to the jobs"),
+      h("a", { href: keeping(pageUrl("jobs"), "q") }, "Back to the jobs"),
       h("button.refresh", { onclick: load }, "Refresh"),
     );
     if (!data) return [heading, errorBox(error) || h("p.empty", "Loading…")];
     const ranking = rankingOf(data, location.search);
+    const { picked, comparison } = currentPick();
     const hasScores = ranking.key !== undefined;
     return [
       heading,
@@ -266,7 +288,6 @@ export function resultsView(signal) {
       (hasScores || param("project")) && controls(data, ranking),
       data.isCut && h("div.notice.warn", `Only the newest ${number(ROWS_MAX)} rows are ranked.`),
       ranking.hasMissing && h("div.notice.warn", "The results of some tasks cannot be read now."),
-      hasScores && directionNotice(ranking),
       hasScores ? plot(ranking, picked) : emptyCard(data),
       comparison && h("div", { id: "comparison", tabindex: -1 }, comparison()),
       hasScores && rankingCard(ranking),

@@ -5,7 +5,7 @@ import { announce } from "../dialog.js";
 import { h, redraw } from "../dom.js";
 import { commandLine, isPlainWord, sentence } from "../format.js";
 import { live } from "../live.js";
-import { go, pageUrl } from "../router.js";
+import { go, pageUrl, remembered } from "../router.js";
 import { hasRole, session } from "../session.js";
 import { card, equivalentCommand, errorBox, folded, reason } from "../widgets.js";
 import { outlookFacts } from "./job_outlook.js";
@@ -23,6 +23,18 @@ const FIELDS = [
   { key: "completions", label: "Tasks of a sweep", type: "number", kind: "batch" },
   { key: "parallelism", label: "Tasks at a time", type: "number", kind: "batch" },
   { key: "gpu_model", label: "GPU model", placeholder: "any, or such as *A100*", isBasic: true },
+  {
+    key: "timeout_seconds",
+    label: "Time limit in hours",
+    type: "number",
+    step: "any",
+    kind: "batch",
+    placeholder: "none",
+    isBasic: true,
+    json: (hours) => Math.round(hours * 3600),
+    flag: (seconds) => ["--timeout", `${seconds}s`],
+  },
+  { key: "workdir", label: "Working directory on the node", placeholder: "a new, empty one", isBasic: true },
   { key: "cpus", label: "CPUs", type: "number", step: "any" },
   {
     key: "memory_mib",
@@ -41,7 +53,6 @@ const FIELDS = [
     flag: (names) => names.flatMap((name) => ["--uses", name]),
   },
   { key: "image", label: "Container image" },
-  { key: "workdir", label: "Working directory on the node" },
   {
     key: "check",
     label: "Health check path",
@@ -115,13 +126,29 @@ function jobOf(entered) {
   return { body, command: commandLine([...argv, ...(command.length ? ["--", ...command] : [])]) };
 }
 
+/** A dry run does not look for the command's files, so the form has to say which ones the job will have. */
+function startText({ workdir, image }) {
+  if (workdir?.trim()) return `The job starts in ${workdir.trim()}${image?.trim() ? " in its container" : ""}.`;
+  if (image?.trim()) return "The job starts in a container of the image, without your files.";
+  return (
+    "The job starts in an empty directory, without your files. To run a script that is on the nodes, " +
+    "enter its directory as the working directory."
+  );
+}
+
 export function submitView() {
-  const values = { kind: "batch", command: "", env: "" };
+  const values = remembered("form", { kind: "batch", command: "", env: "" });
+  // What Back has restored must not be submitted unseen.
+  const startsUnfolded = Boolean(values.env) || FIELDS.some((field) => !field.isBasic && values[field.key]);
   let draft = {};
   let timer;
 
   function change(key, value) {
     values[key] = value;
+    check();
+  }
+
+  function check() {
     clearTimeout(timer);
     // A retry of the same job has the same key, so it cannot create a second job.
     draft = { preview: draft.preview, isChecked: false, key: crypto.getRandomValues(new Uint32Array(4)).join("-") };
@@ -185,11 +212,12 @@ export function submitView() {
       label,
     );
 
+  check();
   return () => {
     if (!hasRole("submit")) return session.caller && h("p.notice", "Submitting a job needs the role submit or user.");
     const fields = FIELDS.filter((field) => !field.kind || field.kind === values.kind);
     const others = fields.filter((field) => !field.isBasic);
-    const example = values.kind === "service" ? "vllm serve MODEL --port $PORT" : "python train.py --epochs 3";
+    const example = values.kind === "service" ? "vllm serve MODEL --port $PORT" : "python3 /data/train.py --epochs 3";
     return [
       h("div.heading", h("h1", "Submit a job")),
       h(
@@ -204,9 +232,12 @@ export function submitView() {
             kind("service", "Service: kept running"),
           ),
           h("label.field", "Command", h("textarea", { rows: 3, placeholder: example, ...text("command") })),
+          h("div.hint", startText(values)),
           h("div.fields", fields.filter((field) => field.isBasic).map(input)),
-          folded(
-            "More options",
+          h(
+            "details.more",
+            { open: startsUnfolded },
+            h("summary", "More options"),
             h("div.fields", others.filter((field) => field.type !== "checkbox").map(input)),
             h("div.fields", others.filter((field) => field.type === "checkbox").map(input)),
             h("label.field", "Environment, one NAME=VALUE per line", h("textarea", { rows: 2, ...text("env") })),

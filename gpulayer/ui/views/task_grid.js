@@ -2,7 +2,7 @@
 
 import { h, memoized } from "../dom.js";
 import { number } from "../format.js";
-import { pageUrl } from "../router.js";
+import { jobUrl } from "../router.js";
 
 const CELLS_MAX = 1000;
 const LINKS_MAX = 20;
@@ -31,7 +31,7 @@ export const taskGrid = memoized((job) => {
     }
   }
   const label = (state) => (state === "waiting" && job.ended_at_utc !== null ? "never started" : state);
-  const logsOf = (task) => `${pageUrl("jobs", job.id, "logs")}?replica=${task}`;
+  const logsOf = (task) => jobUrl(job.id, "logs", task);
   const cell = ({ state, task }) =>
     h("a.task", { class: state, href: logsOf(task), title: `task ${task}: ${label(state)}`, tabindex: -1 });
   const failed = ranges.failed

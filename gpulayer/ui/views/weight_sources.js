@@ -9,7 +9,7 @@ import { jobLink, muted, reason } from "../widgets.js";
 export function weightSource({ job, name, task, path, git, notes, doubts }) {
   return h(
     "div",
-    jobLink(job, task === null ? name : `${name}.${task}`),
+    jobLink(job, task === null ? name : `${name}.${task}`, task),
     path && `:${visibleText(path)}`,
     git && muted(` commit ${git.commit.slice(0, 12)}${git.dirty ? " with uncommitted changes" : ""}`),
     doubts.map((text) => h("div", `Warning: ${visibleText(text)}`)),
