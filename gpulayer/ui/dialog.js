@@ -21,20 +21,25 @@ export function openAction(action) {
 }
 
 /**
- * An action's `preview` shows what it would affect. `load()` asks the API once, when the dialog opens, and
- * `describe(response, value)` draws the response. A failure is shown, but does not prevent the action.
+ * An action's `preview` shows what it would affect. `load(value)` asks the API when the dialog opens, and again when
+ * an optional `keyOf(value)` changes. `describe(response, value)` draws the response. A failure is shown, but does not
+ * prevent the action.
  */
 async function loadPreview(attempt) {
+  const { action, value } = attempt;
+  // A late response fills its own object, and so cannot replace the preview of a newer choice.
+  const preview = (attempt.preview = { key: action.preview.keyOf?.(value), isLoading: true });
   try {
-    attempt.preview = { response: await attempt.action.preview.load() };
+    preview.response = await action.preview.load(value);
   } catch (error) {
-    attempt.preview = { error };
+    preview.error = error;
   }
+  preview.isLoading = false;
   redraw();
 }
 
 function previewOf({ action, preview, value }) {
-  if (!preview) return h("p.muted", "Checking what this affects…");
+  if (preview.isLoading) return h("p.muted", "Checking what this affects…");
   if (preview.error) return h("p.notice.warn", `What this affects is not known: ${preview.error.message}`);
   return action.preview.describe(preview.response, value);
 }
@@ -126,8 +131,8 @@ function dialog(attempt) {
   const style = action.isDestructive?.(value) ? "danger" : "primary";
   const isRunning = attempt.isSent && Boolean(action.run);
   const oncancel = (event) => isRunning && event.preventDefault();
-  const awaitsPreview = action.preview && !attempt.preview;
-  const isReady = !awaitsPreview && (action.form?.isReady?.(value) ?? true);
+  if (action.preview?.keyOf?.(value) !== attempt.preview?.key) loadPreview(attempt);
+  const isReady = !attempt.preview?.isLoading && (action.form?.isReady?.(value) ?? true);
   const confirmation = action.form?.confirmation?.(value) ?? action.confirmation ?? action.label;
   return h(
     "dialog",

@@ -30,7 +30,7 @@ const CONSUMER_TABS = {
 export function viewOf([section, name, tab], signal) {
   if (section === "jobs") return name ? jobView(name, tab, signal) : jobsView(signal);
   if (section === "results") return resultsView(signal);
-  if (section === "nodes") return name ? nodeView(name, signal) : nodesView();
+  if (section === "nodes") return name ? nodeView(name, signal) : nodesView(signal);
   if (section === "models" && name === "playground") return playgroundView(signal);
   if (section === "models" && name === "served" && tab) return servedModelView(tab, signal);
   if (section === "models") return modelsView(name, signal);

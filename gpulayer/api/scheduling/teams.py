@@ -7,7 +7,9 @@ from starlette.requests import Request
 
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ClusterView, node_of, view_of
+from gpulayer.core.cluster.applied import Rejected, error_of
 from gpulayer.core.cluster.commands import RemoveTeam, SetTeam
+from gpulayer.core.cluster.trials import tried_on
 from gpulayer.core.views.resolve import resolve_node
 from gpulayer.core.views.team_changes import (
     Work,
@@ -25,6 +27,7 @@ from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.jobs.names.name_lists import NODE_NAME_PATTERN
 from gpulayer.model.scheduling.guests import hosts_of
 from gpulayer.model.scheduling.team import HOSTS_MAX, MEMBERS_MAX, TEAM_PREFIX, Team
+from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.units import share
 from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.responses.teams import TeamChangeJson, TeamJson, TeamsJson, TeamWorkJson
@@ -47,18 +50,23 @@ class TeamRequestBody(Struct, frozen=True):
     ] = None
 
 
+class _ChangeQuery(Struct, frozen=True):
+    # A daemon refuses a parameter that it does not know, so an older leader cannot take a preview for the change.
+    dry_run: Annotated[bool, doc("Report the change without making it.")] = False
+
+
 @operation("GET", "/v1/teams", role="read", users="all")
 async def teams(request: Request) -> TeamsJson:
     """List the teams with their members, hosts and GPUs, and the hosts that are common."""
     view = view_of(request)
     return {
-        "teams": [_document(view, name) for name in sorted(view.state.teams)],
+        "teams": [_document(view, view.state, name) for name in sorted(view.state.teams)],
         "common_nodes": sorted(set(view.node_names.values()) - view.state.team_hosts.keys()),
     }
 
 
 @operation("POST", "/v1/teams/{team}", role="admin", errors=(404, 409, 507))
-async def set_team(request: Request, body: TeamRequestBody) -> TeamChangeJson:
+async def set_team(request: Request, query: _ChangeQuery, body: TeamRequestBody) -> TeamChangeJson:
     """Create a team, or replace its lists. This stops nothing, and changes nobody's access."""
     view = view_of(request)
     present = {name: team.members for name, team in view.state.teams.items()}
@@ -69,7 +77,8 @@ async def set_team(request: Request, body: TeamRequestBody) -> TeamChangeJson:
         )
     if body.nodes is not None:
         nodes = tuple(_host_named(view, name) for name in body.nodes)
-    changed = await _change(request, SetTeam(name=request.path_params["team"], members=members, nodes=nodes))
+    command = SetTeam(name=request.path_params["team"], members=members, nodes=nodes)
+    changed = await _change(request, command, is_dry_run=query.dry_run)
     # `--members team:vision,carol` is the way to add one member, and needs no warning.
     own = TEAM_PREFIX + request.path_params["team"]
     changed["notes"] += notes_on_teams(sorted(set(body.members or ()) - {own}), present)
@@ -82,21 +91,24 @@ def _host_named(view: ClusterView, name: str) -> str:
 
 
 @operation("DELETE", "/v1/teams/{team}", role="admin", errors=(404, 409, 507))
-async def remove_team(request: Request) -> TeamChangeJson:
+async def remove_team(request: Request, query: _ChangeQuery) -> TeamChangeJson:
     """Remove a team. Its hosts become common, and its members keep their access."""
-    return await _change(request, RemoveTeam(name=request.path_params["team"]))
+    return await _change(request, RemoveTeam(name=request.path_params["team"]), is_dry_run=query.dry_run)
 
 
-async def _change(request: Request, command: SetTeam | RemoveTeam) -> TeamChangeJson:
+async def _change(request: Request, command: SetTeam | RemoveTeam, *, is_dry_run: bool) -> TeamChangeJson:
     before = view_of(request).state
-    await node_of(request).cluster.propose(command)
+    if not is_dry_run:
+        await node_of(request).cluster.propose(command)
     view = view_of(request)
-    after = view.state
+    after = tried_on(before, [command]) if is_dry_run else view.state
+    if isinstance(after, Rejected):
+        raise error_of(after)
     change = change_of(before, after, command.name)
     staying = staying_work(before, after)
     stranded = stranded_work(before, after)
     return {
-        "team": _document(view, command.name),
+        "team": _document(view, after, command.name),
         "joined": change.joined,
         "left": change.left,
         "gained_nodes": {host: earlier or None for host, earlier in change.gained.items()},
@@ -115,12 +127,12 @@ def _work_json(work: list[Work]) -> list[TeamWorkJson]:
     ]
 
 
-def _document(view: ClusterView, name: str) -> TeamJson:
-    hosts = hosts_of(view.state, name)
-    milli = gpus_milli_of(view.state, name, view.usage)
+def _document(view: ClusterView, state: ClusterState, name: str) -> TeamJson:
+    hosts = hosts_of(state, name)
+    milli = gpus_milli_of(state, name, view.usage)
     return {
         "name": name,
-        "members": sorted(view.state.teams.get(name, Team()).members),
+        "members": sorted(state.teams.get(name, Team()).members),
         "nodes": hosts,
         "absent_nodes": sorted(set(hosts) - set(view.node_names.values())),
         "gpus": {

@@ -24,6 +24,7 @@ import {
 import { stateOf } from "./gpu_map.js";
 import { otherJobs } from "./job_outlook.js";
 import { isOpen, labelsOf } from "./nodes.js";
+import { changeTeam } from "./teams.js";
 
 const POLL_SECONDS = 10;
 
@@ -32,6 +33,7 @@ const ownerOf = (job) => live.overview?.jobs.get(job)?.owner;
 export function nodeView(name, signal) {
   const status = poll(signal, nodePath(name), POLL_SECONDS);
   const series = poll(signal, nodePath(name, "/series"), POLL_SECONDS);
+  const teams = poll(signal, "/v1/teams", POLL_SECONDS);
   const paging = pager(50);
   let drained = null;
   return () => {
@@ -42,6 +44,7 @@ export function nodeView(name, signal) {
     const isDraining = node.marks.includes("draining");
     if (isDraining) (drained ??= poll(signal, nodePath(name, "/drain"), POLL_SECONDS)).refreshOn(node.fingerprint);
     const actions = [isClosed ? uncordon(node) : cordon(node), !node.marks.includes("drained") && drain(node)];
+    if (teams.data?.teams.length) actions.push(changeTeam(node, teams.data.teams));
     const warnings = [...node.warnings, ...node.blocks.map((block) => block.text), ...(node.gateway?.problems ?? [])];
     return [
       h(
@@ -77,6 +80,7 @@ function summary(node) {
   const load = live.overview?.load.get(node.id);
   return facts({
     Address: h("code", node.address),
+    Team: node.team,
     Version: node.gpulayer_version,
     Consensus: live.overview?.leader === node.name ? "leader" : node.voter ? "voter" : "no vote",
     CPUs: isOpen(node) ? `${number(node.cpus_free)} of ${number(node.cpus)} free` : number(node.cpus),

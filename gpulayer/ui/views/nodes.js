@@ -1,9 +1,10 @@
-// The list of nodes.
+// The list of nodes, and the teams that own them.
 
 import { h } from "../dom.js";
 import { NONE, gpuCount, number, size } from "../format.js";
 import { gpusOf, live } from "../live.js";
 import { meter, nodeBadges, nodeLink, pager, searchField, searchMatcher, table } from "../widgets.js";
+import { teamsCard } from "./teams.js";
 
 const modelsOf = (node) => [...new Set(gpusOf(node).map((gpu) => gpu.model))].join(", ");
 /** A node that takes no replicas reports nothing as free, which must not look like a full node. */
@@ -21,6 +22,7 @@ function heldGpus(node) {
 
 const COLUMNS = [
   ["Node", (node) => nodeLink(node.name)],
+  ["Team", (node) => node.team ?? NONE],
   ["State", nodeBadges],
   ["GPUs held", heldGpus],
   ["Model", (node) => modelsOf(node) || NONE],
@@ -30,17 +32,19 @@ const COLUMNS = [
   ["Labels", labelsOf, "wide"],
 ];
 
-export function nodesView() {
+export function nodesView(signal) {
+  const describeTeams = teamsCard(signal);
   const paging = pager(200);
   return () => {
     if (!live.overview) return h("p.empty", "Loading…");
     const matches = searchMatcher();
     const found = live.nodes.filter((node) =>
-      matches(node.name, node.state, ...node.marks, modelsOf(node), labelsOf(node)),
+      matches(node.name, node.team, node.state, ...node.marks, modelsOf(node), labelsOf(node)),
     );
     return [
       h("div.heading", h("h1", "Nodes"), searchField("Filter by name, model or label")),
       h("section.card", table(COLUMNS, found, { key: (node) => node.id, empty: "No node matches.", paging })),
+      describeTeams(),
     ];
   };
 }

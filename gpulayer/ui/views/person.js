@@ -6,7 +6,7 @@ import { h } from "../dom.js";
 import { commandLine, fileSize, gpuCount, localDay, number, sentence } from "../format.js";
 import { pageUrl } from "../router.js";
 import { session } from "../session.js";
-import { ago, badge, card, copyable, facts, loaded, muted } from "../widgets.js";
+import { ago, badge, card, copyable, errorBox, facts, loaded, muted } from "../widgets.js";
 import { BUDGETS, spendingOf, spendingText } from "./budgets.js";
 import { editLimits } from "./limits_form.js";
 import * as change from "./person_actions.js";
@@ -34,7 +34,8 @@ export function actionsFor(person, policy, done) {
   return offered.filter(Boolean);
 }
 
-function accessCard(person) {
+function accessCard(person, teams) {
+  const ownTeams = teams.filter((team) => team.members.includes(person.name)).map((team) => team.name);
   const loginText = ({ id, role, expires_at_utc: end }) =>
     h("div", end ? `expires on ${localDay(end)} ` : "does not expire ", muted(`(${id}, ${role})`));
   return card(
@@ -42,6 +43,7 @@ function accessCard(person) {
     facts({
       Role: person.role,
       Email: person.email,
+      Teams: ownTeams.join(", "),
       "Signs in with": person.ways_in.join(", ") || "none",
       Logins: person.logins.length > 0 && person.logins.map(loginText),
       Keys: number(person.keys),
@@ -105,6 +107,7 @@ export function belongingsCard(person, done) {
 export function personView(name, signal) {
   const person = poll(signal, change.personPath(name), POLL_SECONDS);
   const policy = poll(signal, "/v1/policy", POLL_SECONDS);
+  const teams = poll(signal, "/v1/teams", POLL_SECONDS);
   let changeCount = 0;
   const done = () => changeCount++;
 
@@ -113,7 +116,8 @@ export function personView(name, signal) {
     return [
       h("div.heading", h("h1", found.name), stateBadge(found), h("div.buttons", actions.map(actionButton))),
       found.notes.map((text) => h("div.notice.warn", sentence(text))),
-      accessCard(found),
+      errorBox(teams.error),
+      accessCard(found, teams.data?.teams ?? []),
       policy.data && limitsCard(found, policy.data),
       belongingsCard(found, done),
     ];
@@ -122,6 +126,7 @@ export function personView(name, signal) {
   return () => {
     person.refreshOn(changeCount);
     policy.refreshOn(changeCount);
+    teams.refreshOn(changeCount);
     return loaded(person, describe);
   };
 }

@@ -150,3 +150,20 @@ def test_a_host_that_has_left_stays_listed():
     lab.do(RemoveNode(node=lab.nodes["gpu2"].id))
     (team,) = lab.bob.get("/v1/teams")["teams"]
     assert (team["nodes"], team["absent_nodes"], team["gpus"]["total"]) == (["gpu2"], ["gpu2"], 0)
+
+
+def test_a_dry_run_reports_what_the_change_would_and_changes_nothing():
+    lab = Lab(1)
+    lab.run(lab.bob, "running", gpus=1)
+    lab.submit(lab.bob, "queued", gpus=2)
+    body = {"members": ["alice"], "nodes": ["gpu1"]}
+    for send in (
+        lambda query: lab.ada.post(f"/v1/teams/vision{query}", body),
+        lambda query: lab.ada.delete(f"/v1/teams/vision{query}"),
+    ):
+        before = lab.state
+        preview = send("?dry_run=1")
+        assert lab.state is before
+        assert preview["notes"]
+        assert preview == send("")
+    assert lab.ada.delete("/v1/teams/vision?dry_run=1")["code"] == "not_found"
