@@ -34,7 +34,8 @@ def demo(*, keep: bool = False, stop: bool = False) -> int:
     Parameters
     ----------
     keep
-        Instead, leave a cluster with pretend GPUs and sample jobs running, and print the address of its web page.
+        Instead, leave a cluster running with pretend GPUs, sample jobs, a stand-in for a model and a team, and print
+        the address of its web page.
     stop
         End the cluster that --keep has started, and remove its files.
     """

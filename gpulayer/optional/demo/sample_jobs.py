@@ -39,10 +39,31 @@ _CONVERT = """\
 print("loading model.safetensors", flush=True)
 open("model.safetensors")
 """
+_STAND_IN = """\
+import json, os
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+ANSWER = "I am the demo's stand-in: a script with one fixed answer. To run a real model, use `gpulayer serve`."
+MESSAGE = {"role": "assistant", "content": ANSWER}
+USAGE = {"prompt_tokens": 0, "completion_tokens": len(ANSWER.split())}
+
+class Handler(BaseHTTPRequestHandler):
+    def do_POST(self):
+        streams = json.loads(self.rfile.read(int(self.headers["Content-Length"]))).get("stream")
+        choice = {"index": 0, "delta" if streams else "message": MESSAGE, "finish_reason": "stop"}
+        answer = json.dumps({"model": "stand-in", "choices": [choice], "usage": USAGE})
+        text = f"data: {answer}\\n\\ndata: [DONE]\\n\\n" if streams else answer
+        self.send_response(200)
+        self.send_header("Content-Type", "text/event-stream" if streams else "application/json")
+        self.end_headers()
+        self.wfile.write(text.encode())
+
+ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Handler).serve_forever()
+"""
 
 
 def submit_sample_jobs(cluster: Cluster) -> str:
-    """Submit the jobs, and return the URL of the service."""
+    """Submit the jobs, add a model and a team, and return the URL of the service."""
     client = cluster.nodes[0].client
 
     def command(name: str, source: str) -> list[str]:
@@ -70,4 +91,14 @@ def submit_sample_jobs(cluster: Cluster) -> str:
     client.submit(batch(command("train.py", _TRAIN), name="pretrain", gpus=GPUS_PER_NODE, priority=10))
     chat.update(env={"WORK_SECONDS": "0.04"})
     cluster.report("jobs: chat (a service), train, sweep (an array), pretrain (waits for GPUs), convert (fails)")
+
+    model = service(command("stand_in.py", _STAND_IN), name="stand-in", model="stand-in", shared=True)
+    client.submit(model).endpoints(wait=READY_SECONDS_MAX)
+    client.create_token("invoke", "sample key")
+    cluster.report("model: stand-in (no real model, but a script with one fixed answer)")
+
+    # The visitor is a member, so that the sample jobs keep running on every node.
+    client.create_token("user", user="demo-colleague")
+    client.set_team("vision", members=[client.whoami()["name"], "demo-colleague"], nodes=cluster.nodes[-1].name)
+    cluster.report(f"team: vision (you and demo-colleague), which owns {cluster.nodes[-1].name}")
     return chat.url()

@@ -13,10 +13,13 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
+from playwright.sync_api import expect
 
 import gpulayer as gl
 from gpulayer.optional.demo.cluster import _MARK, kill_processes
 from tests.integration.daemon import get, living, opens_below, read, wait_for
+from tests.ui.conftest import browser, page  # noqa: F401
+from tests.ui.steps import follow, last_answer, region, say
 
 DEMO_SECONDS_MAX = 180.0
 """The demo takes 20 s on an idle machine."""
@@ -118,7 +121,7 @@ def test_a_kept_demo_has_jobs_and_a_page_until_it_is_stopped(tmp_path: Path, kep
     def states() -> dict[str, str]:
         return {job["name"]: job["state"] for job in client.jobs("all") if job["name"] != "chat"}
 
-    wanted = {"train": "running", "sweep": "running", "pretrain": "waiting", "convert": "failed"}
+    wanted = {"train": "running", "sweep": "running", "pretrain": "waiting", "convert": "failed", "stand-in": "running"}
     wait_for(lambda: states() == wanted, what=states)
     assert len(client.job("chat").history()) == 2
     wait_for(lambda: client.job("chat").series()["requests_per_second"][-1])
@@ -135,6 +138,20 @@ def test_a_kept_demo_has_jobs_and_a_page_until_it_is_stopped(tmp_path: Path, kep
         bystander.wait()
     assert not list(tmp_path.iterdir())
     assert not demo_processes(tmp_path)
+
+
+@pytest.mark.full
+def test_a_first_visitor_finds_a_model_a_key_and_a_team(kept: str, page) -> None:  # noqa: F811
+    page.goto(re.findall(r"http://\S+#login=\S+", kept)[0])
+    follow(page, "Models")
+    expect(region(page, "Served models")).to_contain_text("stand-in")
+    follow(page, "Keys")
+    expect(region(page, "Keys")).to_contain_text("sample key")
+    follow(page, "Playground")
+    say(page, "Who are you?")
+    expect(last_answer(page)).to_contain_text("a script with one fixed answer")
+    follow(page, "Nodes")
+    expect(region(page, "Teams").get_by_role("row", name="vision")).to_contain_text("n3")
 
 
 @pytest.mark.full
