@@ -33,6 +33,7 @@ from gpulayer.core.views.departures import departure_of
 from gpulayer.core.views.notebook_ends import notes_on_new_end_date
 from gpulayer.core.views.people import people_of
 from gpulayer.model.access.logins import expiry_of, logins_by_name, usual_login
+from gpulayer.model.access.people import is_derived_name
 from gpulayer.model.access.standing import record_of, signed_in_person, standing_of
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NAME_PATTERN, TokenId
@@ -134,6 +135,7 @@ async def set_end_date(request: Request, body: EndDateBody) -> PersonStatusJson:
     await _require_person(node, name)
     if body.end_date_utc is not None:
         _refuse_local_admin(name, "who is never locked out", "revoke single tokens instead")
+        _require_first_sign_in(node.cluster.state, name)
         _require_future(body.end_date_utc, f"to lock them out now, run gpulayer cluster suspend-person {name}")
     await node.cluster.propose(cmd.SetEndDate(name=name, end_date_utc=body.end_date_utc))
     status = await _status_after_change(request, name)
@@ -154,6 +156,7 @@ async def suspend_person(request: Request) -> PersonStatusJson:
     if name == caller_of_request(request).name:
         raise Refused("you cannot suspend yourself", hint="ask another admin")
     await _require_person(node, name)
+    _require_first_sign_in(node.cluster.state, name)
     await node.cluster.propose(cmd.SuspendPerson(name=name))
     return await _status_after_change(request, name)
 
@@ -249,6 +252,13 @@ async def _require_person(node: NodeFacade, name: str) -> None:
     accounts = await accounts_by_node(node, name)
     if name not in people_of(node.cluster.state, accounts):
         raise no_such_person(name)
+
+
+def _require_first_sign_in(state: ClusterState, name: str) -> None:
+    """A record would take the name, so that alice would sign in as alice-2@sso, without any restriction."""
+    has_record = name in state.people or name in state.removed_people
+    if is_derived_name(name) and not has_record and name not in logins_by_name(state):
+        raise Refused(f"{name} has not signed in yet", hint="repeat this after their first sign-in")
 
 
 async def _status_after_change(request: Request, name: str) -> PersonStatusJson:
