@@ -10,6 +10,12 @@ const SEPARATORS = /[\s,;]+/;
 // A # inside a word starts no comment, or `ann#2` would become `ann`.
 const COMMENT = /(^|[\s,;])"?#.*/s;
 
+export const namesIn = (lines) => lines.filter((line) => line.name).map((line) => line.name);
+/** Only single sign-on gives out such a name. */
+export const isSignInName = (name) => name.endsWith("@sso");
+/** Takes a row of /v1/people. A linked person signs in under an ordinary name. */
+export const signsIn = (person) => person?.ways_in.includes("sign-in");
+
 function cellsOf(line) {
   const cells = line.replace(COMMENT, "").split(SEPARATORS);
   return cells.map((cell) => cell.replace(/^["']+|["']+$/g, "")).filter(Boolean);

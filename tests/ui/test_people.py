@@ -1,7 +1,5 @@
 """An admin's second day in Chromium: budgets, routes, a person who leaves, and a model to stop."""
 
-import re
-
 import httpx
 import pytest
 from playwright.sync_api import expect
@@ -103,7 +101,12 @@ def test_an_admin_adds_limits_extends_suspends_and_removes_a_colleague_on_a_phon
     row = row_of(page, "ann")
     choose(row, "Set limits")
     save(page, {"GPUs at a time": "0.5"}, "--owner ann --max-gpus 0.5")
-    act(page, "Extend", re.compile(r"^gpulayer cluster extend-person ann --until [\d-]{10}$"), menu_of=row)
+    choose(row, "Extend")
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("New last day").fill("2098-06-30")
+    expect(dialog.locator("code")).to_have_text("gpulayer cluster extend-person ann --until 2098-06-30")
+    dialog.get_by_role("button", name="Extend").click()
+    expect(dialog).to_be_hidden()
     assert [admin.person("ann")[each] for each in ("max_gpus", "ends_soon")] == [0.5, False]
     page.goto(f"{daemon.url}/ui/models/keys")
     act(page, "Suspend", f"gpulayer token suspend {key['id']}", within=region(page, "Keys"))

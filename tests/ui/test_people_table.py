@@ -115,8 +115,9 @@ def test_a_selection_names_hidden_people_spares_the_admin_and_reports_each_failu
 
     button(selection, "Extend").click()
     dialog.get_by_label("New last day").fill(str(date.today() + timedelta(days=30)))
-    button(dialog, "Extend").click()
-    expect(region(page, "Result")).to_contain_text("Extended the access of 0 of 3 people")
+    expect(dialog.get_by_label("Last days")).to_contain_text("Stays at")
+    expect(button(dialog, "Extend")).to_be_disabled()
+    button(dialog, "Close").click()
     button(selection, "End date").click()
     expect(button(dialog, "Save")).to_be_disabled()
     dialog.get_by_label("Last day").fill("2099-06-30")

@@ -3,7 +3,7 @@
 import csv
 import shlex
 import time
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 
 import pytest
 from playwright.sync_api import expect
@@ -14,8 +14,8 @@ from gpulayer.runtime.storage import usage_db
 from tests.integration.conftest import TWO_GPUS
 from tests.integration.daemon import Daemon
 from tests.ui import axe
-from tests.ui.browser import DESKTOP, PHONE, sign_in
-from tests.ui.steps import region
+from tests.ui.browser import DESKTOP, PHONE, address_of, sign_in, watched_page
+from tests.ui.steps import follow, region, row_of
 
 LAST_MONTH = datetime.now(UTC).replace(day=1, hour=0) - timedelta(days=15)
 MONTH_BEFORE = LAST_MONTH - timedelta(days=30)
@@ -103,14 +103,14 @@ def test_a_class_becomes_a_team_and_an_updated_list_changes_only_who_joins_and_l
     expect(dialog.get_by_label("End the access of bob now")).to_be_checked()
     assert team_of(daemon, "ml-101")["members"] == members
     button(dialog, "Update ml-101").click()
-    summary = "Added 3 people. Team ml-101: 2 joined, 4 left. Ended the access of 1 person"
+    summary = "Added 3 people. Changed 1 person. Team ml-101: 2 joined, 4 left. Ended the access of 1 person"
     expect(page.locator(".toast")).to_have_text(summary)
     team = team_of(daemon, "ml-101")
     assert (team["members"], team["nodes"]) == (["ann", "finn", "known", "late", "token:ci"], ["n1"])
     people = {each["name"]: each for each in daemon.call("GET", "/v1/people")["owners"]}
     assert [people[name]["state"] for name in ("bob", "cy", "dan", "eve")] == ["ended", "active", "active", "active"]
     assert [len(people[name]["logins"]) for name in ("ann", "late", "known", "finn")] == [1, 1, 2, 1]
-    assert daemon.call("GET", "/v1/policy")["owners"].keys() == {"late", "known", "finn"}
+    assert daemon.call("GET", "/v1/policy")["owners"].keys() == {"ann", "late", "known", "finn"}
 
     daemon.call("POST", "/v1/people/ann/suspend")
     dialog = check_class(page, "ml-101", "ann", "late", "known")
@@ -129,6 +129,7 @@ def test_a_refused_team_keeps_the_tokens_and_ends_no_access(daemon, page):
     page.route("**/v1/teams/refused", lambda route: route.fulfill(status=409, json={"message": "the test refuses"}))
     sign_in(page, daemon, "admin", "/people", user="eve")
     dialog = check_class(page, "refused", "gus")
+    expect(button(dialog, "Update refused")).to_be_visible()
     dialog.get_by_label("Team", exact=True).fill("ML 101")
     expect(dialog).to_contain_text("A team's name has up to 63 characters")
     expect(button(dialog, "Check the names")).to_be_disabled()
@@ -198,3 +199,149 @@ def test_membership_alone_gives_no_login_to_a_removed_person_or_to_a_unix_accoun
     expect(dialog.get_by_role("checkbox", name="is the same person")).to_have_count(2)
     expect(button(dialog, "Update old")).to_be_disabled()
     daemon.call("DELETE", "/v1/teams/old")
+
+
+def shown(day):
+    return f"{day.day} {day:%b %Y}".replace("Sep ", "Sept ")
+
+
+def downloaded_validity(page):
+    logins = region(page, "Logins for the class").last
+    with page.expect_download() as download:
+        button(logins, "Download CSV").click()
+    button(logins, "Done").click()
+    rows = csv.DictReader(download.value.path().read_text().splitlines())
+    return {row["name"]: row["token_is_valid"] for row in rows}
+
+
+def open_class(page, team):
+    follow(page, "People")
+    button(page, "Add a class").click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("Team", exact=True).fill(team)
+    return dialog
+
+
+def confirm(page, label):
+    expect(button(page.get_by_role("dialog"), label)).to_be_enabled()
+    assert_accessible(page)
+    button(page.get_by_role("dialog"), label).click()
+    expect(page.get_by_role("dialog")).to_be_hidden()
+
+
+def choose_team(page, team):
+    follow(page, "Nodes")
+    follow(page, "n1")
+    button(page, "Change team").click()
+    page.get_by_role("dialog").get_by_role("combobox").select_option(team)
+    return page.get_by_role("dialog")
+
+
+def test_a_class_gets_a_host_a_late_student_and_more_time_and_gives_the_host_back(make_daemon, browser):
+    daemon = make_daemon(name="n1", config=TWO_GPUS).start()
+    outsider = gl.connect(daemon.url, token=add(daemon, "olga", "submit")["token"])
+    first = outsider.submit(gl.batch(["sleep", "600"], name="first", gpus=1))
+    daemon.wait_job(first.id, lambda status: status["state"] == "running")
+    outsider.submit_document(gl.batch(["true"], name="queued", gpus=2))
+    last_day = date.today() + timedelta(days=200)
+    later_day = last_day + timedelta(days=30)
+    # In this time zone, a day ends on the next day of UTC.
+    with watched_page(browser, timezone_id="America/Los_Angeles") as page:
+        sign_in(page, daemon, "admin", user="eve")
+        dialog = open_class(page, "ml-101")
+        dialog.get_by_label("Class list").fill("ann\nbob")
+        dialog.get_by_label("Last day").fill(str(last_day))
+        dialog.get_by_label("GPUs at a time").fill("1")
+        button(dialog, "Check the names").click()
+        button(dialog, "Add 2 people").click()
+        expect(dialog).to_be_hidden()
+        assert downloaded_validity(page) == dict.fromkeys(["ann", "bob"], f"until {shown(last_day)}")
+
+        choose_team(page, "ml-101")
+        expect(dialog).to_contain_text("first of olga on n1")
+        expect(dialog).to_contain_text("queued of olga")
+        assert team_of(daemon, "ml-101")["nodes"] == []
+        confirm(page, "Give to ml-101")
+        expect(page.locator(".facts")).to_contain_text("ml-101")
+
+        open_class(page, "ml-101")
+        expect(dialog.get_by_label("Class list")).to_have_value("ann\nbob\n")
+        expect(dialog.get_by_label("Last day")).to_have_value(str(last_day))
+        expect(dialog.get_by_label("GPUs at a time")).to_have_value("1")
+        dialog.get_by_label("Class list").fill("ann\nbob\nlate")
+        button(dialog, "Check the names").click()
+        button(dialog, "Update ml-101").click()
+        expect(row_of(page, "late")).to_contain_text(f"until {shown(last_day)}")
+        expect(row_of(page, "late")).to_contain_text("in ml-101")
+        assert daemon.client().person("late")["max_gpus"] == 1
+
+        daemon.call("POST", "/v1/policy", {"owner": "bob", "limits": {"max_gpus": 2}})
+        open_class(page, "ml-101")
+        dialog.get_by_label("Last day").fill(str(later_day))
+        dialog.get_by_label("GPUs at a time").fill("0.5")
+        button(dialog, "Check the names").click()
+        expect(dialog.get_by_label("Changes for members").get_by_role("listitem")).to_have_text(
+            [
+                f"Last day becomes {shown(later_day)}: ann, bob, late",
+                "GPUs at a time becomes 0.5: ann, late",
+                "GPUs at a time stays 2: bob",
+            ]
+        )
+        confirm(page, "Update ml-101")
+        for name, gpus in {"ann": 0.5, "bob": 2, "late": 0.5}.items():
+            expect(row_of(page, name)).to_contain_text(f"until {shown(later_day)}")
+            person = daemon.client().person(name)
+            assert (person["max_gpus"], len(person["logins"])) == (gpus, 1)
+            assert person["logins"][0]["expires_at_utc"] == person["end_date_utc"]
+        button(region(page, "Logins for the class").last, "Done").click()
+        assert downloaded_validity(page) == {"late": f"until {shown(later_day)}"}
+        follow(page, "late")
+        expect(region(page, "Access")).to_contain_text("ml-101")
+        assert_accessible(page)
+
+        choose_team(page, "No team")
+        expect(dialog).to_contain_text("now common: n1")
+        confirm(page, "Make it common")
+        assert team_of(daemon, "ml-101")["nodes"] == []
+        follow(page, "Nodes")
+        button(region(page, "Teams"), "Delete").click()
+        expect(dialog.get_by_label("These people leave").get_by_role("listitem")).to_have_text(["ann", "bob", "late"])
+        confirm(page, "Delete")
+        expect(region(page, "Teams")).to_contain_text("No teams.")
+        assert_accessible(page)
+
+
+@pytest.mark.full
+def test_the_file_and_the_dialogs_state_each_persons_own_end(daemon, page):
+    for name in ("early", "over", "paused"):
+        add(daemon, name)
+    early_end = daemon.client().set_end_date("early", "+10d")["end_date_utc"]
+    daemon.call("POST", "/v1/people/over/end-date", {"end_date_utc": (ended := time.time() - 1)})
+    daemon.call("POST", "/v1/people/paused/suspend")
+    early_day, ended_day = (shown(date.fromtimestamp(each)) for each in (early_end, ended))
+    sign_in(page, daemon, "admin", "/people", user="eve")
+    dialog = check_class(page, "", "early same", "over same", "paused same")
+    button(dialog, "Add 3 people").click()
+    expect(dialog).to_be_hidden()
+    assert downloaded_validity(page) == {
+        "early": f"until {early_day}",
+        "over": f"not since {ended_day}",
+        "paused": "not while suspended",
+    }
+
+    daemon.call("POST", "/v1/people/over/suspend")
+    page.goto(address_of(daemon) + "/people/over")
+    button(page, "Restore").click()
+    expect(dialog).to_contain_text(f"Their access ended on {ended_day}")
+    expect(dialog).not_to_contain_text("work again")
+
+    page.goto(address_of(daemon) + "/people")
+    for name in ("early", "paused"):
+        page.get_by_label(f"Select {name}").check()
+    button(page.get_by_role("group", name="Selection"), "Extend").click()
+    expect(dialog.get_by_label("New last day")).to_have_value(str(date.fromtimestamp(early_end)))
+    expect(button(dialog, "Extend")).to_be_disabled()
+    dialog.get_by_label("New last day").fill(str(day := date.today() + timedelta(days=20)))
+    expect(dialog).to_contain_text(f"Extended from {early_day}: early")
+    confirm(page, "Extend")
+    expect(row_of(page, "early")).to_contain_text(f"until {shown(day)}")

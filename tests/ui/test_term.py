@@ -195,6 +195,7 @@ def end_the_term(term):
 def extend_one_student(term):
     term.visit("/people")
     choose(row_of(term.page, "late"), "Extend")
+    term.dialog.get_by_label("New last day").fill(str(LAST_DAY))
     term.confirm("Extend")
     assert "late" in term.run("gpulayer whoami", "late")
 

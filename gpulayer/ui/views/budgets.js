@@ -60,6 +60,7 @@ export const OUTSIDE_TOKENS = {
   unit: "outside tokens",
 };
 export const BUDGETS = [GPU_HOURS, MONTHLY_TOKENS, DAILY_TOKENS, OUTSIDE_TOKENS];
+export const LIMITS = [GPUS, ...BUDGETS];
 
 /** A person with the role consumer runs no jobs. */
 export const appliesTo = (limit, { role }) => !limit.isForGpus || role !== "consumer";

@@ -6,6 +6,7 @@ import { downloadCsv } from "../csv.js";
 import { openAction } from "../dialog.js";
 import { h } from "../dom.js";
 import { localDay } from "../format.js";
+import { nowUtc } from "../live.js";
 import { session } from "../session.js";
 import { card, copyButton, folded } from "../widgets.js";
 import { addressForOthers, loopbackNotice } from "./new_login.js";
@@ -24,12 +25,20 @@ export function newClassLogins() {
 
 const hasUnsavedTokens = (batch) => batch.logins.length > (batch.savedCount ?? 0);
 
-// A bare date would get an apostrophe in the CSV file.
-const validityOf = ({ expires_at_utc: end }) => `until ${end ? localDay(end) : "revoked"}`;
+/** `person` is the holder's present row of /v1/people, if it has loaded. Their access may end before the token does. */
+function validityOf(made, person) {
+  if (person?.state === "suspended") return "not while suspended";
+  const login = person?.logins.find((each) => each.id === made.id) ?? made;
+  const end = Math.min(login.expires_at_utc ?? Infinity, person?.end_date_utc ?? Infinity);
+  if (end === Infinity) return "until revoked";
+  // A bare date would get an apostrophe in the CSV file.
+  return `${end > nowUtc() ? "until" : "not since"} ${localDay(end)}`;
+}
 
-function rowsOf(logins) {
+function rowsOf(logins, owners) {
+  const people = new Map(owners.map((person) => [person.name, person]));
   const address = `${addressForOthers(logins[0])}/ui`;
-  const row = (made) => [made.user, made.token, address, validityOf(made)];
+  const row = (made) => [made.user, made.token, address, validityOf(made, people.get(made.user))];
   return [["name", "token", "sign_in_at", "token_is_valid"], ...logins.map(row)];
 }
 
@@ -44,8 +53,8 @@ function dismiss(batch) {
   });
 }
 
-function tokens(batch) {
-  const rows = rowsOf(batch.logins);
+function tokens(batch, owners) {
+  const rows = rowsOf(batch.logins, owners);
   const url = addressForOthers(batch.logins[0]);
   // With tabs, the text pastes into a spreadsheet as columns.
   const text = rows.map((row) => row.join("\t")).join("\n");
@@ -66,7 +75,7 @@ function tokens(batch) {
   ];
 }
 
-function batchCard(batch) {
+function batchCard(batch, owners) {
   const notesOf = (made) => made.notes.map((text) => ({ name: made.user, text }));
   const close = batch.summary && h("button", { type: "button", onclick: () => dismiss(batch) }, "Done");
   return card(
@@ -75,15 +84,15 @@ function batchCard(batch) {
     remarkList("Failed", "bad", batch.failures),
     remarkList("Added, but setting their limits failed", "bad", batch.withoutLimits),
     remarkList("Added, but setting their end date failed", "bad", batch.withoutEnd),
-    batch.logins.length > 0 && tokens(batch),
+    batch.logins.length > 0 && tokens(batch, owners),
     remarkList("Notes", "warn", [...(batch.notes ?? []), ...batch.logins.flatMap(notesOf)]),
   );
 }
 
 /** Somebody else who signs in to this tab does not see the tokens. */
-export function classLoginCards() {
+export function classLoginCards(owners) {
   const own = [...batches].filter((batch) => batch.admin === session.caller.name);
-  return own.map((batch) => h("div", { key: batch.key }, batchCard(batch)));
+  return own.map((batch) => h("div", { key: batch.key }, batchCard(batch, owners)));
 }
 
 addEventListener("beforeunload", (event) => {

@@ -3,9 +3,11 @@
 // These functions take the values of class_form.js: `team`, its name or nothing, and `roster` from `checkRoster`.
 
 import { request } from "../api.js";
+import { isSignInName } from "../class_list.js";
 import { h } from "../dom.js";
 import { nowUtc } from "../live.js";
 import { session } from "../session.js";
+import { startOf } from "./class_changes.js";
 import { checkField } from "./key_form.js";
 import { changeEach, failureText, peopleCount, summaryOf } from "./people_outcome.js";
 import { departureLists, loadDepartures, personPath } from "./person_actions.js";
@@ -15,12 +17,17 @@ const TEAM_NAME = /^[a-z0-9-]{1,63}$/;
 export const teamProblem = ({ team }) =>
   team && !TEAM_NAME.test(team) && "A team's name has up to 63 characters from a-z, 0-9 and -.";
 
-export function teamField(values, teams) {
+export function teamField(values, teams, onChoice) {
   const oninput = (event) => {
     values.team = event.target.value.trim();
-    Object.assign(values, { check: null, roster: null, endsAccess: false });
+    onChoice(teams.find((each) => each.name === values.team));
   };
-  const props = { list: "teams", placeholder: "Optional, such as ml-101", spellcheck: "false", autocapitalize: "none" };
+  const props = {
+    list: "teams",
+    placeholder: "Optional: new, or to update",
+    spellcheck: "false",
+    autocapitalize: "none",
+  };
   const options = teams.map(({ name }) => h("option", { value: name }));
   return [
     h("label.field", "Team", h("input", { ...props, value: values.team, oninput })),
@@ -42,13 +49,13 @@ function whySpared(name, person, otherTeams) {
   if (others.length) return `also in ${others.join(", ")}`;
   if (name === session.caller.name) return "that is you";
   if (!person || person.removed || person.state === "ended") return "has no access to end";
+  if (isSignInName(name) && !wasAdmitted(person)) return "has not signed in yet";
   return person.can_be_locked_out ? null : "cannot be locked out";
 }
 
 /** Compare the listed names with the team's present members. */
-export async function checkRoster(name, names) {
-  const [{ teams }, { owners }] = await Promise.all([request("GET", "/v1/teams"), request("GET", "/v1/people")]);
-  const people = new Map(owners.map((person) => [person.name, person]));
+export async function checkRoster(name, names, { people, policy }) {
+  const { teams } = await request("GET", "/v1/teams");
   const team = teams.find((each) => each.name === name);
   const otherTeams = teams.filter((each) => each !== team);
   const members = team?.members ?? [];
@@ -57,11 +64,11 @@ export async function checkRoster(name, names) {
   const dropped = members.filter((each) => !names.includes(each) && !tokens.includes(each));
   const roster = {
     isNew: !team,
+    start: startOf(team, [...people.values()], policy),
     members,
     tokens,
     admitted: members.filter((each) => people.has(each) && wasAdmitted(people.get(each))),
-    withLogin: members.filter((each) => people.has(each) && hasLogin(people.get(each))),
-    lockedOut: members.filter((each) => ["suspended", "ended"].includes(people.get(each)?.state)),
+    withLogin: members.filter((each) => isSignInName(each) || (people.has(each) && hasLogin(people.get(each)))),
     dropped: dropped.map((each) => ({ name: each, whySpared: whySpared(each, people.get(each), otherTeams) })),
   };
   return { ...roster, departures: await loadDepartures(namesToEnd(roster)) };

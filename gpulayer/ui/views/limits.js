@@ -33,7 +33,7 @@ export function limitsTable(policy) {
   // The leader may run a newer release than the node that serves this page.
   const unknown = [...keys].filter((key) => !LIMITS.some(([known]) => known === key));
   const used = [...LIMITS.filter(([key]) => keys.has(key)), ...unknown.map((key) => [key, codeText(key), String])];
-  if (!used.length) return h("div.hint", "No limits are set. ", h("code", "gpulayer policy set"), " sets them.");
+  if (!used.length) return h("div.hint", "No limits are set. An admin sets them under People.");
   const cell = (value, format) => (value === undefined ? NONE : value === "unlimited" ? value : format(value));
   const columns = used.map(([key, title, format]) => [title, (row) => cell(row.limits[key], format), "number"]);
   return table([["Owner", (row) => row.owner || h("b", "everyone")], ...columns], rows);

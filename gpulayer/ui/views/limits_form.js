@@ -1,7 +1,8 @@
 // The actions that set GPUs, GPU-hours and tokens: for one person, for several, or by default.
 
 import { h } from "../dom.js";
-import { BUDGETS, EVERYONE, GPUS, appliesTo, limitsSetFor } from "./budgets.js";
+import { live } from "../live.js";
+import { EVERYONE, GPUS, LIMITS, appliesTo, limitsSetFor } from "./budgets.js";
 import {
   areValid,
   blockedJobsNotice,
@@ -12,8 +13,10 @@ import {
   textOf,
 } from "./limit_fields.js";
 
-const LIMITS = [GPUS, ...BUDGETS];
 const EFFECT = "A new limit stops nothing that runs. A budget also holds for later months, until you change it.";
+
+const ownersWithDefaultGpus = (policy) =>
+  live.jobs.map((job) => job.owner).filter((owner) => !(GPUS.key in limitsSetFor(policy, owner)));
 
 /** Return the action's parts that do not depend on whose limits they are. Only the changed fields are sent. */
 function limitsAction(owners, limits, policy) {
@@ -60,7 +63,7 @@ function limitsAction(owners, limits, policy) {
           "Models, with all keys together",
           limits.filter((each) => !each.isForGpus),
         ),
-        changed(values).includes(GPUS) && blockedJobsNotice(owners, values),
+        changed(values).includes(GPUS) && blockedJobsNotice(isDefault ? ownersWithDefaultGpus(policy) : owners, values),
       ],
       isReady: (values) => changed(values).length > 0 && areValid(changed(values), values),
     },

@@ -5,7 +5,7 @@ import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
 import { sentence } from "../format.js";
 import { pageUrl } from "../router.js";
-import { card, loaded, nameLink, pager, table } from "../widgets.js";
+import { card, errorBox, loaded, nameLink, pager, table } from "../widgets.js";
 import { addClass } from "./class_form.js";
 import { classLoginCards } from "./class_logins.js";
 import { editDefaultLimits } from "./limits_form.js";
@@ -82,15 +82,16 @@ export function peopleView(signal) {
     const owners = () => people.data?.owners ?? [];
     const actions = [
       addPerson(owners, showLogin),
-      policy.data && addClass(owners, () => teams.data?.teams, policy.data, done),
+      policy.data && addClass(owners, () => people.data && teams.data?.teams, policy.data, done),
       policy.data && editDefaultLimits(policy.data, done),
     ];
     return [
       h("div.heading", h("h1", "People"), h("div.buttons", actions.filter(Boolean).map(actionButton))),
-      h("div.stack", classLoginCards()),
+      h("div.stack", classLoginCards(owners())),
       newLogin && newLoginCard(newLogin, cluster.data?.authority, () => (newLogin = null)),
       removal && belongingsCard(removal, done),
       outcome && outcomeCard(outcome, () => (outcome = null)),
+      !people.error && errorBox(teams.error),
       loaded(people, list),
     ];
   };

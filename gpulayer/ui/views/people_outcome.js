@@ -8,6 +8,20 @@ const NAMES_IN_TOAST_MAX = 5;
 
 export const peopleCount = (count) => `${number(count)} ${count === 1 ? "person" : "people"}`;
 
+/** Return the most common of some texts. In a tie, the least one wins that is not empty. */
+export function mostCommon(texts) {
+  const groups = [...Map.groupBy(texts.toSorted(), (text) => text).values()];
+  groups.sort((a, b) => b.length - a.length || !a[0] - !b[0]);
+  return groups[0]?.[0] ?? "";
+}
+
+/** Preview a change, with the people on whom it has the same effect in one line. */
+export function effectList(label, people, effectOf) {
+  const line = ([effect, some]) => h("li", h("b", `${effect}: `), some.map((each) => each.name).join(", "));
+  const lines = [...Map.groupBy(people, effectOf)].map(line);
+  return lines.length > 0 && h("ul.affected.scrolls", { tabindex: 0, "aria-label": label }, lines);
+}
+
 /** After such an error the request may have been carried out, and the next one would fail too. */
 const isOutage = ({ status }) => !status || (status >= 500 && status !== 507);
 

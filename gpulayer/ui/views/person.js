@@ -116,7 +116,7 @@ export function personView(name, signal) {
     return [
       h("div.heading", h("h1", found.name), stateBadge(found), h("div.buttons", actions.map(actionButton))),
       found.notes.map((text) => h("div.notice.warn", sentence(text))),
-      errorBox(teams.error),
+      !person.error && errorBox(teams.error),
       accessCard(found, teams.data?.teams ?? []),
       policy.data && limitsCard(found, policy.data),
       belongingsCard(found, done),

@@ -3,11 +3,12 @@
 import { request } from "../api.js";
 import { affectedList } from "../dialog.js";
 import { h } from "../dom.js";
-import { counted, date } from "../format.js";
+import { counted, date, localDay } from "../format.js";
 import { nowUtc } from "../live.js";
 import { pageUrl } from "../router.js";
 import { session } from "../session.js";
 import { checkField, textField } from "./key_form.js";
+import { mostCommon } from "./people_outcome.js";
 
 const DAY_SECONDS = 86400;
 const USUAL_DAYS = "90";
@@ -81,11 +82,23 @@ export function addPerson(people, show) {
 
 export const hasEnd = (person) => person.end_date_utc != null || person.logins?.some((each) => each.expires_at_utc);
 
+/** A class's last day must not end the access that a tutor, say, already has. */
+export const isEstablished = (person) => person && (person.end_date_utc !== null || person.ways_in.length > 0);
+
 export const endOfDay = (day) => new Date(`${day}T23:59:59`) / 1000;
 
-/** Return the day three months after the latest end of these people's access, or after today. */
-export function usualLastDay(people) {
-  const end = new Date(1000 * Math.max(nowUtc(), ...people.map((each) => each.ends_at_utc ?? 0)));
+export const dayText = (day) => (day ? localDay(endOfDay(day)) : "none");
+export const lastDayOf = ({ ends_at_utc: end }) => (end ? dayOf(end) : "");
+
+/** Return the day on which most of these times fall, as a field's first value. A field refuses a past day. */
+export function presentDay(times) {
+  const day = mostCommon(times.map((each) => (each ? dayOf(each) : "")));
+  return day < dayOf(nowUtc()) ? "" : day;
+}
+
+/** Return the last day to suggest for a new class. */
+export function usualLastDay() {
+  const end = new Date(1000 * nowUtc());
   end.setMonth(end.getMonth() + USUAL_MONTHS);
   return dayOf(end / 1000);
 }
@@ -106,13 +119,15 @@ export function extend(person, done) {
     text: "This moves their end date, their login, and the keys that expire with it. Their tools need no change.",
     form: {
       values: () => ({
-        day: usualLastDay([person]),
+        day: presentDay([person.ends_at_utc]),
         ...Object.fromEntries(offered.map((each) => [each.id, each.is_usual])),
       }),
       describe: (values) => [
+        h("p.muted", `Present last day: ${dayText(lastDayOf(person))}.`),
         lastDayField(values, "New last day", { required: true, autofocus: true }),
         offered.map((each) => checkField(values, each.id, labelOf(each))),
       ],
+      isReady: (values) => values.day > lastDayOf(person) || !isUsual(values),
     },
     command: (values) => [
       ...["cluster", "extend-person", name, "--until", values.day || "DATE"],
@@ -151,6 +166,7 @@ const AT_END_DATE = {
   tokens: "These tokens are refused:",
   keys: "These keys are refused:",
 };
+const AT_SUSPENSION = { ...AT_END_DATE, parked: "These notebooks go on, and keep their GPUs:" };
 const AT_REMOVAL = {
   ...AT_END_DATE,
   schedules: "These schedules are deleted:",
@@ -205,9 +221,8 @@ export const suspend = ({ name }, done) => ({
   label: "Suspend",
   role: "admin",
   title: `Suspend ${name}?`,
-  text:
-    "They are locked out, and their queued jobs and schedules are held, until you restore them. " +
-    "Their running jobs go on, and their shared models keep answering.",
+  text: "They are locked out until you restore them.",
+  preview: departurePreview(name.split(","), AT_SUSPENSION),
   isDestructive: () => true,
   command: () => ["cluster", "suspend-person", name],
   path: `${personPath(name)}/suspend`,
@@ -215,16 +230,22 @@ export const suspend = ({ name }, done) => ({
   done,
 });
 
-export const restore = ({ name, removed }, done) => ({
+export function effectOfRestore({ removed, ends_at_utc: end, ways_in: waysIn }) {
+  if (end && end <= nowUtc()) return `Their access ended on ${localDay(end)}, and returns only when you extend it`;
+  if (removed) return "Single sign-on and a Unix account work again. Tokens and keys do not, so add them for a login";
+  if (!waysIn.length) return "Their held jobs return to the queue, but they have no login";
+  const until = end ? ` until ${localDay(end)}` : "";
+  return `Their login and their keys work again${until}, and their held jobs return to the queue`;
+}
+
+export const restore = (person, done) => ({
   label: "Restore",
   role: "admin",
-  title: `Restore ${name}`,
-  text: removed
-    ? "Single sign-on and their Unix account work again. Their tokens and keys do not return, so add them for a new login."
-    : "Their login and their keys work again, and their held jobs return to the queue.",
-  command: () => ["cluster", "restore-person", name],
-  path: `${personPath(name)}/restore`,
-  result: () => `Restored ${name}`,
+  title: `Restore ${person.name}`,
+  text: `${effectOfRestore(person)}.`,
+  command: () => ["cluster", "restore-person", person.name],
+  path: `${personPath(person.name)}/restore`,
+  result: () => `Restored ${person.name}`,
   done,
 });
 

@@ -3,16 +3,12 @@
 // A *plan* is an action without a request. It has `requestFor(person)`, and the `verb` with which its result begins.
 
 import { announce, send } from "../dialog.js";
-import { h } from "../dom.js";
 import { localDay } from "../format.js";
 import { session } from "../session.js";
 import { checkField } from "./key_form.js";
 import { editLimits } from "./limits_form.js";
-import { changeEach, peopleCount, summaryOf } from "./people_outcome.js";
+import { changeEach, effectList, peopleCount, summaryOf } from "./people_outcome.js";
 import * as change from "./person_actions.js";
-
-const RESTORE_BOTH =
-  "Suspended people get back their logins and keys. Removed people do not, so add them again for a new login.";
 
 // Each of these returns why an action leaves a person out, or nothing.
 const ifRemoved = (person) => person.removed && "removed";
@@ -35,22 +31,25 @@ function limits(people, policy) {
   };
 }
 
-function presentEnds(people) {
-  const ends = people.map((each) => each.ends_at_utc).filter(Boolean);
-  if (!ends.length) return null;
-  const days = new Set([Math.min(...ends), Math.max(...ends)].map(localDay));
-  return h("p.muted", `Present last day: ${[...days].join(" to ")}.`);
+// Somebody with a Unix account has no last day, but may have a login that expires.
+const endToExtend = (person) => person.ends_at_utc ?? person.logins.find((each) => each.is_usual)?.expires_at_utc;
+const endsBefore = (person, day) => Boolean(endToExtend(person)) && change.dayOf(endToExtend(person)) < day;
+
+function effectOfExtension(person, day) {
+  if (!endToExtend(person)) return "Stays without a last day";
+  return `${endsBefore(person, day) ? "Extended from" : "Stays at"} ${localDay(endToExtend(person))}`;
 }
 
 const extend = (people) => ({
   title: `Extend the access of ${peopleCount(people.length)}`,
   text: "This moves each person's end date, login, and the keys that expire with it. Nothing gets an earlier end.",
   form: {
-    values: () => ({ day: change.usualLastDay(people) }),
+    values: () => ({ day: change.presentDay(people.map(endToExtend)) }),
     describe: (values) => [
-      presentEnds(people),
       change.lastDayField(values, "New last day", { required: true, autofocus: true }),
+      effectList("Last days", people, (person) => effectOfExtension(person, values.day)),
     ],
+    isReady: ({ day }) => people.some((person) => endsBefore(person, day)),
   },
   command: ({ day }) => ["cluster", "extend-person", namesOf(people).join(","), "--until", day || "DATE"],
   verb: "Extended the access of",
@@ -61,6 +60,7 @@ const extend = (people) => ({
 
 function endDate(people) {
   const dayIn = (values) => ({ day: values.isEndless ? "" : values.day });
+  const presentOf = ({ end_date_utc: end }) => `Present end date ${end ? localDay(end) : "none"}`;
   return {
     title: `End date of ${peopleCount(people.length)}`,
     text: change.END_DATE_TEXT,
@@ -68,8 +68,9 @@ function endDate(people) {
     confirmation: "Save",
     // An untouched field must not remove everybody's end date, so that takes a tick.
     form: {
-      values: () => ({ day: "", isEndless: false }),
+      values: () => ({ day: change.presentDay(people.map((each) => each.end_date_utc)), isEndless: false }),
       describe: (values) => [
+        effectList("End dates", people, presentOf),
         change.lastDayField(values, "Last day", { disabled: values.isEndless }),
         checkField(values, "isEndless", "Remove their end dates"),
       ],
@@ -87,14 +88,19 @@ function endDate(people) {
 /** Make a plan from an action that asks nothing. */
 function repeated(actionFor, verb) {
   return (people) => {
-    // What a restore does depends on whether the person was removed.
-    const texts = new Set(people.map(({ name, removed }) => actionFor({ name, removed }).text));
-    const { label, isDestructive, command, preview } = actionFor({ name: namesOf(people).join(",") });
+    const { label, text, isDestructive, command, preview } = actionFor({ name: namesOf(people).join(",") });
     const title = `${label} ${peopleCount(people.length)}?`;
-    const text = texts.size > 1 ? RESTORE_BOTH : [...texts][0];
     return { title, text, isDestructive, command, preview, verb, requestFor: actionFor };
   };
 }
+
+const restore = (people) => ({
+  title: `Restore ${peopleCount(people.length)}?`,
+  form: { describe: () => effectList("What returns", people, change.effectOfRestore) },
+  command: () => ["cluster", "restore-person", namesOf(people).join(",")],
+  verb: "Restored",
+  requestFor: change.restore,
+});
 
 const KINDS = [
   { label: "Set limits", plan: limits, obstacles: [ifRemoved] },
@@ -105,7 +111,7 @@ const KINDS = [
     plan: repeated(change.suspend, "Suspended"),
     obstacles: [ifCaller, ifExempt, ifRemoved, ifSuspended],
   },
-  { label: "Restore", plan: repeated(change.restore, "Restored"), obstacles: [ifNotLockedOut] },
+  { label: "Restore", plan: restore, obstacles: [ifNotLockedOut] },
   {
     label: "Remove",
     plan: repeated(change.remove, "Removed"),
@@ -117,19 +123,11 @@ const KINDS = [
 const obstacleOf = (kind, person) => kind.obstacles.map((each) => each(person)).find(Boolean);
 
 function whoIsAffected(kind, people, leftOut, shownNames) {
-  const line = (label, some) => some.length > 0 && h("li", h("b", `${label}: `), namesOf(some).join(", "));
-  const hidden = people.filter((each) => !shownNames.has(each.name));
-  const reasons = [...Map.groupBy(leftOut, (each) => obstacleOf(kind, each))];
-  return h(
-    "ul.affected.scrolls",
-    { tabindex: 0, "aria-label": "Who is affected" },
-    line(
-      "Applies to",
-      people.filter((each) => shownNames.has(each.name)),
-    ),
-    line("Applies to these, whom the search or filter hides", hidden),
-    reasons.map(([reason, some]) => line(`Left out (${reason})`, some)),
-  );
+  function effectOf(person) {
+    if (obstacleOf(kind, person)) return `Left out (${obstacleOf(kind, person)})`;
+    return shownNames.has(person.name) ? "Applies to" : "Applies to these, whom the search or filter hides";
+  }
+  return effectList("Who is affected", [...people, ...leftOut], effectOf);
 }
 
 async function carryOut(plan, people, values, showProgress) {

@@ -3,7 +3,7 @@
 import { poll, request } from "../api.js";
 import { actionButton, affectedList, announce } from "../dialog.js";
 import { h } from "../dom.js";
-import { NONE, gpuCount, number, sentence } from "../format.js";
+import { NONE, number, sentence } from "../format.js";
 import { pageUrl } from "../router.js";
 import { hasRole } from "../session.js";
 import { card, loaded, nameLink, nodeLink, table } from "../widgets.js";
@@ -68,10 +68,7 @@ const deleteTeam = ({ name }, done) => ({
   text: "Nobody's access or limits change.",
   preview: {
     load: () => request("DELETE", `/v1/teams/${name}${DRY_RUN}`),
-    describe: (change) => [
-      affectedList("These people leave the team:", change.left.length ? [change.left.join(", ")] : []),
-      effectsOf(change),
-    ],
+    describe: (change) => [affectedList("These people leave the team:", change.left), effectsOf(change)],
   },
   isDestructive: () => true,
   command: () => ["team", "remove", name],
@@ -93,8 +90,6 @@ export function teamsCard(signal) {
   const columns = [
     ["Team", ({ name }) => (hasRole("admin") ? nameLink(`${pageUrl("people")}?team=${name}`, name) : name)],
     ["Members", (team) => number(team.members.length), "number"],
-    ["GPUs", (team) => gpuCount(team.gpus.total), "number"],
-    ["Lent", (team) => gpuCount(team.gpus.lent), "number"],
     ["Hosts", hostsOf, "wide"],
     ["", (team) => hasRole("admin") && h("div.buttons", actionButton(deleteTeam(team, () => changeCount++)))],
   ];
