@@ -107,6 +107,9 @@ export function mount(root, describe) {
   draw();
 }
 
+/** Unlike `redraw`, this does not wait for a frame, of which a hidden tab gets none. */
+export const drawNow = () => draw();
+
 export function redraw() {
   if (!isScheduled) requestAnimationFrame(() => draw());
   isScheduled = true;

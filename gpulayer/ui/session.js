@@ -1,6 +1,6 @@
 // Hold the token that requests carry: an API token, entered or from a sign-in, or the session of `gpulayer ui`.
 
-import { redraw } from "./dom.js";
+import { drawNow, redraw } from "./dom.js";
 
 const KEY = "gpulayer.token";
 // When the token beside it was stored, and, for each name, when that person last pressed Sign out in any tab.
@@ -74,7 +74,15 @@ addEventListener("storage", ({ key, newValue }) => {
   const signedInAt = Number(localStorage.getItem(SIGNED_IN_AT));
   const follows = key === KEY && newValue && (!session.token || session.token === newValue);
   if (follows) Object.assign(session, { token: newValue, signedInAt, error: null });
-  redraw();
+  followSignOut();
 });
-// The Back button can restore a page with the token still in its memory.
-addEventListener("pageshow", redraw);
+
+/** Remove the person's data at once. A hidden tab would otherwise keep her page's title until it is shown. */
+function followSignOut() {
+  if (session.caller && hasSignedOutElsewhere(session.caller.name)) drawNow();
+  else redraw();
+}
+
+// The Back button can restore a page with the token still in its memory. The page must notice a sign-out before it is
+// shown, and before the same event resumes its requests (api.js).
+document.addEventListener("visibilitychange", followSignOut, { capture: true });
