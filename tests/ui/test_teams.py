@@ -263,6 +263,9 @@ def test_a_class_gets_a_host_a_late_student_and_more_time_and_gives_the_host_bac
         assert team_of(daemon, "ml-101")["nodes"] == []
         confirm(page, "Give to ml-101")
         expect(page.locator(".facts")).to_contain_text("ml-101")
+        outsider.submit_document(gl.batch(["sleep", "600"], name="borrower", gpus=1, preemptible=True))
+        page.goto(address_of(daemon) + "/jobs/borrower")
+        expect(page.locator("main")).to_contain_text("guest of the team ml-101")
 
         open_class(page, "ml-101")
         expect(dialog.get_by_label("Class list")).to_have_value("ann\nbob\n")

@@ -39,7 +39,7 @@ const listedPeople = ({ lines, check }) => namesIn(lines).flatMap((name) => chec
 export const endlessSignIns = (values) =>
   listedPeople(values).filter((each) => signsIn(each) && each.role !== "admin" && !each.ends_at_utc);
 
-/** Return an entry for each person and changed field: one of `limits`, or else the day. `own` is their present value. */
+/** Return an entry for each person and changed field, with their `own` value. Without a `limit`, it is the day. */
 export function changesOf(values, limits) {
   const { start, day, roster, check } = values;
   const ticked = values.endsSignIns && day ? endlessSignIns(values) : [];

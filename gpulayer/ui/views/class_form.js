@@ -171,7 +171,7 @@ export function addClass(owners, teams, policy, done) {
     label: "Add a class",
     role: "admin",
     title: "Add a class",
-    text: "Paste one login name on each line. Use people's Unix accounts if they have any, or NAME@sso if they sign in.",
+    text: "Paste one login name on each line. Use their Unix account if any, or NAME@sso for single sign-on.",
     isWide: true,
     form: {
       values() {

@@ -329,6 +329,7 @@ function details(replica, job) {
     replica.state === "waiting" ? foldedReason(replica.reason) : reason(replica.reason),
     ![replica.reason?.text, job.warning?.text].includes(replica.warning?.text) && reason(replica.warning),
     replica.state !== "waiting" && !(job.tasks && replica.state === "ready") && hint(replica.next),
+    replica.guest_of && h("div.hint", `a guest of the team ${replica.guest_of}, whose members' jobs can stop it`),
     successor && reason(successor.reason),
     replica.draining?.map((old) => hint(`the previous instance on ${old.node} is finishing its requests`)),
     replica.checkpoint && replica.state !== "ended" && checkpoint(replica.checkpoint),
