@@ -9,6 +9,7 @@ import pytest
 from playwright.sync_api import expect
 
 from gpulayer.api.overview_builder import ENDED_MAX, WAITING_MAX
+from tests.integration.conftest import TWO_GPUS
 from tests.integration.daemon import Daemon, wait_for
 from tests.integration.programs import sh
 from tests.ui.axe import serious_findings
@@ -219,3 +220,25 @@ def test_the_form_says_where_a_job_starts_and_back_restores_it_only_for_its_auth
     page.go_back()
     expect(page).to_have_url(f"{address_of(node)}/submit")
     expect(command).to_have_value("")
+
+
+@pytest.mark.full
+def test_a_gpu_leads_to_its_running_task_and_a_window_of_usage_keeps_its_grouping(page, make_daemon):
+    node = make_daemon(config=TWO_GPUS).start()
+    script = 'echo "output of $GPULAYER_INDEX"; [ $GPULAYER_INDEX = 0 ] || sleep 600'
+    job = node.batch(sh(script), name="sweep", gpus=1, completions=2)
+    node.wait_job(job, lambda status: status["tasks"]["succeeded"] == 1 and status["tasks"]["running"] == 1)
+    sign_in(page, node, "admin")
+    expect(page.locator("a.gpu.held")).to_have_count(1)
+    page.locator("a.gpu.held").click()
+    expect(page.locator(".heading")).to_contain_text("task 1")
+    page.get_by_label("Task", exact=True).clear()
+    expect(page.get_by_role("link", name="Show all tasks")).to_have_count(0)
+    page.get_by_label("Task", exact=True).fill("0")
+    expect(region(page, "End of the output")).to_contain_text("output of 0")
+
+    page.goto(f"{address_of(node)}/models/usage?by=model&q=llm")
+    page.get_by_role("navigation", name="Window").get_by_role("link").last.click()
+    expect(page).to_have_url(re.compile("usage-month"))
+    expect(page.get_by_label("Group")).to_have_value("model")
+    expect(page.get_by_role("searchbox")).to_have_value("llm")

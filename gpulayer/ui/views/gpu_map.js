@@ -3,7 +3,7 @@
 import { h, memoized } from "../dom.js";
 import { counted, duration, percent, size } from "../format.js";
 import { colourOf, gpuName, gpusOf, idleSecondsOf, isUp, live, statesOf, useOf } from "../live.js";
-import { pageUrl, param } from "../router.js";
+import { jobUrl, pageUrl, param } from "../router.js";
 import { badge, nodeLink, searchMatcher } from "../widgets.js";
 
 // With more GPUs than this, each is a small square.
@@ -91,8 +91,9 @@ function tile(node, gpu, isDense) {
     .join("\n");
   const onlyJob =
     state === "reserved" ? waiting.length === 1 && gpu.reserved_for[0] : names.length === 1 && gpu.held_by[0];
+  const task = onlyJob && live.overview.jobs.get(onlyJob.job)?.tasks ? onlyJob.replica : null;
   const props = {
-    href: onlyJob ? pageUrl("jobs", onlyJob.job) : pageUrl("nodes", node.name),
+    href: onlyJob ? jobUrl(onlyJob.job, "", task) : pageUrl("nodes", node.name),
     class: [state, idleSeconds && "idle", guests.length && "guest", !isFound && "dimmed"].filter(Boolean).join(" "),
     title: description,
     "aria-label": isDense && description,

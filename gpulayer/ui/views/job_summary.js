@@ -48,8 +48,10 @@ export function summaryTab({ id }, signal) {
   const result = resultCard(id, signal);
   let address = null;
   let routes = null;
+  let showsTask = false;
   return (job) => {
-    const isOfTask = Boolean(job.tasks) && namedReplica() !== null;
+    // The cards stay once they are shown, because their field Task is empty between two numbers.
+    showsTask ||= Boolean(job.tasks) && namedReplica() !== null;
     const isExposed = Boolean(job.gateway) && job.ended_at_utc === null;
     if (isExposed) address ??= poll(signal, jobPath(id, "/url"), URL_SECONDS);
     if (isExposed && job.gateway.models.length) routes ??= poll(signal, `/v1/routes?job=${id}`, SERIES_SECONDS);
@@ -76,7 +78,7 @@ export function summaryTab({ id }, signal) {
       h("section.card", summary(job, isExposed ? address.data : null)),
       job.kind === "batch" && result(job),
       isExposed && routesCard(routes?.data),
-      (job.ended_at_utc !== null || isOfTask) && hasStarted(job) && outcome(job),
+      (job.ended_at_utc !== null || showsTask) && hasStarted(job) && outcome(job),
       job.replicas.length > 0 &&
         card(job.tasks ? "Tasks in progress, and the latest failures" : "Replicas", replicas(job, paging)),
       historyCard(job, series),

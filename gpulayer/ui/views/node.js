@@ -127,7 +127,13 @@ function diskCard(disk) {
 
 function devices(node) {
   const holder = ({ job, name, replica, share }) =>
-    h("div", jobLink(job, `${name}.${replica}`), " ", muted(ownerOf(job)), share < 1 && muted(` share ${share}`));
+    h(
+      "div",
+      jobLink(job, `${name}.${replica}`, replica),
+      " ",
+      muted(ownerOf(job)),
+      share < 1 && muted(` share ${share}`),
+    );
   const memory = (gpu, used) =>
     used == null ? size(gpu.memory_mib) : meter(used / gpu.memory_mib, `${size(used)} / ${size(gpu.memory_mib)}`);
   const state = (gpu, idle) => (idle ? badge(`idle for ${duration(idle)}`, "warn") : badge(stateOf(node, gpu)));
@@ -156,7 +162,7 @@ function devices(node) {
 function replicas(rows, remaining, paging) {
   const waitOf = (row) => remaining.find((each) => each.job === row.job && each.replica === row.replica)?.waits_for;
   const columns = [
-    ["Replica", (row) => jobLink(row.job, `${row.name}.${row.replica}`)],
+    ["Replica", (row) => jobLink(row.job, `${row.name}.${row.replica}`, row.replica)],
     ["Owner", (row) => ownerOf(row.job) ?? NONE],
     ["Kind", (row) => row.kind],
     ["State", (row) => badge(row.state)],

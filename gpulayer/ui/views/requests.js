@@ -1,9 +1,9 @@
 // List the gateways' recent requests, and why each has failed or moved.
 
-import { poll } from "../api.js";
+import { changingPoll } from "../changing_poll.js";
 import { h } from "../dom.js";
 import { NONE, latency, number } from "../format.js";
-import { param } from "../router.js";
+import { param, withParams } from "../router.js";
 import { ago, badge, card, loaded, muted, searchField, table } from "../widgets.js";
 
 const POLL_SECONDS = 5;
@@ -35,18 +35,12 @@ const COLUMNS = [
 ];
 
 export function requestsTab(signal) {
-  let search = null;
+  const pollOf = changingPoll(signal, POLL_SECONDS);
 
   /** The nodes do the search, because they have far more records than one response. */
   function currentSearch() {
     const match = param("q").trim().slice(0, MATCH_LENGTH_MAX);
-    if (search?.match !== match) {
-      search?.stop.abort();
-      const stop = new AbortController();
-      const path = `/v1/usage/requests?${new URLSearchParams(match ? { match } : {})}`;
-      search = { match, stop, result: poll(AbortSignal.any([signal, stop.signal]), path, POLL_SECONDS) };
-    }
-    return search.result;
+    return pollOf(withParams("/v1/usage/requests", { match }));
   }
 
   const key = (row) => JSON.stringify([row.node, row.id, row.ended_at_utc]);

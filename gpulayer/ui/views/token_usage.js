@@ -1,11 +1,12 @@
 // Plot and list the models' tokens, by person, key and model, and export them.
 
 import { poll } from "../api.js";
+import { changingPoll } from "../changing_poll.js";
 import { downloadCsv } from "../csv.js";
 import { h } from "../dom.js";
 import { NONE, number } from "../format.js";
 import { plot } from "../plot.js";
-import { pageUrl, param, setParam } from "../router.js";
+import { keeping, pageUrl, param, setParam } from "../router.js";
 import { session } from "../session.js";
 import { card, loaded, muted, pager, searchField, searchMatcher, table, tabs } from "../widgets.js";
 
@@ -59,7 +60,7 @@ export function usageTab(signal, tab) {
   const window = WINDOWS[tab];
   const since = (Math.floor(Date.now() / 1000 / window.seconds) - window.count + 1) * window.seconds;
   const steps = poll(signal, `/v1/usage/tokens?since_utc=${since}&by=owner,model,${window.by}`, POLL_SECONDS);
-  let totals = null;
+  const pollOf = changingPoll(signal, POLL_SECONDS);
   const time = new Intl.DateTimeFormat("en-GB", window.time);
   const paging = pager(50);
 
@@ -98,13 +99,7 @@ export function usageTab(signal, tab) {
   /** Return the request for the grouping that the URL names. */
   function currentTotals() {
     const by = Object.hasOwn(GROUPINGS, param("by")) ? param("by") : "owner,model";
-    if (totals?.by !== by) {
-      totals?.stop.abort();
-      const stop = new AbortController();
-      const path = `/v1/usage/tokens?since_utc=${since}&by=${by}`;
-      totals = { by, stop, result: poll(AbortSignal.any([signal, stop.signal]), path, POLL_SECONDS) };
-    }
-    return totals;
+    return { by, result: pollOf(`/v1/usage/tokens?since_utc=${since}&by=${by}`) };
   }
 
   function totalsCard({ by, result }) {
@@ -144,7 +139,11 @@ export function usageTab(signal, tab) {
       ),
     tabs(
       "Window",
-      Object.entries(WINDOWS).map(([path, { label }]) => [label, pageUrl("models", path), path === tab]),
+      Object.entries(WINDOWS).map(([path, { label }]) => [
+        label,
+        keeping(pageUrl("models", path), "by", "q"),
+        path === tab,
+      ]),
     ),
     loaded(
       steps,
