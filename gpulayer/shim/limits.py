@@ -17,6 +17,7 @@ from gpulayer.shim import tree
 _OPTIONAL = ("memory.swap.max", "memory.memsw.limit_in_bytes")
 # memory.peak needs Linux 5.19. If a container engine has removed the cgroup, an exit is not known as out_of_memory.
 _MEMORY_FILES = (("memory.events", "memory.peak"), ("memory.oom_control", "memory.max_usage_in_bytes"))  # v2, v1
+_NEAR_LIMIT = 0.95
 
 
 class Group(NamedTuple):
@@ -80,6 +81,8 @@ class MemoryWatch:
         self._paths = paths
         self._kills_before = kills_before
         self._peak: int | None = None
+        self.is_host_short = False
+        """The kill that `oom_peak_bytes` has found was not at the run's own limit."""
 
     @classmethod
     def of_new_run(cls, groups: Sequence[Group]) -> MemoryWatch:
@@ -98,7 +101,16 @@ class MemoryWatch:
         kills, peak = _memory_use(self._paths)
         if kills > self._kills_before:
             self._peak = peak
+            self.is_host_short = any(_is_below_limit(path, peak) for path in self._paths)
         return self._peak
+
+
+def _is_below_limit(path: str, peak: int) -> bool:
+    """A group also counts kills for the host's sake. Cached files fill it, so its peak is only the second choice."""
+    words = tree.read(f"{path}/memory.events").split()  # v2
+    if b"oom" in words:
+        return words[words.index(b"oom") + 1] == b"0"
+    return 0 < peak < _NEAR_LIMIT * int(tree.read(f"{path}/memory.limit_in_bytes") or 0)
 
 
 def _memory_use(paths: Iterable[str]) -> tuple[int, int]:

@@ -313,6 +313,7 @@ class Run:
         }
         if (peak := self._memory.oom_peak_bytes()) is not None:
             note["oom_peak_bytes"] = peak
+            note["is_host_short"] = self._memory.is_host_short
         if (limit_mib := self._shared.attempt.policy_limit_mib) is not None:
             note["policy_limit_mib"] = limit_mib
         note |= cause

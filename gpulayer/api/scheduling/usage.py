@@ -15,8 +15,8 @@ from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.problems import JSON
 from gpulayer.api.http.request_context import node_of
 from gpulayer.api.scheduling.usage_gaps import SEGMENTS_PATH, fill_gaps
+from gpulayer.core.usage import teams
 from gpulayer.core.usage.spans import Account, Period, to_ms
-from gpulayer.core.usage.teams import NOTES, Held, by_team
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.units import MILLI
 from gpulayer.runtime.storage.usage_db import HOUR_MS, Totals
@@ -65,17 +65,19 @@ async def usage(request: Request, query: _Query) -> Response:
     columns = list(dict.fromkeys([*(field for name in query.by.split(",") for field in DIMENSIONS[name]), "model"]))
     state = node.cluster.state
     is_by_team = "team" in columns
-    fields = sorted({*columns, "owner", "node"} - {"team"}) if is_by_team else columns
-    given_ms = {name: to_ms(host.since_utc) for name, host in state.team_hosts.items()} if is_by_team else None
-    totals = await node.usage.totals(window, fields, to_ms(now_utc), given_ms)
+    fields = [each for each in columns if each != "team"]
+    stays = await trio.to_thread.run_sync(teams.stays_of, state) if is_by_team else {}
+    totals = await node.usage.totals(window, fields, to_ms(now_utc), stays)
     if any(until > totals.horizon_ms for _, until in totals.gaps):
         with trio.move_on_after(FILL_SECONDS_MAX):
             await fill_gaps(node)
-        totals = await node.usage.totals(window, fields, to_ms(now_utc), given_ms)
+        totals = await node.usage.totals(window, fields, to_ms(now_utc), stays)
 
     def encoded() -> bytes:
-        made = _team_report(state, totals, window, fields, columns) if is_by_team else report(totals, window, fields)
-        return msgspec.json.encode(made)
+        if not is_by_team:
+            return msgspec.json.encode(report(totals, window, fields))
+        keys = [*fields, *(f"{each}_teams" for each in stays)]
+        return msgspec.json.encode(_team_report(state, totals, window, keys, columns))
 
     return Response(await trio.to_thread.run_sync(encoded), media_type=JSON)
 
@@ -117,17 +119,14 @@ def _team_report(
     state: ClusterState, totals: Totals, window: Period, fields: Sequence[str], columns: Sequence[str]
 ) -> UsageJson:
     """Regroup the totals, whose keys are `fields`, by `columns`."""
-    records = (
-        Held(account=dict(zip(fields, key, strict=True)), milli_ms=held, since_given=totals.since_given.get(key, 0.0))
-        for key, held in totals.milli_ms.items()
-    )
-    uses = by_team(state, records, columns)
+    records = ((dict(zip(fields, key, strict=True)), held) for key, held in totals.milli_ms.items())
+    uses = teams.by_team(records, columns)
     made = report(replace(totals, milli_ms={key: use.held for key, use in uses.items()}), window, columns)
     for row in made["rows"]:
         use = uses[tuple(str(row.get(column)) for column in columns)]
         row["lent_gpu_hours"] = _hours(use.lent)
         row["borrowed_gpu_hours"] = _hours(use.borrowed)
-    made["notes"] = list(NOTES)
+    made["notes"] = teams.notes_on(state, window[0])
     return made
 
 

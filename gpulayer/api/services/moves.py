@@ -22,7 +22,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.files.directories import Directory
 from gpulayer.model.jobs.limits import REPLICAS_MAX
 from gpulayer.model.jobs.names.name_lists import NODE_NAME_PATTERN
-from gpulayer.model.scheduling.guests import Tenure, team_of_host, tenure_of
+from gpulayer.model.scheduling.guests import is_closed, kept_hosts_for, team_of_host
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.hosts import required_directory, required_node
 from gpulayer.model.state.replicas import Replica
@@ -105,7 +105,7 @@ def _require_suitable(state: ClusterState, job: Job, replica: Replica, target: N
     if not job.spec.may_run_on(node.name):
         hint = f"change them with gpulayer job update {job.name}, which also moves the files"
         raise Refused(f"the options of {job.name} do not allow the node {node.name}", hint=hint)
-    if tenure_of(state, job, node.name) is Tenure.BORROWED:
+    if is_closed(state, job.owner, node.name) and node.name not in kept_hosts_for(state, job, job.spec):
         team = team_of_host(state, node.name)
         hint = team_hint([OwnedByTeam(node=node.name, team=team)])
         raise Refused(f"{job.name} cannot run on {node.name}, which the team {team} owns", hint=hint)

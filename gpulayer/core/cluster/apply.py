@@ -64,6 +64,7 @@ from gpulayer.core.cluster.nodes import (
     shutdowns,
 )
 from gpulayer.core.cluster.scheduling import (
+    earlier_work,
     gpu_budgets,
     gpu_totals,
     idle_gpus,
@@ -133,6 +134,7 @@ def _enforced(before: ClusterState, command: cmd.Command, applied: Applied) -> A
     """Run the rules that can refuse the command or add events, and so must precede the numbering of events."""
     applied = notebook_budgets.enforced(before, command, applied)  # first, because a refusal undoes the command
     applied = departures.followed(before, command, applied)
+    applied = replace(applied, state=earlier_work.followed(before, applied.state))
     applied = replace(applied, state=gpu_totals.recorded(before, applied.state))
     return gpu_budgets.followed(before, applied)  # it reads those totals
 

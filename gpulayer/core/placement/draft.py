@@ -45,7 +45,7 @@ from gpulayer.model.access.closed_services import closing_of
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.limits import TOGETHER_MAX
 from gpulayer.model.jobs.replicas.replica import Assignment, Closing, DeviceShare
-from gpulayer.model.scheduling.guests import Tenure
+from gpulayer.model.scheduling.guests import Tenure, as_placed, may_borrow
 from gpulayer.model.scheduling.pool import first_instance, has_weights, yields_between_runs
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.hosts import required_node
@@ -176,7 +176,7 @@ class Draft:
         """What the plan has left free on the nodes that it changed, once it has been put aside."""
         self.reservations = Reservations(index, ModelRooms(index, self.closed, None if view is None else view.at_utc))
         self.owners = Owners(index, self.reservations)
-        self.lending = Lending(index.state, is_open=view is None)
+        self.lending = Lending(index, self._instances, is_open=view is None)
         self.claims = Claims(index, self.closed, self.owners, self.lending, self._put)
         self.choice = NodeChoice(index, self.closed, self.reservations, self.lending, self._changed)
         self.why = Refusals(index, self.choice, self.owners, self.claims, self.reservations)
@@ -324,7 +324,7 @@ class Draft:
         clearing = {each.need.job.id for each in self.rooms.clearings}
         placed = {(each.job, each.replica): each.node for each in self.placements}
         for job in [self._state.jobs[id] for id in self._results if id not in clearing]:
-            if job.spec.preemptible:
+            if may_borrow(job):
                 self._allow_another_turn(job, placed)
         self.lending.is_open = True
         self.claims.hold_deferred()
@@ -667,7 +667,7 @@ class Draft:
             borrowed_from=placed.borrowed_from,
             planned_save_seconds=placed.planned_save_seconds,
         )
-        self._instances.setdefault(node, []).append(instance)
+        self._instances.setdefault(node, []).append(as_placed(self._state, job, instance))
         displaced = self.reservations.model_rooms.displaced(job, node, self._instances)
         self.placements.append(replace(placed, displaces=displaced))
         self.owners.take(job, 1)

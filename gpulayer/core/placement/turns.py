@@ -33,6 +33,7 @@ from gpulayer.core.placement.cluster.queue import Family, Position, Size, positi
 from gpulayer.core.placement.draft import Draft, Result
 from gpulayer.core.placement.room.needs import PATIENCE_SECONDS, is_preemptible_batch, replacements, waiting_since_utc
 from gpulayer.model.ids import JobId
+from gpulayer.model.scheduling.guests import may_borrow
 from gpulayer.model.scheduling.policy import UNITS_PER_MILLI
 from gpulayer.model.state.cluster import Job
 
@@ -62,8 +63,8 @@ def turns(index: Index, draft: Draft, *, lowest_priority: int = 0) -> Iterator[T
     if index.state.team_hosts:
         draft.reach(lowest_priority)
         draft.begin_lending()
-        guests = _round(index, draft, _levels(index, only_preemptible=True), lowest_priority)
-        yield from (turn for turn in guests if turn.job.spec.preemptible)
+        guests = _round(index, draft, _levels(index, only_guests=True), lowest_priority)
+        yield from (turn for turn in guests if may_borrow(turn.job))
 
 
 def _round(index: Index, draft: Draft, levels: list[tuple[int, _Level]], lowest_priority: int) -> Iterator[Turn]:
@@ -80,11 +81,11 @@ def _round(index: Index, draft: Draft, levels: list[tuple[int, _Level]], lowest_
         yield from _fair(index, draft, level)
 
 
-def _levels(index: Index, *, only_preemptible: bool = False) -> list[tuple[int, _Level]]:
+def _levels(index: Index, *, only_guests: bool = False) -> list[tuple[int, _Level]]:
     levels: dict[int, dict[str, list[Family]]] = {}
     for family in index.queue.families():
         first = index.queue.jobs[family.positions[0][2]]
-        if first.spec.preemptible or not only_preemptible:
+        if may_borrow(first) or not only_guests:
             levels.setdefault(first.spec.priority, {}).setdefault(first.owner, []).append(family)
     return sorted(levels.items(), key=lambda each: -each[0])
 

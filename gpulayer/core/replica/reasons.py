@@ -145,7 +145,8 @@ def _out_of_memory(exit: Exit, limit_mib: int | None, after: str, see_log: str) 
     text = f"out of memory {after}"
     if use:
         text += f" ({use})"
-    hint = memory_advice(exit.policy_limit_mib) if limit_mib else "the host is short of memory"
+    advice = memory_advice(exit.policy_limit_mib, is_host_short=exit.is_host_short)
+    hint = advice if limit_mib else "the host is short of memory"
     return OUT_OF_MEMORY.reason(text, hint=f"{hint}; {see_log}")
 
 

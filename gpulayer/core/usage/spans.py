@@ -7,7 +7,7 @@ one rule: take from a segment only the periods that are not covered yet. Nothing
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -40,6 +40,16 @@ class Span(Struct, frozen=True, array_like=True, gc=False):
     @property
     def milli_ms(self) -> float:
         return self.milli * (self.until_ms - self.since_ms)
+
+
+class Stay(NamedTuple):
+    """A period in which the teams of a host or a person did not change."""
+
+    name: str
+    since_ms: int
+    until_ms: int
+    teams: str
+    """Their names, separated by spaces."""
 
 
 class Segment(Struct, frozen=True):

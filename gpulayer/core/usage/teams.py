@@ -1,4 +1,4 @@
-"""Divide GPU time among today's teams. The ledger knows only owners and hosts, because a job has no team.
+"""Divide GPU time among the teams of that time. The ledger knows only owners and hosts, because a job has no team.
 
 For example, bob is in vision and in speech. An hour on a host of vision counts for vision, and an hour on a common host
 counts half for each. An hour on a host of robots also counts half for each, as borrowed, and robots has lent it.
@@ -9,31 +9,18 @@ The teams' hours therefore add up to the cluster's, and as much is lent as is bo
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from msgspec import Struct
-
-from gpulayer.model.access.standing import readmits
-from gpulayer.model.scheduling.guests import team_of_host
+from gpulayer.core.cluster.scheduling import team_history
+from gpulayer.core.usage.spans import Stay, to_ms
+from gpulayer.model.scheduling.guests import has_kept_sizes
 from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.units import time_of
 
 NO_TEAM = ""
-NOTES = (
-    "The report uses today's members, also for the past. A removed person counts for their last teams.",
-    "A person in several teams counts for the team that owns the host, and elsewhere in equal parts for each.",
-    "Lent and borrowed hours count from when a host was given to its present team.",
-)
-
-
-class Held(Struct, frozen=True, kw_only=True):
-    """An owner's GPU time on one host."""
-
-    account: Mapping[str, str]
-    """Fields of Account, including `owner` and `node`."""
-    milli_ms: float
-    since_given: float
-    """The part of it since the host was given to its team. It is 0 on a common host."""
+_END_MS = 2**62
+_NOTE = "A person in several teams counts for the team that owns the host, and elsewhere in equal parts for each."
 
 
 @dataclass(slots=True)
@@ -44,41 +31,66 @@ class TeamUse:
     borrowed: float = 0.0
 
 
-def _memberships(state: ClusterState) -> dict[str, list[str]]:
-    """Return each person's teams. A bill is often made after a removal, so that does not move a person's hours."""
-    memberships: defaultdict[str, list[str]] = defaultdict(list)
-    for name, team in state.teams.items():
-        for member in team.members:
-            memberships[member].append(name)
-    readmitted = {token.user for token in state.tokens.values() if token.user and readmits(token, token.user)}
-    for name, person in state.removed_people.items():
-        former = [team for team in person.former_teams if team in state.teams]
-        if former and name not in memberships and name not in readmitted:
-            memberships[name] = former
-    return memberships
+def stays_of(state: ClusterState) -> dict[str, list[Stay]]:
+    """Return the teams of each `node` and each `owner` over all time, apart from those that never had one."""
+    history = state.team_history if has_kept_sizes(state) else team_history.inferred(state)
+    hosts = [(name, host.team) for name, host in state.team_hosts.items()]
+    people = [(member, name) for name, team in state.teams.items() for member in team.members]
+    newest_first = [(to_ms(change.at_utc), change) for change in reversed(history.changes)]
+    return {
+        "node": list(_stays(hosts, ((at_ms, change.hosts) for at_ms, change in newest_first))),
+        "owner": list(_stays(people, ((at_ms, change.people) for at_ms, change in newest_first))),
+    }
 
 
-def by_team(state: ClusterState, records: Iterable[Held], columns: Sequence[str]) -> dict[tuple[str, ...], TeamUse]:
-    """Sum the records by `columns`, which are `team` and fields of their accounts."""
-    memberships = _memberships(state)
+def _stays(today: Iterable[tuple[str, str]], moves: Iterable[tuple[int, Iterable[tuple[str, str]]]]) -> Iterator[Stay]:
+    """Go back in time. Each move ends a stay, and undoing it gives the teams of the stay before."""
+    teams: defaultdict[str, set[str]] = defaultdict(set)
+    for name, team in today:
+        teams[name].add(team)
+    until_ms: dict[str, int] = {}
+    for at_ms, pairs in moves:
+        for name, team in pairs:
+            if at_ms < (end_ms := until_ms.get(name, _END_MS)):
+                yield Stay(name, at_ms, end_ms, " ".join(sorted(teams[name])))
+                until_ms[name] = at_ms
+            teams[name] ^= {team}
+    for name, first in teams.items():
+        yield Stay(name, 0, until_ms.get(name, _END_MS), " ".join(sorted(first)))
+
+
+def notes_on(state: ClusterState, since_ms: int) -> list[str]:
+    forgotten_utc = state.team_history.forgotten_until_utc
+    if since_ms >= to_ms(forgotten_utc):
+        return [_NOTE]
+    return [
+        _NOTE,
+        f"Hours before {time_of(forgotten_utc):%Y-%m-%d %H:%M} UTC count for the teams as they were at that time.",
+    ]
+
+
+def by_team(
+    records: Iterable[tuple[Mapping[str, str], float]], columns: Sequence[str]
+) -> dict[tuple[str, ...], TeamUse]:
+    """Sum GPU time by `columns`, which are `team` and keys of the accounts.
+
+    An account also has `node_teams` and `owner_teams`, which are the `teams` of a Stay.
+    """
     uses: defaultdict[tuple[str, ...], TeamUse] = defaultdict(TeamUse)
 
-    def use_of(team: str, record: Held) -> TeamUse:
-        return uses[tuple(team if column == "team" else record.account[column] for column in columns)]
+    def use_of(team: str, account: Mapping[str, str]) -> TeamUse:
+        return uses[tuple(team if column == "team" else account[column] for column in columns)]
 
-    for record in records:
-        teams = memberships.get(record.account["owner"], [NO_TEAM])
-        host_team = team_of_host(state, record.account["node"])
-        at_home = record.since_given if host_team in teams else 0.0
-        borrowed = record.since_given - at_home
-        elsewhere = record.milli_ms - at_home
-        if at_home:
-            use_of(host_team, record).held += at_home
-        if borrowed:
-            use_of(host_team, record).lent += borrowed
-        if elsewhere > 0:
-            for each in teams:
-                use = use_of(each, record)
-                use.held += elsewhere / len(teams)
-                use.borrowed += borrowed / len(teams)
+    for account, milli_ms in records:
+        teams = account["owner_teams"].split() or [NO_TEAM]
+        host_team = account["node_teams"]
+        if host_team and host_team in teams:
+            use_of(host_team, account).held += milli_ms
+            continue
+        for each in teams:
+            use_of(each, account).held += milli_ms / len(teams)
+            if host_team:
+                use_of(each, account).borrowed += milli_ms / len(teams)
+        if host_team:
+            use_of(host_team, account).lent += milli_ms
     return dict(uses)

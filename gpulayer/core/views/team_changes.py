@@ -103,7 +103,7 @@ def staying_work(before: ClusterState, after: ClusterState) -> list[Work]:
     for job in after.live_jobs():
         instances = (each for replica in job.replicas for each in replica.instances if each.node in after.nodes)
         hosts = {after.nodes[each.node].name for each in instances if not guest_of(after, job, each)}
-        if closed := sorted(host for host in hosts.union(job.kept_hosts) if _has_closed(before, after, job, host)):
+        if closed := sorted(host for host in hosts.union(job.kept_sizes) if _has_closed(before, after, job, host)):
             found.append(Work(job.spec.kind, job.id, job.name, job.owner, tuple(closed)))
     return found
 
@@ -147,7 +147,7 @@ def _needs_a_host(job: Job) -> bool:
 def notes_on_work(after: ClusterState, staying: list[Work], stranded: list[Work]) -> Iterator[str]:
     for kind, work, noun, sentence in (
         ("batch", staying, "batch job", "of non-members may finish there, but a retry or a task follows the new rules"),
-        ("service", staying, "service", "of non-members may stay, and may also wake, restart, update and grow there"),
+        ("service", staying, "service", "of non-members may stay there at their present size"),
         ("batch", stranded, "batch job", "can no longer start on any host, and will wait"),
         ("service", stranded, "service", "can no longer start on any host, and will wait"),
         ("schedule", stranded, "schedule", "can no longer start a job on any host"),

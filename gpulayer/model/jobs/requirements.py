@@ -214,6 +214,13 @@ class Requirements(Struct, frozen=True, kw_only=True):
     """Not an option. The job is from `gpulayer run`."""
     avoids_root: bool = False
     """Not an option. The role `submit` has chosen what the job runs, so it never runs as root (core/root_jobs.py)."""
+    counts_memory_limit: bool = False
+    """Not an option. Placement sets its memory limit aside (model/scheduling/memory_policy.py)."""
+
+    @property
+    def counted_limit_mib(self) -> int | None:
+        """Its own memory limit or 0, if placement counts its limit."""
+        return self.memory_limit_mib or 0 if self.counts_memory_limit else None
 
     @property
     def has_job_paths(self) -> bool:

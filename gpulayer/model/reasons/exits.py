@@ -46,18 +46,20 @@ OUT_OF_MEMORY = ReasonKind(
 )
 
 
-def memory_advice(policy_limit_mib: int | None) -> str:
+def memory_advice(policy_limit_mib: int | None, *, is_host_short: bool = False) -> str:
     """Say what to do about a kill at the policy's limit or, without that, at the job's own."""
+    if is_host_short:
+        return "the host was short of memory, so a higher limit would not help; see what else ran there"
     option = "--memory-limit" if policy_limit_mib is None else "the limit with --memory SIZE"
     return f"files in /dev/shm count too; raise {option}, or use less memory"
 
 
-def process_killed(own_limit_mib: int | None, policy_limit_mib: int | None) -> str:
+def process_killed(own_limit_mib: int | None, policy_limit_mib: int | None, *, is_host_short: bool = False) -> str:
     """Describe a kill that the run has survived. The text includes the advice, because a log shows no hint."""
     fact = "the kernel killed a process for lack of memory"
     if (limit_mib := own_limit_mib or policy_limit_mib) is None:
         return fact
-    return f"{fact} (limit {format_size(limit_mib)}); {memory_advice(policy_limit_mib)}"
+    return f"{fact} (limit {format_size(limit_mib)}); {memory_advice(policy_limit_mib, is_host_short=is_host_short)}"
 
 
 TIMEOUT = ReasonKind(

@@ -10,6 +10,8 @@ TEAMS_MAX = 200
 # A team's two lists are one log entry.
 MEMBERS_MAX = 5000
 HOSTS_MAX = 1000
+# How often a host or a person can enter or leave a team before the oldest change is forgotten. That takes about 2 MB.
+MOVES_MAX = 50_000
 
 
 class Team(Struct, frozen=True, kw_only=True):
@@ -22,3 +24,19 @@ class TeamHost(Struct, frozen=True, kw_only=True):
 
     team: str
     since_utc: float
+
+
+class TeamMoves(Struct, frozen=True, kw_only=True):
+    """The hosts and people that one change has moved, each with the team that it has entered or left."""
+
+    at_utc: float
+    hosts: frozenset[tuple[str, str]] = frozenset()
+    people: frozenset[tuple[str, str]] = frozenset()
+
+
+class TeamHistory(Struct, frozen=True, kw_only=True):
+    """Undoing these changes leads from today's teams to those of any earlier time (core/usage/teams.py)."""
+
+    changes: tuple[TeamMoves, ...] = ()
+    """Oldest first."""
+    forgotten_until_utc: float = 0.0

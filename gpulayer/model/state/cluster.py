@@ -32,7 +32,7 @@ from gpulayer.model.jobs.secret import Secret
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.scheduling.gpu_time import GpuTime, LowBudget
 from gpulayer.model.scheduling.policy import ClusterPolicy, PastUse
-from gpulayer.model.scheduling.team import Team, TeamHost
+from gpulayer.model.scheduling.team import Team, TeamHistory, TeamHost
 from gpulayer.model.serving.model_route import ModelRoute
 from gpulayer.model.state.applied_set import SetMember
 from gpulayer.model.state.job_table import JobTable
@@ -195,6 +195,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     teams: Mapping[str, Team] = {}
     team_hosts: Mapping[str, TeamHost] = {}
     """By the node's name. Every other host is common."""
+    team_history: TeamHistory = TeamHistory()
 
     def __post_init__(self) -> None:
         if type(self.jobs) is not JobTable:

@@ -73,6 +73,13 @@ _ROWS: tuple[Feature, ...] = (
         ),
     ),
     Feature(level=0, name="the duration of a replica's start", formats=("ReplicaStatus.start_seconds",)),
+    Feature(
+        level=9,
+        name="counting memory limits",
+        formats=("Requirements.counts_memory_limit", "Assignment.counted_limit_mib"),
+    ),
+    Feature(level=0, name="kills for the host's lack of memory", formats=("Exit.is_host_short",)),
+    Feature(level=9, name="the past of teams", formats=("Job.kept_sizes", "ClusterState.team_history")),
     Feature(level=9, name="the source of a backlog", formats=("JobSpec.backlog_source",)),
     Feature(level=9, name="--truncate for an embedding model", formats=("JobSpec.truncates_embeddings",)),
     Feature(

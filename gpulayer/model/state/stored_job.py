@@ -12,7 +12,7 @@ and memory. A model's *stand-in* is a job that serves it on a CPU while it waits
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
 
@@ -33,6 +33,7 @@ from gpulayer.model.jobs.warnings import JobWarning
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.autoscaling import Autoscaling
 from gpulayer.model.scheduling.gpu_time import GpuTime, LowBudget
+from gpulayer.model.scheduling.kept_size import KeptSize
 from gpulayer.model.serving.stand_in import StandIn
 from gpulayer.model.state.replicas import INDEX_OF, Replica, Tasks
 
@@ -295,7 +296,9 @@ class StoredJob(Struct, frozen=True, kw_only=True):
     gets_created_account: bool = False
     """It was first placed while the cluster created accounts, so it never runs under `fallback_account`."""
     kept_hosts: tuple[str, ...] = ()
-    """For a service: the teams' hosts that it may go on using, because it was there before (guests.py)."""
+    """For a service: the other teams' hosts that it has used before they were closed to its owner (guests.py)."""
+    kept_sizes: Mapping[str, KeptSize] = {}
+    """What it held on those hosts at that time, and still keeps."""
     is_under_memory_policy: bool = False
     """It was submitted while the cluster limited memory (model/scheduling/memory_policy.py)."""
     start_hold: StartHold | None = None
@@ -365,6 +368,7 @@ class StoredJob(Struct, frozen=True, kw_only=True):
             memory_mib=needs.memory_mib,
             disk_mib=needs.disk_mib,
             is_exclusive=needs.exclusive,
+            counted_limit_mib=needs.counted_limit_mib,
         )
 
     def spec_of(self, revision: int) -> JobSpec:

@@ -34,7 +34,7 @@ from gpulayer.core.views.addresses import gateway_of
 from gpulayer.core.views.earlier_services import offered_files
 from gpulayer.core.views.notebook_ends import notes_on_end_date
 from gpulayer.model.errors import NotFound, Refused
-from gpulayer.model.scheduling.guests import other_teams_hosts
+from gpulayer.model.scheduling.guests import kept_hosts_for, other_teams_hosts
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import MILLI
 from gpulayer.optional.notebooks import rules as notebooks
@@ -201,8 +201,9 @@ def _notes_on_ended(request: Request) -> list[str]:
 
 def _described(request: Request, job: Job | None, notes: list[str]) -> NotebookJson:
     document = _document(request, job, notes)
-    kept = () if job is None else job.kept_hosts
-    if barred := other_teams_hosts(node_of(request).cluster.state, caller_of_request(request).name, kept):
+    state = node_of(request).cluster.state
+    kept = () if job is None else kept_hosts_for(state, job, job.spec)
+    if barred := other_teams_hosts(state, caller_of_request(request).name, kept):
         document["barred_nodes"] = barred
     return document
 

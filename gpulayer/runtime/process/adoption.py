@@ -142,6 +142,7 @@ def exit_of(run: int, note: Mapping[str, Any]) -> Exit:
         left_names=tuple(str(name) for name in names) if isinstance(names, list) else (),
         engine_error=str(note.get("engine_error", "")),
         oom_peak_mib=None if (peak := _integer(note.get("oom_peak_bytes"))) is None else round(peak / 2**20),
+        is_host_short=note.get("is_host_short") is True,
         policy_limit_mib=_integer(note.get("policy_limit_mib")),
     )
 

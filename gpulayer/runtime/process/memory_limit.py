@@ -20,7 +20,7 @@ POLL_SECONDS = 2.0
 
 
 def policy_limit_mib(context: AttemptContext, order: Order) -> int | None:
-    """Return the limit that the policy gives an attempt here. Placement ignores the policy, so it refuses no job."""
+    """Return the limit that the policy gives an attempt here."""
     if not order.assignment.is_limited_by_policy or "memory" not in context.host.limit_groups.usable:
         return None
     host = context.host.capabilities()
@@ -44,7 +44,8 @@ async def watch_memory(context: AttemptContext, run: int, pid: int, has_ended: C
             if not (own_mib or policy_mib):
                 return
             if watch.oom_peak_bytes() is not None:
-                warning = OUT_OF_MEMORY.reason(process_killed(own_mib, policy_mib), memory_advice(policy_mib))
+                text = process_killed(own_mib, policy_mib, is_host_short=watch.is_host_short)
+                warning = OUT_OF_MEMORY.reason(text, memory_advice(policy_mib, is_host_short=watch.is_host_short))
                 context.emit(RunWarning(run=run, warning=warning))
                 return
         await next_tick(POLL_SECONDS)
@@ -56,4 +57,4 @@ async def check_memory(ended: Ended) -> Sequence[Finding]:
     if exit.oom_peak_mib is None or has_reason:
         return []
     own_mib = ended.order.spec.requirements.memory_limit_mib
-    return [Finding("process_killed", process_killed(own_mib, exit.policy_limit_mib))]
+    return [Finding("process_killed", process_killed(own_mib, exit.policy_limit_mib, is_host_short=exit.is_host_short))]

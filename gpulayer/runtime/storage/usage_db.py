@@ -19,7 +19,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from gpulayer.core.usage.spans import Account, Period, Refund, Segment, Span, clipped, joined, uncovered
+from gpulayer.core.usage.spans import Account, Period, Refund, Segment, Span, Stay, clipped, joined, uncovered
 from gpulayer.runtime.storage import usage_checksums as checksums
 from gpulayer.runtime.storage.sqlite_file import ensure_schema
 
@@ -68,8 +68,6 @@ class Totals(Struct, frozen=True, kw_only=True):
     horizon_ms: int
     is_exact: bool
     """False if the window cuts a merged span, which then counts in proportion."""
-    since_given: dict[tuple[str, ...], float] = {}
-    """The part of `milli_ms` that lies after the time at which its node was given to a team."""
 
 
 @contextmanager
@@ -120,59 +118,54 @@ def totals(
     window: Period,
     fields: Sequence[str],
     unwritten: Iterable[Segment] = (),
-    given_ms: Mapping[str, int] | None = None,
+    stays: Mapping[str, Iterable[Stay]] | None = None,
 ) -> Totals:
     """Sum the stored and the `unwritten` usage in a window, by these fields of Account.
 
-    `given_ms` has the time at which each node was given to a team.
+    `stays` has the stays of the values of some fields, such as `node`. A span is cut wherever one of them ends, and
+    each key ends with the teams of its stays.
     """
     assert fields
-    assert set(fields) <= set(Account.__struct_fields__), fields
-    columns = ", ".join(fields)
-    is_exact = True
-    sums: dict[tuple[str, ...], float] = {}
+    assert {*fields, *(stays or ())} <= set(Account.__struct_fields__), fields
     with _transaction(path) as db:
         checksums.verify(db, window)
         known = _coverage(db)
-        for row in db.execute(
-            f"SELECT total(1.0 * milli * (min(until_ms, :until) - max(since_ms, :since))),"
-            f" max(is_merged AND (since_ms < :since OR until_ms > :until)), {columns}"
-            f" FROM spans WHERE until_ms > :since AND since_ms < :until AND :since < :until GROUP BY {columns}"
-            # SQLite sorts without the GIL, which leaves little for the report's own sort.
-            f" ORDER BY 1 DESC, {columns}",
-            {"since": window[0], "until": window[1]},
-        ):
-            sums[row[2:]], is_exact = row[0], is_exact and not row[1]
-        since_given = _sums_since(db, window, columns, given_ms) if given_ms else {}
-    covered = list(known.periods)
-    for segment in unwritten:
-        for period in uncovered((max(segment.since_ms, window[0]), min(segment.until_ms, window[1])), covered):
-            covered.append(period)
-            for span in segment.within(period).spans:
-                key = tuple(getattr(span.account, field) for field in fields)
-                sums[key] = sums.get(key, 0.0) + span.milli_ms
-                if given_ms and span.account.node in given_ms:
-                    for part in clipped([span], (given_ms[span.account.node], window[1])):
-                        since_given[key] = since_given.get(key, 0.0) + part.milli_ms
-    gaps = uncovered(window, covered)
-    return Totals(milli_ms=sums, gaps=gaps, horizon_ms=known.horizon_ms, is_exact=is_exact, since_given=since_given)
-
-
-def _sums_since(
-    db: sqlite3.Connection, window: Period, columns: str, starts_ms: Mapping[str, int]
-) -> dict[tuple[str, ...], float]:
-    """Sum the usage of some nodes in a window, each from its own start on."""
-    db.execute("CREATE TEMP TABLE starts (node PRIMARY KEY, at_ms)")
-    starts = [(node, max(at_ms, window[0])) for node, at_ms in starts_ms.items()]
-    db.executemany("INSERT INTO starts VALUES (?, ?)", starts)
-    rows = db.execute(
-        f"SELECT total(1.0 * milli * (min(until_ms, :until) - max(since_ms, at_ms))), {columns}"
-        # With CROSS, SQLite reads the spans once, and not once for each node.
-        " FROM spans CROSS JOIN starts USING (node)"
-        f" WHERE until_ms > at_ms AND since_ms < :until AND at_ms < :until GROUP BY {columns}",
-        {"until": window[1]},
+        covered = list(known.periods)
+        db.execute(f"CREATE TEMP TABLE unwritten ({_COLUMNS})")
+        for segment in unwritten:
+            for period in uncovered((max(segment.since_ms, window[0]), min(segment.until_ms, window[1])), covered):
+                covered.append(period)
+                db.executemany(_INSERT.replace("spans", "unwritten"), map(_row, segment.within(period).spans))
+        for field, rows in (stays or {}).items():
+            db.execute(f"CREATE TEMP TABLE of_{field} (name, start, end, teams, PRIMARY KEY (name, end)) WITHOUT ROWID")
+            within = (each for each in rows if each.since_ms < window[1] and each.until_ms > window[0])
+            db.executemany(f"INSERT INTO of_{field} VALUES (?, ?, ?, ?)", within)
+        found = db.execute(_sums_query(fields, list(stays or ())), {"since": window[0], "until": window[1]}).fetchall()
+    return Totals(
+        milli_ms={row[2:]: row[0] for row in found},
+        gaps=uncovered(window, covered),
+        horizon_ms=known.horizon_ms,
+        is_exact=not any(row[1] for row in found),
     )
-    return {row[1:]: row[0] for row in rows}
+
+
+def _sums_query(fields: Sequence[str], with_stays: Sequence[str]) -> str:
+    """Return SQL for the rows (sum, whether a merged span was cut, *key). A name without stays has never had a team."""
+    since = f"max(since_ms, :since{''.join(f', coalesce(of_{each}.start, 0)' for each in with_stays)})"
+    until = f"min(until_ms, :until{''.join(f', coalesce(of_{each}.end, :until)' for each in with_stays)})"
+    key = ", ".join([*fields, *(f"coalesce(of_{each}.teams, '')" for each in with_stays)])
+    joins = (
+        f"LEFT JOIN of_{each} ON of_{each}.name = {each} AND of_{each}.end > since_ms AND of_{each}.start < until_ms"
+        for each in with_stays
+    )
+    return (
+        f"SELECT total(1.0 * milli * ({until} - {since})),"
+        f" max(is_merged AND (since_ms < {since} OR until_ms > {until})), {key}"
+        f" FROM (SELECT * FROM spans UNION ALL SELECT * FROM unwritten) {' '.join(joins)}"
+        f" WHERE until_ms > :since AND since_ms < :until AND {since} < {until} GROUP BY {key}"
+        # SQLite sorts without the GIL, which leaves little for the report's own sort.
+        f" ORDER BY 1 DESC, {key}"
+    )
 
 
 def first_segment(path: Path, period: Period, *, spans_max: int = PAGE_SPANS) -> Segment | None:

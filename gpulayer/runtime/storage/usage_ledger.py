@@ -19,7 +19,7 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.core.usage.meter import HoldChange, Meter, UsageChange
-from gpulayer.core.usage.spans import Period, Refund, Segment, to_ms, uncovered
+from gpulayer.core.usage.spans import Period, Refund, Segment, Stay, to_ms, uncovered
 from gpulayer.files.atomic import atomic_write
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.state.cluster import ClusterState
@@ -146,13 +146,13 @@ class UsageLedger:
         usage_db.drop_after(self.path, at_ms)
 
     async def totals(
-        self, window: Period, fields: Sequence[str], now_ms: int, given_ms: Mapping[str, int] | None = None
+        self, window: Period, fields: Sequence[str], now_ms: int, stays: Mapping[str, list[Stay]] | None = None
     ) -> usage_db.Totals:
         """Sum the usage in a window. The current holds count until `now_ms`. Raise StorageFailed."""
         if self._is_file_outdated:
             await self.flush()  # its records would hide the true ones
         unwritten = (*self._unwritten, self._meter.peek(now_ms))
-        return await self._in_thread("read", partial(usage_db.totals, self.path, window, fields, unwritten, given_ms))
+        return await self._in_thread("read", partial(usage_db.totals, self.path, window, fields, unwritten, stays))
 
     async def gaps(self) -> list[Period]:
         """Return the periods that only another node can provide. Raise StorageFailed."""

@@ -20,7 +20,7 @@ def test_the_policy_covers_the_jobs_that_are_submitted_while_it_is_on():
     rerun = lab.alice.post("/v1/jobs/first/rerun", {})["id"]
     lab.settle()
     assert [is_limited(lab, name) for name in ("queued-before", "new", "explicit", rerun)] == [False, True, False, True]
-    assert lab.job("new").spec.requirements == lab.job("queued-before").spec.requirements
+    assert [lab.job(name).spec.requirements.counts_memory_limit for name in ("queued-before", "new")] == [False, True]
 
 
 def test_a_job_that_is_placed_after_the_policy_has_ended_is_not_limited():

@@ -68,7 +68,7 @@ def test_leaving_a_team_names_her_work():
     )
 
 
-def test_a_guest_is_marked_until_its_host_passes_to_another_team():
+def test_a_guest_is_marked_also_after_its_host_has_passed_to_another_team():
     lab = Lab(1)
     lab.ada.post("/v1/teams/vision", {"members": ["alice"], "nodes": ["gpu1"]})
     lab.run(lab.bob, "guest", gpus=1, preemptible=True)
@@ -80,8 +80,8 @@ def test_a_guest_is_marked_until_its_host_passes_to_another_team():
 
     changed = lab.ada.post("/v1/teams/speech", {"members": ["sam"], "nodes": ["gpu1"]})
 
-    assert (changed["gained_nodes"], names(changed["staying"])) == ({"gpu1": "vision"}, ["guest"])
-    assert lab.bob.get("/v1/jobs/guest")["replicas"][0]["guest_of"] is None
+    assert (changed["gained_nodes"], names(changed["staying"])) == ({"gpu1": "vision"}, [])
+    assert lab.bob.get("/v1/jobs/guest")["replicas"][0]["guest_of"] == "speech"
 
 
 def test_bad_names_are_refused(snapshot):

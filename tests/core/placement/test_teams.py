@@ -265,16 +265,14 @@ def test_a_guest_who_joins_the_team_is_no_guest_any_more():
 
 
 @pytest.mark.parametrize("is_member_before", [False, True])
-def test_work_that_is_already_there_is_stopped_only_as_before(is_member_before):
+def test_a_batch_job_that_is_already_there_may_finish(is_member_before):
     lab = Lab(1, owned=0)
     if is_member_before:
         lab.give("n1", members=("ann", "bob"))
-    lab.start("bob", batch("old", gpus=1, preemptible=True))
+    lab.start("bob", batch("old", gpus=1))
     lab.give("n1")
-    lab.start("ann", batch("equal", gpus=1))
-    assert lab.stops == []
     lab.start("ann", batch("higher", gpus=1, priority=60))
-    assert lab.stops == ["old.0 preempted by higher (priority 60; this job has 50)"]
+    assert (lab.where("old"), lab.stops) == (["n1"], [])
 
 
 def test_a_host_stays_its_teams_under_a_new_name():
@@ -317,15 +315,15 @@ def test_a_members_request_wakes_her_model_in_place_of_a_guests_busy_one():
 
 
 def test_a_members_sweep_leaves_the_guest_that_runs_in_the_room_of_her_model():
-    world = World(2)
+    world = World(4)
     world.do(cmd.SetTeam(name="vision", members=("ann",), nodes=("n1",)))
-    world.submit(model("llm", gpus=0.5, scale_down_after_seconds=60), 5, "ann")
+    world.submit(model("llm", gpus=1, scale_down_after_seconds=60), 5, "ann")
     world.run(20)
     world.request("llm")
     world.run(300)
-    world.submit(array("guest", gpus=0.5, **GUEST), 5000, "bob")
+    world.submit(array("guest", **GUEST), 5000, "bob")
     world.run(20)
-    world.submit(array("own", gpus=0.5), 5000, "ann")
+    world.submit(array("own"), 5000, "ann")
     world.run(120)
     assert sorted(world.running()) == ["guest", "own", "own", "own"]
     assert sum(event.kind == "replica.preempted" for event in world.events) == 3

@@ -2,10 +2,12 @@
 
 import sys
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
 from gpulayer.runtime.process.limit_groups import detect
+from gpulayer.shim.limits import MemoryWatch, _memory_group_of
 from tests.fakes.hub import FakeHub, chat_model
 from tests.fakes.nvml import FakeNvml
 from tests.integration.daemon import Daemon, get, wait_for
@@ -98,6 +100,40 @@ def test_a_job_that_outlives_its_killed_child_is_told(node):
     assert (replica["run"], replica["warning"]["code"]) == (1, "out_of_memory")
     wait_for(lambda: any(names_the_way_out(line["text"]) for line in node.log_lines(service)))
     node.cancel(service)
+
+
+@pytest.mark.root
+@needs_cgroups
+def test_a_job_that_is_killed_below_its_limit_is_told_that_the_host_was_short(node, tmp_path):
+    """The group above the daemon's jobs stands for the host."""
+    go = tmp_path / "go"
+    job = node.batch(["sh", "-c", f'until test -e {go}; do sleep 0.05; done; exec "$@"', "sh", *HOG], memory_mib=300)
+    pid = node.wait_replica(job, lambda each: each["pid"])["pid"]
+    host = Path(_memory_group_of(pid)).parent
+    limit = host / ("memory.max" if (host / "memory.max").exists() else "memory.limit_in_bytes")
+    limit.write_text(str(60 * 2**20))
+    go.touch()
+    reason = node.wait_ended(job)["reason"]
+    wait_for(lambda: not host.exists())  # it goes with its last job, and takes the limit along
+    assert reason["code"] == "out_of_memory"
+    assert "the host was short of memory" in reason["hint"]
+    assert "raise" not in reason["hint"]
+
+
+@pytest.mark.parametrize(("own_ooms", "is_host_short"), [(0, True), (1, False)])
+def test_cgroups_v2_tell_whose_limit_it_was_even_if_cached_files_have_filled_the_group(
+    tmp_path, own_ooms, is_host_short
+):
+    (tmp_path / "memory.events").write_text(f"low 0\nhigh 0\nmax 912\noom {own_ooms}\noom_kill 1\noom_group_kill 0\n")
+    watch = MemoryWatch([str(tmp_path)])
+    assert (watch.oom_peak_bytes(), watch.is_host_short) == (0, is_host_short)
+
+
+@pytest.mark.root
+@needs_cgroups
+def test_a_limit_above_the_hosts_memory_is_told_why_it_waits(node):
+    asked = node.cli("submit", "--dry-run", "--gpus", "1", "--memory-limit", "1TiB", "--", "true")
+    assert "reserves the job's memory limit" in asked.stdout + asked.stderr
 
 
 @pytest.mark.full

@@ -34,7 +34,7 @@ def client_of(daemon, name, role):
     return gl.connect(daemon.url, token=daemon.call("POST", "/v1/tokens", {"role": role, "user": name})["token"])
 
 
-def test_the_rows_add_up_and_a_host_is_lent_only_since_it_was_given(daemon):
+def test_the_rows_add_up_and_no_change_of_the_teams_changes_the_past(daemon):
     daemon.call("POST", "/v1/teams/vision", {"members": ["ann", "bob"], "nodes": ["gpu1"]})
     daemon.call("POST", "/v1/teams/speech", {"members": ["bob", "dan"]})
     guest = client_of(daemon, "dan", "submit").submit_document(gl.batch(["sleep", "0.1"], gpus=1, preemptible=True))
@@ -42,7 +42,7 @@ def test_the_rows_add_up_and_a_host_is_lent_only_since_it_was_given(daemon):
 
     report = client_of(daemon, "ann", "user").usage(by="team")
     old = {row["team"]: row for row in report["rows"] if row["model"] == "H100"}
-    assert {team: row["gpu_hours"] for team, row in old.items()} == {"": 8, "vision": 4, "speech": 2}
+    assert {team: row["gpu_hours"] for team, row in old.items()} == {"": 14}
     assert not any(row["lent_gpu_hours"] or row["borrowed_gpu_hours"] for row in old.values())
     new = {row["team"]: row for row in report["rows"] if row["model"] != "H100"}
     assert new["vision"]["lent_gpu_hours"] == new["speech"]["borrowed_gpu_hours"] == new["speech"]["gpu_hours"] > 0
@@ -54,11 +54,11 @@ def test_the_rows_add_up_and_a_host_is_lent_only_since_it_was_given(daemon):
     assert table.returncode == 0, table.stderr
     head, largest, *_ = table.stdout.splitlines()
     assert head.split() == ["GPU-HOURS", "LENT", "BORROWED", "TEAM", "MODEL"]
-    assert largest.split() == ["8.000", "0.000", "0.000", "(no", "team)", "H100"]
-    assert "today's members" in table.stderr
+    assert largest.split() == ["14.000", "0.000", "0.000", "(no", "team)", "H100"]
+    assert "in several teams" in table.stderr
     exported = list(csv.reader(daemon.cli("usage", "--by", "team,owner", "--csv").stdout.splitlines()))
     assert exported[0] == ["team", "owner", "model", "gpu_hours", "lent_gpu_hours", "borrowed_gpu_hours"]
-    assert [(row[0], float(row[3])) for row in exported if row[1] == "bob"] == [("speech", 2), ("vision", 2)]
+    assert [row[0] for row in exported if row[1] == "dan"] == ["speech", "vision"]
 
     # The bill of a term is often made after its people have gone.
     def hours():
@@ -66,8 +66,8 @@ def test_the_rows_add_up_and_a_host_is_lent_only_since_it_was_given(daemon):
         return [(row["team"], row["model"], row["gpu_hours"], row["lent_gpu_hours"]) for row in rows]
 
     before = hours()
-    for name in ("bob", "dan"):
-        daemon.client().remove_person(name)
+    daemon.call("POST", "/v1/teams/course", {"members": ["ann", "cy", "dan"], "nodes": ["gpu1"]})
     assert hours() == before
-    client_of(daemon, "bob", "user")  # he comes back, but to no team
-    assert ("", "H100", 12, 0) in hours()
+    daemon.client().remove_person("dan")
+    daemon.client().remove_team("vision")
+    assert hours() == before

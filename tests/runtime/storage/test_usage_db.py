@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from gpulayer.api.scheduling.usage import report
 from gpulayer.core.usage.meter import HoldChange
-from gpulayer.core.usage.spans import Account, Refund, Segment, Span, clipped
+from gpulayer.core.usage.spans import Account, Refund, Segment, Span, Stay, clipped
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.runtime.storage import usage_db
@@ -227,11 +227,16 @@ def test_a_write_by_a_release_without_checksums_is_no_damage(path):
 
 
 @pytest.mark.parametrize("is_written", [True, False])
-def test_the_time_since_a_node_was_given_is_summed_within_the_window(path, is_written):
-    nodes = ("early", "midway", "late", "common")
+def test_a_span_is_cut_where_a_stay_ends_within_the_window(path, is_written):
+    nodes = ("early", "midway", "common")
     records = Segment(0, 100, tuple(Span(Account("j-a", "a", node, "H100"), 0, 100, 1) for node in nodes))
     if is_written:
         usage_db.add(path, [records], 100)
-    totals = usage_db.totals(path, (20, 80), ["node"], [records], {"early": 10, "midway": 70, "late": 90})
-    assert totals.milli_ms == {(node,): 60 for node in nodes}
-    assert totals.since_given == {("early",): 60, ("midway",): 10}
+    stays = [
+        Stay("early", 0, 10, ""),
+        Stay("early", 10, 999, "a"),
+        Stay("midway", 0, 70, ""),
+        Stay("midway", 70, 999, "a"),
+    ]
+    totals = usage_db.totals(path, (20, 80), ["node"], [records], {"node": stays})
+    assert totals.milli_ms == {("early", "a"): 60, ("midway", ""): 50, ("midway", "a"): 10, ("common", ""): 60}

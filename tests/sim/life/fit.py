@@ -3,6 +3,8 @@
 from collections import Counter
 from itertools import combinations, product
 
+from msgspec.structs import replace
+
 WHOLE = 1000
 RESOURCES = ("gpus_milli", "cpus_milli", "memory_mib")
 
@@ -36,20 +38,62 @@ def has_room(node, needs, copies, devices=None):
     return not needs.gpus_milli or max(free) >= needs.gpus_milli
 
 
+def is_closed(state, job, node_id):
+    host = state.team_hosts.get(state.nodes[node_id].name)
+    return host is not None and job.owner not in state.teams[host.team].members
+
+
+def is_within_kept(state, job, node_id, beside=()):
+    """Return whether one more instance, and those `beside` it, are within what a service has kept on a node."""
+    kept = job.kept_sizes.get(state.nodes[node_id].name)
+    if kept is None or len(beside) >= kept.replicas:
+        return False
+    needs = job.spec.requirements
+    totals = {each: getattr(needs, each) + sum(amount(copy, each) for copy in beside) for each in RESOURCES}
+    return all(total <= getattr(kept, resource) for resource, total in totals.items())
+
+
 def tenure(state, job, node_id):
-    name = state.nodes[node_id].name
-    if (host := state.team_hosts.get(name)) is None:
+    """Return what a node is to the job's next instance."""
+    if state.nodes[node_id].name not in state.team_hosts:
         return "common"
-    if job.owner in state.teams[host.team].members:
+    if not is_closed(state, job, node_id):
         return "own"
-    return "common" if name in job.kept_hosts else "borrowed"
+    if job.spec.preemptible or not job.kept_sizes:
+        return "borrowed"
+    copies = (copy for replica in job.replicas for copy in replica.instances if copy.node == node_id)
+    firm = [copy for copy in copies if not (copy.guest_of or copy.withdrawn)]
+    return "common" if is_within_kept(state, job, node_id, firm) else "borrowed"
+
+
+def may_be_guest(state, job, node_id):
+    is_earlier_model = job.spec.min_replicas == 0 and state.nodes[node_id].name in job.kept_hosts
+    return job.spec.preemptible or is_earlier_model or is_within_kept(state, job, node_id)
+
+
+def is_guest(state, job, copy):
+    host = state.team_hosts.get(state.nodes[copy.node].name) if copy.guest_of else None
+    return host is not None and host.team == copy.guest_of and is_closed(state, job, copy.node)
 
 
 def is_guest_of(state, job, other, copy):
-    """Return whether an instance of `other` has started as a guest on a host of the job's team, and still is one."""
-    host = state.team_hosts.get(state.nodes[copy.node].name) if copy.guest_of else None
-    is_guest = host is not None and host.team == copy.guest_of and tenure(state, other, copy.node) == "borrowed"
-    return is_guest and tenure(state, job, copy.node) == "own"
+    """Return whether an instance of `other` is a guest on a host of the job's team."""
+    return is_guest(state, other, copy) and tenure(state, job, copy.node) == "own"
+
+
+def kept_apart(state, job, node, copies):
+    """Return the instances as a share of this job sees them: a guest and a member never share a GPU."""
+    if node.name not in state.team_hosts or job.spec.requirements.gpus_milli >= WHOLE:
+        return copies
+    borrows = tenure(state, job, node.id) == "borrowed"
+
+    def seen(copy):
+        is_other = copy.node == node.id and copy.attempt and copy.replica.job != job.id
+        if not is_other or is_guest(state, state.jobs[copy.replica.job], copy) == borrows:
+            return copy
+        return replace(copy, devices=tuple(replace(share, milli=WHOLE) for share in copy.devices))
+
+    return list(map(seen, copies))
 
 
 def is_shielded(state, job, other, copy):
@@ -58,7 +102,7 @@ def is_shielded(state, job, other, copy):
 
 def may_use(state, job, node):
     spec = job.spec
-    if not spec.preemptible and tenure(state, job, node.id) == "borrowed":
+    if tenure(state, job, node.id) == "borrowed" and not may_be_guest(state, job, node.id):
         return False
     is_larger = len(node.capabilities.accelerators) * WHOLE > spec.requirements.gpus_milli
     if spec.requirements.exclusive and job.owner in state.quotas and is_larger:
@@ -72,7 +116,7 @@ def nodes_with_room(state, job, copies):
     if not job.spec.shares_nodes:
         taken = {copy.node for copy in copies if copy.replica.job == job.id and not copy.leaving}
     allowed = (node for node in open_nodes(state) if node.id not in taken and may_use(state, job, node))
-    return [node for node in allowed if has_room(node, job.spec.requirements, copies)]
+    return [node for node in allowed if has_room(node, job.spec.requirements, kept_apart(state, job, node, copies))]
 
 
 def limits(state, owner):
@@ -98,9 +142,10 @@ def fits_nodes(state, job, copies, rooms=None):
     if rooms is None:
         return len(nodes_with_room(state, job, copies)) >= job.at_once
     usable = {node.id for node in nodes_with_room(state, job, copies)}
-    return all(
-        room.node in usable and has_room(state.nodes[room.node], job.spec.requirements, copies, room.devices)
-        for room in rooms
+    nodes = [(state.nodes[room.node], room.devices) for room in rooms if room.node in usable]
+    needs = job.spec.requirements
+    return len(nodes) == len(rooms) and all(
+        has_room(node, needs, kept_apart(state, job, node, copies), devices) for node, devices in nodes
     )
 
 

@@ -78,6 +78,7 @@ EXCUSING = (
     commands.SetQuota,
     commands.SetOwnerLimits,
     commands.SetTeam,
+    commands.RemoveTeam,
 )
 
 

@@ -146,7 +146,11 @@ class Scene:
     def _fits(self, job, copies, horizon, rooms):
         if horizon <= Horizon.SURE:
             # Nothing is promised to a guest.
-            job = replace(job, spec=replace(job.spec, preemptible=False)) if self.state.team_hosts else job
+            borrowed = [
+                node.name for id, node in self.state.nodes.items() if fit.tenure(self.state, job, id) == "borrowed"
+            ]
+            if borrowed:
+                job = replace(job, spec=replace(job.spec, exclude_node=(*job.spec.exclude_node, *borrowed)))
             # A model that runs in its own room does not count twice.
             running = {(copy.replica.job, copy.node, copy.devices) for copy in copies}
             kept = [

@@ -4,7 +4,15 @@ from random import Random
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.commands import SetOwnerLimits, SetQuota, SetTeam, StopJob, UncordonNode, UpdateJob
+from gpulayer.core.cluster.commands import (
+    RemoveTeam,
+    SetOwnerLimits,
+    SetQuota,
+    SetTeam,
+    StopJob,
+    UncordonNode,
+    UpdateJob,
+)
 from tests.core.cluster.states import CANCELLED, GIB, batch, service
 from tests.sim.life.world import EventfulWorld
 from tests.sim.pool import model
@@ -13,6 +21,7 @@ LIFE_SECONDS = 3600.0
 START_SECONDS_MAX = 30.0
 REQUEST_SECONDS_MAX = 40.0
 OWNERS = ("ann", "bob", "eve")
+TEAMS = ("vision", "speech")
 SHAPES = ((4,), (8,), (2, 2), (4, 4), (4, 4), (2, 4), (8, 4), (8, 8), (2, 2, 2), (4, 4, 4), (8, 2, 2), (2, 2, 4, 4))
 
 
@@ -202,15 +211,34 @@ class Story:
     # --- commands and faults ---
 
     def _add_teams(self):
-        """Give some hosts away at the start, and sometimes again in the middle of the life."""
+        """Give some hosts away at the start. Hosts and people then change teams, and services try to grow."""
         if (random := self._lending) is None:
             return
-        for at in (0, random.uniform(0.2, 0.8) * LIFE_SECONDS)[: random.choice((1, 1, 2))]:
-            hosts = {f"n{n + 1}": random.choice(("vision", "vision", "speech", "")) for n in range(len(self._sizes))}
-            for team in ("vision", "speech"):
-                members = tuple(random.sample(OWNERS, random.choice((1, 1, 2))))
-                nodes = tuple(name for name, owner in hosts.items() if owner == team)
-                self.world.after(at, self.world.do, SetTeam(name=team, members=members, nodes=nodes))
+        names = [f"n{number + 1}" for number in range(len(self._sizes))]
+        hosts = {name: random.choice(("vision", "vision", "speech", "")) for name in names}
+        for team in TEAMS:
+            members = tuple(random.sample(OWNERS, random.choice((1, 1, 2))))
+            nodes = tuple(name for name, owner in hosts.items() if owner == team)
+            self.world.do(SetTeam(name=team, members=members, nodes=nodes))
+        for _ in range(random.randint(1, 6)):
+            team = random.choice(TEAMS)
+            members = tuple(random.sample(OWNERS, random.choice((1, 1, 2))))
+            nodes = tuple(random.sample(names, random.randint(0, len(names))))
+            changes = SetTeam(name=team, members=members), SetTeam(name=team, nodes=nodes)
+            change = random.choice((*changes, *changes, RemoveTeam(name=team)))
+            at = random.uniform(0.05, 0.85) * LIFE_SECONDS
+            self.world.after(at, self.world.do, change)
+            self.world.after(at + random.uniform(1, 300), self._grow)
+
+    def _grow(self):
+        """Update a service that was there first: at the same size, or to more GPUs."""
+        random = self._lending
+        if earlier := [job for job in self.world.state.live_jobs() if job.kept_hosts]:
+            job = random.choice(earlier)
+            needs = job.spec.requirements
+            needs = replace(needs, gpus_milli=random.choice((needs.gpus_milli, max(2000, needs.gpus_milli))))
+            spec = replace(job.spec, argv=(f"/bin/v{job.revision + 1}",), requirements=needs)
+            self.world.do(UpdateJob(job=job.id, spec=spec, revision=job.revision))
 
     def _add_limits(self):
         random, gpus = self._random, sum(self._sizes)

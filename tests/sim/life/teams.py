@@ -1,15 +1,18 @@
-"""Check the three rules on a team's host after every log entry. It shares no code with the planner.
+"""Check the rules on a team's host after every log entry. It shares no code with the planner.
 
     guests     A guest starts only preemptible work, and has at most 15 minutes to stop.
     members    A guest never stops or moves a member's job, and has no reservation there. A member does not wait while
                guests have the room that she needs, and a guest that she stops loses no retry.
     order      Work takes its own hosts first, then common ones, and then borrowed ones. A free common GPU comes before
                stopping a guest.
+    earlier    Work that was there first keeps what it held when the host changed hands. All beyond that is a guest.
 
 oracle.py checks, as for every life, that no stop is useless and that no GPU idles while an allowed job waits.
 """
 
-from gpulayer.core.cluster.commands import CommitPlan
+from collections import Counter
+
+from gpulayer.core.cluster.commands import CommitPlan, RemoveTeam, SetTeam
 from tests.sim.life import fit
 from tests.sim.life.oracle import REACTION_SECONDS, Oracle
 from tests.sim.life.releases import is_stopping, kept_rooms
@@ -20,9 +23,17 @@ GUEST_STOP_SECONDS = 900.0
 
 
 class TeamOracle(Oracle):
+    def __init__(self, world, **options):
+        self._recorded = {}
+        """The GPUs that each job held on each node when that closed to its owner."""
+        super().__init__(world, **options)
+
     def _on_entry(self, before, command, events):
         earlier = self._scene
         super()._on_entry(before, command, events)
+        if isinstance(command, SetTeam | RemoveTeam):
+            self._record_sizes(before)
+        self._check_sizes(before)
         stopped = (before.jobs[each.job] for each in events if each.kind == "replica.preempted")
         if any(job.spec.kind == "service" for job in stopped):  # "never" counted on its staying
             for wait in self._waits.values():
@@ -48,16 +59,44 @@ class TeamOracle(Oracle):
             if any(fit.tenure(state, job, room.node) == "borrowed" for room in rooms):
                 self._breach("teams", "guest reserves", job, self._world.now, "it has reserved another team's host")
 
+    def _record_sizes(self, before):
+        state = self._world.state
+        for job, node in ((job, node) for job in before.live_jobs() for node in state.nodes):
+            if fit.is_closed(state, job, node) and not fit.is_closed(before, job, node):
+                self._recorded[job.id, node] = sum(_held_milli(job, replica, node) for replica in job.replicas)
+
+    def _check_sizes(self, before):
+        state, now = self._world.state, self._world.now
+        firm = Counter()
+        for copy in state.instances():
+            job = state.jobs[copy.replica.job]
+            if not (copy.withdrawn or fit.is_guest(state, job, copy)) and fit.is_closed(state, job, copy.node):
+                firm[job.id, copy.node] += fit.amount(copy, "gpus_milli")
+        for (id, node), milli in firm.items():
+            job = state.jobs[id]
+            self.exercised["teams: earlier work kept its size"] += 1
+            if job.spec.preemptible or milli > self._recorded.get((id, node), 0):
+                self._breach("teams", "earlier work grows", job, now, f"members cannot stop its {milli} on {node}")
+        for id, node in list(self._recorded):
+            if id not in state.jobs or not state.jobs[id].size:
+                del self._recorded[id, node]
+
     def _check_placement(self, before, job, copy):
         state, now = self._world.state, self._world.now
-        tenure = fit.tenure(state, job, copy.node)
+        tenure = fit.tenure(before, before.jobs[job.id], copy.node)
         self.exercised[f"teams: work started on a host that is {tenure}"] += 1
         if tenure == "borrowed":
+            self.exercised["teams: earlier work started as a guest"] += not job.spec.preemptible
             stop_seconds = copy.grace_seconds_max or job.spec.stop_seconds
-            if not (job.spec.preemptible and copy.guest_of and stop_seconds <= GUEST_STOP_SECONDS):
+            if not (fit.may_be_guest(state, job, copy.node) and stop_seconds <= GUEST_STOP_SECONDS):
                 self._breach(
                     "teams", "firm guest", job, now, "it has started as a guest that cannot be stopped in time"
                 )
+        uuids = {share.uuid for share in copy.devices}
+        for other in (each for each in state.instances() if each.replica.job != job.id and not each.withdrawn):
+            is_unlike = bool(other.guest_of) != (tenure == "borrowed")
+            if is_unlike and any(share.uuid in uuids for share in other.devices):
+                self._breach("teams", "shared GPU", job, now, f"it shares a GPU with {other.replica}")
         has_a_reason = before.jobs[job.id].claims or job.spec.nodes or job.replica(copy.replica.index).attempts > 1
         better = {"own": (), "common": ("own",), "borrowed": ("own", "common")}[tenure]
         if not has_a_reason and (free := self._free_hosts(job, better)):
@@ -129,3 +168,12 @@ class TeamOracle(Oracle):
         bound = REQUEST_SECONDS_MAX + self._world.stop_seconds + REACTION_SECONDS
         if self._has_lasted(wait, "member waits", would_run, bound):
             self._breach("teams", "member waits", job, wait.lasting["member waits"], "only guests are in its way")
+
+
+def _held_milli(job, replica, node):
+    """A service's replica that is between two instances still holds its last node."""
+    if running := [copy for copy in replica.instances if not copy.withdrawn]:
+        return sum(fit.amount(copy, "gpus_milli") for copy in running if copy.node == node)
+    last = replica.assignment.node if replica.assignment else replica.last_node
+    is_wanted = job.spec.kind == "service" and job.spec.min_replicas != 0 and not replica.retired
+    return job.spec.requirements.gpus_milli if is_wanted and last == node else 0

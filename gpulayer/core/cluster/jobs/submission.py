@@ -48,6 +48,7 @@ from gpulayer.model.jobs.names.job_numbers import block_size, numbered
 from gpulayer.model.jobs.services.access_options import access_of
 from gpulayer.model.jobs.services.used_models import NOT_LOADED
 from gpulayer.model.scheduling.autoscaling import within_range
+from gpulayer.model.scheduling.memory_policy import with_counted_limit
 from gpulayer.model.shared_map import shared
 from gpulayer.model.state.cluster import ClusterState, IdempotentResult, Job
 from gpulayer.model.state.event import Event
@@ -206,6 +207,7 @@ def admitted(state: ClusterState, owner: str, spec: JobSpec, before: JobSpec | N
     if spec.notify is not None and spec.notify not in (*state.destinations, before and before.notify):
         message = f"notify: there is no destination {spec.notify}"
         return Rejected(code="not_found", message=message, hint="see gpulayer notification list", field="notify")
+    spec = with_counted_limit(state, spec, before)
     return obstacle_to_secrets(state, owner, spec) or within_limits(state, owner, spec, before)
 
 

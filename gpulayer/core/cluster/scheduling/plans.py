@@ -137,7 +137,7 @@ def _placed_replicas(
         milli = sum(share.milli for share in placement.devices)
         is_bound_elsewhere = required_node(state, job, replica) not in (None, node.id)
         # A batch job's update has no new revision.
-        is_barred = not job.spec.preemptible and guests.tenure_of(state, job, node.name) is guests.Tenure.BORROWED
+        is_barred = guests.is_barred(state, job, node.name)
         if is_bound_elsewhere or is_barred or not _is_within_quota(state, job, replica, held, milli):
             dropped.append(placement)
             continue
@@ -328,6 +328,7 @@ def _assignment(placement: cmd.Placement, job: Job, replica: Replica, state: Clu
         may_use_loopback=placement.closing == "filter" or may_use_loopback(state, job),
         must_be_closed=bool(placement.closing),
         account_offer=uids.offer_for(state, job),
+        counted_limit_mib=job.spec.requirements.counted_limit_mib,
         is_limited_by_policy=is_limited_by_policy(state, job),
         requeued_from=directories_for(job, replica, placement.node) if inherits is None else (),
         inherits=inherits,

@@ -8,10 +8,11 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.commands import RemoveTeam, SetTeam
+from gpulayer.core.cluster.scheduling import earlier_work, team_history
 from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.ids import NAME_PATTERN, NodeId
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.scheduling.guests import Tenure, hosting_teams, hosts_of, tenure_of, tenure_of_owner
+from gpulayer.model.scheduling import guests
 from gpulayer.model.scheduling.team import HOSTS_MAX, MEMBERS_MAX, TEAMS_MAX, Team, TeamHost
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import counted
@@ -26,7 +27,8 @@ def set_team(state: ClusterState, command: SetTeam) -> Applied:
         team = replace(team, members=frozenset(command.members))
     hosts = state.team_hosts if command.nodes is None else _hosts_after_giving(state, name, command.nodes)
     after = _changed(state, {**state.teams, name: team}, hosts)
-    text = f"team {name} set: {counted(len(team.members), 'member')}, {counted(len(hosts_of(after, name)), 'host')}"
+    owned = guests.hosts_of(after, name)
+    text = f"team {name} set: {counted(len(team.members), 'member')}, {counted(len(owned), 'host')}"
     event = event_of(state, "team.set", text, data=(("team", name),))
     return Applied(state=after, result=Accepted(name=name), events=(event,))
 
@@ -56,13 +58,22 @@ def with_renamed_host(state: ClusterState, was: str, name: str) -> ClusterState:
     """Let a host stay its team's under a new name."""
     if was == name or was not in state.team_hosts:
         return state
+
+    def renamed(job: Job) -> Job:
+        hosts = tuple(name if each == was else each for each in job.kept_hosts)
+        sizes = {name if each == was else each: size for each, size in job.kept_sizes.items()}
+        return replace(job, kept_hosts=hosts, kept_sizes=sizes)
+
     hosts = {each: host for each, host in state.team_hosts.items() if each != was}
-    jobs = [
-        replace(job, kept_hosts=tuple(name if each == was else each for each in job.kept_hosts))
-        for job in state.live_jobs()
-        if was in job.kept_hosts
-    ]
-    return replace(state, team_hosts={**hosts, name: state.team_hosts[was]}, jobs=state.job_table.with_jobs(jobs))
+    jobs = [renamed(job) for job in state.live_jobs() if was in job.kept_hosts]
+    after = replace(state, team_hosts={**hosts, name: state.team_hosts[was]}, jobs=state.job_table.with_jobs(jobs))
+    return team_history.recorded(state, after) if guests.has_kept_sizes(state) else after
+
+
+def with_first_records(state: ClusterState) -> ClusterState:
+    """Begin to record sizes and changes, as the feature level rises. Earlier work keeps what it holds now."""
+    state = replace(state, team_history=team_history.inferred(state))
+    return earlier_work.recorded(replace(state, team_hosts={}), state)
 
 
 def _problem(state: ClusterState, command: SetTeam) -> str:
@@ -98,14 +109,17 @@ def _changed(before: ClusterState, teams: Mapping[str, Team], hosts: Mapping[str
     services = (job for job in before.live_jobs() if job.spec.kind == "service")
     kept = ((job, _kept_hosts(before, after, job)) for job in services)
     changed = [replace(job, kept_hosts=names) for job, names in kept if names != job.kept_hosts]
-    return replace(after, jobs=after.job_table.with_jobs(changed))
+    after = replace(after, jobs=after.job_table.with_jobs(changed))
+    if not guests.has_kept_sizes(after):
+        return after
+    return team_history.recorded(before, earlier_work.recorded(before, after))
 
 
 def _kept_hosts(before: ClusterState, after: ClusterState, job: Job) -> tuple[str, ...]:
     """Return the hosts that a service has used, but not as a guest, and that are now closed to its owner."""
     used = {before.nodes[id].name for id in _used_nodes(job) if id in before.nodes}
-    allowed = (name for name in used.union(job.kept_hosts) if tenure_of(before, job, name) is not Tenure.BORROWED)
-    return tuple(sorted(name for name in allowed if tenure_of_owner(after, job.owner, name) is Tenure.BORROWED))
+    allowed = {name for name in used if not guests.is_closed(before, job.owner, name)}.union(job.kept_hosts)
+    return tuple(sorted(name for name in allowed if guests.is_closed(after, job.owner, name)))
 
 
 def _used_nodes(job: Job) -> Iterator[NodeId]:
@@ -119,9 +133,12 @@ def _used_nodes(job: Job) -> Iterator[NodeId]:
 
 
 def obstacle_to_update(state: ClusterState, job: Job, spec: JobSpec) -> Rejected | None:
-    """A guest stays preemptible while it runs."""
-    if spec.preemptible or not (teams := hosting_teams(state, job)):
+    """A guest stays preemptible while it runs, except where it needs no such option."""
+    if spec.preemptible or not (teams := guests.hosting_teams(state, job, guests.kept_hosts_for(state, job, spec))):
         return None
+    if not job.spec.preemptible:  # it was there first, and has woken or grown since
+        message = f"{job.name} is a guest of the team {teams[0]}, and this update would keep more of that host"
+        return Rejected(code="refused", message=message, hint="add --preemptible")
     message = f"{job.name} runs on a host of the team {teams[0]}, and must stay preemptible there"
     hint = "if gpulayer team list shows a common host or your own, cancel it and submit it again without --preemptible"
     return Rejected(code="refused", message=message, hint=hint)

@@ -35,7 +35,7 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.nodes.record import Load
 from gpulayer.model.scheduling.autoscaling import Measurements, keep_seconds
-from gpulayer.model.scheduling.guests import Tenure, tenure_of
+from gpulayer.model.scheduling.guests import is_barred, tenure_of
 from gpulayer.model.scheduling.pool import has_weights, jobs_in_the_way, lacks_room
 from gpulayer.model.serving.stand_in import StandIn, cpu_sizes_of, stand_in_spec
 from gpulayer.model.shared_map import differences
@@ -147,8 +147,8 @@ class StandIns:
         for node in state.nodes.values():
             is_open = node.id in self._loads and not (closed.get(node.id) or node.closed)
             # Every stand-in is preemptible, but it borrows a host only if its model would.
-            is_barred = not model.spec.preemptible and tenure_of(state, model, node.name) is Tenure.BORROWED
-            if is_open and not is_barred and model.spec.may_run_on(node.name) and has_weights(node, model.spec):
+            is_open = is_open and not is_barred(state, model, node.name)
+            if is_open and model.spec.may_run_on(node.name) and has_weights(node, model.spec):
                 yield node
 
     def _threads_on(self, node: Node) -> int:

@@ -29,7 +29,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.nodes.software import PORT_FILTER
-from gpulayer.model.scheduling.guests import Tenure, kept_hosts_of, team_of_host, tenure_of_owner
+from gpulayer.model.scheduling.guests import is_closed, kept_hosts_of, team_of_host
 from gpulayer.model.scheduling.quota import limits_of
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.hosts import required_nodes
@@ -101,9 +101,7 @@ def refusal_by_options(state: ClusterState, spec: JobSpec, owner: str, node: Nod
 
 
 def _would_be_guest(state: ClusterState, spec: JobSpec, owner: str, host: str) -> bool:
-    if host not in state.team_hosts:
-        return False
-    return tenure_of_owner(state, owner, host, kept_hosts_of(state, spec, owner)) is Tenure.BORROWED
+    return is_closed(state, owner, host) and host not in kept_hosts_of(state, spec, owner)
 
 
 def detailed(refusal: Refusal, spec: JobSpec, node: Node) -> Refusal:

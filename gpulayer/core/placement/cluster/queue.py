@@ -56,7 +56,9 @@ def family_of(job: Job) -> Hashable:
         return job.id  # it may be bound to a node, or have one that is closed to its owner
     if job.rollout or has_instances or has_started_tasks or job.claims or spec.is_autoscaled:
         return job.id  # its own replicas exclude nodes or restart its wait, or traffic decides what it may do
-    shape = _other_requirements(needs), tuple(needs.limits), needs.image is None
+    shape: tuple[object, ...] = _other_requirements(needs), tuple(needs.limits), needs.image is None
+    if needs.counts_memory_limit:  # without --memory it may need more memory than with it
+        shape += needs.memory_limit_mib, not needs.memory_mib
     together = spec.nodes, spec.same, job.starts_together and job.size
     names = spec.node_names
     whose = job.owner, job.agent  # an agent's jobs may use the room that it has reserved

@@ -325,6 +325,8 @@ class TooLittleMemory(Struct, frozen=True, kw_only=True):
     needed_mib: int
     free_mib: int
     all_mib: int
+    is_limit: bool = False
+    """What it needs is its memory limit, which the cluster's policy sets aside."""
 
 
 class TooLittleDisk(Struct, frozen=True, kw_only=True):

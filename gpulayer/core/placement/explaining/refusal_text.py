@@ -181,10 +181,9 @@ def _sentence(refusal: Refusal, where: str) -> str:
             return f"only {_cpus(all_milli)} CPUs on {where}, {_cpus(needed)} needed"
         case TooFewCpus(needed_milli=needed, free_milli=free, all_milli=all_milli):
             return f"{_cpus(free)} of {_cpus(all_milli)} CPUs free on {where}, {_cpus(needed)} needed"
-        case TooLittleMemory() if is_permanent(refusal):
-            return _too_small(refusal, "memory", where)
-        case TooLittleMemory():
-            return _too_full(refusal, "memory", where)
+        case TooLittleMemory(is_limit=is_limit):
+            text = (_too_small if is_permanent(refusal) else _too_full)(refusal, "memory", where)
+            return f"{text}, because the cluster reserves the job's memory limit" if is_limit else text
         case TooLittleDisk() if is_permanent(refusal):
             return _too_small(refusal, "disk for jobs", where)
         case TooLittleDisk():

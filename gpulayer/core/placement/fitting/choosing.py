@@ -87,8 +87,8 @@ class NodeChoice:
 
     def access(self, job: Job, node: NodeId) -> tuple[Access, Free] | None:
         """Return how a replica can use a node that has room, and what is free for it. None if that is reserved."""
-        free = self._index.free[node]
-        if node not in self._reservations.by_node:
+        free = self._lending.apart(job, node, self._index.free[node])
+        if free is self._index.free[node] and node not in self._reservations.by_node:
             return UNRESERVED, free
         for access in self._reservations.accesses(job, node, self.limits_lenders.get(job.id)):
             left = usable(node, free, access)
@@ -209,7 +209,8 @@ class NodeChoice:
         is_narrowed = spec.requirements.exclusive or job.pin or spec.stateful or spec.is_relayed or state.team_hosts
         most = len(state.nodes) if is_narrowed else 1 + NEXT_BEST + len(spec.exclude_node)
         places = index.best(spec.requirements, most)
-        return list(islice((place for place in places if self.may_use(job, place[1])), 1 + NEXT_BEST))
+        usable_places = (place for place in places if self.may_use(job, place[1]) and self.access(job, place[1]))
+        return list(islice(usable_places, 1 + NEXT_BEST))
 
     def may_use(self, job: Job, node: NodeId) -> bool:
         state = self._index.state
@@ -302,8 +303,11 @@ class NodeChoice:
 
     def _why_withheld(self, job: Job, node: Node) -> Refusal:
         """Say what keeps a job from a node whose free resources would be enough."""
+        free = self._lending.apart(job, node.id, self._index.free[node.id])
+        if self._index.devices(job.spec.requirements, node.id, free) is None:
+            return NotPlaceable(node=node.name, reason="a guest and a member never share a GPU")
         access = next(self._reservations.accesses(job, node.id, None))
-        unreserved = usable(node.id, self._index.free[node.id], access._replace(for_models=()))
+        unreserved = usable(node.id, free, access._replace(for_models=()))
         if self._index.devices(job.spec.requirements, node.id, unreserved) is None:
             return HeldForEarlier(node=node.name, job=access.binding[0].job.name)
         return KeptForModel(node=node.name, model=access.for_models[-1].model.name)

@@ -57,6 +57,7 @@ from gpulayer.model.jobs.replicas.replica import Assignment, DeviceShare
 from gpulayer.model.jobs.requirements import Requirements
 from gpulayer.model.nodes.node import DRIVER_OF_VENDOR, Accelerator, Node, excluded_by
 from gpulayer.model.nodes.software import parse_software
+from gpulayer.model.scheduling.memory_policy import gpu_part_mib, set_aside_mib
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.trees.weights import key_of
 from gpulayer.model.units import MILLI, format_size
@@ -89,6 +90,8 @@ class Free(Struct, frozen=True, kw_only=True):
     seats: int = SEATS
     replicas: Mapping[JobId, tuple[int, ...]] = {}
     """The sorted replica indexes on the node, by job."""
+    part_mib: int = 0
+    """`gpu_part_mib` of the node."""
 
     def without(self, assignment: Assignment) -> Free:
         """Return what is free after adding the assignment."""
@@ -110,10 +113,17 @@ class Free(Struct, frozen=True, kw_only=True):
                     if share.uuid in gpu_milli:
                         gpu_milli[share.uuid] += sign * share.milli
                 cpus_milli += sign * each.cpus_milli
-                memory_mib += sign * each.memory_mib
+                memory_mib += sign * _held_mib(each, self.part_mib)
                 disk_mib += sign * each.disk_mib
                 seats += sign * seats_of(each)
-        return Free(gpu_milli=gpu_milli, cpus_milli=cpus_milli, memory_mib=memory_mib, disk_mib=disk_mib, seats=seats)
+        return Free(
+            gpu_milli=gpu_milli,
+            cpus_milli=cpus_milli,
+            memory_mib=memory_mib,
+            disk_mib=disk_mib,
+            seats=seats,
+            part_mib=self.part_mib,
+        )
 
     def at_most(self, other: Free) -> Free:
         """Return the smaller amount of each resource."""
@@ -123,12 +133,13 @@ class Free(Struct, frozen=True, kw_only=True):
             memory_mib=min(self.memory_mib, other.memory_mib),
             disk_mib=min(self.disk_mib, other.disk_mib),
             seats=min(self.seats, other.seats),
+            part_mib=self.part_mib,
         )
 
     def emptied(self) -> Free:
         """Return the same node with nothing free, except for a replica that reserves nothing."""
         gpu_milli = dict.fromkeys(self.gpu_milli, 0)
-        return Free(gpu_milli=gpu_milli, cpus_milli=0, memory_mib=0, seats=1, replicas=self.replicas)
+        return replace(self, gpu_milli=gpu_milli, cpus_milli=0, memory_mib=0, disk_mib=0, seats=1)
 
     def has_seat(self, needs: Requirements) -> bool:
         return self.seats >= (SEATS if needs.exclusive else 1)
@@ -152,11 +163,25 @@ class Free(Struct, frozen=True, kw_only=True):
         return Free(
             gpu_milli=gpu_milli,
             cpus_milli=self.cpus_milli + sign * assignment.cpus_milli,
-            memory_mib=self.memory_mib + sign * assignment.memory_mib,
+            memory_mib=self.memory_mib + sign * _held_mib(assignment, self.part_mib),
             disk_mib=self.disk_mib + sign * assignment.disk_mib,
             seats=self.seats + sign * seats_of(assignment),
             replicas=replicas,
+            part_mib=self.part_mib,
         )
+
+
+def _held_mib(assignment: Assignment, part_mib: int) -> int:
+    if assignment.counted_limit_mib is None:
+        return assignment.memory_mib
+    whole_gpus = sum(share.milli // MILLI for share in assignment.devices)
+    return set_aside_mib(assignment.memory_mib, assignment.counted_limit_mib, whole_gpus, part_mib)
+
+
+def _needed_mib(needs: Requirements, part_mib: int) -> int:
+    if not needs.counts_memory_limit:
+        return needs.memory_mib
+    return set_aside_mib(needs.memory_mib, needs.memory_limit_mib or 0, needs.gpus_milli // MILLI, part_mib)
 
 
 def seats_of(assignment: Assignment) -> int:
@@ -181,10 +206,11 @@ def left_of(node: Node, assignments: Iterable[Assignment] = ()) -> Free:
     disk_mib = has.disk_usable_mib
     there: dict[JobId, list[int]] = {}
     seats = SEATS
+    part_mib = gpu_part_mib(has)
     for assignment in assignments:
         seats -= seats_of(assignment)
         cpus_milli -= assignment.cpus_milli
-        memory_mib -= assignment.memory_mib
+        memory_mib -= _held_mib(assignment, part_mib)
         disk_mib -= assignment.disk_mib
         there.setdefault(assignment.replica.job, []).append(assignment.replica.index)
         for share in assignment.devices:
@@ -198,6 +224,7 @@ def left_of(node: Node, assignments: Iterable[Assignment] = ()) -> Free:
         disk_mib=disk_mib,
         seats=seats,
         replicas=replicas,
+        part_mib=part_mib,
     )
 
 
@@ -254,7 +281,7 @@ def count_fitting(needs: Requirements, node: Node, free: Free, most: int) -> int
     most = min(most, 1) if needs.exclusive else most
     for needed, there in (
         (needs.cpus_milli, free.cpus_milli),
-        (needs.memory_mib, free.memory_mib),
+        (_needed_mib(needs, free.part_mib), free.memory_mib),
         (needs.disk_mib, free.disk_mib),
     ):
         if needed:
@@ -327,7 +354,7 @@ def generalized(needs: Requirements, *, keeps_user: bool = False) -> Requirement
     return replace(
         needs,
         user=needs.user if keeps_user or needs.user is None else _ANY_USER,
-        memory_limit_mib=needs.memory_limit_mib and max(1024, needs.memory_mib),
+        memory_limit_mib=needs.counted_limit_mib or (needs.memory_limit_mib and max(1024, needs.memory_mib)),
         cpu_limit_milli=needs.cpu_limit_milli and max(MILLI, needs.cpus_milli),
         pids_limit=needs.pids_limit and 1024,
     )
@@ -339,9 +366,14 @@ def _host(needs: Requirements, node: Node, free: Free) -> Refusal | None:
         return TooFewCpus(
             node=node.name, needed_milli=needs.cpus_milli, free_milli=free.cpus_milli, all_milli=has.cpus_milli
         )
-    if needs.memory_mib and needs.memory_mib > free.memory_mib:
+    needed_mib = _needed_mib(needs, free.part_mib)
+    if needed_mib and needed_mib > free.memory_mib:
         return TooLittleMemory(
-            node=node.name, needed_mib=needs.memory_mib, free_mib=free.memory_mib, all_mib=has.memory_mib
+            node=node.name,
+            needed_mib=needed_mib,
+            free_mib=free.memory_mib,
+            all_mib=has.memory_mib,
+            is_limit=needed_mib != needs.memory_mib,
         )
     if needs.disk_mib and needs.disk_mib > free.disk_mib:
         return TooLittleDisk(

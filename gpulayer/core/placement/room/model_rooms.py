@@ -300,9 +300,9 @@ class ModelRooms:
         return node not in self._closed and self._is_permitted(job, node)
 
     def _is_permitted(self, job: Job, id: NodeId) -> bool:
-        """No room is kept for a guest."""
+        """No room is kept on another team's host, not even for a model that was there first."""
         node = self._state.nodes[id]
-        is_guest = guests.tenure_of(self._state, job, node.name) is guests.Tenure.BORROWED
+        is_guest = guests.is_closed(self._state, job.owner, node.name)
         return not is_guest and is_allowed(self._state, job.spec, job.owner, node)
 
     def _is_expected_back(self, job: Job, node: NodeId) -> bool:

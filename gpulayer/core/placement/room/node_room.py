@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -31,6 +32,7 @@ class NodeRoom:
         self._needs = need.job.spec.requirements
         self._node = site.index.state.nodes[node]
         self._index = site.index
+        self._apart = partial(site.lending.apart, need.job, node)
         self._must_go = (
             {each.id for each in site.instances_on(node)}.difference(gone) if self._needs.exclusive else set()
         )
@@ -82,7 +84,8 @@ class NodeRoom:
         # Seats alone would miss one that stays, if a rank is released both by its own end and with its gang.
         if self._must_go and not self._must_go <= {each.id for each in gone}:
             free = replace(free, seats=0)
-        free = usable(node, free, self._access, [*self._gone, *(each.id for each in gone)])
+        gone_ids = [*self._gone, *(each.id for each in gone)]
+        free = self._apart(usable(node, free, self._access, gone_ids), gone_ids)
         if self._only is not None and not _is_divided(self._node):
             free = replace(
                 free, gpu_milli={uuid: free.gpu_milli[uuid] for uuid in self._only if uuid in free.gpu_milli}

@@ -66,6 +66,13 @@ class PlannedReservation:
         )
         return job.id != self.job.id and job.id not in self.after and not outranks
 
+    def borrows_from(self, job: Job) -> bool:
+        """Return whether it may count on the part of their owner's limits that `job` has reserved before it."""
+        own, other = self.job.reservation, job.reservation
+        if own is None or other is None or own.since_utc <= other.since_utc:
+            return False
+        return self.job.spec.priority == job.spec.priority and would_be_surplus(self.job)
+
     def stop_queuing_behind(self, job: JobId) -> None:
         """The job may have been placed on other devices than expected, so its stand-ins no longer free anything."""
         if job in self.after:
@@ -228,6 +235,7 @@ class Reservations:
         A time limit earns a loan only at once. A job that first waits for room might no longer end in time.
         """
         reservations = [each for each in self.by_job.values() if each.job.owner == job.owner and each.binds(job)]
+        reservations = [each for each in reservations if not each.borrows_from(job)]
         lasting = [each for each in reservations if not (starts_now and each.lends_without_recall(job))]
         lender = next((each for each in lasting if each.could_recall(job)), None)
         return Access(

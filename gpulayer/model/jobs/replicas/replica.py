@@ -63,6 +63,8 @@ class Exit(Struct, frozen=True, kw_only=True):
     """Set if the kernel killed one of its processes for lack of memory. 0 if the kernel does not report the peak."""
     policy_limit_mib: int | None = None
     """The memory limit that the cluster's policy gave it."""
+    is_host_short: bool = False
+    """That kill was for the host's lack of memory, and not at the run's own limit."""
 
     @property
     def succeeded(self) -> bool:
@@ -253,6 +255,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """The team whose host it has borrowed. Use `guests.guest_of`, which knows of later changes."""
     is_limited_by_policy: bool = False
     """Its node computes a memory limit for it (model/scheduling/memory_policy.py)."""
+    counted_limit_mib: int | None = None
+    """As in its requirements."""
 
     @property
     def awaits_copy(self) -> bool:

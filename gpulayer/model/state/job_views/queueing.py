@@ -30,6 +30,7 @@ FIELDS = (
     "is_held_for_owner",
     "start_hold",
     "kept_hosts",
+    "kept_sizes",
     "spent_budget",
     "claims",
     "reservation",
