@@ -10,11 +10,13 @@ from msgspec import Meta, Struct
 from starlette.requests import Request
 
 from gpulayer.api.access.token_rights import may_list
+from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.scheduling.usage import Time, window_of
 from gpulayer.core.usage.spans import to_ms
 from gpulayer.model.access.token_counts import COUNTS, DAY_HOURS, HOUR_SECONDS, Counts, Period, tokens_of
+from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.units import MILLI
 from gpulayer.runtime.storage.usage_db import HOUR_MS
 from gpulayer.wire.api.request_structs import hint
@@ -54,12 +56,22 @@ async def token_usage(request: Request, query: _Query) -> TokenUsageJson:
     until_utc = min(now_utc, end * HOUR_SECONDS)
     held = await node.usage.totals((to_ms(since_utc), to_ms(until_utc)), ["job_id"], to_ms(now_utc))
     gpu_hours = {job: milli_ms / (MILLI * HOUR_MS) for (job,), milli_ms in held.milli_ms.items()}
-    labels = {str(id): token.label for id, token in state.tokens.items() if may_list(caller, token)}
+    labels = _labels_for(caller, state, periods)
     by = list(dict.fromkeys(query.by.split(",")))
     only_owner = caller.name if caller.role == "consumer" else None
     rows, total = await trio.to_thread.run_sync(report, periods, by, gpu_hours, labels, only_owner)
     columns = dict.fromkeys("since_utc" if name in ("hour", "day") else name for name in by)
     return {"since_utc": since_utc, "until_utc": until_utc, "columns": list(columns), "rows": rows, "total": total}
+
+
+def _labels_for(caller: Caller, state: ClusterState, periods: Sequence[Period]) -> Mapping[str, str]:
+    """Return the labels that the caller may read, also of the keys that have been revoked or have expired."""
+    recorded = state.token_ledger.labels
+    if caller.is_limited_to_own:
+        # An agent owns only the keys that it has created, and the ledger does not say which those were.
+        accounts = (account for period in periods for account in period.rows if caller.agent is None)
+        recorded = {key: recorded[key] for key, owner, _, _ in accounts if owner == caller.name and key in recorded}
+    return {**recorded, **{str(id): token.label for id, token in state.tokens.items() if may_list(caller, token)}}
 
 
 def report(

@@ -54,6 +54,8 @@ class TokenLedger(Struct, frozen=True, kw_only=True):
     """The part of `spent_by_owner` that was used at URLs."""
     used_at_utc: Mapping[str, float] = {}
     """By key id: its last use. A revoked key goes when the next use of any key is recorded."""
+    labels: Mapping[str, str] = {}
+    """By key id: its label at its last use. It stays for as long as `periods` name the key."""
 
 
 def is_outside(account: Account) -> bool:

@@ -87,6 +87,8 @@ _ROWS: tuple[Feature, ...] = (
         name="prepared wakes",
         formats=("ReplicaStatus.prepared_seconds", "NodeFacts.prepared_jobs", "ExposedService.revision"),
     ),
+    Feature(level=9, name="the labels of revoked keys", formats=("TokenLedger.labels",)),
+    Feature(level=0, name="replicas that have died after their daemon", formats=("NodeFacts.refusing",)),
     # Add new features above this line.
 )
 

@@ -3,7 +3,7 @@
 import pytest
 
 from gpulayer.core.cluster import commands as cmd
-from gpulayer.core.cluster.gateway.token_counts import WORKER_HOURS, last_use_of_key
+from gpulayer.core.cluster.gateway.token_counts import RETENTION_DAYS, WORKER_HOURS, last_use_of_key
 from gpulayer.core.gateway.limits import Limiter
 from gpulayer.core.gateway.shared_limits import SharedLimits
 from gpulayer.model.access.keys import Batch, KeyRules, Limits
@@ -59,3 +59,16 @@ def test_a_worker_is_forgotten_after_a_week_of_silence(hours, workers):
     cluster.do(cmd.CountTokens(batches=(Batch("old", 1, {}),)))
     cluster.do(cmd.CountTokens(batches=(Batch("new", 1, {}),)), seconds_later=hours * 3600)
     assert sorted(cluster.state.token_ledger.workers) == workers
+
+
+@pytest.mark.parametrize(("level", "labels"), [(8, {}), (9, {"t-c": "laptop"})])
+def test_the_label_of_a_key_stays_for_as_long_as_its_rows(level, labels):
+    cluster = with_keys(level)
+    cluster.do(cmd.CreateToken(token="t-c", role="invoke", digest="c" * 64, label="laptop"))
+    cluster.do(cmd.CountTokens(batches=(Batch("w", 1, {("t-c", "", "m", "j"): (1, 1, 0, 1, 0)}),)))
+    cluster.do(cmd.RevokeToken(token="t-c"))
+    cluster.do(cmd.CountTokens(batches=()), seconds_later=3600)
+    assert cluster.state.token_ledger.labels == labels
+    for _ in range(2):
+        cluster.do(cmd.CountTokens(batches=()), seconds_later=(RETENTION_DAYS + 2) * 86400)
+    assert cluster.state.token_ledger.labels == {}

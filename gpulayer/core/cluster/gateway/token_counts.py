@@ -15,7 +15,7 @@ keys share a model.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, groupby
 
 from msgspec.structs import replace
@@ -40,6 +40,7 @@ from gpulayer.model.access.token_counts import (
 from gpulayer.model.ids import TokenId
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.event import Event
+from gpulayer.model.state.features import level_of
 
 HOURLY_DAYS = 2
 RETENTION_DAYS = 400
@@ -61,17 +62,32 @@ def count_tokens(state: ClusterState, command: CountTokens) -> Applied:
     by_owner, owner_events = _charge_owners(state, rows, day)
     outside, outside_events = _charge_outside(state, rows, day)
     certain_hour = int(state.certain_time_utc // HOUR_SECONDS)
+    periods = _with_rows(state.token_ledger.periods, hour, rows, certain_hour=certain_hour)
     ledger = TokenLedger(
-        periods=_with_rows(state.token_ledger.periods, hour, rows, certain_hour=certain_hour),
+        periods=periods,
         spent=by_key,
         workers=workers,
         users=_last_keys_of_jobs(state, rows, hour),
         spent_by_owner=by_owner,
         spent_outside=outside,
         used_at_utc=_with_uses(state, command),
+        labels=_labels_for(periods, state, rows),
     )
     events = (*key_events, *owner_events, *outside_events)
     return Applied(state=replace(state, token_ledger=ledger), result=Accepted(), events=events)
+
+
+def _labels_for(periods: Sequence[Period], state: ClusterState, rows: Iterable[Account]) -> dict[str, str]:
+    """Return the ledger's new `labels`. Old rows go only when an hour begins, so their labels go then too."""
+    if state.feature_level < level_of("TokenLedger.labels"):
+        return {}
+    used = (state.tokens.get(TokenId(account[0])) for account in rows)
+    labels = {**state.token_ledger.labels, **{str(key.id): key.label for key in used if key is not None}}
+    before = state.token_ledger.periods
+    if before and before[-1].since_hour == periods[-1].since_hour:
+        return labels
+    named = {account[0] for period in periods for account in period.rows}
+    return {id: label for id, label in labels.items() if id in named}
 
 
 def _new_rows(
