@@ -41,6 +41,7 @@ from gpulayer.core.views.job_status import job_view, with_hints_for_user
 from gpulayer.core.views.outlook import as_never_starting
 from gpulayer.core.views.problems import (
     PROBLEMS_MAX,
+    drain_problems,
     flapping_problems,
     job_problems,
     lost_service_problems,
@@ -133,6 +134,7 @@ class ClusterView:
         if self.node.cluster.leads:
             found += flapping_problems(self.state, self.now_utc)
             found += job_problems(self.state, self.table, self.statuses, self.view, self.now_utc)
+            found += drain_problems(self.state, self.reason_to_move, self.now_utc)
             found += lost_service_problems(self.state, self.now_utc)
             found += restore_problems(self.state)
             found += release_problems(self.state)[:PROBLEMS_MAX]

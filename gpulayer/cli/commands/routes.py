@@ -159,6 +159,8 @@ def print_routes(routes: Sequence[RouteJson]) -> None:
     ]
     headers += ("NOTE",) if has_notes else ()
     print_table(headers, rows, names=("ROUTE", "JOB", "MODEL", "OWNER"), is_whole_elsewhere=True)
+    if has_traffic:
+        note("the figures are of all requests to each target in the last 10 minutes, by this route or any other name")
 
 
 def _rows(route: RouteJson) -> list[tuple[tuple[str, ...], list[str]]]:

@@ -29,7 +29,6 @@ from gpulayer.client.methods.model_calls import update_for
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import GpulayerError, JobEnded, Refused
-from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.serving.plan_record import record_in
 from gpulayer.model.serving.stand_in import cpu_sizes_of
 from gpulayer.model.trees.job_paths import is_job_path
@@ -116,7 +115,7 @@ def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request
     is_at_zero = was_stopped or stops_first
     if may_rest or not is_at_zero:
         return Change(before, revision)
-    job.scale(_replicas_at_start(request.spec))
+    job.scale(request.spec.replicas_at_start)
     return Change(before, revision, is_started=True)
 
 
@@ -137,10 +136,6 @@ def _new_revision(response: UpdatedJson) -> int:
     if "outage" in response:
         note(f"note: {response['outage']}")
     return response["revision"] if response["revision"] != response["was"] else 0
-
-
-def _replicas_at_start(spec: JobSpec) -> int:
-    return max(1, spec.min_replicas or 0) if spec.is_autoscaled else spec.replicas
 
 
 def _is_waking(status: JobStatusJson) -> bool:

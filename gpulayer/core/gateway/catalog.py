@@ -352,6 +352,7 @@ def _target(service: ExposedService, index: int, replica: KnownReplica) -> Targe
         revision=replica.reported.revision,
         gpu_percent=replica.reported.gpu_percent,
         is_suspect=replica.node.state in ("suspect", "silent"),
+        is_unsupervised=replica.node.state == "unsupervised",
         attempt=replica.attempt,
     )
     return with_way(target, replica, is_closed=service.is_closed)

@@ -1,8 +1,8 @@
 """Adjust a replica's status when its node does not respond.
 
 The last reported state is usually still shown, with a warning, because a replica survives the loss of its daemon and
-often of the network. For example, a service on a node that has been silent for 10 s is still `ready`, but unverified.
-The state is replaced only where the old report would mislead for a long time.
+often of the network. For example, a service whose daemon has been down for 10 s is still `ready`, but unverified.
+The state is replaced if probes show that no request reaches the replica, or if the report would mislead for long.
 """
 
 from __future__ import annotations
@@ -69,12 +69,26 @@ def with_node_warning(
         # Nothing replaces this replica, so its last report would hide the outage for as long as that lasts.
         if view.state == "ready":
             view = replace(view, state="unready", reason=with_hint(absence, job.name), ready_since_utc=None)
+    reported = node.replicas.get(assignment.id)
+    if view.state == "ready" and reported is not None and node.is_out_of_reach(reported):
+        view = replace(view, state="unready", reason=out_of_reach(node), ready_since_utc=None)
+        if node.state == "unsupervised":
+            warning = out_of_reach(node)  # the usual one says that the replica keeps running
     if view.state == "assigned" and STARTING.matches(view.reason):
         # The node never reported this replica, so "starting" would be a guess.
         view = replace(view, reason=with_hint(warning, job.name))
     if view.state == "stopping" and node.state != "suspect":
         view = _with_stop_out_of_reach(view, job, node)
     return replace(view, is_verified=node.is_verified, warning=with_hint(warning, job.name))
+
+
+def out_of_reach(node: NodeView) -> Reason:
+    """Return why a replica is not ready, for which `node.is_out_of_reach` holds."""
+    if node.state == "silent":
+        return NODE_SILENT.reason(f"{node.name} does not respond", hint="check the node's host and network")
+    return NODE_UNSUPERVISED.reason(
+        f"it cannot be reached, and the daemon on {node.name} is down", hint=f"start the daemon on {node.name}"
+    )
 
 
 def _warning(view: ReplicaView, job: Job, replica: Replica, node: NodeView, now_utc: float) -> Reason:

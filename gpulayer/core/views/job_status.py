@@ -238,7 +238,8 @@ def _service_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
         return "running"
     is_failing = any(view.check is not None and view.check.stage == "unhealthy" for view in replicas)
     has_silent_host = any(AWAITS_HOST.matches(view.warning) for view in replicas)
-    return "degraded" if ready or is_failing or has_silent_host else "starting"
+    is_out_of_reach = any(view.state == "unready" and not view.is_verified and view.endpoint for view in replicas)
+    return "degraded" if ready or is_failing or has_silent_host or is_out_of_reach else "starting"
 
 
 def _batch_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:

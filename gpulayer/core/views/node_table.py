@@ -133,6 +133,7 @@ def make_table(
             peer_address=member.addresses[0] if member and member.addresses else None,
             is_stale=not is_self and node in unverified,
             announced_version=0 if is_self else announced.get(node, 0),
+            refusing=leader_facts.refusing if leader_facts is not None and state == "unsupervised" else (),
         )
 
     is_leader_there = leader is not None and _is_alive_or_suspect(nodes.get(leader))

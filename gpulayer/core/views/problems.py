@@ -1,7 +1,8 @@
 """List the cluster's current problems, for `status`, `doctor`, the web page and notifications. Pure.
 
 A problem is derived from the present state, so it goes when its cause does. It always has a next step.
-A queue, a model at zero, a normal start and a drain are not problems, and an ended job only if it is a lost service.
+A queue, a model at zero, a normal start and a drain that proceeds are not problems, and an ended job only if it is a
+lost service.
 
 A node is *away* if it is unsupervised (only its daemon is down), silent (its host does not respond) or lost. A *fault*
 is a cause for which the job's program is not to blame. A job is listed for a fault, or else for a crash loop. For
@@ -21,7 +22,7 @@ from gpulayer.core.views.open_ports import open_port
 from gpulayer.core.views.status_types import JobView, ReplicaView
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.replicas.replica import CRASH_LOOP_RUNS, ReplicaStatus
-from gpulayer.model.nodes.node import FLAPPING_LOSSES, FLAPPING_SECONDS
+from gpulayer.model.nodes.node import FLAPPING_LOSSES, FLAPPING_SECONDS, Node
 from gpulayer.model.nodes.node_view import NodeView, Table
 from gpulayer.model.reasons.checkpoints import CHECKPOINT_UNAVAILABLE
 from gpulayer.model.reasons.containers import PULLING
@@ -102,7 +103,8 @@ def node_problems(table: Table) -> list[Problem]:
     for node in nodes:
         if node.state in ("alive", "suspect"):
             found += _faults_of_node(node)
-    if all(node.is_self or node.is_shut_down for node in nodes):
+    # If every other host is off, or responds without its daemon, this node's network is not to blame.
+    if all(node.is_self or node.is_shut_down or node.state == "unsupervised" for node in nodes):
         found = [each for each in found if each.code != "isolated"]
     return found[:PROBLEMS_MAX]
 
@@ -114,7 +116,13 @@ def _problem_of_away_node(node: NodeView, *, has_leader: bool = True) -> Problem
     hint = f"run gpulayer doctor on {name}"
     if has_leader:  # a removal needs one
         hint += f"; if it is gone, run gpulayer node remove {name}"
-    return Problem(code=node.state, text=f"{name} is {node.state}: {node.reason}", hint=hint, node=name)
+    text = f"{name} is {node.state}: {node.reason}"
+    # The services of a silent node have problems of their own, and those of a lost one have been rescheduled.
+    if node.state == "unsupervised" and "lost" not in node.marks:
+        hit = sorted({each.job_name for each in node.replicas.values() if node.is_out_of_reach(each)})
+        if hit:
+            text += f"; {', '.join(hit):.400} cannot be reached there"
+    return Problem(code=node.state, text=text, hint=hint, node=name)
 
 
 def _faults_of_node(node: NodeView) -> Iterator[Problem]:
@@ -190,6 +198,40 @@ def job_problems(
     return list(islice(filter(None, found), PROBLEMS_MAX))
 
 
+def drain_problems(
+    state: ClusterState, reason_to_move: Callable[[Job, int], Reason | None], now_utc: float
+) -> list[Problem]:
+    """List the services that still run on a draining node, because no other node has room for them."""
+    found = {}
+    for job in state.job_table.active.values():
+        for replica in job.replicas if job.spec.kind == "service" else ():
+            node = _drained_node_of(state, replica)
+            why = reason_to_move(job, replica.index) if node is not None else None
+            if node is None or why is None or why.code not in _NO_ROOM:
+                continue
+            text = f"{job.name}.{replica.index} cannot leave {node.name}, which is draining: no other node has room"
+            if node.drained_by_utc is not None:
+                seconds = max(0, round(node.drained_by_utc - now_utc))
+                text += f"; it is stopped at the deadline, in {format_duration(seconds)}"
+            found[job.id] = Problem(code="no_room", text=text, hint=_hint_of_drain(job, node), job=job)
+    return list(found.values())[:PROBLEMS_MAX]
+
+
+def _drained_node_of(state: ClusterState, replica: Replica) -> Node | None:
+    """Return the node on which the replica runs or last ran, if that is draining or drained."""
+    id = replica.last_node if replica.assignment is None else replica.assignment.node
+    node = None if id is None else state.nodes.get(id)
+    return node if node is not None and "draining" in node.marks else None
+
+
+def _hint_of_drain(job: Job, node: Node) -> str:
+    return f"{_hint_to_explain(job)}; an admin ends the drain with `gpulayer node uncordon {node.name}`"
+
+
+def _hint_to_explain(job: Job) -> str:
+    return f"`gpulayer job explain {job.name}` shows what the other nodes lack"
+
+
 def port_problems(state: ClusterState, table: Table) -> list[Problem]:
     """List the services that need a key, and that other machines reach without one."""
     found = [
@@ -214,6 +256,8 @@ def _may_have_fault(
     if replica.assignment is not None:
         status = statuses.get(replica.assignment.id)
         return status is not None and _is_fault(status.reason)
+    if job.spec.kind == "service" and _drained_node_of(state, replica) is not None:
+        return True
     return replica.outage is not None or is_stranded(state.nodes, replica) or _is_fault(replica.last_failure)
 
 
@@ -299,11 +343,14 @@ def _fault_of(state: ClusterState, job: Job, replica: ReplicaView, away: Mapping
         return replica.warning if host is not None and host.state == "silent" else None
     if reason is None or reason.code not in _NO_ROOM:
         return None
-    explain = f"`gpulayer job explain {job.name}` shows what the other nodes lack"
+    explain = _hint_to_explain(job)
     if host is not None:
         absence = _problem_of_away_node(host)
         text = f"no other node has room, and {absence.text}"
         return Reason(code="no_room", text=text, hint=f"{absence.hint}; {explain}")
     if _has_lost_its_node(state, job.replica(replica.index)):
         return Reason(code="no_room", text="its node was removed, and no other has room", hint=explain)
+    if (drained := _drained_node_of(state, job.replica(replica.index))) is not None:
+        text = f"{drained.name} is drained, and no other node has room"
+        return Reason(code="no_room", text=text, hint=_hint_of_drain(job, drained))
     return None

@@ -23,12 +23,14 @@ from gpulayer.model.state.replicas import Replica
 
 
 def reason_of_parked(job: Job) -> Reason:
-    """Return who has parked a service: a user, the idle timeout of a stateful one, or its owner's departure."""
-    hint = "its owner resumes it with `gpulayer notebook`" if is_notebook(job) else ""
+    """Return why a service is parked. Only the idle timeout of a stateful one and a departure record a cause."""
+    hint = f"resume it with `gpulayer job scale JOB {job.spec.replicas_at_start}`"
+    if is_notebook(job):
+        hint = "its owner resumes it with `gpulayer notebook`"
     causes = [replica.outcome.reason for replica in job.replicas if replica.outcome is not None]
     if {cause.code for cause in causes} not in ({IDLE_TIMEOUT.code}, {PARKED.code}):
-        return PARKED.reason("scaled to zero by a user", hint=hint)
-    hint = hint or f"resume it with `gpulayer job scale JOB {job.spec.replicas}`"
+        # `serve` parks a model that has failed to start with the same request as a user, so this names nobody.
+        return PARKED.reason("stopped until it is resumed", hint=hint)
     return PARKED.reason(f"stopped because {causes[0].text}; its files are kept", hint=hint)
 
 

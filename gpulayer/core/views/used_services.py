@@ -31,7 +31,8 @@ def problem_of_use(state: ClusterState, job: Job, used: UsedService) -> Reason |
     if not may_call(state, job.owner, job.spec, service):
         return DEPENDENCY.reason(f"{name} is no longer open to {job.owner}", hint=f"ask {used.owner} to share it")
     if service.is_parked:
-        return DEPENDENCY.reason(f"{name} is parked", hint=f"resume it with gpulayer job scale {service.name} 1")
+        hint = f"resume it with gpulayer job scale {service.name} {service.spec.replicas_at_start}"
+        return DEPENDENCY.reason(f"{name} is parked", hint=hint)
     if used.has_port and service.spec.models:
         hint = f"remove {name} from the job's --uses, and add it again, to get OpenAI's variables"
         return DEPENDENCY.reason(f"{name} has become a model", hint=hint)

@@ -202,7 +202,9 @@ class Service:
 
     def problems(self) -> list[str]:
         """Return a warning for each replica that is ready, but that this worker cannot reach."""
-        return [f"{pool.problem}; {_FIREWALL_HINT}" for pool in self.pools.values() if pool.problem]
+        # Without its daemon, a replica has more likely died. That is a problem of its node, and not of this one.
+        blocked = (pool for pool in self.pools.values() if pool.problem and not pool.target.is_unsupervised)
+        return [f"{pool.problem}; {_FIREWALL_HINT}" for pool in blocked]
 
     def unlisted(self) -> list[tuple[JobId, int, int]]:
         """Return the awaited instances at which no call is, or is on its way."""
@@ -591,7 +593,7 @@ class Service:
             return Refusal(503, "service_stopped", f"{name} is no longer served by this gateway", status)
         if self.spec.is_parked:
             text = f"{name} is parked: {self.spec.why_parked}" if self.spec.why_parked else f"{name} is parked"
-            return Refusal(503, "service_parked", text, f"resume it with gpulayer job scale {name} 1")
+            return Refusal(503, "service_parked", text, f"gpulayer job status {name} shows how to resume it")
         waited = self._loop.now - call.arrived_at
         if call.is_background and (self.spec.is_idle or waited >= self.spec.hold_seconds):
             text = f"{name} has had no spare capacity for this background key"
@@ -674,4 +676,5 @@ class Service:
 
 
 def _blocked(pool: Pool) -> Refusal:
-    return Refusal(502, "replica_failed", f"the gateway {pool.problem}", _FIREWALL_HINT)
+    hint = "the daemon of its node is down; see gpulayer status" if pool.target.is_unsupervised else _FIREWALL_HINT
+    return Refusal(502, "replica_failed", f"the gateway {pool.problem}", hint)

@@ -190,6 +190,11 @@ class JobSpec(JobFields, frozen=True, kw_only=True):
         return self.min_replicas is not None or self.max_replicas is not None
 
     @property
+    def replicas_at_start(self) -> int:
+        """The number of replicas with which the service is resumed. Parking leaves `replicas` as it was."""
+        return max(1, self.min_replicas or 0) if self.is_autoscaled else self.replicas
+
+    @property
     def is_disposable(self) -> bool:
         """Whether a replica may lose its sandbox so that a waiting job fits."""
         return self.move and self._keeps_no_state

@@ -48,6 +48,22 @@ class NodeView(Struct, frozen=True, kw_only=True):
     """The record of its current run has not arrived."""
     announced_version: int = 0
     """The newest announced version of its record that has not arrived; 0 if none is missing."""
+    refusing: tuple[Address, ...] = ()
+    """The leader's list of the addresses that refuse connections. Empty unless this node is unsupervised."""
+
+    def entrance_of(self, replica: ReplicaRecord) -> Address | None:
+        """Return where other hosts connect to a ready service: at its endpoint or, if that is closed, its gateway."""
+        endpoint = replica.status.endpoint
+        if endpoint is None or replica.status.state != "ready" or replica.is_task:
+            return None
+        if not replica.is_closed:
+            return Address(endpoint.address, endpoint.port)
+        return self.facts.gateway.chooser if self.facts and self.facts.gateway else None
+
+    def is_out_of_reach(self, replica: ReplicaRecord) -> bool:
+        """Return whether the node last reported the replica as ready, but probes show that no request gets there."""
+        entrance = self.entrance_of(replica)
+        return entrance is not None and (self.state == "silent" or entrance in self.refusing)
 
     @property
     def troubles(self) -> tuple[str, ...]:

@@ -58,6 +58,8 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     """Set by the leader: nodes that gossip considers dead, but whose host responds."""
     hosts_silent: tuple[NodeId, ...] = ()
     """Set by the leader: nodes that gossip considers dead, and whose host does not respond."""
+    refusing: tuple[Address, ...] = ()
+    """Set by the leader: the entrances of replicas on `hosts_up` that refuse connections (`NodeView.entrance_of`)."""
     supported_level: int = 0
     """The highest feature level that its version supports."""
     pinned_level: int = 0

@@ -41,8 +41,8 @@ NODE_SILENT = ReasonKind(
     code="node_silent",
     headline="Its node does not respond",
     meaning="The replica's node does not respond at all.",
-    states=("assigned", "warning"),
-    hint="check the node's host and network; its replicas are rescheduled automatically",
+    states=("assigned", "unready", "warning"),
+    hint="check the node's host and network; its replicas are rescheduled only once it is declared lost",
     needs_admin=True,
 )
 

@@ -185,6 +185,8 @@ class Target(Struct, frozen=True, kw_only=True):
     """The utilization of its GPUs, if the service balances on it and the driver reports it."""
     is_suspect: bool = False
     """Its host does not respond, so it gets no request before a probe has reached it."""
+    is_unsupervised: bool = False
+    """The daemon of its node is down, so nothing would report that it has died."""
     attempt: int = 0
     is_on_cpu: bool = False
     """It is the service's stand-in."""

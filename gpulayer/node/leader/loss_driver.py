@@ -10,10 +10,13 @@ from __future__ import annotations
 from typing import assert_never
 
 import structlog
+import trio
+from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import MarkLost
 from gpulayer.core.leader.core import ProposalFailed, Propose
 from gpulayer.core.leader.nodes.node_loss import (
+    TRY_INTERVAL,
     FailoverPauseChanged,
     GiveLease,
     HostProbed,
@@ -29,15 +32,21 @@ from gpulayer.core.orders.messages import (
 )
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId
+from gpulayer.model.nodes.address import Address
 from gpulayer.node.leader.leader_callbacks import LeaderCallbacks, StartSoon
 from gpulayer.node.raft.proposals import Proposal
 from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.runtime.drive import Inbox, drive, now
+from gpulayer.runtime.net.tcp_probe import probe_tcp
 from gpulayer.wire.peer.messages import (
     HostTryWanted,
 )
 
 log = structlog.get_logger()
+
+# For one node in each round, and for the list in the leader's record.
+ENTRANCES_TRIED = 64
+REFUSING_MAX = 512
 
 
 class LossDriver:
@@ -49,6 +58,7 @@ class LossDriver:
         self.inbox: Inbox[LossEvent] = Inbox()
         self.hosts = HostsClassified()
         """The core's latest verdict on the hosts of silent nodes."""
+        self._refusing: dict[NodeId, set[Address]] = {}
 
     async def run(self) -> None:
         await drive(self.detector, self.inbox, self._perform)
@@ -73,8 +83,7 @@ class LossDriver:
             case FailoverPauseChanged():
                 self._callbacks.report_throttle(effect)
             case HostsClassified():
-                self.hosts = effect
-                self._callbacks.on_hosts_changed()
+                self._publish(effect)
             case _:
                 assert_never(effect)
 
@@ -90,6 +99,33 @@ class LossDriver:
     async def _try_host(self, node: NodeId) -> None:
         has_answered = await self._callbacks.host_answers(node)
         self.inbox.put_nowait(HostProbed(node=node, by=self._raft.own, has_answered=has_answered))
+        if node in self.hosts.up:
+            await self._try_replicas(node)
+
+    async def _try_replicas(self, node: NodeId) -> None:
+        """Probe the replicas of a node whose daemon is down, because nothing else reports that one has died."""
+        if (seen := self._callbacks.table().nodes.get(node)) is None:
+            return
+        entrances = sorted({entrance for each in seen.replicas.values() if (entrance := seen.entrance_of(each))})
+        found = set[Address]()
+
+        async def probe(entrance: Address) -> None:
+            if await probe_tcp(entrance.host, entrance.port) == "refused":
+                found.add(entrance)
+
+        with trio.move_on_after(TRY_INTERVAL):
+            async with trio.open_nursery() as nursery:
+                for entrance in entrances[:ENTRANCES_TRIED]:
+                    nursery.start_soon(probe, entrance)
+        if found != self._refusing.get(node, set()):
+            self._refusing[node] = found
+            self._publish(self.hosts)
+
+    def _publish(self, hosts: HostsClassified) -> None:
+        self._refusing = {node: found for node, found in self._refusing.items() if node in hosts.up}
+        entrances = sorted(entrance for found in self._refusing.values() for entrance in found)
+        self.hosts = replace(hosts, refusing=tuple(entrances[:REFUSING_MAX]))
+        self._callbacks.on_hosts_changed()
 
     async def _loss_answered(self, proposal: Proposal) -> None:
         try:

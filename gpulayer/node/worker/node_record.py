@@ -238,6 +238,7 @@ class OwnRecord:
             marked=self._marked(),
             hosts_up=tuple(sorted(hosts.up)),
             hosts_silent=tuple(sorted(hosts.silent)),
+            refusing=hosts.refusing,
             supported_level=SUPPORTED_LEVEL,
             pinned_level=self._pinned_level,
             gateway=self._gateway,

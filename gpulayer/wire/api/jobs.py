@@ -232,6 +232,7 @@ class JobFields(Named):
     crash_looping: Annotated[bool, doc("The runs of a replica keep ending early.")]
     revision: Positive
     ready: Count
+    resume_replicas: NotRequired[Annotated[Positive, doc("While it is parked: the number to scale it back to.")]]
     restarts: Count
     gpus: Share
     priority: Annotated[int, Meta(ge=0, le=100)]
@@ -578,7 +579,7 @@ def _use_to_json(use: ResourceUse) -> UseJson:
 
 def _job_fields(view: JobView, spec: JobSpec) -> JobFields:
     budget = view.spent_budget
-    return {
+    fields: JobFields = {
         "id": view.id,
         "name": view.name,
         "number": view.number or None,
@@ -605,6 +606,9 @@ def _job_fields(view: JobView, spec: JobSpec) -> JobFields:
         "preemptible": spec.preemptible,
         "tasks": None if view.tasks is None else _tasks_to_json(view.tasks),
     }
+    if view.state == "parked":
+        fields["resume_replicas"] = spec.replicas_at_start
+    return fields
 
 
 def results_to_json(retention: Retention, *, on_former_node: bool) -> ResultsJson:

@@ -8,8 +8,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
+from msgspec.structs import replace
+
 from gpulayer.core.placement.cluster.capacity import NodeUsage
 from gpulayer.core.views.addresses import gateway_of
+from gpulayer.core.views.away_nodes import out_of_reach
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.image import Containers
 from gpulayer.model.nodes.disk import DiskUse
@@ -153,7 +156,7 @@ def node_status(usage: NodeUsage, team: str = "") -> NodeStatusJson:
         "disks": [_disk_to_json(each) for each in seen.load.disks] if seen.load is not None else [],
         "warnings": list(seen.facts.warnings) if seen.facts is not None else [],
         "replicas": [
-            _replica_to_json(attempt, reported)
+            _replica_to_json(seen, attempt, reported)
             for attempt, reported in sorted(seen.replicas.items(), key=_name_and_index)
         ],
     }
@@ -173,8 +176,10 @@ def _name_and_index(item: tuple[AttemptId, ReplicaRecord]) -> tuple[str, int, in
     return reported.job_name, attempt.replica.index, attempt.attempt
 
 
-def _replica_to_json(attempt: AttemptId, reported: ReplicaRecord) -> NodeReplica:
+def _replica_to_json(seen: NodeView, attempt: AttemptId, reported: ReplicaRecord) -> NodeReplica:
     status = reported.status
+    if seen.is_out_of_reach(reported):
+        status = replace(status, state="unready", reason=out_of_reach(seen))
     is_reachable = status.endpoint is not None and status.state == "ready" and not reported.is_closed
     return {
         "job": attempt.replica.job,

@@ -148,7 +148,7 @@ EXAMPLES = [
     web(services.YIELDED.reason("yielded to chat, for which a request waits")),
     web(services.stopped_as_idle(3600), "stopping"),
     train(services.cancelled_as_idle(3600), "ended"),
-    web(services.PARKED.reason("scaled to zero by a user")),
+    web(services.PARKED.reason("stopped until it is resumed")),
     web(services.OPEN_PORT.reason("web is open to other machines at 10.0.0.1:20000, without a key")),
     web(services.CANARY.reason("paused with a canary: 1 of 3 replicas at revision 2")),
     web(services.ON_PROBATION.reason("until revision 2 has been ready for 10m, a second crash restores revision 1")),

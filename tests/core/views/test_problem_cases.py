@@ -32,6 +32,7 @@ FAILED = {"attempts": 1, "last_failure": FULL}
         ([seen("a", blocks=tuple(Block(since_utc=0, until_utc=1, times=times) for times in (0, 1)))], ["blocked"]),
         ([ISOLATED, seen("b", "lost")], ["lost", "isolated", "disk_low"]),
         ([ISOLATED, seen("b", "silent", conditions=("shut_down",))], ["shut_down", "disk_low"]),
+        ([ISOLATED, seen("b", "unsupervised")], ["unsupervised", "disk_low"]),
     ],
 )
 def test_the_problems_of_nodes(nodes, codes):

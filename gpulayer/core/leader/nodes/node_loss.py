@@ -41,6 +41,7 @@ from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.declarations import LOST_AFTER_SECONDS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replicas.replica import Assignment, Outcome
+from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.member import ADDRESS_LOST, TCP_IMPAIRED, Member, MemberState
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.nodes.record import NodeRecord, ReplicaRecord
@@ -152,6 +153,8 @@ class HostsClassified(Struct, frozen=True, kw_only=True):
     """The host responds, so only the daemon is down or hung."""
     silent: frozenset[NodeId] = frozenset()
     """The host does not respond, even if it did when the daemon went down."""
+    refusing: tuple[Address, ...] = ()
+    """Added by the driver, only for display: the entrances of the replicas on `up` that refuse connections."""
 
 
 LossEffect: TypeAlias = ProbeHost | Propose | FailoverPauseChanged | GiveLease | HostsClassified
