@@ -7,31 +7,43 @@ import { counted } from "./format.js";
 import { pageUrl } from "./router.js";
 import { isOwn } from "./session.js";
 
+const nameOf = (each) => each.name;
+const verbToScale = (job) => (job.state === "parked" ? "Start" : "Scale");
+const initialCount = (job, count) => String(count || job.resume_replicas || 1);
+
 export const scale = (job, count) => ({
-  label: job.state === "parked" ? "Resume" : "Scale",
+  label: verbToScale(job),
   role: "submit",
   job,
-  title: `Scale ${job.name}`,
+  title: `${verbToScale(job)} ${job.name}`,
   text:
     (job.autoscaling
       ? `Autoscaling continues, from ${job.autoscaling.min_replicas} to ${job.autoscaling.max_replicas} replicas. `
-      : "The replicas that stay are not restarted. ") + "0 parks the service: requests fail until it is resumed.",
-  field: { label: "Replicas", value: String(count || 1), min: 0, required: true },
+      : "The replicas that stay are not restarted. ") + "0 stops the service: requests fail until you start it.",
+  field: { label: "Replicas", value: initialCount(job, count), min: 0, required: true },
   isDestructive: (value) => +value < (count || 1),
-  command: (value) => ["job", "scale", job.name, value || "N"],
+  command: (value = initialCount(job, count)) => ["job", "scale", job.name, value || "N"],
   path: jobPath(job.id, "/scale"),
   body: (value) => ({ replicas: +value }),
   result: ({ replicas }) =>
-    replicas ? `Scaling ${job.name} to ${counted(replicas, "replica")}` : `Parked ${job.name}`,
+    replicas ? `Scaling ${job.name} to ${counted(replicas, "replica")}` : `Stopped ${job.name}`,
 });
 
-export const stopModel = (job) => ({
+/** The preview of an action after which a model no longer answers. */
+function routesTo(job) {
+  const text = "These routes lead to it. Their requests then go to their other targets, or fail:";
+  const describe = ({ routes }) => affectedList(text, routes.map(nameOf));
+  return job.gateway?.models.length ? { load: () => request("GET", `/v1/routes?job=${job.id}`), describe } : undefined;
+}
+
+export const stop = (job) => ({
   label: "Stop",
   isDangerous: true,
   role: "submit",
   job,
   title: `Stop ${job.name}?`,
   text: "It frees its GPUs, and keeps its settings and keys. Requests fail or go to a fallback until you start it.",
+  preview: routesTo(job),
   isDestructive: () => true,
   command: () => ["job", "scale", job.name, "0"],
   path: jobPath(job.id, "/scale"),
@@ -42,7 +54,7 @@ export const stopModel = (job) => ({
 export function stopNotebook(job) {
   const name = isOwn(job) ? "your notebook" : `${job.owner}'s notebook`;
   return {
-    ...stopModel(job),
+    ...stop(job),
     title: `Stop ${name}?`,
     text: "It frees its GPUs, and keeps its files. Running cells end, and what they have not saved is lost.",
     result: () => `Stopped ${name}`,
@@ -62,7 +74,7 @@ export const startEmpty = (job) => ({
   result: () => "Starting your notebook in an empty directory",
 });
 
-export const startModel = (job) => ({ ...scale(job, job.autoscaling?.min_replicas), label: "Start" });
+export const start = (job) => scale(job, 0);
 
 export const restart = (job, index) => {
   const name = index === undefined ? job.name : `${job.name}.${index}`;
@@ -85,11 +97,14 @@ export const restart = (job, index) => {
   };
 };
 
+// A job's row in the overview does not name the revision.
+const revisionText = (revision) => (revision ? `revision ${revision}` : "its previous revision");
+
 export const rollBack = (job, to) => ({
   label: "Roll back",
   role: "submit",
   job,
-  title: `Roll ${job.name} back to revision ${to ?? job.rollback_target}?`,
+  title: `Roll ${job.name} back to ${revisionText(to ?? job.rollback_target)}?`,
   text: "The replicas that run another revision are replaced one at a time. Access is never widened.",
   isDestructive: () => true,
   command: () => ["job", "rollback", job.name, ...(to ? ["--to", String(to)] : [])],
@@ -143,6 +158,7 @@ export const cancel = (job) => ({
   job,
   title: `Cancel ${job.name}?`,
   text: "It stops permanently. This cannot be undone.",
+  preview: routesTo(job),
   isDestructive: () => true,
   command: () => ["job", "cancel", job.name],
   path: jobPath(job.id, "/cancel"),

@@ -151,6 +151,18 @@ function whileVisible(signal, work) {
   restart();
 }
 
+// The results of the polls and streams that the page is using.
+const sources = new Set();
+
+function register(source, signal) {
+  if (!signal.aborted) sources.add(source);
+  signal.addEventListener("abort", () => sources.delete(source));
+}
+
+/** Return the error of any poll or stream that has failed. A refusal, such as 403, is an answer and not a failure. */
+export const failure = () => [...sources].find(({ error }) => error?.status === 0 || error?.status >= 500)?.error;
+export const isLoading = () => [...sources].some(({ data, error }) => data === null && !error);
+
 /** Return a function that calls `react` whenever its argument differs from the previous, defined one. */
 function onChange(react) {
   let last;
@@ -172,6 +184,7 @@ export function poll(signal, path, seconds, isStale = () => false) {
     wake.abort();
   };
   const result = { data: null, error: null, isOutdated: false, refreshOn: onChange(refresh) };
+  register(result, signal);
   whileVisible(signal, async (visible) => {
     visible.addEventListener("abort", () => wake.abort());
     while (!visible.aborted) {
@@ -203,6 +216,7 @@ export function follow(signal, path, receive, idleSeconds = 45) {
     hasEnded: false,
     reconnectOn: onChange(() => result.isOpen && current.abort()),
   };
+  register(result, signal);
   whileVisible(signal, async (visible) => {
     while (!visible.aborted && !result.hasEnded) {
       const attempt = (current = new AbortController());

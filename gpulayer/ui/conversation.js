@@ -1,4 +1,4 @@
-// The playground's conversation. It outlives the views, so an answer keeps arriving while another view is shown.
+// The playground's conversation with each model. They outlive the views, so an answer keeps arriving meanwhile.
 
 import { stream } from "./api.js";
 import { redraw } from "./dom.js";
@@ -31,11 +31,19 @@ const fresh = () => ({
   error: null,
 });
 
+const byModel = new Map();
 export let conversation = fresh();
+
+/** Turn to a model's conversation. The draft comes along, so that a refused message can go to another model. */
+export function chooseConversation(model) {
+  if (!byModel.has(model)) byModel.set(model, { ...fresh(), model, draft: conversation.draft });
+  conversation = byModel.get(model);
+}
 
 /** Drop everything that the previous person has entered or received. */
 export function endConversation() {
-  conversation.running?.abort();
+  for (const each of byModel.values()) each.running?.abort();
+  byModel.clear();
   conversation = fresh();
   forgetPlaygroundKey();
 }
@@ -84,12 +92,13 @@ export async function send(model, keySource) {
       : receiveWithOwnKey(body, answer, stop.signal));
   } catch (error) {
     if (!stop.signal.aborted) current.error = error;
+    answer.cutOff = stop.signal.aborted ? "You stopped this answer." : `The answer was cut off: ${error.message}`;
   }
   answer.isComplete = true;
   if (!answer.parts) {
     if (!stop.signal.aborted) current.error ??= { message: "the model has returned an empty answer" };
     if (current.error && answer.leftCluster) current.error.hint = "Your message has left the cluster.";
-    if (hasRefusedImages(model, current)) current.error = imageRefusal(current.error, before);
+    if (hasRefusedImages(current)) current.error = imageRefusal(current.error, before);
     current.turns = before;
     draft.message ||= content;
     if (!draft.images.length) draft.images = images;
@@ -102,10 +111,10 @@ export async function send(model, keySource) {
 const hasImages = (turn) => turn.images?.length > 0;
 
 /** Engines have no error code for this, so a refusal counts unless the model has answered about an image before. */
-function hasRefusedImages(model, { turns, error }) {
+function hasRefusedImages({ turns, error }) {
   const first = turns.findIndex(hasImages);
   if (first < 0 || !IMAGE_REFUSALS.includes(error?.gatewayStatus)) return false;
-  return !turns.slice(first).some((turn) => turn.model === model && turn.parts > 0);
+  return !turns.slice(first).some((turn) => turn.parts > 0);
 }
 
 function imageRefusal({ message, hint }, earlierTurns) {

@@ -69,6 +69,7 @@ export const isLate = () =>
   live.overview !== null && Date.now() / 1000 - Math.max(live.receivedAt, shownAt) > LATE_SECONDS;
 /** The time by the cluster's clock, which may differ from the browser's. */
 export const nowUtc = () => (live.overview ? live.overview.at_utc + ageSeconds() : Date.now() / 1000);
+export const servedNames = () => live.jobs.flatMap((job) => (job.ended_at_utc === null && job.gateway?.models) || []);
 export const gpusOf = (node) => node.devices.filter((device) => device.kind !== "cpu");
 /** MIG instances and declared GPUs have no index of their own. */
 export const gpuName = (gpu) =>

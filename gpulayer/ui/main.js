@@ -3,7 +3,7 @@
 // A view is a function of the URL's path and an AbortSignal. It starts its requests, and returns a function that
 // describes it. The signal aborts when the user leaves the view.
 
-import { poll, request } from "./api.js";
+import { failure, poll, request } from "./api.js";
 import { endConversation } from "./conversation.js";
 import { actionOverlays, dismissAction } from "./dialog.js";
 import { h, mount, redraw } from "./dom.js";
@@ -118,7 +118,7 @@ function describe() {
   return [
     h("a.skip", { href: "#content" }, "Skip to content"),
     topBar(isStale),
-    h("div.banner", { role: "alert" }, outage(isStale) || accessNotice()),
+    h("div.banner", { role: "alert" }, outage(isStale) || [failedRequest(), accessNotice()]),
     h(
       "main",
       { id: "content", tabindex: -1, class: isStale && "stale", after: (element) => settle(element) },
@@ -212,6 +212,10 @@ function outage(isStale) {
     )
   );
 }
+
+/** A view may leave out a card for which it has no data, and the page must not look complete then. */
+const failedRequest = () =>
+  failure() && h("div.notice.warn", `This page may be incomplete or outdated: ${failure().message}. Trying again…`);
 
 function switchTheme() {
   const system = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light";

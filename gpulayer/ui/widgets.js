@@ -1,8 +1,10 @@
 // The small parts that views are made of.
 
+import { failure, isLoading } from "./api.js";
 import { h } from "./dom.js";
 import { NONE, date, duration, sentence, codeText } from "./format.js";
-import { colourOf, nowUtc, statesOf } from "./live.js";
+import { withControls } from "./hint_controls.js";
+import { colourOf, live, nowUtc, statesOf } from "./live.js";
 import { jobUrl, pageUrl, param, setParam } from "./router.js";
 
 const TONES = {
@@ -24,7 +26,10 @@ const TONES = {
 const ORDINARY_WAITS = ["queued", "no_capacity", "dependency", "deferred"];
 const toneOf = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state));
 
-export const badge = (state, tone = toneOf(state)) => h("span.badge", { class: tone }, codeText(state));
+// The API has other words for a job than for its model, but the page has one name for each state.
+const STATE_NAMES = { parked: "stopped", idle: "starts on demand" };
+const nameOf = (state) => STATE_NAMES[state] ?? codeText(state);
+export const badge = (state, tone = toneOf(state)) => h("span.badge", { class: tone }, nameOf(state));
 /** Green is the goal: a batch job has reached it when it has succeeded, and a service when it runs. */
 export const batchBadge = (state) => badge(state, state === "running" ? "busy" : toneOf(state));
 
@@ -57,19 +62,7 @@ export const nodeLink = (name) => (name ? nameLink(pageUrl("nodes", name), name)
 export const ago = (utc) => (utc == null ? NONE : h("time", { title: date(utc) }, `${duration(nowUtc() - utc)} ago`));
 export const muted = (...children) => h("span.muted", children);
 
-/** Return a command as code, which links to the view that shows the same. */
-function command(text) {
-  const [, verb, job, replica] = /^gpulayer job (logs|explain) ([a-z0-9-]+)(?:\.(\d+))?$/.exec(text) ?? [];
-  const href = verb && jobUrl(job, verb === "logs" ? "logs" : "placement", replica);
-  return href ? h("a", { href }, h("code", text)) : h("code", text);
-}
-
-/** Hints mark commands with backquotes. */
-export function hint(text) {
-  const parts = text?.split("`").map((part, position) => (position % 2 ? command(part) : part));
-  return text ? h("div.hint", parts) : null;
-}
-
+export const hint = (text) => (text ? h("div.hint", withControls(text)) : null);
 export const reason = (why) => why && h("div.reason", why.text || codeText(why.code), hint(why.hint));
 
 /** Show a reason's headline, with its text and hint one click away. */
@@ -99,13 +92,19 @@ export function facts(entries) {
   );
 }
 
+/** A list is known to be empty only if the page's requests have been answered. */
+function emptyText(text) {
+  if (failure()) return "Not known, because a request has failed.";
+  return isLoading() || (live.stream && !live.overview) ? "Loading…" : text;
+}
+
 /**
  * Each column is [heading, cell(row), class]. On a narrow screen each row becomes a block with its headings.
  * With `paging`, from `pager()`, only the first rows are shown, and a button adds more. A narrow screen omits the
  * columns of the class "minor". The rows for which `isMarked` holds are tinted.
  */
 export function table(columns, rows, { key, empty = "None.", paging, isMarked } = {}) {
-  if (!rows.length) return h("p.empty", empty);
+  if (!rows.length) return h("p.empty", emptyText(empty));
   const shown = paging ? rows.slice(0, paging.limit) : rows;
   const cells = (row) =>
     columns.map(([heading, cell, style]) => {

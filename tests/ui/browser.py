@@ -6,7 +6,7 @@ import json
 import shutil
 import signal
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from urllib.parse import urlsplit
 
@@ -68,10 +68,12 @@ def watched_page(browser: Browser, **options: object) -> Iterator[Page]:
 
 
 @contextmanager
-def relay(daemon: Daemon, *options: str, env: dict[str, str] | None = None) -> Iterator[dict[str, str]]:
+def relay(
+    daemon: Daemon, *options: str, env: dict[str, str] | None = None, command: Sequence[str] = ()
+) -> Iterator[dict[str, str]]:
     """Run `gpulayer ui`, and yield its `url` and `link`."""
     with subprocess.Popen(
-        [*daemon.command, "ui", "--json", "--port", "0", *options],
+        [*(command or daemon.command), "ui", "--json", "--port", "0", *options],
         env=daemon.env | {"GPULAYER_DATA_DIR": str(daemon.data_dir), "BROWSER": "true"} | (env or {}),
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,

@@ -77,7 +77,7 @@ def test_an_admin_edits_routes_and_budgets_stops_a_model_and_removes_a_person(ma
     sign_in(page, daemon, "admin", "/models", user="eve")
     edit_routes(page, daemon, outside)
     act(page, "Stop", "gpulayer job scale llm 0", within=region(page, "Served models"))
-    expect(region(page, "Served models")).to_contain_text("parked")
+    expect(region(page, "Served models")).to_contain_text("stopped")
     act(page, "Start", "gpulayer job scale llm 1", within=region(page, "Served models"))
 
     wait_for(lambda: client.token_usage()["rows"])

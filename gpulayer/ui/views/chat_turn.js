@@ -48,6 +48,7 @@ function answer(turn, waiting) {
     ofText(text, turn.isComplete),
     turn.calls.map((call) => codeBlock(indented(call.arguments, turn.isComplete), `Calls ${call.name}`)),
     turn.finishReason === "length" && h("div.notice.warn", "The answer was cut off at the model's limit."),
+    turn.cutOff && h("div.notice.warn", turn.cutOff),
     turn.lacksImages && h("div.hint", "The earliest images were left out, to keep the request below 1 MiB."),
     h("div.toolbar.hint", muted(turn.parts ? speed(turn) : waiting), turn.isComplete && text && copyButton(text)),
   );

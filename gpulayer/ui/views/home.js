@@ -13,12 +13,6 @@ import { ownJobsCard } from "./own_jobs.js";
 import { queueSize } from "./queue.js";
 
 const MODELS_MAX = 8;
-const MODEL_STATES = {
-  ready: ["ready", "good"],
-  idle: ["starts on request", "quiet"],
-  starting: ["starting", "busy"],
-  stopped: ["stopped", "quiet"],
-};
 
 export function homeView(signal) {
   const { role } = session.caller;
@@ -96,7 +90,7 @@ function modelItem(model) {
       h("b", model.name),
       h(
         "div.badges",
-        badge(...(MODEL_STATES[model.state] ?? [model.state])),
+        badge(model.state),
         !chats && muted(model.task),
         model.leaves_cluster && muted("prompts may leave the cluster"),
       ),

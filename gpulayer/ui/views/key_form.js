@@ -1,6 +1,7 @@
 // The fields of a key, for creating and for editing one.
 
 import { h } from "../dom.js";
+import { servedNames } from "../live.js";
 
 // Each is [the key in the request, the label, the option of the command].
 export const LIMITS = [
@@ -25,6 +26,14 @@ export function textField(values, key, label, attributes) {
 export function checkField(values, key, label) {
   const onchange = (event) => (values[key] = event.target.checked);
   return h("label.check", h("input", { type: "checkbox", checked: Boolean(values[key]), onchange }), label);
+}
+
+/** A key may name a model that is served later, so this is only a warning. */
+export function modelWarning(values, allowance) {
+  const known = [...servedNames(), ...(allowance?.models ?? []).map((model) => model.name)];
+  const unknown = namesIn(values.models).filter((name) => !known.includes(name));
+  const text = `You have no model or route named ${unknown.join(" or ")}. Check the spelling.`;
+  return h("div", { "aria-live": "polite" }, allowance && unknown.length > 0 && h("p.notice.warn", text));
 }
 
 export function limitFields(values) {

@@ -11,7 +11,7 @@ import { noteTabKey } from "../sign_out.js";
 import { ago, badge, card, errorBox, loaded, meter, pager, searchField, searchMatcher, table } from "../widgets.js";
 import { allowanceCard, pollAllowance } from "./allowance.js";
 import { clientSettings } from "./client_settings.js";
-import { LIMITS, checkField, limitFields, namesIn, textField } from "./key_form.js";
+import { LIMITS, checkField, limitFields, modelWarning, namesIn, textField } from "./key_form.js";
 
 // An admin's list can have thousands of keys. The page's own changes show at once.
 const POLL_SECONDS = 15;
@@ -74,7 +74,7 @@ function updateCommand(key, values) {
   return words;
 }
 
-const edit = (key, done) => ({
+const edit = (key, done, allowance) => ({
   label: "Edit",
   confirmation: "Save",
   role: "admin",
@@ -90,6 +90,7 @@ const edit = (key, done) => ({
     }),
     describe: (values) => [
       h("div.fields", textField(values, "label", "Label", { autofocus: true }), limitFields(values)),
+      modelWarning(values, allowance.data),
       checkField(values, "background", "Use only spare capacity"),
     ],
   },
@@ -97,6 +98,7 @@ const edit = (key, done) => ({
   path: `/v1/tokens/${key.id}`,
   body: (values) => changesOf(key, values),
   result: () => `Changed ${key.id}`,
+  notes: (response) => response.notes?.map(sentence),
   done,
 });
 
@@ -197,7 +199,7 @@ export function keysTab(signal) {
   const actions = (key) =>
     h(
       "div.buttons",
-      [edit, suspendOrRestore, revoke].map((action) => actionButton(action(key, done))),
+      [edit, suspendOrRestore, revoke].map((action) => actionButton(action(key, done, allowance))),
     );
 
   function list(found) {
@@ -282,6 +284,7 @@ function createForm(done) {
           hasRole("submit") && textField(values, "job", "Service", { placeholder: "all" }),
           limitFields(values),
         ),
+        modelWarning(values, allowance),
         checkField(values, "background", "Use only spare capacity"),
         hasRole("submit") && checkField(values, "shared", "Open only shared models"),
         hasRole("submit") &&

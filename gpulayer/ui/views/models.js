@@ -1,6 +1,6 @@
 // The section on models. Its first tab serves a model by its name, and lists the models, routes and weights.
 
-import { startModel, stopModel } from "../actions.js";
+import { start, stop } from "../actions.js";
 import { poll } from "../api.js";
 import { actionButton } from "../dialog.js";
 import { h } from "../dom.js";
@@ -33,7 +33,7 @@ const COLUMNS = [
 const modelLink = ({ id, gateway: { models } }) =>
   nameLink(pageUrl("models", "served", id), models[0] + (models.length > 1 ? ` +${models.length - 1}` : ""));
 const rateOf = (job) => live.overview.requests.get(job.id);
-const powerButton = (job) => actionButton(job.state === "parked" ? startModel(job) : stopModel(job));
+const powerButton = (job) => actionButton(job.state === "parked" ? start(job) : stop(job));
 const SERVED_COLUMNS = [
   ["Models", modelLink],
   ["Job", (job) => jobLink(job.id, job.name)],

@@ -4,11 +4,12 @@ import { cordon, drain, uncordon } from "../actions.js";
 import { actionButton } from "../dialog.js";
 import { nodePath, poll } from "../api.js";
 import { h } from "../dom.js";
-import { NONE, duration, number, percent, size } from "../format.js";
-import { gpuName, gpusOf, idleSecondsOf, live, useOf } from "../live.js";
+import { NONE, date, duration, number, percent, size } from "../format.js";
+import { gpuName, gpusOf, idleSecondsOf, isUp, live, nowUtc, useOf } from "../live.js";
 import { firstIndex, plot } from "../plot.js";
 import {
   badge,
+  batchBadge,
   card,
   errorBox,
   facts,
@@ -55,6 +56,7 @@ export function nodeView(name, signal) {
       ),
       status.error?.status === 404 && errorBox(status.error),
       node.reason && h("div.notice.bad", node.reason),
+      isDraining && deadline(drained.data?.stops_at_utc),
       h(
         "div",
         warnings.map((text) => h("div.notice.warn", text)),
@@ -65,7 +67,7 @@ export function nodeView(name, signal) {
         devices(node),
         node.undetected.map((text) => h("div.hint", text)),
       ),
-      card("Replicas", replicas(status.data.replicas, isDraining ? (drained.data?.left ?? []) : [], paging)),
+      card("Replicas", replicas(node, status.data.replicas, isDraining ? (drained.data?.left ?? []) : [], paging)),
       h("div", status.data.disks.map(diskCard)),
       card(
         "History",
@@ -73,6 +75,19 @@ export function nodeView(name, signal) {
       ),
     ];
   };
+}
+
+function deadline(utc) {
+  if (!utc) return null;
+  const left = utc > nowUtc() ? `in ${duration(utc - nowUtc())}` : "which has passed";
+  return h("div.notice.warn", `The drain's deadline is ${date(utc)}, ${left}. What still runs here then is stopped.`);
+}
+
+/** The rows are the node's own last report. As on a job's page, a batch job that is ready is running. */
+function stateBadge(node, { kind, state }) {
+  if (kind !== "batch") return badge(state);
+  const name = state === "ready" ? "running" : state;
+  return isUp(node) ? batchBadge(name) : badge(`last seen ${name}`, "warn");
 }
 
 function summary(node) {
@@ -159,13 +174,13 @@ function devices(node) {
   return table(columns.filter(Boolean), gpusOf(node), { key: (gpu) => gpu.uuid, empty: "This node has no GPUs." });
 }
 
-function replicas(rows, remaining, paging) {
+function replicas(node, rows, remaining, paging) {
   const waitOf = (row) => remaining.find((each) => each.job === row.job && each.replica === row.replica)?.waits_for;
   const columns = [
     ["Replica", (row) => jobLink(row.job, `${row.name}.${row.replica}`, row.replica)],
     ["Owner", (row) => ownerOf(row.job) ?? NONE],
     ["Kind", (row) => row.kind],
-    ["State", (row) => badge(row.state)],
+    ["State", (row) => stateBadge(node, row)],
     ["Endpoint", (row) => (row.endpoint ? h("code.nowrap", row.endpoint) : NONE)],
     ["Pid", (row) => row.pid ?? NONE, "number"],
     ["Restarts", (row) => row.restarts, "number"],

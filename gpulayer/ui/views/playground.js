@@ -1,7 +1,7 @@
 // Choose a model and chat with it, beside the caller's allowance and the settings for a client.
 
 import { jobPath, request } from "../api.js";
-import { conversation } from "../conversation.js";
+import { chooseConversation, conversation } from "../conversation.js";
 import { h, redraw } from "../dom.js";
 import { duration } from "../format.js";
 import { live } from "../live.js";
@@ -25,7 +25,7 @@ function modelsOf(allowance) {
     const keyAdvice = job.gateway.private
       ? `ask ${job.owner ?? "its owner"} for one`
       : `ask ${job.owner ?? "its owner"} or an admin to share the model; or get a key`;
-    const state = job.ready ? "ready" : "idle";
+    const state = job.ready ? "ready" : ({ parked: "stopped", idle: "idle" }[job.state] ?? "starting");
     for (const name of job.gateway.models) models.set(name, { name, job: job.name, state, keySource, keyAdvice });
   }
   for (const model of allowance.models) {
@@ -55,7 +55,7 @@ export function playgroundView(signal) {
     if (!models.size) return [nothingShared(), allowanceCard(allowance.data)];
     // The choice must not follow the order, which changes with the models' states.
     const model = models.get(param("model")) ?? models.get(conversation.model) ?? models.values().next().value;
-    conversation.model = model.name;
+    chooseConversation(model.name);
     const keysLink = h(
       "a",
       { href: `${pageUrl("models", "keys")}?${new URLSearchParams({ model: model.name })}` },
@@ -111,7 +111,7 @@ function modelChooser(models, chosen) {
 const marksOf = (model) =>
   h(
     "span.badges",
-    model.state !== "ready" && badge(model.state === "idle" ? "starts on request" : model.state),
+    model.state !== "ready" && badge(model.state),
     model.leaves_cluster && badge("prompts may leave the cluster", "warn"),
   );
 

@@ -1,6 +1,8 @@
 // The actions that add, edit and remove a route.
 
+import { request } from "../api.js";
 import { h } from "../dom.js";
+import { servedNames } from "../live.js";
 import { checkField, textField } from "./key_form.js";
 
 const wordsIn = (text) => text.split(/,?\s+/).filter(Boolean);
@@ -66,13 +68,21 @@ const body = (values) => ({
   urls: urlsIn(values).map((each) => ({ ...each, model: each.model || undefined, secret: each.secret || undefined })),
 });
 
+function nameWarning({ routes }, values) {
+  const name = values.name.trim();
+  if (routes.some((route) => route.name === name))
+    return h("p.notice.warn", `This replaces the existing route ${name}.`);
+  return servedNames().includes(name) && h("p.notice.warn", `Requests for the model ${name} then follow this route.`);
+}
+
 /** Without a `route`, the action adds one. */
 export const setRoute = (route, done) => ({
   label: route ? "Edit" : "Add a route",
   confirmation: "Save",
   role: "admin",
-  title: route ? `Edit the route ${route.name}` : "Add or replace a route",
+  title: route ? `Edit the route ${route.name}` : "Add a route",
   text: "Name models, services, routes or base URLs, separated by spaces. Prompts for a URL leave the cluster.",
+  preview: route ? undefined : { load: () => request("GET", "/v1/routes"), describe: nameWarning },
   form: { values: () => valuesOf(route), describe: (values) => fields(values, !route) },
   command,
   path: "/v1/routes",

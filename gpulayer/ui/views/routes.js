@@ -18,7 +18,7 @@ const COLUMNS = [
   ["Target", target],
   ["Model", (row) => row.model],
   ["Owner", (row) => row.owner || NONE],
-  ["Requests", (row) => number(row.traffic?.requests), "number"],
+  ["Target's requests", (row) => number(row.traffic?.requests), "number"],
   [
     "Errors",
     ({ traffic }) => (traffic?.requests ? `${number((100 * traffic.errors) / traffic.requests)}%` : NONE),
@@ -42,7 +42,7 @@ export function routesCard(response, done) {
     return targets.map((each, index) => ({ route: name, isShared: shared, firstOf: index === 0 && route, ...each }));
   });
   const key = (row) => JSON.stringify([row.route, row.job_id, row.url, row.model]);
-  const title = ["Routes", muted("over the last 10 minutes")];
+  const title = ["Routes", muted("with all requests to each target in the last 10 minutes, by any name")];
   if (!hasRole("admin")) return rows.length > 0 && card(title, table(COLUMNS, rows, { key }));
   const columns = [...COLUMNS, ["", (row) => row.firstOf && actions(row.firstOf, done)]];
   return card([...title, actionButton(setRoute(null, done))], table(columns, rows, { key, empty: "No routes." }));

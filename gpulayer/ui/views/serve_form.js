@@ -38,6 +38,7 @@ async function carryOut({ spec, service }, key) {
   // A rolling update would wait for replicas that serve nothing, and might roll back to them.
   const mustStop = service.restarts && !before.ready && !isWaking && !["idle", "parked"].includes(before.state);
   const scale = (replicas) => request("POST", `${path}/scale`, { body: { replicas } });
+  const start = async () => scale((await request("GET", path)).resume_replicas ?? 1);
   if (mustStop) await scale(0);
   try {
     if (service.changes.length) {
@@ -45,11 +46,11 @@ async function carryOut({ spec, service }, key) {
       announce(`Updating ${job.name}`, job.warning);
     }
   } finally {
-    if (mustStop) await scale(1);
+    if (mustStop) await start();
   }
   // `gpulayer serve` parks a model that has failed to start.
   const waitsForJob = spec.weights.some((reference) => reference.startsWith("job://"));
-  if (before.state === "parked" && !waitsForJob) await scale(1);
+  if (before.state === "parked" && !waitsForJob) await start();
   return service.id;
 }
 

@@ -1,8 +1,8 @@
 // Follow a served model's start, and then offer the chat, a key and the settings for a client.
 
-import { cancel, scale } from "../actions.js";
+import { cancel, start, stop } from "../actions.js";
 import { jobPath, poll, request } from "../api.js";
-import { conversation } from "../conversation.js";
+import { chooseConversation } from "../conversation.js";
 import { actionButton } from "../dialog.js";
 import { h, redraw } from "../dom.js";
 import { visibleText } from "../format.js";
@@ -81,7 +81,7 @@ export function servedModelView(id, signal) {
     });
     const client = card("Use it in a client", errorBox(key?.error), settings);
     if (task !== "chat") return client;
-    conversation.model = model;
+    chooseConversation(model);
     const keySource = mayCreate ? "own" : job.gateway.public ? "none" : "pasted";
     const waiting = job.ready ? "Waiting for the model…" : "The model is starting.";
     return h("div.columns.playground", chat({ name: model, keySource, keyAdvice, waiting }), client);
@@ -99,7 +99,7 @@ export function servedModelView(id, signal) {
     const buttons = [
       h("a.button", { href: pageUrl("jobs", job.id, "logs") }, "Logs"),
       h("a.button", { href: pageUrl("jobs", job.id) }, "Job"),
-      job.state === "parked" && actionButton(scale(job, 0)),
+      isLive && actionButton(job.state === "parked" ? start(job) : stop(job)),
       isLive && [sharingButton(job), actionButton(cancel(job))],
     ];
     return [
