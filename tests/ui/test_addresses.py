@@ -242,3 +242,15 @@ def test_a_gpu_leads_to_its_running_task_and_a_window_of_usage_keeps_its_groupin
     expect(page).to_have_url(re.compile("usage-month"))
     expect(page.get_by_label("Group")).to_have_value("model")
     expect(page.get_by_role("searchbox")).to_have_value("llm")
+
+
+@pytest.mark.full
+def test_back_restores_the_form_that_serves_a_model(page, busy):
+    page.route("**/v1/model-suggestions", lambda route: route.abort())
+    sign_in(page, busy, "admin", "/models")
+    page.get_by_text("More options").click()
+    page.get_by_label("Engine arguments").fill("--max-model-len 4096")
+    follow(page, "Nodes")
+    expect(page.get_by_role("heading", name="Nodes", level=1)).to_be_visible()
+    page.go_back()
+    expect(page.get_by_role("textbox", name="Engine arguments")).to_have_value("--max-model-len 4096")

@@ -5,6 +5,7 @@ import { announce } from "../dialog.js";
 import { h, redraw } from "../dom.js";
 import { commandLine, number, percent, sentence, size, wordsOf } from "../format.js";
 import { live } from "../live.js";
+import { remembered } from "../router.js";
 import { card, equivalentCommand, errorBox, folded, muted } from "../widgets.js";
 import { showStart } from "./serve_progress.js";
 
@@ -85,7 +86,8 @@ function orderOf({ model, gpus, audience, words, removed }) {
 export function serveForm(signal) {
   const suggestions = poll(signal, "/v1/model-suggestions", SUGGESTIONS_SECONDS);
   const secrets = poll(signal, "/v1/secrets", SUGGESTIONS_SECONDS);
-  const values = { model: "", gpus: "", audience: "", token: "", words: "", removed: "" };
+  const values = remembered("form", { model: "", gpus: "", audience: "", token: "", words: "", removed: "" });
+  const startsUnfolded = Boolean(values.gpus || values.words || values.removed);
   let tokensSaved = 0;
   let draft = {};
 
@@ -159,8 +161,10 @@ export function serveForm(signal) {
         field("audience", "Who may use it", {}, "select", audiences),
         field("token", "Hugging Face token", token),
       ),
-      folded(
-        "More options",
+      h(
+        "details.more",
+        { open: startsUnfolded },
+        h("summary", "More options"),
         h(
           "div.fields.wide",
           field("gpus", "GPUs per replica", { type: "number", step: "any", min: 0, placeholder: "as needed" }),
