@@ -6,8 +6,8 @@ from playwright.sync_api import expect
 
 from tests.sign_in.provider import ask
 from tests.ui.browser import sign_in
+from tests.ui.class_steps import button, check_class, confirm, open_class, shown
 from tests.ui.steps import region, row_of
-from tests.ui.test_teams import button, check_class, confirm, open_class, shown
 
 LAST_DAY = date.today() + timedelta(days=200)
 

@@ -13,8 +13,8 @@ from gpulayer.core.usage.spans import Account, Segment, Span, to_ms
 from gpulayer.runtime.storage import usage_db
 from tests.integration.conftest import TWO_GPUS
 from tests.integration.daemon import Daemon
-from tests.ui import axe
-from tests.ui.browser import DESKTOP, PHONE, address_of, sign_in, watched_page
+from tests.ui.browser import address_of, sign_in, watched_page
+from tests.ui.class_steps import assert_accessible, button, check_class, confirm, open_class, shown
 from tests.ui.steps import follow, region, row_of
 
 LAST_MONTH = datetime.now(UTC).replace(day=1, hour=0) - timedelta(days=15)
@@ -53,27 +53,6 @@ def team_of(daemon, name):
 
 def add(daemon, name, role="user"):
     return daemon.call("POST", "/v1/tokens", {"role": role, "user": name})
-
-
-def button(within, name):
-    return within.get_by_role("button", name=name, exact=True)
-
-
-def assert_accessible(page):
-    if axe.SCRIPT.exists():
-        assert axe.serious_findings(page) == []
-    page.set_viewport_size(PHONE)
-    assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
-    page.set_viewport_size(DESKTOP)
-
-
-def check_class(page, team, *names):
-    button(page, "Add a class").click()
-    dialog = page.get_by_role("dialog")
-    dialog.get_by_label("Class list").fill("\n".join(names))
-    dialog.get_by_label("Team", exact=True).fill(team)
-    button(dialog, "Check the names").click()
-    return dialog
 
 
 def test_a_class_becomes_a_team_and_an_updated_list_changes_only_who_joins_and_leaves(daemon, page):
@@ -201,10 +180,6 @@ def test_membership_alone_gives_no_login_to_a_removed_person_or_to_a_unix_accoun
     daemon.call("DELETE", "/v1/teams/old")
 
 
-def shown(day):
-    return f"{day.day} {day:%b %Y}".replace("Sep ", "Sept ")
-
-
 def downloaded_validity(page):
     logins = region(page, "Logins for the class").last
     with page.expect_download() as download:
@@ -212,21 +187,6 @@ def downloaded_validity(page):
     button(logins, "Done").click()
     rows = csv.DictReader(download.value.path().read_text().splitlines())
     return {row["name"]: row["token_is_valid"] for row in rows}
-
-
-def open_class(page, team):
-    follow(page, "People")
-    button(page, "Add a class").click()
-    dialog = page.get_by_role("dialog")
-    dialog.get_by_label("Team", exact=True).fill(team)
-    return dialog
-
-
-def confirm(page, label):
-    expect(button(page.get_by_role("dialog"), label)).to_be_enabled()
-    assert_accessible(page)
-    button(page.get_by_role("dialog"), label).click()
-    expect(page.get_by_role("dialog")).to_be_hidden()
 
 
 def choose_team(page, team):
