@@ -156,9 +156,9 @@ def test_the_map_names_the_hosts_team_and_its_guests_and_usage_adds_up_over_mont
     page.get_by_label("Month", exact=True).select_option(f"{MONTH_BEFORE:%B %Y}")
     page.get_by_label("Last month").select_option(f"{LAST_MONTH:%B %Y}")
     page.reload()
-    expect(lines.locator("td:first-child")).to_have_text(["vision", "speech", "No team", "Total"])
-    expect(lines.locator("td:nth-child(2)")).to_have_text(["40.0", "10.0", "5.0", "55.0"])
-    expect(page.locator("main")).to_contain_text("today's members")
+    # The teams did not exist in those months.
+    expect(lines.locator("td:first-child")).to_have_text(["No team", "Total"])
+    expect(lines.locator("td:nth-child(2)")).to_have_text(["55.0", "55.0"])
     assert_accessible(page)
     with page.expect_download() as started:
         button(page, "Download CSV").click()
