@@ -1,6 +1,6 @@
 """Repeat routines once a week, and report what grows without a bound: `python -m tests.virtual.routines 50 update`.
 
-The table in docs/reference/disk.md#what-grows-with-use states the bounds. rounds.py has the routines.
+The table in docs/contributing/file-rules.md#what-grows-with-use states the bounds. rounds.py has the routines.
 """
 
 import sys
