@@ -38,7 +38,10 @@ _WEIGHTS = (
     r'/?(?:#([^\\x00-\\x1f,]+(?:,[^\\x00-\\x1f,]+)*))?)$"'
 )
 # Released lines that now accept more, such as a higher bound or a new default for an argument: `file: key` -> value.
+_OWNER_OR_TEAM = 'string pattern="^(?:(?:[A-Za-z_][A-Za-z0-9_.@-]{0,63}|token:[a-z0-9-]{1,58})|team:[a-z0-9-]{1,63})$"'
 RELAXED = {
+    "api: GET /v1/jobs query owner": _OWNER_OR_TEAM,
+    "api: GET /v1/reported-results query owner": _OWNER_OR_TEAM,
     "api: POST /v1/jobs/{job}/cancel body": "Cancel",
     "api: POST /v1/tokens": "create_token, role submit",
     "api: DELETE /v1/tokens/{token_id}": "revoke_token, role submit",

@@ -8,9 +8,11 @@ from msgspec import Meta, Struct
 
 from gpulayer.api.http.caller import Caller
 from gpulayer.model.access.owners import OWNER_PATTERN
-from gpulayer.model.ids import NodeId
+from gpulayer.model.access.team_names import people_meant_by
+from gpulayer.model.ids import NAME_PATTERN, NodeId
 from gpulayer.model.jobs.names.name_patterns import PATTERN, PATTERNS_MAX, matches
 from gpulayer.model.jobs.run.snapshot_paths import as_in_project
+from gpulayer.model.scheduling.team import TEAM_PREFIX
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.wire.api.jobs import command_line
 from gpulayer.wire.api.request_structs import hint
@@ -25,9 +27,9 @@ class JobFilter(Struct, frozen=True):
     state: Literal["live", "ended", "all"] = "live"
     mine: Annotated[bool, doc("Only the caller's own jobs, which for an agent are those of its token.")] = False
     owner: Annotated[
-        Annotated[str, Meta(pattern=f"^{OWNER_PATTERN.pattern}$")] | None,
-        doc("Only the jobs of this owner."),
-        hint("use a name from the OWNER column of gpulayer job list"),
+        Annotated[str, Meta(pattern=f"^(?:{OWNER_PATTERN.pattern}|{TEAM_PREFIX}{NAME_PATTERN.pattern})$")] | None,
+        doc("Only the jobs of this owner, or of the members of team:NAME."),
+        hint("use a name from the OWNER column of gpulayer job list, or team:NAME"),
     ] = None
     names: Annotated[
         Annotated[str, Meta(pattern=f"^{PATTERN}(?:,{PATTERN}){{0,{PATTERNS_MAX - 1}}}$")] | None,
@@ -47,17 +49,18 @@ class JobFilter(Struct, frozen=True):
         jobs = list(state.live_jobs() if self.state == "live" else state.jobs.values())
         if before is not None:
             jobs = [job for job in jobs if job.submitted_at_index < before]
-        for condition in self._conditions(caller):
+        for condition in self._conditions(state, caller):
             jobs = list(filter(condition, jobs))
         jobs.sort(key=attrgetter("submitted_at_index"), reverse=True)
         return jobs
 
-    def _conditions(self, caller: Caller) -> Iterator[Callable[[Job], bool]]:
+    def _conditions(self, state: ClusterState, caller: Caller) -> Iterator[Callable[[Job], bool]]:
         """Yield a condition for each parameter that is given."""
         if self.state == "ended":
             yield lambda job: not job.is_live
         if self.owner is not None:
-            yield lambda job: job.owner == self.owner
+            owners = set(people_meant_by(self.owner, {name: team.members for name, team in state.teams.items()}))
+            yield lambda job: job.owner in owners
         if self.mine:
             yield caller.owns
         if (since_utc := self.since_utc) is not None:

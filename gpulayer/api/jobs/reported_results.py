@@ -37,7 +37,7 @@ class _Query(JobFilter, frozen=True):
     ] = None
 
 
-@operation("GET", "/v1/reported-results", role="read", users="all", served_by="leader_unless_stale", errors=(409,))
+@operation("GET", "/v1/reported-results", role="read", users="all", served_by="leader_unless_stale", errors=(404, 409))
 async def reported_results(request: Request, query: _Query) -> ResultRowsJson:
     """List the results of the batch jobs whose output the caller may read, newest first, with a row for each task."""
     current = view_of(request)

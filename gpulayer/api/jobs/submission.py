@@ -206,7 +206,7 @@ async def _dry_run(node: NodeFacade, caller: Caller, spec: JobSpec, *, name_is_d
         raise error_of(allowed)
     spec = allowed
     local = [each for each in spec.requirements.weights if each.startswith(("file://", "job://"))]
-    return dry_run(node, await with_pinned_weights(node, spec, caller.name, local), caller.name)
+    return await dry_run(node, await with_pinned_weights(node, spec, caller.name, local), caller.name)
 
 
 def with_git(request: Request, spec: JobSpec) -> JobSpec:
@@ -237,7 +237,11 @@ async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
     is_new = not accepted.replayed
     if warning is None and job is not None and is_new:
         warning = _warning_of_idle_gpus(node, job)
-    notes = list(notes_on(node.cluster.state, job, asked.name)) if job and is_new else []
+
+    def cannot_start(each: Job) -> bool:
+        return warning_of(node, each.spec, each.name, each.owner) is not None
+
+    notes = list(notes_on(node.cluster.state, job, asked.name, cannot_start)) if job and is_new else []
     if command.spec.private and not asked.private:
         notes.append(f"{accepted.name} is private, because another owner's service had its URL or model name recently")
     return {

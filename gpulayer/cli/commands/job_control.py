@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from gpulayer.cli.access.classes import existing_owners
 from gpulayer.cli.commands.jobs import check_replica, replica_count
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
@@ -26,6 +27,7 @@ from gpulayer.cli.options import Detach, JobName, JobOrReplica, Json, Wait, job_
 from gpulayer.cli.render import note, note_hint, print_json, reason_sentence
 from gpulayer.client.methods.waits import ENDED_STATES
 from gpulayer.client.sync import Client, Job
+from gpulayer.files.people_list import is_class
 from gpulayer.model.errors import (
     GpulayerError,
     InvalidRequest,
@@ -262,7 +264,8 @@ def job_cancel(
     job
         One or more jobs. A pattern such as 'lr-*' stands for your own live jobs.
     owner
-        Instead of naming jobs: cancel all live jobs of this owner, and pause their schedules.
+        Instead of naming jobs: cancel all live jobs of this owner, or of several as alice,bob, team:NAME or @FILE,
+        and pause their schedules.
     wait
         Wait up to this long, such as 30s, until no process is left. Exits with 124 on a timeout.
     force
@@ -275,7 +278,11 @@ def job_cancel(
     if owner is None:
         cancelled, failed = _cancel_given(client, job, force=force)
     else:
-        cancelled, failed = _cancel_of_owner(client, owner, force=force)
+        cancelled, failed = [], []
+        for name in existing_owners(client, owner) if is_class([owner]) else [owner]:
+            own, errors = _cancel_of_owner(client, name, force=force)
+            cancelled += own
+            failed += errors
     responses: dict[str, CancelledJson | JobStatusJson] = {each["id"]: each for each in cancelled}
     if wait_seconds is not None:
         deadline = time.monotonic() + wait_seconds

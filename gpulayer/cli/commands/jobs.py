@@ -103,7 +103,7 @@ def job_list(
     mine
         Only your own jobs.
     owner
-        Only the jobs of this owner.
+        Only the jobs of this owner, or of the members of team:NAME.
     since
         Only the jobs that were submitted since this time, such as 12h or 2027-01-31T18:00:00Z.
     directory

@@ -12,8 +12,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from gpulayer.core.cluster.scheduling import team_history
 from gpulayer.core.usage.spans import Stay, to_ms
+from gpulayer.model.scheduling import team_history
 from gpulayer.model.scheduling.guests import has_kept_sizes
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.units import time_of

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from gpulayer.core.cluster.scheduling.gpu_budgets import describe, used_hours
 from gpulayer.core.views.earlier_services import notes_on_earlier_files
@@ -16,12 +16,15 @@ from gpulayer.model.state.cluster import ClusterState, Job
 NAMES_SEARCHED = 8
 
 
-def notes_on(state: ClusterState, job: Job, asked_name: str) -> Iterator[str]:
+def notes_on(state: ClusterState, job: Job, asked_name: str, cannot_start: Callable[[Job], bool]) -> Iterator[str]:
     if (twin := _earlier_twin(state, job, asked_name)) is not None:
         doing = "running" if twin.is_active else "queued"
         # The cluster does not know the variables of a shell, in which two such jobs may differ.
         condition = "if one is enough" if job.spec.origin is None else "unless their variables differ"
-        undo = f"{condition}: gpulayer job cancel {job.name}"
+        # After a hint, such as to add --preemptible, the new job is the one that can start.
+        now_borrows = job.spec.preemptible and not twin.spec.preemptible
+        is_stuck = not twin.is_active and (now_borrows or cannot_start(twin)) and not cannot_start(job)
+        undo = f"{condition}: gpulayer job cancel {twin.name if is_stuck else job.name}"
         yield f"the same command is still {doing} as {twin.name} ({twin.id}); {undo}"
     yield from notes_on_earlier_files(state, job)
     if job.spec.is_only_for_jobs:

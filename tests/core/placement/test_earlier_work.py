@@ -9,7 +9,7 @@ from gpulayer.core.cluster.nodes.feature_levels import members_of
 from gpulayer.model.scheduling.guests import hosting_teams
 from tests.core.cluster.states import admit, batch, gpu, service
 from tests.core.placement.shared_cluster import run_leader
-from tests.core.placement.test_teams import Lab
+from tests.core.placement.team_lab import Lab
 from tests.sim.pool import World, model
 
 

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
 from tests.core.cluster.states import GIB, admit, batch, gpu, service
-from tests.core.placement.test_teams import Lab
+from tests.core.placement.team_lab import Lab
 
 
 @pytest.fixture

@@ -12,37 +12,11 @@ from gpulayer.core.placement.room.entitlement import RESERVATIONS_MAX
 from gpulayer.core.placement.room.making_room import SEARCHES_MAX
 from tests.core.cluster.batches import gang
 from tests.core.cluster.states import admit, batch, gpu, service
-from tests.core.placement.shared_cluster import Shared, array
+from tests.core.placement.shared_cluster import array
+from tests.core.placement.team_lab import Lab
 from tests.sim.pool import World, model
 
 GUEST = {"preemptible": True, "priority": 90}
-
-
-class Lab(Shared):
-    """The team vision, with ann and amy, owns the first `owned` nodes. bob and eve are in no team."""
-
-    def __init__(self, *sizes, owned=1):
-        super().__init__(*sizes)
-        self.give(*(f"n{number + 1}" for number in range(owned)))
-
-    def give(self, *nodes, team="vision", members=("ann", "amy")):
-        self.do(cmd.SetTeam(name=team, members=members, nodes=nodes))
-
-    def where(self, name):
-        copies = (each for each in self.state.instances() if each.replica.job == f"j-{name}" and not each.withdrawn)
-        return sorted(self.state.nodes[each.node].name for each in copies)
-
-    def settle(self):
-        for _ in range(4):
-            self.plan()
-            self.release_stopped()
-
-    @property
-    def stops(self):
-        return [event.text for each in self.applied for event in each.events if event.kind == "replica.preempted"]
-
-    def outlook(self, name):
-        return Explainer(Planner()).outlook(self.state, self.job(f"j-{name}"), {})
 
 
 def test_a_guest_starts_only_preemptible_work_whatever_its_priority():

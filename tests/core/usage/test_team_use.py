@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.nodes.feature_levels import members_of
-from gpulayer.core.cluster.scheduling import team_history
 from gpulayer.core.usage.spans import Account, Segment, Span, to_ms
 from gpulayer.core.usage.teams import TeamUse, by_team, notes_on, stays_of
+from gpulayer.model.scheduling import team_history
 from gpulayer.runtime.storage import usage_db
 from tests.core.cluster.states import admit
 from tests.core.placement.shared_cluster import Shared

@@ -19,7 +19,7 @@ def test_a_repeated_command_names_the_earlier_job(snapshot):
     again = replace(job(batch()), id="j-again", name="train-2")
 
     def notes(*others):
-        return notes_on(state(again, *others), again, "train")
+        return notes_on(state(again, *others), again, "train", lambda job: False)
 
     check_cases(
         snapshot,

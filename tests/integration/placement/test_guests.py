@@ -1,5 +1,6 @@
 """Guests on the hosts of two teams, with real daemons. vision owns n1, speech owns n2, and n3 is common."""
 
+import json
 import shlex
 import sys
 from contextlib import closing
@@ -92,6 +93,35 @@ def test_a_run_without_a_host_is_told_why_and_the_advice_works(daemon, project):
     code, _, errors = project.run("--preemptible", "true")
     assert code == 0
     assert "only jobs with --priority" not in errors
+
+
+def test_an_earlier_service_gets_no_gpu_by_an_update_and_the_advice_makes_it_a_guest(daemon):
+    board = daemon.submit(SLEEP, name="board", node="n3", port=False)
+    pid = daemon.wait_replica(board, lambda each: each["pid"])["pid"]
+    given = daemon.cli("team", "set", "vision", "--nodes", "n1,n3")
+    assert "may stay there at their present size: board" in given.stderr
+
+    grown = daemon.cli("job", "update", "board", "--gpus", "1", "--detach")
+    assert "add --preemptible" in grown.stderr
+    daemon.wait_ended(submit(daemon, "ann", ["true"], node="n3"))
+    assert daemon.replica(board)["pid"] == pid
+
+    assert daemon.cli("job", "update", "board", "--preemptible", "--min-healthy", "0s").returncode == 0
+    assert daemon.replica(board)["guest_of"] == "vision"
+    assert daemon.wait_ended(submit(daemon, "ann", ["true"], node="n3"))["state"] == "succeeded"
+
+
+def test_the_stuck_job_is_the_one_to_cancel_and_a_team_is_an_owner(daemon):
+    options = "--detach", "--node", "n1", "--", *SLEEP
+    assert "add --preemptible" in daemon.cli("submit", *options).stderr
+    assert "gpulayer job cancel sleep\n" in daemon.cli("submit", "--preemptible", *options).stderr
+
+    own = submit(daemon, "ann", SLEEP)
+    listed = daemon.cli("job", "list", "--owner", "team:vision", "--json")
+    assert [each["id"] for each in json.loads(listed.stdout)] == [own]
+    assert "team 'nlp' not found" in daemon.cli("job", "list", "--owner", "team:nlp").stderr
+    assert daemon.cli("job", "cancel", "--owner", "team:vision", "--wait", "30s").returncode == 0
+    assert sorted(each["name"] for each in daemon.client().jobs()) == ["sleep", "sleep-2"]
 
 
 def test_a_schedule_without_a_host_is_told_why(daemon):

@@ -38,6 +38,9 @@ class TeamOracle(Oracle):
         if any(job.spec.kind == "service" for job in stopped):  # "never" counted on its staying
             for wait in self._waits.values():
                 wait.never_at = None
+        for id, wait in self._waits.items():
+            if id in before.jobs and before.jobs[id].revision != self._world.state.jobs[id].revision:
+                wait.never_at = None  # it was said of an update that has been postponed
         if not isinstance(command, CommitPlan):
             return
         state = self._world.state

@@ -8,11 +8,11 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.commands import RemoveTeam, SetTeam
-from gpulayer.core.cluster.scheduling import earlier_work, team_history
+from gpulayer.core.cluster.scheduling import earlier_work
 from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.ids import NAME_PATTERN, NodeId
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.scheduling import guests
+from gpulayer.model.scheduling import guests, team_history
 from gpulayer.model.scheduling.team import HOSTS_MAX, MEMBERS_MAX, TEAMS_MAX, Team, TeamHost
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import counted

@@ -40,10 +40,12 @@ class Owners:
         self._limits: dict[str, dict[Limited, int]] = {}
         self._placed = Counter[tuple[str, Limited]]()
         self._claimed = Counter[tuple[str, Limited]]()
+        self._replicas_placed = Counter[JobId]()
         self._served: set[JobId] = set()
 
     def take(self, job: Job, replicas: int) -> None:
         """Count replicas that the plan has placed. A negative number undoes that."""
+        self._replicas_placed[job.id] += replicas
         self._served.add(job.id)
         for resource in LIMITED:
             self._placed[job.owner, resource] += replicas * getattr(job.spec.requirements, resource)
@@ -195,7 +197,8 @@ class Owners:
 
     def _is_exempt(self, job: Job) -> bool:
         replicas = map(job.replica, job.queueing.waiting_replicas()) if job.spec.kind == "service" else ()
-        return any(is_exempt(self._state, job, replica) for replica in replicas)
+        # The plan places the exempt ones first.
+        return sum(is_exempt(self._state, job, replica) for replica in replicas) > self._replicas_placed[job.id]
 
     def _reservations_on_limits(self, job: Job) -> Collection[PlannedReservation]:
         return self._reservations.on_limits(job).binding
