@@ -24,6 +24,7 @@ from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, Result
 from gpulayer.core.cluster.apply import apply
 from gpulayer.core.cluster.commands import Command, CommitPlan, LogEntry
 from gpulayer.core.cluster.nodes.feature_levels import pause_rejection, rejection, waits_for_raise
+from gpulayer.core.cluster.request_limits import obstacle_to_request
 from gpulayer.core.consensus import messages as raft
 from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.core import Consensus
@@ -252,8 +253,11 @@ class ReplicatedState:
             if isinstance(applied.result, Rejected) or applied.result.replayed:
                 unconfirmed.append(_Pending(tip.index, tip.term, wanted.id, applied.result))
                 continue
-            if (too_new := rejection(wanted.command, tip.feature_level)) is not None:
-                unconfirmed.append(_Pending(tip.index, tip.term, wanted.id, too_new))
+            obstacle = rejection(wanted.command, tip.feature_level)
+            if obstacle is None and wanted.by:
+                obstacle = obstacle_to_request(tip, wanted.command, applied.state)
+            if obstacle is not None:
+                unconfirmed.append(_Pending(tip.index, tip.term, wanted.id, obstacle))
                 continue
             try:
                 payload = self._write(entry)

@@ -29,7 +29,7 @@ from gpulayer.api.jobs.job_filters import JobFilter, mentions
 from gpulayer.api.jobs.status_builder import status_of
 from gpulayer.core.cluster.jobs.start_holds import is_watched, writing_utc
 from gpulayer.core.views.dependencies import run_with_task
-from gpulayer.core.views.resolve import check_replica, resolve_job
+from gpulayer.core.views.resolve import check_replica, require_whole_spec, resolve_job
 from gpulayer.core.views.status_types import JobView, ReplicaView
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.batch import COMPLETIONS_MAX
@@ -78,7 +78,7 @@ class _StatusQuery(Struct, frozen=True):
     earlier_runs: Annotated[bool, doc("If a rerun has skipped that task, show the run in which it succeeded.")] = False
 
 
-@operation("GET", "/v1/jobs", role="read", users="all", served_by="leader_unless_stale")
+@operation("GET", "/v1/jobs", role="read", users="all", served_by="leader_unless_stale", errors=(404, 409))
 async def jobs(request: Request, query: _ListQuery) -> JobsJson:
     """List jobs, newest first."""
     current = view_of(request)
@@ -165,8 +165,9 @@ def _without_seconds(replica: ReplicaView) -> ReplicaView:
     return replace(replica, next="", warning=warning)
 
 
-@operation("GET", "/v1/jobs/{job}/spec", role="submit", users="own", served_by="log_replica", errors=(404,))
+@operation("GET", "/v1/jobs/{job}/spec", role="submit", users="own", served_by="log_replica", errors=(404, 409))
 async def spec(request: Request) -> SpecificationInForce:
     """Return a job's current specification. Its environment may contain secrets."""
     job = resolve_job(node_of(request).cluster.state, request.path_params["job"])
+    require_whole_spec(job)
     return spec_to_json(job.spec) | {"revision": job.revision}

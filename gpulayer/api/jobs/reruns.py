@@ -35,7 +35,7 @@ from gpulayer.core.cluster.services.rollbacks import restored_spec
 from gpulayer.core.cluster.weights.renewed_updates import left_behind, placeholders_to_submit, waiting_for
 from gpulayer.core.placement.cluster.gpu_models import with_gpu_models
 from gpulayer.core.views.dependencies import run_with_task, spec_of_rerun
-from gpulayer.core.views.resolve import dependencies_of_rerun, resolve_job
+from gpulayer.core.views.resolve import dependencies_of_rerun, require_whole_spec, resolve_job
 from gpulayer.core.views.snapshots import with_earlier_snapshots
 from gpulayer.core.views.variants import (
     as_variant,
@@ -158,6 +158,7 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
 
 
 def _check_rerun(job: Job, body: RerunBody, *, copies_checkpoint: bool) -> None:
+    require_whole_spec(job)
     if is_given_notebook(job):
         message = f"{job.name} was given to {job.owner}, and a rerun would take the name of its former owner's notebook"
         raise Refused(message, hint=f"copy its files: {copy_command(job.id, job.name, job.owner)}")

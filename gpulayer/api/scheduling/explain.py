@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from typing import Annotated
 
+import trio
 from msgspec import Struct
 from msgspec.structs import replace
 from starlette.requests import Request
@@ -35,6 +36,7 @@ from gpulayer.core.placement.explaining.refusal_text import summary
 from gpulayer.core.placement.fitting.fit import without_weights
 from gpulayer.core.placement.fitting.score import describe_score, read
 from gpulayer.core.placement.fitting.side_by_side import obstacle_to_use
+from gpulayer.core.placement.plan import Planner
 from gpulayer.core.root_jobs import require_node_without_root
 from gpulayer.core.views.batches import history_of
 from gpulayer.core.views.dependencies import with_dependency_ids
@@ -70,6 +72,10 @@ from gpulayer.wire.api.schema import doc
 
 # Each replay recomputes a plan from a state that may be a thousand log entries old.
 REPLAYED_MAX = 8
+_NEW_ID = JobId("j-dry-run")
+# Further waiting replicas have the same refusals, one for each node.
+_REPLICAS_EXPLAINED_MAX = 100
+_one_thread = trio.CapacityLimiter(1)
 _NAMES_SHOWN = 5
 
 
@@ -122,7 +128,7 @@ def with_checked_models(state: ClusterState, spec: JobSpec, owner: str, agent: s
 
 
 def _as_submitted(state: ClusterState, spec: JobSpec, owner: str) -> Job:
-    return new_job(replace(state, index=state.index + 1), JobId("j-dry-run"), spec, owner=owner)
+    return new_job(replace(state, index=state.index + 1), _NEW_ID, spec, owner=owner)
 
 
 @operation("POST", "/v1/resources/fits", role="read", users="all", agents=True, raw_body="Specification", errors=(404,))
@@ -146,9 +152,26 @@ async def resources_fits(request: Request) -> FitsJson:
     return {"replicas": min(most, sum(each["replicas"] for each in nodes)), "nodes": nodes}
 
 
-def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
+async def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
     """Return where the job would be placed now, without changing anything."""
     state = node.cluster.state
+    closed = node.closed_nodes.now()
+    if (spec.parallelism or spec.completions or spec.replicas * spec.ranks) <= _REPLICAS_EXPLAINED_MAX:
+        made = _dry_run(node.planner, state, closed, spec, owner)
+    else:
+        # Thousands of placements take seconds. The leader's own planner is not for threads.
+        planner = Planner()
+        view = node.planner.view_of(state)
+        planner.view_of = lambda _: view
+        made = await trio.to_thread.run_sync(_dry_run, planner, state, closed, spec, owner, limiter=_one_thread)
+    # A derived name may be that of a running job, which the planner would then take for this one.
+    made["warning"] = reason_to_json(node.planner.obstacle(node.cluster.observed_state, spec.named(_NEW_ID), owner))
+    return made
+
+
+def _dry_run(
+    planner: Planner, state: ClusterState, closed: Mapping[NodeId, str], spec: JobSpec, owner: str
+) -> DryRunJson:
     job = _as_submitted(state, spec, owner)
     has_to_wait = bool(job.awaited) or (job.tasks is not None and not job.queueing.startable_tasks)
     fetched = without_weights(spec) if job.serving.is_placeholder else spec
@@ -156,15 +179,14 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
     unloaded = [model.name for model in open_models(state, job).values() if first_instance(model) is None]
     wait_text = _effect_of_dependencies(state, job) if has_to_wait else f"wait for {_first_names(unloaded)} to load"
     has_to_wait = has_to_wait or bool(unloaded)
-    explained = Explainer(node.planner).explain(state, independent if has_to_wait else job, node.closed_nodes.now())
+    explained = Explainer(planner).explain(state, independent if has_to_wait else job, closed)
     fits, verdict_text = _dry_run_summary(state, job, explained)
     # With `after`, the queue will be another one by the time that the job joins it.
-    outlook = None if fits or has_to_wait else Explainer(node.planner).outlook(state, job, node.closed_nodes.now())
+    outlook = None if fits or has_to_wait else Explainer(planner).outlook(state, job, closed)
     if has_to_wait:
         fits = False
         verdict_text = f"would {wait_text}; otherwise, {verdict_text}"
-    # A derived name may be that of a running job, which the planner would then take for this one.
-    warning = node.planner.obstacle(node.cluster.observed_state, replace(spec, name=job.id), owner)
+    with_refusals = {*[each.replica for each in explained if each.node is None][:_REPLICAS_EXPLAINED_MAX]}
     return {
         "fits": fits,
         "replicas": [
@@ -172,12 +194,12 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
                 "index": each.replica,
                 "node": _node_name(state, each.node) or None,
                 "devices": devices_to_json(each.devices),
-                "refusals": _refusals(each.verdicts),
+                "refusals": _refusals(each.verdicts) if each.replica in with_refusals else [],
             }
             for each in explained
         ],
         "summary": verdict_text,
-        "warning": reason_to_json(warning),
+        "warning": None,
         "outlook": outlook_to_json(state, job, outlook),
     }
 
@@ -197,8 +219,9 @@ def _dry_run_summary(state: ClusterState, job: Job, explained: Sequence[ReplicaE
 
 
 def _refusals_of_unplaced(explained: Sequence[ReplicaExplained]) -> list[Refusal]:
-    unplaced = (each for each in explained if each.node is None)
-    return [verdict.refusal for each in unplaced for verdict in each.verdicts if verdict.refusal is not None]
+    # Replicas that wait for the same reasons share their verdicts. Each one for which room is made has its own.
+    unplaced = {id(each.verdicts): each.verdicts for each in explained if each.node is None}
+    return [verdict.refusal for verdicts in unplaced.values() for verdict in verdicts if verdict.refusal is not None]
 
 
 def _why_waiting(state: ClusterState, refused: Sequence[Refusal]) -> str:
@@ -371,5 +394,5 @@ def _refusal(refusal: Refusal) -> NodeRefusal:
     return {"node": refusal.node, "code": code_of(refusal), "text": explain_refusal(refusal)}
 
 
-def _node_name(state: ClusterState, node_id: object) -> str:
-    return next((node.name for node in state.nodes.values() if node.id == node_id), "")
+def _node_name(state: ClusterState, node_id: NodeId | None) -> str:
+    return "" if node_id is None else state.nodes[node_id].name

@@ -899,6 +899,8 @@ class ForgetJobs(Struct, frozen=True, kw_only=True):
     answers: tuple[str, ...] = ()
     join_tokens: tuple[TokenId, ...] = ()
     nodes: tuple[NodeId, ...] = ()
+    shortened: tuple[JobId, ...] = ()
+    """Ended jobs that stay, but lose the large parts of their specifications."""
 
 
 class KeepResults(Struct, frozen=True, kw_only=True):

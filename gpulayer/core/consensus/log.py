@@ -6,6 +6,7 @@ Entries before the first one are unknown. `term_at` returns None there, and a fo
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import Literal, TypeAlias
 
 from msgspec import Struct
@@ -15,6 +16,8 @@ from gpulayer.core.consensus.configuration import Config
 EntryKind: TypeAlias = Literal["command", "config", "noop"]
 # The size of an entry without its payload, on the wire and in memory.
 ENTRY_OVERHEAD_BYTES = 64
+# An entry can have 1 MiB, so a number of entries alone would not bound the memory of those before a snapshot.
+TRAILING_BYTES_MAX = 16 * 2**20
 
 
 class Entry(Struct, frozen=True, kw_only=True):
@@ -43,6 +46,8 @@ class Log:
     """The entries after the snapshot `base`. Some older entries may be kept for followers that lag a little."""
 
     def __init__(self, base: Base, entries: Sequence[Entry] = ()) -> None:
+        self.appended_bytes = sum(entry.size for entry in entries if entry.index > base.index)
+        """It only grows."""
         self._begin(base, entries)
 
     def _begin(self, base: Base, entries: Sequence[Entry]) -> None:
@@ -122,6 +127,7 @@ class Log:
         assert entry.index == self.last + 1, (entry.index, self.last)
         assert entry.term >= self.last_term, (entry.term, self.last_term)
         self._entries.append(entry)
+        self.appended_bytes += entry.size
         if entry.config is not None:
             self._configs.append((entry.index, entry.config))
 
@@ -132,13 +138,19 @@ class Log:
         while self._configs and self._configs[-1][0] >= index:
             self._configs.pop()
 
+    def trailing(self, index: int, most: int) -> int:
+        """Return how many entries up to `index` stay after a snapshot there."""
+        newest_first = reversed(self.slice(max(self.first, index - most + 1), max(self._before, index)))
+        totals = accumulate(entry.size for entry in newest_first)
+        return next((count for count, total in enumerate(totals) if total > TRAILING_BYTES_MAX), most)
+
     def compact(self, index: int, keep: int) -> None:
-        """Move the base to a snapshot at `index`, and drop the entries up to `index - keep`."""
+        """Move the base to a snapshot at `index`, and drop the entries before at most `keep` trailing ones."""
         term = self.term_at(index)
         assert term is not None
         assert self.base.index <= index <= self.last
         self.base = Base(index=index, term=term, config=self.config_at(index))
-        if (upto := index - keep) > self._before:
+        if (upto := index - self.trailing(index, keep)) > self._before:
             self._term_before = self.term_at(upto)
             del self._entries[: upto - self._before]
             self._before = upto

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from gpulayer.model.access.owners import USER_PATTERN
 from gpulayer.model.access.principal import ANYBODY, Precedence, Principal
-from gpulayer.model.errors import InvalidRequest, NotFound
+from gpulayer.model.errors import InvalidRequest, NotFound, Refused
 from gpulayer.model.ids import JobId, NodeId, name_from_host
 from gpulayer.model.jobs.building import derived_name
 from gpulayer.model.jobs.names.job_numbers import TASK_NUMBER, find_number, parse_number
@@ -359,3 +359,9 @@ def _hint_with_similar_names(state: ClusterState, text: str) -> str:
     live = list(dict.fromkeys(job.name for job in ordered[:NEAR_NAMES_MAX] if job.is_live))
     near = get_close_matches(text, live, n=3, cutoff=0.6) or get_close_matches(text, names, n=3, cutoff=0.6)
     return f"did you mean {' or '.join(near)}?" if near else "see `gpulayer job list`"
+
+
+def require_whole_spec(job: Job) -> None:
+    if job.is_shortened:
+        message = f"the cluster no longer has the whole command and the variables of {job.name}, which were very large"
+        raise Refused(message, hint="its logs and files are unchanged; to run it again, submit it as a new job")

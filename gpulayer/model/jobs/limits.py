@@ -5,6 +5,8 @@
 COMMAND_BYTES_MAX = 512 * 1024
 STRING_BYTES_MAX = 128 * 1024 - 1
 REPLICAS_MAX = 10_000
+# Each has a shim, which is a process with its own memory and files, also if the replica reserves nothing.
+NODE_REPLICAS_MAX = 1000
 # Replicas that start together must fit into one plan (core/placement/draft.py).
 TOGETHER_MAX = 500
 # Explaining why a job waits matches every pattern against every GPU model.

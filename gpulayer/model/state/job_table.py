@@ -5,10 +5,12 @@ The indexes are derived from the jobs and are not stored.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
 from gpulayer.model.ids import JobId
+from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replicas.reported import StoredResults
 from gpulayer.model.shared_map import SharedMap
 
@@ -31,6 +33,14 @@ class _Indexed(Protocol):
     def reservation(self) -> object | None: ...
     @property
     def reported(self) -> StoredResults | None: ...
+    @property
+    def owner(self) -> str: ...
+    @property
+    def spec(self) -> JobSpec: ...
+    @property
+    def past(self) -> tuple[object, ...]: ...
+    @property
+    def spec_bytes(self) -> int: ...
 
 
 type _Changes[Job] = Sequence[tuple[Job | None, Job | None]]
@@ -38,7 +48,7 @@ type _Changes[Job] = Sequence[tuple[Job | None, Job | None]]
 
 
 class JobTable[Job: _Indexed](SharedMap[JobId, Job]):
-    __slots__ = ("_suffixes", "active", "live_names", "reported_bytes", "reserving")
+    __slots__ = ("_suffixes", "active", "ended_bytes", "live_bytes", "live_names", "reported_bytes", "reserving")
 
     def __init__(self, jobs: Mapping[JobId, Job] | None = None) -> None:
         super().__init__(jobs)
@@ -49,6 +59,9 @@ class JobTable[Job: _Indexed](SharedMap[JobId, Job]):
         """The live jobs that have a claim or a reservation."""
         self.reported_bytes = 0
         """The size of all stored scores."""
+        self.live_bytes: Mapping[str, int] = {}
+        """By owner: the size of the live jobs' specifications (model/jobs/spec_bytes.py)."""
+        self.ended_bytes = 0
         self._suffixes: SharedMap[str, int] = SharedMap()
         """Bit n is set if a live job is named KEY-n."""
         self._index([(None, job) for job in self.values()])
@@ -72,6 +85,8 @@ class JobTable[Job: _Indexed](SharedMap[JobId, Job]):
         made.active = self.active
         made.reserving = self.reserving
         made.reported_bytes = self.reported_bytes
+        made.live_bytes = self.live_bytes
+        made.ended_bytes = self.ended_bytes
         made._suffixes = self._suffixes
         made._index([(self.get(id), job) for id, job in changes.items()])
         return made
@@ -84,9 +99,24 @@ class JobTable[Job: _Indexed](SharedMap[JobId, Job]):
                 self.reported_bytes -= old.reported.size
             if new is not None and new.reported is not None:
                 self.reported_bytes += new.reported.size
+        self._count_bytes(changes)
         if names := self._changed_names(changes):
             self.live_names = self.live_names.changed(names)
             self._suffixes = self._suffixes.changed(self._changed_suffixes(names))
+
+    def _count_bytes(self, changes: _Changes[Job]) -> None:
+        live = Counter[str]()
+        for old, new in changes:
+            if old is not None and new is not None and _counts_alike(old, new):
+                continue
+            for job, sign in ((old, -1), (new, 1)):
+                if job is not None and job.is_live:
+                    live[job.owner] += sign * job.spec_bytes
+                elif job is not None:
+                    self.ended_bytes += sign * job.spec_bytes
+        if live:
+            live.update(self.live_bytes)
+            self.live_bytes = +live
 
     def _changed_names(self, changes: _Changes[Job]) -> dict[str, tuple[JobId, ...] | None]:
         """Return the live jobs of each name that gains or loses one, or None for a name that has none left."""
@@ -128,6 +158,11 @@ def _updated_subset[Job: _Indexed](
         elif old is not None and old.id in subset:
             entries[old.id] = None
     return subset.changed(entries)
+
+
+def _counts_alike(old: _Indexed, new: _Indexed) -> bool:
+    """Most entries change only a job's replicas."""
+    return old.spec is new.spec and old.past is new.past and (old.owner, old.is_live) == (new.owner, new.is_live)
 
 
 def _is_active(job: _Indexed) -> bool:

@@ -29,6 +29,7 @@ from gpulayer.model.jobs.replicas.resource_use import ResourceUse
 from gpulayer.model.jobs.run.start_hold import StartHold
 from gpulayer.model.jobs.services.safeguards import Probation, Safeguards
 from gpulayer.model.jobs.services.used_models import ModelPin, UseStage
+from gpulayer.model.jobs.spec_bytes import bytes_of
 from gpulayer.model.jobs.warnings import JobWarning
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.autoscaling import Autoscaling
@@ -307,6 +308,12 @@ class StoredJob(Struct, frozen=True, kw_only=True):
     """Use `Revisions.probation`, because this may be that of an earlier revision."""
     restorations: tuple[tuple[int, int], ...] = ()
     """The latest rollbacks: each one's revision, and the revision that it has restored."""
+    is_shortened: bool = False
+    """It has ended, and only a part of its specification is left (model/jobs/spec_bytes.py)."""
+
+    @property
+    def spec_bytes(self) -> int:
+        return bytes_of(self.spec) + sum(bytes_of(each.spec) for each in self.past)
 
     @property
     def principal(self) -> Principal:

@@ -25,6 +25,7 @@ from gpulayer.core.cluster.commands import Command, ForgetJobs, RewindTime, Skip
 from gpulayer.core.cluster.nodes.recovery import recovered_state
 from gpulayer.core.consensus import messages as raft
 from gpulayer.core.consensus.configuration import Config
+from gpulayer.core.consensus.log import Log
 from gpulayer.core.consensus.rollback_guard import DiskHeld
 from gpulayer.core.consensus.settings import Profile
 from gpulayer.core.consensus.startup import recovery_generation
@@ -530,10 +531,11 @@ class RaftServer:
                 self.callbacks.on_holds(state, holds)
                 if plan is not None:
                     self.callbacks.on_plan(plan)
-                if self._snapshots.is_due(state):
+                assert self.replicated is not None
+                if self._snapshots.is_due(state, entries := self.replicated.consensus.log):
                     self._snapshots.is_saving = True
                     assert self._nursery is not None
-                    self._nursery.start_soon(self._snapshot)
+                    self._nursery.start_soon(self._snapshot, entries)
             case Decided() | NotDecided():
                 self._pending.resolve(effect)
             case raft.RoleChanged(role=role, term=term, leader=leader, why=why):
@@ -626,13 +628,13 @@ class RaftServer:
         self._pending.fail_all(OutcomeUnknown(error.message, hint=RETRY_HINT))
         self.status.set(RaftStatus(role="failed", term=self.status.value.term, why=error.message))
 
-    async def _snapshot(self) -> None:
+    async def _snapshot(self, entries: Log) -> None:
         """Write a snapshot, so that old entries can be dropped."""
         try:
             state = self.state.value  # entries that commit during the flush must stay in the log
             self._hand_over_events()
             await self.callbacks.before_snapshot()
-            if await self._snapshots.save(state, lambda: self.store):
+            if await self._snapshots.save(state, entries, lambda: self.store):
                 self._inbox.put_nowait(raft.SnapshotMade(index=state.index))
         except StorageFailed as error:
             self._fail(error)

@@ -10,6 +10,7 @@ import structlog
 import trio
 
 from gpulayer.core.cluster.commands import LogEntry
+from gpulayer.core.consensus.log import Log
 from gpulayer.core.leader.scheduling.plan_check import when_placed
 from gpulayer.core.placement.explaining.explainer import Verdict
 from gpulayer.core.replicated_state import ReplicatedState
@@ -23,6 +24,8 @@ log = structlog.get_logger()
 # Entries kept before a snapshot, for members that lag a little and for explaining placements.
 TRAILING_ENTRIES = 2_000
 BASES_KEPT = 3
+# The log is in memory, so large entries bring the next snapshot forward.
+LOG_BYTES_MAX = 32 * 2**20
 
 
 class Snapshots:
@@ -32,6 +35,7 @@ class Snapshots:
         self.is_saving = False
         self._every = every
         self._index = 0
+        self._appended_bytes = 0
         self._bases: deque[ClusterState] = deque(maxlen=BASES_KEPT)
         self._received: dict[int, tuple[ClusterState, bytes]] = {}
         self._encoded: EntryCache = {}
@@ -40,8 +44,9 @@ class Snapshots:
     def start_from(self, state: ClusterState) -> None:
         self._index, self._bases = state.index, deque([state], maxlen=BASES_KEPT)
 
-    def is_due(self, state: ClusterState) -> bool:
-        return state.index - self._index >= self._every and not self.is_saving
+    def is_due(self, state: ClusterState, entries: Log) -> bool:
+        is_large = entries.appended_bytes - self._appended_bytes > LOG_BYTES_MAX
+        return (is_large or state.index - self._index >= self._every) and not self.is_saving
 
     def hold(self, handle: int, state: ClusterState, blob: bytes) -> None:
         self._received[handle] = state, blob
@@ -53,20 +58,23 @@ class Snapshots:
         self.start_from(state)
         return blob
 
-    async def save(self, state: ClusterState, current_store: Callable[[], LogStore | None]) -> bool:
+    async def save(self, state: ClusterState, entries: Log, current_store: Callable[[], LogStore | None]) -> bool:
         """Store a snapshot and return True, unless the leader sent a newer one or the log was discarded meanwhile."""
+        self._appended_bytes = entries.appended_bytes
+        kept = entries.trailing(state.index, TRAILING_ENTRIES)
         try:
             # In a thread, because 10,000 new jobs take 0.25 s to encode. The state is immutable.
             blob = await trio.to_thread.run_sync(encode_large, state, self._encoded)
             store = current_store()
             if state.index <= self._index or store is None:
                 return False
-            await store.save_snapshot(state.index, state.term, blob, keep_entries=TRAILING_ENTRIES)
+            await store.save_snapshot(state.index, state.term, blob, keep_entries=kept)
         except ValueError:
             log.info("voter.snapshot_not_needed", index=state.index)
             return False
         self._index = state.index
-        self._bases.append(state)
+        # No replay can begin before the log does.
+        self._bases = deque((each for each in (*self._bases, state) if each.index >= state.index - kept), BASES_KEPT)
         log.info("voter.snapshot", index=state.index, jobs=len(state.jobs))
         return True
 

@@ -15,6 +15,7 @@ from gpulayer.core.cluster.instances import (
     without_drains,
 )
 from gpulayer.core.cluster.jobs import retries
+from gpulayer.core.cluster.jobs.retention import with_shortened_jobs
 from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.core.cluster.nodes import outages, registry
 from gpulayer.core.cluster.services import scaling
@@ -170,6 +171,7 @@ def forget_jobs(state: ClusterState, command: cmd.ForgetJobs) -> Applied:
     }
     before = state
     state, removed = registry.forget_nodes(state, command.nodes)
+    state = with_shortened_jobs(state, command.shortened)
     if not gone and not answers and not tokens and state is before:
         return rejected(
             state, "refused", "nothing to remove: no ended job, idempotency key, expired join token or lost node"

@@ -6,7 +6,7 @@ a KeepResults that was acknowledged. core/disk decides what to remove.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
@@ -23,6 +23,7 @@ from gpulayer.model.jobs.files.retention import (
     Removal,
     RemovalCause,
 )
+from gpulayer.model.jobs.spec_bytes import SMALL_BYTES, shortened
 from gpulayer.model.scheduling.owner_limits import LIFTED
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import counted, format_bytes
@@ -137,6 +138,18 @@ def may_be_noted_as_empty(job: Job) -> bool:
     is_single = spec.kind == "batch" and job.tasks is None and job.attempts == 1
     has_files_elsewhere = spec.checkpoint is not None or spec.reuse is not None
     return is_single and not (job.is_live or has_files_elsewhere or job.retention.is_empty)
+
+
+def may_be_shortened(job: Job) -> bool:
+    """A kept job, and a stateful service whose files are protected, can always be run again."""
+    is_spared = job.is_live or job.results.is_kept or job.results.is_protected
+    return not is_spared and job.spec_bytes > SMALL_BYTES
+
+
+def with_shortened_jobs(state: ClusterState, ids: Iterable[JobId]) -> ClusterState:
+    jobs = filter(may_be_shortened, (state.jobs[id] for id in ids if id in state.jobs))
+    changed = [replace(job, spec=shortened(job.spec), past=(), is_shortened=True) for job in jobs]
+    return replace(state, jobs=state.job_table.with_jobs(changed)) if changed else state
 
 
 def note_empty_jobs(state: ClusterState, command: NoteEmptyJobs) -> Applied:

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
 from itertools import islice
 
 from gpulayer.core.cluster.commands import Command, ForgetJobs
 from gpulayer.core.cluster.jobs.protection import due_ends
-from gpulayer.core.cluster.jobs.retention import may_be_noted_as_empty
+from gpulayer.core.cluster.jobs.retention import may_be_noted_as_empty, may_be_shortened
 from gpulayer.core.gateway.held_names import holds_names
 from gpulayer.core.views.needed_files import needed_files, nodes_with
 from gpulayer.model.ids import RETRY_KEY_PREFIX, JobId, NodeId
+from gpulayer.model.jobs.spec_bytes import ENDED_BYTES_MAX
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.scheduling.fair_share import eviction_order
 from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.features import level_of
 from gpulayer.model.units import NEVER, Duration, Instant
 
 ENDED_JOBS_MAX = 10_000
@@ -32,6 +35,7 @@ EPHEMERAL_NODES_KEPT_SECONDS = 3 * 86400.0
 FORGET_INTERVAL = Duration(60.0)
 # Keeps a ForgetJobs entry far below 1 MiB.
 FORGET_BATCH = 1000
+_STEP_BYTES = 8 * 2**20
 
 
 class Forgetting:
@@ -40,6 +44,8 @@ class Forgetting:
     def __init__(self) -> None:
         self.deadline: Instant = NEVER
         self._in_flight: ForgetJobs | None = None
+        self._checked_bytes = 0
+        """The least that the ended jobs have taken since the last check. Kept ones can stay above the limit."""
 
     def follow(self, state: ClusterState, now: Instant) -> None:
         """Process a newer state."""
@@ -50,6 +56,11 @@ class Forgetting:
                 self.deadline = now
         if self.deadline == NEVER and _keeps_something(state):
             self.deadline = now  # a new leader checks at once
+        # Within one interval, a script could submit and cancel gigabytes.
+        ended_bytes = state.job_table.ended_bytes
+        if self._in_flight is None and ended_bytes > max(ENDED_BYTES_MAX, self._checked_bytes + _STEP_BYTES):
+            self.deadline = now
+        self._checked_bytes = min(self._checked_bytes, ended_bytes)
 
     def notice_failure(self, command: Command) -> None:
         if command == self._in_flight:
@@ -60,6 +71,7 @@ class Forgetting:
         if now < self.deadline:
             return []
         self.deadline = Instant(now + FORGET_INTERVAL) if _keeps_something(state) else NEVER
+        self._checked_bytes = state.job_table.ended_bytes
         commands = list[Command](due_ends(state))  # a repeated one changes nothing
         if self._in_flight is None and _size(command := overdue(state)):
             self._in_flight = command
@@ -75,6 +87,7 @@ def _keeps_something(state: ClusterState) -> bool:
 def _has_committed(command: ForgetJobs, state: ClusterState) -> bool:
     return not (
         any(id in state.jobs and not state.jobs[id].results.is_kept for id in command.jobs)
+        or any(id in state.jobs and may_be_shortened(state.jobs[id]) for id in command.shortened)
         or any(key in state.answers for key in command.answers)
         or any(token in state.join_tokens for token in command.join_tokens)
         or not set(command.nodes).isdisjoint(_long_lost(state))
@@ -82,7 +95,7 @@ def _has_committed(command: ForgetJobs, state: ClusterState) -> bool:
 
 
 def _size(command: ForgetJobs) -> int:
-    return len(command.jobs) + len(command.answers) + len(command.join_tokens) + len(command.nodes)
+    return sum(map(len, (command.jobs, command.answers, command.join_tokens, command.nodes, command.shortened)))
 
 
 def overdue(state: ClusterState) -> ForgetJobs:
@@ -107,7 +120,20 @@ def overdue(state: ClusterState) -> ForgetJobs:
         answers=tuple(key for _, key in answers),
         join_tokens=tuple(id for _, id in tokens),
         nodes=tuple(_long_lost(state)[: FORGET_BATCH - len(jobs) - len(answers) - len(tokens)]),
+        shortened=tuple(islice(_jobs_to_shorten(state), FORGET_BATCH)),
     )
+
+
+def _jobs_to_shorten(state: ClusterState) -> Iterator[JobId]:
+    """The oldest large ones go first, of the owner who has the most."""
+    excess = state.job_table.ended_bytes - ENDED_BYTES_MAX
+    if excess <= 0 or state.feature_level < level_of("ForgetJobs.shortened"):
+        return
+    large = sorted(filter(may_be_shortened, state.jobs.values()), key=lambda job: (job.ended_at_utc, job.id))
+    for job in eviction_order([(job, _holder(job), job.spec_bytes) for job in large]):
+        yield job.id
+        if (excess := excess - job.spec_bytes) <= -_STEP_BYTES:
+            return
 
 
 def _surplus_jobs(state: ClusterState) -> list[JobId]:

@@ -119,6 +119,8 @@ class Explainer:
             placed = {found.replica: found for found in made.placements if found.job == job.id}
             refusals = made.refusals
         explained = []
+        # Thousands of waiting replicas share one tuple with a refusal for each node.
+        waiting_by_refusals: dict[int, ReplicaExplained] = {}
         with Draft(self._index, closed_nodes) as now:
             verdicts = now.verdicts(job) if any(replica.assignment is not None for replica in job.replicas) else {}
             for replica in map(job.replica, sorted({*waiting, *(each.index for each in job.replicas)})):
@@ -131,7 +133,9 @@ class Explainer:
                     explained.append(_explain_choice(state, placed[replica.index]))
                 else:
                     found = refusals.get((job.id, replica.index), ())
-                    explained.append(_explain_waiting(state, replica.index, found))
+                    if id(found) not in waiting_by_refusals:
+                        waiting_by_refusals[id(found)] = _explain_waiting(state, replica.index, found)
+                    explained.append(replace(waiting_by_refusals[id(found)], replica=replica.index))
         return tuple(explained)
 
     def room(self, state: ClusterState, job: Job, closed_nodes: Mapping[NodeId, str]) -> dict[str, int | Refusal]:

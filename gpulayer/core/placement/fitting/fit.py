@@ -37,6 +37,7 @@ from gpulayer.core.placement.explaining.refusal import (
     NoShareFree,
     NotEnoughGpusFree,
     NotFree,
+    NotPlaceable,
     NoUnprivilegedContainers,
     Refusal,
     TooFewCpus,
@@ -53,6 +54,7 @@ from gpulayer.core.placement.explaining.refusal import (
 from gpulayer.core.placement.explaining.refusal_text import counted
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.limits import NODE_REPLICAS_MAX
 from gpulayer.model.jobs.replicas.replica import Assignment, DeviceShare
 from gpulayer.model.jobs.requirements import Requirements
 from gpulayer.model.nodes.node import DRIVER_OF_VENDOR, Accelerator, Node, excluded_by
@@ -78,6 +80,8 @@ _NOT_REPORTED = "no support reported"
 _ANY_USER = "*"
 # Every instance takes one of its node's seats, and an exclusive one takes all. Exclusion is then one more resource.
 SEATS = 2**30
+# A node takes no new replica once only this many are left.
+_SEATS_KEPT = SEATS - NODE_REPLICAS_MAX
 
 
 class Free(Struct, frozen=True, kw_only=True):
@@ -139,15 +143,15 @@ class Free(Struct, frozen=True, kw_only=True):
     def emptied(self) -> Free:
         """Return the same node with nothing free, except for a replica that reserves nothing."""
         gpu_milli = dict.fromkeys(self.gpu_milli, 0)
-        return replace(self, gpu_milli=gpu_milli, cpus_milli=0, memory_mib=0, disk_mib=0, seats=1)
+        return replace(self, gpu_milli=gpu_milli, cpus_milli=0, memory_mib=0, disk_mib=0, seats=_SEATS_KEPT + 1)
 
     def has_seat(self, needs: Requirements) -> bool:
-        return self.seats >= (SEATS if needs.exclusive else 1)
+        return self.seats >= SEATS if needs.exclusive else self.seats > _SEATS_KEPT
 
     @property
-    def seating(self) -> tuple[bool, bool]:
+    def seating(self) -> tuple[bool, bool, bool]:
         """All that a verdict can tell about `seats`."""
-        return self.seats > 0, self.seats >= SEATS
+        return self.seats > 0, self.seats > _SEATS_KEPT, self.seats >= SEATS
 
     def _changed(self, assignment: Assignment, sign: int) -> Free:
         gpu_milli = dict(self.gpu_milli)
@@ -252,7 +256,7 @@ class Choice(Struct, frozen=True, kw_only=True):
 def fit(needs: Requirements, node: Node, free: Free) -> Choice | Refusal:
     """Return the node's best devices for a replica, or a refusal: a permanent one first, as users can fix it."""
     place = _place_refusal(needs, node)
-    seat = None if free.has_seat(needs) else (NodeInUse if free.seats > 0 else NodeTaken)(node=node.name)
+    seat = None if free.has_seat(needs) else _seat_refusal(needs, node, free)
     devices = _all_gpus(needs, node) if needs.exclusive else _gpus(needs, node, free)
     host = _host(needs, node, free)
     refusals = [found for found in (place, seat, devices, host) if found is not None and not isinstance(found, tuple)]
@@ -263,6 +267,14 @@ def fit(needs: Requirements, node: Node, free: Free) -> Choice | Refusal:
             return MissingWeights(node=node.name)
     assert isinstance(devices, tuple)
     return Choice(devices=devices)
+
+
+def _seat_refusal(needs: Requirements, node: Node, free: Free) -> Refusal:
+    if free.seats <= 0:
+        return NodeTaken(node=node.name)
+    if needs.exclusive:
+        return NodeInUse(node=node.name)
+    return NotPlaceable(node=node.name, reason=f"it has {NODE_REPLICAS_MAX:,} replicas, which is the limit of a node")
 
 
 def suits(needs: Requirements, node: Node) -> bool:
@@ -278,7 +290,7 @@ def without_weights(spec: JobSpec) -> JobSpec:
 
 def count_fitting(needs: Requirements, node: Node, free: Free, most: int) -> int:
     """Return how many replicas fit on the node one after another, up to `most`."""
-    most = min(most, 1) if needs.exclusive else most
+    most = min(most, 1 if needs.exclusive else max(0, free.seats - _SEATS_KEPT))
     for needed, there in (
         (needs.cpus_milli, free.cpus_milli),
         (_needed_mib(needs, free.part_mib), free.memory_mib),
