@@ -424,9 +424,11 @@ async def _tail(reader: _Reader, count: int, asked: _Selection) -> list[LogLineJ
     while (lines := await reader.lines()) is not None:
         await _in_thread(partial(kept.extend, lines))
     if not asked.follow:
-        kept.extend(await reader.rest())
+        await _in_thread(partial(kept.extend, await reader.rest()))
     await _in_thread(reader.merge.go_on)
-    return kept.lines(more_follow=asked.follow) if isinstance(kept, ShownTail) else list(kept)
+    if isinstance(kept, ShownTail):
+        return await _in_thread(partial(kept.lines, more_follow=asked.follow))
+    return list(kept)
 
 
 async def _go_to_newer_attempts(

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from gpulayer.api.logs.interleave import LogLineJson
-from gpulayer.core.views.terminal_text import as_displayed
+from gpulayer.core.views.terminal_text import abridged, as_displayed
 
 _COLUMNS_MAX = 8192
 
@@ -47,7 +47,7 @@ def _is_redrawn(text: str) -> bool:
 def _shortened(text: str) -> str:
     """Return a text that draws the same, and leaves the cursor at the same place."""
     earlier, _, last = text.rpartition("\r")
-    return f"\r{as_displayed(earlier, _COLUMNS_MAX)}\r{last}"
+    return f"\r{as_displayed(abridged(earlier, _COLUMNS_MAX), _COLUMNS_MAX)}\r{last}"
 
 
 def _finished(line: LogLineJson) -> LogLineJson:

@@ -6,12 +6,14 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from gpulayer.core.replica.start_errors import SEARCHED_LINES, with_errors
-from gpulayer.core.views.terminal_text import as_displayed
+from gpulayer.core.views.terminal_text import abridged, as_displayed
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.process.sandbox.replica_logs import LogLine, last_lines
 
 LAST_LINES = 20
 LAST_LINE_CHARS_MAX = 2000
+# Colours take characters, but no columns.
+_KEPT_CHARS = 2 * LAST_LINE_CHARS_MAX
 
 
 def last_outputs(runs: Mapping[AttemptId, tuple[Path, int]]) -> dict[AttemptId, list[str]]:
@@ -44,5 +46,5 @@ def _whole_lines(lines: Iterable[LogLine]) -> list[str]:
             unfinished = {stream: each - 1 if each > position else each for stream, each in unfinished.items()}
         if line.partial:
             unfinished[line.stream] = len(texts)
-        texts.append(text)
+        texts.append(abridged(text, _KEPT_CHARS))
     return texts

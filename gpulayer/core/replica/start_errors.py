@@ -20,6 +20,7 @@ from gpulayer.core.replica.causes import (
     Cause,
     of_older_build,
 )
+from gpulayer.core.views.terminal_text import abridged
 from gpulayer.model.reasons.containers import IMAGE_FAILURES
 from gpulayer.model.reasons.exits import EXIT_NONZERO, EXIT_ZERO, OUT_OF_MEMORY, SIGNAL
 from gpulayer.model.reasons.files import DISK_FULL, SANDBOX_FULL
@@ -34,6 +35,8 @@ from gpulayer.model.serving.fallback import BuildFault
 SEARCHED_LINES = 1000
 LINES_MAX = 6
 LINE_CHARS_MAX = 600
+# No pattern sees more of a line, including its logger's prefix.
+_SEARCHED_CHARS_MAX = 1000
 # Without a line that looks like an error, this many of the last ones are shown.
 LAST_LINES = 12
 
@@ -68,7 +71,7 @@ _CONSEQUENCE = re.compile(
     r"See root cause above|WorkerProc initialization failed|exiting due to model loading error|ChildFailedError"
 )
 # vLLM logs the tracebacks of optional imports, and goes on.
-_HARMLESS = re.compile(r"\b(?:WARNING|INFO|DEBUG)\S* \S*\d\d-\d\d [0-9:.]+")
+_HARMLESS = re.compile(r"\b(?:WARNING|INFO|DEBUG)\S{0,20} \S{0,20}\d\d-\d\d [0-9:.]+")
 # The ends of a run that the program has brought about, unlike a limit, a taken port or a lost device.
 _OWN_FAILURES = codes_of(EXIT_NONZERO, EXIT_ZERO, SIGNAL, NEVER_READY)
 _OF_THE_HOST = codes_of(DISK_FULL, SANDBOX_FULL, OUT_OF_MEMORY, GPU_BROKEN)
@@ -111,7 +114,7 @@ def build_fault(cause: Cause | None, end: Reason) -> BuildFault | None:
 def _errors_in(output: Sequence[str]) -> list[str]:
     # If a start was repeated, its first errors may be only those of the fork.
     output = output[max((at + 1 for at, line in enumerate(output) if line.endswith(REPEATED_START)), default=0) :]
-    serious = [each for each in output if not _HARMLESS.search(each) and not _CONSEQUENCE.search(each)]
+    serious = [each for each in map(_last_state, output) if not (_HARMLESS.search(each) or _CONSEQUENCE.search(each))]
     lines = [plain for plain in map(plain_line, serious) if plain.strip()]
     # NCCL gives its reason on the line after "Last error:".
     found = [line for before, line in pairwise(["", *lines]) if _ERROR.search(line) or before.endswith(" error:")]
@@ -148,5 +151,9 @@ def has_driver_error(output: str) -> bool:
 
 def plain_line(line: str) -> str:
     """Return a line without its colours, its logger's prefix, and the earlier states of a progress bar."""
-    shown = re.sub(_ESCAPE, "", line).rstrip("\r").rpartition("\r")[2]
-    return _PREFIX.sub("", shown.expandtabs())[:LINE_CHARS_MAX]
+    return _PREFIX.sub("", _last_state(line).expandtabs())[:LINE_CHARS_MAX]
+
+
+def _last_state(line: str) -> str:
+    uncoloured = re.sub(_ESCAPE, "", abridged(line, 2 * _SEARCHED_CHARS_MAX))
+    return uncoloured.rstrip("\r").rpartition("\r")[2][:_SEARCHED_CHARS_MAX]

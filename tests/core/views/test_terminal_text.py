@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gpulayer.core.views.terminal_text import as_displayed
+from gpulayer.core.views.terminal_text import abridged, as_displayed
 
 
 @pytest.mark.parametrize(
@@ -30,3 +30,19 @@ def test_a_terminal_emulator_shows_the_same(parts):
     screen = pyte.Screen(80, 1)
     pyte.Stream(screen).feed("".join(parts))
     assert as_displayed("".join(parts), 80).rstrip() == screen.display[0].rstrip()
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "".join(f"\rstep {n}" for n in range(10_000)),
+        "".join(f"\x1b[2K\x1b[1Gstep {n}" for n in range(10_000)),
+        "the only text" + "\r" * 120_000,
+        "waiting " + "|\b-\b" * 10_000 + "failed",
+        "x" * 100_000 + "\rshort\r",
+    ],
+    ids=["bar", "bar of escapes", "only returns", "spinner", "wide state"],
+)
+def test_an_abridged_line_is_short_and_looks_the_same(line):
+    assert len(abridged(line, 160)) < 2000
+    assert as_displayed(abridged(line, 160), 80) == as_displayed(line, 80)

@@ -94,7 +94,7 @@ class LogReader:
         self._block = b""
         self._block_start = 0
         self._lines: deque[LogLine] = deque()
-        self._unfinished: dict[tuple[int, int], tuple[bytes, float]] = {}
+        self._unfinished: dict[tuple[int, int], tuple[bytearray, float]] = {}
         """(run, stream) -> the start of an unfinished line, and its time."""
         self._anchor = Cursor(0, 0, 0)
         """The last record before which no line was unfinished; `lines` counts the lines consumed since."""
@@ -340,8 +340,13 @@ class LogReader:
         key = (header.run, header.stream)
         run = header.run
         stream = _STREAMS.get(header.stream, "supervisor")
-        begun, begun_at_utc = self._unfinished.pop(key, (b"", at_utc))
-        *complete, rest = (begun + payload).split(b"\n")
+        begun, begun_at_utc = self._unfinished.pop(key, (bytearray(), at_utc))
+        begun += payload
+        # A progress bar adds thousands of records to one line, which must not be copied for each.
+        if begun and b"\n" not in payload and len(begun) <= LINE_BYTES_MAX:
+            self._unfinished[key] = (begun, begun_at_utc)
+            return
+        *complete, rest = bytes(begun).split(b"\n")
         if self._skip_lines and not self._lines and max(map(len, complete), default=0) <= LINE_BYTES_MAX:
             # All at once, because a record can hold 100,000 lines.
             skipped = min(self._skip_lines, len(complete))
@@ -356,7 +361,7 @@ class LogReader:
             append(output_line(begun_at_utc, stream, run, content, False))
             begun_at_utc = at_utc
         if rest := self._take_overlong(rest, begun_at_utc, stream, run):
-            self._unfinished[key] = (rest, begun_at_utc)
+            self._unfinished[key] = (bytearray(rest), begun_at_utc)
 
     def _take_overlong(self, content: bytes, at_utc: float, stream: Stream, run: int) -> bytes:
         """Queue pieces of a line until the rest is short enough, and return that rest. No character is split."""
@@ -369,11 +374,11 @@ class LogReader:
         return content
 
 
-def output_line(at_utc: float, stream: Stream, run: int, content: bytes, partial: bool) -> LogLine:
+def output_line(at_utc: float, stream: Stream, run: int, content: bytes | bytearray, partial: bool) -> LogLine:
     try:
         return LogLine(at_utc, stream, run, content.decode(), "output", partial)
     except UnicodeDecodeError:
-        return LogLine(at_utc, stream, run, _text(content), "output", partial, raw=content)
+        return LogLine(at_utc, stream, run, _text(bytes(content)), "output", partial, raw=bytes(content))
 
 
 def read(
