@@ -370,7 +370,8 @@ class Oracle:
         if (reverse_at := self._stops.get((victim.id, job.id))) is not None:
             self.exercised["no churn: two needs stopped each other"] += 1
             has_served = self._world.served_at.get(victim.id, -math.inf) >= reverse_at
-            if held_since is not None and not has_served and not outranks(job, victim):
+            # A victim that has become a guest since then need not get to serve.
+            if held_since is not None and not (has_served or outranks(job, victim) or stopped.guest_of):
                 text = f"it stopped {victim.name}, which had stopped it and has not yet served its waiting requests"
                 self._breach("no churn", "mutual stops", job, reverse_at, text)
         self._stops[job.id, victim.id] = now

@@ -58,7 +58,9 @@ def is_stopping(job, copy):
 
 def kept_rooms(job):
     """Return the rooms that the state keeps for a job: () if only room in its owner's limits, None if nothing."""
-    if job.claims:
+    # The claim of one rank, which a group has kept from before a lost host, holds nothing.
+    is_partial = job.spec.nodes is not None and len(job.claims) < job.spec.nodes and job.reservation is not None
+    if job.claims and not is_partial:
         return job.claims
     return job.reservation.rooms if job.reservation is not None and job.queueing.waiting_replicas() else None
 
