@@ -74,7 +74,10 @@ from gpulayer.wire.api.schema import doc
 REPLAYED_MAX = 8
 _NEW_ID = JobId("j-dry-run")
 # Further waiting replicas have the same refusals, one for each node.
-_REPLICAS_EXPLAINED_MAX = 100
+_DRY_REFUSALS_MAX = 100
+# An explanation has a verdict of each node for each replica.
+_EXPLAINED_MAX = 500
+_VERDICTS_MAX = 20_000
 _one_thread = trio.CapacityLimiter(1)
 _NAMES_SHOWN = 5
 
@@ -156,7 +159,7 @@ async def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
     """Return where the job would be placed now, without changing anything."""
     state = node.cluster.state
     closed = node.closed_nodes.now()
-    if (spec.parallelism or spec.completions or spec.replicas * spec.ranks) <= _REPLICAS_EXPLAINED_MAX:
+    if (spec.parallelism or spec.completions or spec.replicas * spec.ranks) <= _DRY_REFUSALS_MAX:
         made = _dry_run(node.planner, state, closed, spec, owner)
     else:
         # Thousands of placements take seconds. The leader's own planner is not for threads.
@@ -186,7 +189,7 @@ def _dry_run(
     if has_to_wait:
         fits = False
         verdict_text = f"would {wait_text}; otherwise, {verdict_text}"
-    with_refusals = {*[each.replica for each in explained if each.node is None][:_REPLICAS_EXPLAINED_MAX]}
+    with_refusals = {*[each.replica for each in explained if each.node is None][:_DRY_REFUSALS_MAX]}
     return {
         "fits": fits,
         "replicas": [
@@ -267,13 +270,13 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
     job, index = resolve_job_or_replica(current.state, request.path_params["job"])
     also = job.queueing.waiting_replicas()[:1] if index is None else (index,)
     view = current.view_for(caller_of_request(request), job, suggest_explain=False, also=also)
-    explained = {
-        each.replica: each
-        for each in Explainer(current.node.planner).explain(current.state, job, current.node.closed_nodes.now())
-    }
     outlook = current.outlook(job)
     view = with_outlook(view, outlook)
-    chosen = [replica for replica in view.replicas if index in (None, replica.index)]
+    asked = [replica for replica in view.replicas if index in (None, replica.index)]
+    chosen = asked[: min(_EXPLAINED_MAX, _VERDICTS_MAX // max(1, len(current.state.nodes)))]
+    only = {replica.index for replica in chosen}
+    found = Explainer(current.node.planner).explain(current.state, job, current.node.closed_nodes.now(), only=only)
+    explained = {each.replica: each for each in found}
     placed = {
         AttemptId(ReplicaId(job.id, replica.index), replica.attempt): replica
         for replica in chosen
@@ -313,6 +316,7 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
         "reason": reason_to_json(view.reason, job.spec),
         "outlook": outlook_to_json(current.state, job, outlook),
         "replicas": replicas,
+        "omitted_replicas": len(asked) - len(chosen),
     }
 
 

@@ -286,7 +286,7 @@ def job_explain(
     name, index = job_and_replica(job, connection)
     found = job_handle(connection.client(), name).explain(then)
     if index is not None and all(replica["index"] != index for replica in found["replicas"]):
-        # An array explains only some of its tasks unless one is named.
+        # An array or a large job explains only some of its replicas unless one is named.
         found = job_handle(connection.client(), job).explain(then)
     if json:
         print_json(found)
@@ -300,6 +300,8 @@ def job_explain(
     for replica in found["replicas"]:
         if index is None or replica["index"] == index:
             _print_explanation(replica, job_reason, is_about_then=then)
+    if index is None and (omitted := found.get("omitted_replicas")):
+        note(f"{omitted:,} more replicas are not shown; name one, as in gpulayer job explain {found['name']}.INDEX")
 
 
 def _print_explanation(replica: ExplainedReplica, job_reason: ReasonJson | None, *, is_about_then: bool) -> None:

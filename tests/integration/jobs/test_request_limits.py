@@ -88,6 +88,13 @@ def test_a_node_takes_a_thousand_replicas(daemon):
     assert "1,000 replicas, which is the limit of a node" in asked.stdout + asked.stderr
 
 
+def test_an_explanation_of_a_large_job_says_what_it_leaves_out(daemon):
+    job = daemon.submit(["true"], name="wide", replicas=2000, gpus=64, port=False)
+    assert "1,500 more replicas are not shown" in daemon.cli("job", "explain", "wide").stderr
+    assert "replica=1999" in daemon.cli("job", "explain", "wide.1999").stdout
+    daemon.cancel(job)
+
+
 @pytest.mark.full
 def test_the_real_budgets_keep_a_daemon_below_a_gibibyte(tmp_path):
     daemon = Daemon(tmp_path)

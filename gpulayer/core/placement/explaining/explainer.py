@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Container, Hashable, Iterator, Mapping
 from functools import lru_cache
 
 from msgspec import Struct
@@ -99,9 +99,9 @@ class Explainer:
         return _WaitingReasons(state, draft, is_complete=is_complete)
 
     def explain(
-        self, state: ClusterState, job: Job, closed_nodes: Mapping[NodeId, str]
+        self, state: ClusterState, job: Job, closed_nodes: Mapping[NodeId, str], only: Container[int] | None = None
     ) -> tuple[ReplicaExplained, ...]:
-        """Explain the placement of each replica that has not ended.
+        """Explain the placement of each replica that has not ended, or `only` of these.
 
         Waiting replicas are explained by making a plan, so that earlier jobs in the queue count. A job that is not in
         the state is treated as just submitted (`submit --dry-run`).
@@ -124,7 +124,7 @@ class Explainer:
         with Draft(self._index, closed_nodes) as now:
             verdicts = now.verdicts(job) if any(replica.assignment is not None for replica in job.replicas) else {}
             for replica in map(job.replica, sorted({*waiting, *(each.index for each in job.replicas)})):
-                if replica.outcome is not None:
+                if replica.outcome is not None or (only is not None and replica.index not in only):
                     continue
                 if replica.assignment is not None:
                     here = {replica.assignment.node: now.verdict_without(job, replica.assignment)}

@@ -62,6 +62,7 @@ class ExplanationJson(Named):
     reason: ReasonJson | None
     outlook: Annotated[OutlookJson | None, doc("As in the job's status.")]
     replicas: list[ExplainedReplica]
+    omitted_replicas: NotRequired[Annotated[Count, doc("How many further ones a large job has. Ask for JOB.INDEX.")]]
 
 
 class NodeRoom(TypedDict):
