@@ -6,6 +6,7 @@ Paths expand `~`, sizes are bounded, and errors never quote the content. `what` 
 from __future__ import annotations
 
 import codecs
+import json
 import os
 
 from gpulayer.model.errors import InvalidRequest
@@ -13,6 +14,8 @@ from gpulayer.model.errors import InvalidRequest
 # Twice the size of the largest job (model/jobs/limits.py), which leaves room for escapes and comments.
 TEXT_BYTES_MAX = 2**20
 _CHUNK_BYTES = 2**20
+# An empty array takes 3 bytes in a file and 64 in memory. The largest real files have half as many.
+JSON_CONTAINERS_MAX = 1_000_000
 
 
 def read_bytes(path: str, what: str, bytes_max: int = TEXT_BYTES_MAX) -> bytes:
@@ -46,3 +49,10 @@ def decode_text(content: bytes, source: str) -> str:
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         raise InvalidRequest(f"{source}, line {line} is not UTF-8", hint="save it as UTF-8") from None
+
+
+def parse_json(content: bytes) -> object:
+    """Parse a JSON file that may have tens of megabytes. Raises ValueError or RecursionError."""
+    if content.count(b"[") + content.count(b"{") > JSON_CONTAINERS_MAX:
+        raise ValueError(f"it has more than {JSON_CONTAINERS_MAX:,} arrays and objects")
+    return json.loads(content)

@@ -19,6 +19,14 @@ _LOOKALIKES = (
     ("`", "if the line is a Markdown fence, remove it and the closing one"),
     ("\\", "if the line has a literal backslash, double it or use single quotes"),
 )
+# tomllib's time and memory grow with the square of a key's parts. A job file needs four.
+KEY_PARTS_MAX = 32
+# A string or a comment. Each kind also matches if it is never closed, so no text is read twice.
+_QUOTED = re.compile(
+    r'''"""(?:[^"\\]|\\[\s\S]|"(?!""))*+"{0,5}'''
+    r"|'''(?:[^']|'(?!''))*+'{0,5}"
+    r"""|"(?:[^"\\\n]|\\.)*+"?|'[^'\n]*'?|#.*"""
+)
 
 
 class _WrittenFloat(float):
@@ -70,10 +78,20 @@ def read_toml(path: str, what: str) -> TomlFile:
 
 
 def parse_toml(path: str, text: str) -> TomlFile:
+    _check_keys(path, text)
     try:
         return TomlFile(text, tomllib.loads(text, parse_float=_WrittenFloat))
     except (ValueError, RecursionError) as error:
         raise InvalidRequest(f"{path} is not valid TOML: {error}", hint=_hint(text, error)) from error
+
+
+def _check_keys(path: str, text: str) -> None:
+    unquoted = _QUOTED.sub(lambda found: "\n" * found[0].count("\n"), text)
+    for number, line in enumerate(unquoted.split("\n"), 1):
+        # A value has at most one dot, so the others belong to a key.
+        if any(each.count(".") >= KEY_PARTS_MAX for each in re.split("[=,]", line)):
+            problem = f"{path}, line {number} has a key of more than {KEY_PARTS_MAX} parts"
+            raise InvalidRequest(problem, hint="if the dots are part of a name or a text, put it in quotes")
 
 
 def _hint(text: str, error: Exception) -> str:
@@ -95,7 +113,7 @@ _DOTTED = rf"{_KEY}(?:[ \t]*\.[ \t]*{_KEY})*"
 # A header or a key at the start of a line; or a string or a comment, whose content is then skipped.
 _TOKEN = re.compile(
     rf"^[ \t]*(?:\[\[?[ \t]*(?P<table>{_DOTTED})[ \t]*\]\]?[ \t]*(?=#|\r?$)|(?P<key>{_DOTTED})[ \t]*=)"
-    r'''|"""(?:[^\\]|\\[\s\S])*?"""+|'{3}[\s\S]*?'{3,}|"(?:[^"\\\n]|\\.)*"|'[^'\n]*'|#.*''',
+    rf"|{_QUOTED.pattern}",
     re.MULTILINE,
 )
 

@@ -18,14 +18,15 @@ from __future__ import annotations
 
 import os
 import subprocess
-import tomllib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from gpulayer.client.run.programs import which
 from gpulayer.files.jobs.project import parents_of
 from gpulayer.files.snapshots.manifest import Manifest
+from gpulayer.files.toml import read_toml
 from gpulayer.files.transfers.environments import is_environment
+from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.run.code import OWN_DIRECTORY
 
 _ANSWER_SECONDS_MAX = 20.0
@@ -74,8 +75,8 @@ def _shares_uvs_environment(
 
 
 def _defines_package(directory: str) -> bool:
-    with suppress(OSError, ValueError), open(f"{directory}/pyproject.toml", "rb") as file:
-        return "project" in tomllib.load(file)
+    with suppress(InvalidRequest):
+        return "project" in read_toml(f"{directory}/pyproject.toml", "project").table
     return False
 
 

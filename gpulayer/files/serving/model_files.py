@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import glob
-import json
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
@@ -17,7 +16,7 @@ from gpulayer.files.serving import model_traits
 from gpulayer.files.serving.gguf_choice import PART, choose_model, choose_projector, gguf_files, is_projector
 from gpulayer.files.serving.gguf_header import HEADER_BYTES_MAX, MAGIC, read_metadata
 from gpulayer.files.serving.model_shapes import shape_of_config, shape_of_gguf
-from gpulayer.files.text import decode_text
+from gpulayer.files.text import decode_text, parse_json
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.serving.model_facts import (
     CODE_REPOSITORIES_MAX,
@@ -347,7 +346,7 @@ class _Files:
             raise _malformed(path, f"it declares {end - start} bytes of JSON, and the limit is {HEADER_BYTES_MAX}")
         content = self._read(path, start, end) if start < end <= self._sizes[path] else b""
         try:
-            found = json.loads(content)
+            found = parse_json(content)
         except (ValueError, RecursionError) as error:
             raise _malformed(path, f"its JSON is invalid: {error}") from None
         if not isinstance(found, kind):

@@ -6,13 +6,13 @@ directories may be copies without their weights.
 
 from __future__ import annotations
 
-import json
 import os
 import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from gpulayer.files.text import parse_json
 from gpulayer.model.errors import InvalidRequest
 
 STATE_FILE = "trainer_state.json"
@@ -108,7 +108,7 @@ def _state_of(checkpoint: Path) -> dict[str, Any]:
     if not path.is_file() or path.stat().st_size > _STATE_BYTES_MAX:
         return {}
     try:
-        state = json.loads(path.read_bytes())
+        state = parse_json(path.read_bytes())
     except ValueError, RecursionError:
         return {}
     return state if isinstance(state, dict) else {}
