@@ -2,6 +2,7 @@
 
 Every prompt has 10 tokens, of which 4 are cached, and an answer has `max_tokens`. A request's own fields direct it:
 `hold` waits for the server's `gate`, `pause` waits that long, and `say` is the text of each token.
+`begin_with` has fields that come before the text of a whole response.
 """
 
 import json
@@ -74,6 +75,7 @@ class EngineHandler(Handler):
             self.server.stored.add(id := body.get("request_id", f"resp_{uuid.uuid4().hex}"))
             usage = {"input_tokens": 10, "input_tokens_details": {"cached_tokens": 4}, "output_tokens": count}
             whole = {
+                **body.get("begin_with", {}),
                 "id": id,
                 "previous_response_id": body.get("previous_response_id"),
                 "output": [text * count],
@@ -83,7 +85,10 @@ class EngineHandler(Handler):
         usage = {"prompt_tokens": 10, "completion_tokens": count, "prompt_tokens_details": {"cached_tokens": 4}}
         last = [{"choices": [], "usage": usage}] if (body.get("stream_options") or {}).get("include_usage") else []
         events = [*[{"choices": [{"delta": {"content": text}}]}] * count, *last, "[DONE]"]
-        return {"choices": [{"message": {"content": text * count}}], "usage": usage}, events
+        return {
+            "choices": [{**body.get("begin_with", {}), "message": {"content": text * count}}],
+            "usage": usage,
+        }, events
 
     def answer(self, document, status=200):
         content = json.dumps(document).encode()

@@ -132,3 +132,18 @@ def test_a_worker_that_is_told_to_end_waits_until_its_counts_are_acknowledged(ma
     wait_for(lambda: gateway.statuses[-1].is_retiring)
     gateway.acknowledges = True
     assert (gateway.process.wait(30), gateway.counts()) == (0, {ACCOUNT: (2, 20, 8, 6, 0)})
+
+
+@pytest.mark.parametrize("chars", [70_000, 3_000_000])
+@pytest.mark.parametrize(
+    ("path", "stream", "fields", "reason"),
+    [
+        (CHAT, False, {"finish_reason": "length"}, "length"),
+        ("/v1/responses", False, {"incomplete_details": {"reason": "max_output_tokens"}}, "max_output_tokens"),
+        ("/v1/responses", True, {"incomplete_details": {"reason": "max_output_tokens"}}, "max_output_tokens"),
+    ],
+)
+def test_a_finish_reason_before_a_long_text_is_recorded(gateway, engine, path, stream, fields, reason, chars):
+    """llama.cpp and the Responses API put it there."""
+    body = {"model": "m", "stream": stream, "say": "x" * (chars // 10), "max_tokens": 10, "begin_with": fields}
+    assert gateway.record_of(gateway.request("POST", path, body)).finish_reason == reason

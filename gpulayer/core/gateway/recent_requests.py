@@ -27,7 +27,6 @@ _LIKE_A_KEY = re.compile(r"gpl_|\b(?:sk-|hf_|gsk_|AIza)|[A-Za-z0-9]{32}")
 # OpenAI, Anthropic, Ollama and the Responses API. vLLM adds a stop_reason with the caller's text, so the order matters.
 _FINISH_KEYS = (b'"finish_reason"', b'"stop_reason"', b'"done_reason"', b'"incomplete_details": ?{"reason"')
 _FINISH_REASONS = tuple(re.compile(key + rb': ?"([a-z_]{1,32})"') for key in _FINISH_KEYS)
-_SEARCHED_BYTES_MAX = 65536
 
 
 class Search(Struct, frozen=True, kw_only=True):
@@ -87,11 +86,13 @@ def outcome_of(status: int, has_failed: bool, was_answered: bool, has_moved: boo
     return "moved" if has_moved else "ok"
 
 
-def finish_reason_in(last_reads: Iterable[bytes]) -> str:
+def finish_reason_in(reads: Iterable[bytes]) -> str:
     """Return why a model has stopped, or "". Its own text cannot match, because quotes are escaped there."""
-    tail = b"".join(last_reads)[-_SEARCHED_BYTES_MAX:]
+    text = b"".join(reads)
+    if b'reason"' not in text:  # several times faster than the patterns
+        return ""
     for pattern in _FINISH_REASONS:
-        if found := pattern.search(tail):
+        if found := pattern.search(text):
             return found[1].decode()
     return ""
 

@@ -68,6 +68,8 @@ IDEMPOTENT = frozenset([b"GET", b"HEAD", b"OPTIONS", b"PUT", b"DELETE"])
 INTERIM_HEADS_MAX = 1000
 # More than any IP address has.
 FORWARDED_BYTES_MAX = 64
+# More than an event with one token, and less than a packet.
+LONG_READ_BYTES = 1024
 
 
 class Exchange(Intake):
@@ -77,6 +79,7 @@ class Exchange(Intake):
             "_is_responding",
             "_may_resend",
             "_last_reads",
+            "_early_finish_reason",
             "_plain_events",
             "_response",
             "_response_chunks",
@@ -109,6 +112,7 @@ class Exchange(Intake):
         self._plain_events = 0
         # The event with the finish reason may be followed by the usage, by [DONE] and by the last chunk.
         self._last_reads: deque[bytes] = deque(maxlen=4)
+        self._early_finish_reason = ""
         self._interim_heads = 0
         # For the traffic meter.
         self._status = 0
@@ -365,6 +369,10 @@ class Exchange(Intake):
         # 2. Count the tokens, and filter the content.
         tally = self._tally
         if tally is not None:
+            # llama.cpp and the Responses API put the finish reason before the text, which may take many reads.
+            if len(data) > LONG_READ_BYTES and not is_complete and not self._early_finish_reason:
+                before = self._last_reads[-1][-LONG_READ_BYTES:] if self._last_reads else b""
+                self._early_finish_reason = finish_reason_in((before, data))
             self._last_reads.append(data)
             data = tally.feed(data)
             if is_complete:
@@ -756,7 +764,7 @@ class Exchange(Intake):
             self._client.address.decode(),
             forwarded_address(forwarded_for[-FORWARDED_BYTES_MAX:]) if forwarded_for else "",
             self._grant.unknown_digest if self._reason == "invalid_api_key" else "",
-            finish_reason_in(self._last_reads) if tokens and tokens[2] else "",
+            (self._early_finish_reason or finish_reason_in(self._last_reads)) if tokens and tokens[2] else "",
         )
         self._client.clients.recent.add(record)
 
