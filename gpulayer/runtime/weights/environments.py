@@ -121,7 +121,11 @@ async def _prepare_uv(
     await trio.to_thread.run_sync(_remove_unfinished_downloads, cache)
     of_pip = {ours: env[its] for its, ours in _PIP_SETTINGS.items() if env.get(its)}
     own = {"UV_CACHE_DIR": str(cache), "UV_PYTHON_INSTALL_DIR": f"{directory}/python", "NO_COLOR": "1"}
-    return partial(_run_uv, program, {**of_pip, **env, **own}, written_bytes)
+    settings = {**of_pip, **env, **own}
+    # uv refuses --managed-python together with any preference. That is right only for the one that forbids a download.
+    if settings.get("UV_PYTHON_PREFERENCE") != "only-system":
+        settings.pop("UV_PYTHON_PREFERENCE", None)
+    return partial(_run_uv, program, settings, written_bytes)
 
 
 async def _create(uv: Callable[..., Awaitable[None]], directory: Path, name: str, env: Mapping[str, str]) -> None:

@@ -163,3 +163,12 @@ async def test_pytorch_for_cpus_needs_a_node_without_a_driver_or_a_mirror(
     monkeypatch.setattr(environments, "outbound", lambda *_: route)
     monkeypatch.setattr(environments, "host_root", lambda: tmp_path)
     assert await environments.suits_cpu_torch(name, env) is expected
+
+
+@pytest.mark.parametrize(
+    ("preference", "is_passed"), [("managed", False), ("only-managed", False), ("system", False), ("only-system", True)]
+)
+async def test_only_a_preference_that_forbids_the_download_reaches_uv(node, preference, is_passed):
+    """uv refuses --managed-python together with any preference."""
+    await environments.install(DECLARED, node.directory, {"UV_PYTHON_PREFERENCE": preference}, int)
+    assert ("UV_PYTHON_PREFERENCE" in node.env) == is_passed
