@@ -320,7 +320,9 @@ def _warn_about_the_program(*, is_user: bool) -> None:
 
     program = own_command()[0]
     if program.startswith(("/tmp/", "/var/tmp/", "/dev/shm/")):
-        note(f"warning: the unit runs {program}, which may be gone after a reboot; move it to /usr/local/bin")
+        # mv would keep the SELinux label of a temporary file, which systemd may not execute.
+        remedy = f"run `sudo install {program} /usr/local/bin/`, and install the unit again from there"
+        note(f"warning: the unit runs {program}, which may be gone after a reboot; {remedy}")
     for finding in () if is_user else check_selinux(program):
         note(f"warning: {finding.text}; {finding.hint}")
 
