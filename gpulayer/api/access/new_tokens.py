@@ -38,7 +38,7 @@ from gpulayer.core.cluster.commands import CreateAgent, CreateToken
 from gpulayer.core.cluster.scheduling import gpu_budgets
 from gpulayer.core.gateway.key_reach import reach_of
 from gpulayer.core.views.inheritance import inheritance_of
-from gpulayer.core.views.people import people_of
+from gpulayer.core.views.people import person_of
 from gpulayer.model.access.headers import AGENT_PREFIX
 from gpulayer.model.access.keys import FIRST_OWNER, KeyRules, Limits
 from gpulayer.model.access.owners import token_owner
@@ -292,7 +292,7 @@ async def _notes_on_person(request: Request, before: ClusterState, command: Crea
     name = command.user
     # A consumer runs no job, so no Unix account matters.
     found = await survey(request, [name], nodes=None if command.role == "user" else ())
-    inherited = inheritance_of(before, name, people_of(before, {}).get(name), found.of(name))
+    inherited = inheritance_of(before, name, person_of(before, name), found.of(name))
     notes = [f"the name {name} already has {', '.join(inherited)}"] if inherited else []
     return notes + notes_on_new_user(request, name, found)
 

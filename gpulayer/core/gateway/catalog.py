@@ -96,7 +96,7 @@ def keys_of(state: ClusterState) -> tuple[GatewayKey, ...]:
     """Return the gateway keys. They depend only on the state's tokens, policy, people and `calling_owners`."""
     tokens = sorted((token for token in state.tokens.values() if token.role == "invoke"), key=lambda token: token.id)
     limits_of = cache(state.policy.use_limits)
-    logins = logins_by_name(state)
+    logins = logins_by_name(state) if tokens else {}
     keys = [
         _key(state, token, limits_of((token.rules or _NO_RULES).owner), logins.get(token.holder, []))
         for token in tokens

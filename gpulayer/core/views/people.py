@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Literal, TypeAlias
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from gpulayer.core.cluster.gateway.token_counts import last_use_of_key
 from gpulayer.model.access.logins import coming_ends, expiry_of, logins_by_name
@@ -112,6 +113,12 @@ def people_of(state: ClusterState, accounts: Mapping[str, LocalAccounts]) -> dic
         view.was_removed = name in state.removed_people
         view.last_active_at_utc = _last_activity(state, name, view)
     return {name: views[name] for name in sorted(views) if name}
+
+
+def person_of(state: ClusterState, name: str) -> PersonView | None:
+    """Return one entry of `people_of`, without sorting the logins of everybody else."""
+    own = {id: token for id, token in state.tokens.items() if token.user == name or token.rules is not None}
+    return people_of(replace(state, tokens=own), {}).get(name)
 
 
 def _last_activity(state: ClusterState, name: str, view: PersonView) -> float:

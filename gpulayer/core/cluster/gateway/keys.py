@@ -20,13 +20,13 @@ _REVOKE_SOME = "revoke unused ones with gpulayer token revoke"
 
 def without_expired_keys(state: ClusterState) -> dict[TokenId, Token]:
     """Drop the keys that have expired, such as those of the web UI, unless an extension may bring them back."""
-    logins = logins_by_name(state) if history.keeps_extendable_keys(state) else {}
-
-    def is_kept(token: Token) -> bool:
-        is_expired_key = token.rules is not None and expiry_of(token) <= state.time_utc
-        return not is_expired_key or is_renewable(token, logins.get(token.holder, []), state.time_utc)
-
-    return {id: token for id, token in state.tokens.items() if is_kept(token)}
+    expired = [each for each in state.tokens.values() if each.rules is not None and expiry_of(each) <= state.time_utc]
+    logins = logins_by_name(state) if expired and history.keeps_extendable_keys(state) else {}
+    kept = dict(state.tokens)
+    for key in expired:
+        if not is_renewable(key, logins.get(key.holder, []), state.time_utc):
+            del kept[key.id]
+    return kept
 
 
 def opens_any_owner(key: Token) -> bool:
