@@ -1,19 +1,21 @@
-"""Cancel all live jobs of an owner."""
+"""Cancel all live jobs of an owner, or a list of jobs."""
 
 from typing import Annotated
 
+import trio
 from msgspec import Meta, Struct
 from starlette.requests import Request
 
 from gpulayer.api.http.access import not_own
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
-from gpulayer.api.jobs.job_control import with_kept_days
+from gpulayer.api.jobs.job_control import with_kept_days, with_users
 from gpulayer.core.cluster.commands import StopJobs
 from gpulayer.core.root_jobs import check_not_root
 from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.state.cluster import Job
 from gpulayer.wire.api.description import Owner
+from gpulayer.wire.api.fields import invalid
 from gpulayer.wire.api.responses.job_actions import CancelledJobsJson, CancelledJson
 from gpulayer.wire.api.schema import doc
 
@@ -23,7 +25,11 @@ JOBS_PER_ENTRY = 250
 
 
 class CancelJobsBody(Struct, frozen=True):
-    owner: Owner
+    owner: Owner | None = None
+    jobs: Annotated[
+        Annotated[tuple[str, ...], Meta(min_length=1, max_length=JOBS_PER_REQUEST)] | None,
+        doc("The ids of the jobs, instead of `owner`. An unknown or ended job is skipped."),
+    ] = None
     force: Annotated[bool, doc("Kill the processes at once, also of jobs that are already stopping.")] = False
     cursor: Annotated[
         Annotated[str, Meta(pattern="^[0-9]{1,19}$")] | None, doc("The `next` of the previous response.")
@@ -36,15 +42,15 @@ async def cancel_jobs(request: Request, body: CancelJobsBody) -> CancelledJobsJs
 
     A user can cancel only their own. Schedules are not paused.
     """
+    if (body.owner is None) == (body.jobs is None):
+        raise invalid("owner", "give either owner or jobs", 'send a body such as {"owner": "alice"}')
     node = node_of(request)
     caller = caller_of_request(request)
     state = node.cluster.state
     before = None if body.cursor is None else int(body.cursor)
-    jobs = [
-        job
-        for job in state.jobs.values()
-        if job.owner == body.owner and job.outcome is None and (before is None or job.submitted_at_index < before)
-    ]
+    listed = set(body.jobs or ())
+    meant = (job for job in state.jobs.values() if job.owner == body.owner or job.id in listed)
+    jobs = [job for job in meant if job.outcome is None and (before is None or job.submitted_at_index < before)]
     if body.owner == caller.name:
         jobs = list(filter(caller.owns, jobs))
     if (foreign := next((job for job in jobs if not caller.may_enter(job)), None)) is not None:
@@ -58,13 +64,16 @@ async def cancel_jobs(request: Request, body: CancelJobsBody) -> CancelledJobsJs
     for start in range(0, len(page), JOBS_PER_ENTRY):
         ids = tuple(job.id for job in page[start : start + JOBS_PER_ENTRY])
         await node.cluster.propose(StopJobs(jobs=ids, reason=reason, force=body.force))
-    after = (node.cluster.state.jobs.get(job.id) for job in page)  # a job may have been pruned meanwhile
+    after = node.cluster.state
+    documents = []
+    for job in (each for each in page if each.id in after.jobs):  # a job may have been pruned meanwhile
+        document = with_kept_days(after, after.jobs[job.id], _document(after.jobs[job.id]))
+        if listed and job.spec.kind == "service":
+            document = with_users(after, job, document)
+            await trio.lowlevel.checkpoint()  # that has searched all live jobs
+        documents.append(document)
     remaining = len(jobs) - len(page)
-    return {
-        "jobs": [with_kept_days(node.cluster.state, job, _document(job)) for job in after if job is not None],
-        "remaining": remaining,
-        "next": str(page[-1].submitted_at_index) if remaining else None,
-    }
+    return {"jobs": documents, "remaining": remaining, "next": str(page[-1].submitted_at_index) if remaining else None}
 
 
 def _document(job: Job) -> CancelledJson:

@@ -25,6 +25,7 @@ from gpulayer.cli.jobs.handles import job_handle
 from gpulayer.cli.jobs.left_files import WrittenFiles
 from gpulayer.cli.options import Detach, JobName, JobOrReplica, Json, Wait, job_and_replica, wait_seconds_of, whole_job
 from gpulayer.cli.render import note, note_hint, print_json, reason_sentence
+from gpulayer.client.internal import request_json
 from gpulayer.client.methods.waits import ENDED_STATES
 from gpulayer.client.sync import Client, Job
 from gpulayer.files.people_list import is_class
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
 _NUMBER = re.compile(r"[+-]?[0-9]{1,9}")
 # Above this many jobs, `job cancel --owner` reports progress and counts, instead of a line for each job.
 _JOBS_NAMED_MAX = 20
+_JOBS_PER_REQUEST = 1000
 _PROGRESS_SECONDS = 2.0
 
 
@@ -369,7 +371,7 @@ def _cancel_given(
     matching = [handle for handle in _matching(client, list(filter(is_pattern, texts))) if handle.id not in ids]
     cancelled, failed = _cancel_each(client, named, names, force=force)
     # A job that is refused has ended or is stopping, and so no longer belongs to the pattern.
-    more, errors = _cancel_each(client, matching, force=force)
+    more, errors = _cancel_together(client, matching, force=force)
     return cancelled + more, failed + [error for error in errors if not isinstance(error, Refused)]
 
 
@@ -394,6 +396,24 @@ def _found(client: Client, names: Sequence[str]) -> list[Job]:
         if len(names) == 1:
             raise
         raise type(error)(f"{error.message}; nothing was cancelled", hint=error.hint, code=error.code) from error
+
+
+def _cancel_together(
+    client: Client, handles: Sequence[Job], *, force: bool
+) -> tuple[list[CancelledJson], list[GpulayerError]]:
+    """Cancel jobs with one request for each thousand."""
+    if len(handles) <= _JOBS_NAMED_MAX:
+        return _cancel_each(client, handles, force=force)
+    cancelled: list[CancelledJson] = []
+    for start in range(0, len(handles), _JOBS_PER_REQUEST):
+        ids = [each.id for each in handles[start : start + _JOBS_PER_REQUEST]]
+        try:
+            cancelled += request_json(client, "POST", "/v1/cancel", {"jobs": ids, "force": force})["jobs"]
+        except GpulayerError:
+            # The daemon is of the previous release, or refuses some of these jobs. Each then gets its own answer.
+            more, failed = _cancel_each(client, handles[start:], force=force)
+            return cancelled + more, failed
+    return cancelled, []
 
 
 def _cancel_each(

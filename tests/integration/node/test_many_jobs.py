@@ -9,6 +9,8 @@ import trio
 import gpulayer as gl
 import gpulayer.aio
 from gpulayer.api.jobs.owner_jobs import JOBS_PER_REQUEST
+from gpulayer.cli.commands.job_control import _cancel_given
+from gpulayer.client.internal import request_json
 from tests.terminal_output import on_terminal
 
 pytestmark = pytest.mark.shared_daemon
@@ -77,3 +79,47 @@ def test_the_async_client_cancels_the_jobs_of_an_owner(daemon):
 
     assert [each["id"] for each in trio.run(cancel)] == ids[::-1]
     assert steps == [(2, 2)]
+
+
+@pytest.mark.parametrize("knows_ids", [True, False], ids=["this release", "a daemon without the field"])
+def test_a_pattern_cancels_many_jobs_with_one_request(daemon, monkeypatch, knows_ids):
+    client = client_of(daemon, f"user{int(knows_ids)}", "user")
+    ids = [client.submit_document(gl.batch(["true"], name=f"q{n}", labels=NOWHERE))["id"] for n in range(25)]
+    spared = client.submit_document(gl.batch(["true"], name="other", labels=NOWHERE))["id"]
+    posted, send = [], gl.Client._call
+
+    def call(self, call):
+        if call.method == "POST":
+            posted.append(call.path)
+        if call.path == "/v1/cancel" and not knows_ids:
+            assert "owner" not in call.body  # or such a daemon might cancel all jobs of that owner
+            raise gl.InvalidRequest("jobs: unknown field", hint="remove it")
+        return send(self, call)
+
+    monkeypatch.setattr(gl.Client, "_call", call)
+    cancelled, failed = _cancel_given(client, ["q*"], force=False)
+    assert ([(each["id"], each["state"]) for each in cancelled], failed) == (
+        [(id, "cancelled") for id in ids[::-1]],
+        [],
+    )
+    assert len(posted) == (1 if knows_ids else 26)
+    assert daemon.job(spared)["state"] == "waiting"
+
+
+def test_a_list_of_ids_with_another_users_job_cancels_nothing(daemon):
+    request = gl.batch(["true"], labels=NOWHERE)
+    user = client_of(daemon, "kim", "user")
+    ids = [each.submit_document(request)["id"] for each in (user, client_of(daemon, "lee", "user"))]
+    with pytest.raises(gl.PermissionDenied):
+        request_json(user, "POST", "/v1/cancel", {"jobs": ids})
+    for body in ({}, {"jobs": ids[:1], "owner": "kim"}):
+        with pytest.raises(gl.InvalidRequest, match="either owner or jobs"):
+            request_json(user, "POST", "/v1/cancel", body)
+    assert [daemon.job(id)["state"] for id in ids] == ["waiting", "waiting"]
+
+
+def test_the_answer_for_a_list_of_ids_names_the_users_of_a_service(daemon):
+    service = daemon.submit(["sleep", "300"], name="store", labels=NOWHERE)
+    daemon.wait_replica(daemon.batch(["sleep", "300"], name="reader", uses=["store"]), lambda each: each["node"])
+    [cancelled] = daemon.call("POST", "/v1/cancel", {"jobs": [service, "j-forgotten"]})["jobs"]
+    assert cancelled["used_by"] == ["reader"]
