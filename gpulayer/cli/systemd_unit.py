@@ -67,7 +67,7 @@ def unit_text(arguments: Sequence[str], environment: Mapping[str, str], *, is_us
 
 def option_in(unit: str, option: str) -> str | None:
     """Return the value that a unit gives to an option of `gpulayer up`. Raises ValueError."""
-    commands = re.findall(r"^\s*ExecStart\s*=(.*)", unit.replace("\\\n", " "), re.MULTILINE)
+    commands = re.findall(r"^[ \t]*ExecStart\s*=(.*)", unit.replace("\\\n", " "), re.MULTILINE)
     words = iter(shlex.split(commands[-1]) if commands else ())
     for word in words:
         name, _, value = word.partition("=")

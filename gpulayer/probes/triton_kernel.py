@@ -24,7 +24,7 @@ KNOWN_ERRORS = (
     r"Triton only support CUDA",
     r"Value 'sm_\w+' is not defined for option 'gpu-name'",
     r"PTX version \S+ does not support target",
-    r"Triton Error \[CUDA\]: .*(kernel image is invalid|no kernel image is available|unsupported toolchain)",
+    r"Triton Error \[CUDA\]: .{0,200}(kernel image is invalid|no kernel image is available|unsupported toolchain)",
 )
 
 

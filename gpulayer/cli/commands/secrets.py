@@ -80,7 +80,7 @@ def _read_value(name: str, file: str | None) -> str:
 def _remark(name: str, value: str) -> str:
     """Describe what is probably not meant to be part of the value, without quoting it."""
     # Base64 also has "=", but only at its end.
-    if re.search(rf"(?m)^\s*(?:export\s+)?(?:{re.escape(name)}\s*=|[A-Za-z_]\w*[ \t]*=[ \t]*[^=\s])", value):
+    if re.search(rf"(?m)^[ \t]*(?:export\s+)?(?:{re.escape(name)}\s*=|[A-Za-z_]\w*[ \t]*=[ \t]*[^=\s])", value):
         return 'the value looks like an env file (NAME=VALUE), but a job should probably get only the part after "="'
     if "\n" in value:
         return f"the value has {len(value.splitlines())} lines"

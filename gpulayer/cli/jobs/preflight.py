@@ -40,7 +40,7 @@ _SCRIPT_BYTES_MAX = 256 * 1024
 # $NAME and ${NAME} of a shell, and os.environ["NAME"], os.environ.get("NAME") and os.getenv("NAME") of Python.
 _VARIABLE_READ = r"""(?:\$\{?|(?:environ\[|environ\.get\(|getenv\()\s*["'])(\w+)"""
 STATEFUL_CONTAINER = "--stateful keeps the sandbox and the volumes; all else that the container writes goes at its stop"
-_NOTEBOOK = re.compile(r"\bjupyter[ -](lab|notebook|server)\b|jupyter/.*notebook|\bmarimo edit\b|\bcode-server\b")
+_NOTEBOOK = re.compile(r"\bjupyter[ -](lab|notebook|server)\b|jupyter/.{0,200}notebook|\bmarimo edit\b|\bcode-server\b")
 _SET_BY_NODES = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "TZ", "TMPDIR", "LD_LIBRARY_PATH", "PWD", "TERM")
 
 

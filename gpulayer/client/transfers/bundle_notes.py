@@ -15,13 +15,11 @@ from urllib.parse import unquote, urlsplit
 from gpulayer.model.trees.bundle import BundleEntry
 
 NAMED_MAX = 8
-_TOOLS_OWN = re.compile(
-    r"(.*/)?(__pycache__|\.\w+_cache|\.idea|\.vscode|\.ipynb_checkpoints|.*\.egg-info|.*\.pyc)(/.*)?"
-)
+_TOOLS_OWN = re.compile(r"((^|/)(__pycache__|\.\w+_cache|\.idea|\.vscode|\.ipynb_checkpoints)|\.egg-info|\.pyc)(/|$)")
 
 
 def ignored_note(paths: Sequence[str]) -> str:
-    if not (missed := [each for each in paths if not _TOOLS_OWN.fullmatch(each)]):
+    if not (missed := [each for each in paths if not _TOOLS_OWN.search(each)]):
         return ""
     hint = "; --env-file .env or --secret passes variables" if ".env" in missed else ""
     return f"not shipped, because Git ignores them: {_listed(missed)}{hint}"

@@ -17,7 +17,7 @@ LAYERS_MAX = 1000
 _ESCAPE = r"\x1b\[[0-9;?]*[A-Za-z]"
 # `Copying blob e2c54f4ec6c1 [===>---] 16.5MiB / 151.1MiB` and `e2c54f4ec6c1: Downloading [==>  ]  17.3MB/158.4MB`.
 _LAYER = r"(?:Copying blob (?:sha256:)?([0-9a-f]{12})[0-9a-f]*|([0-9a-f]{12}):)\s*(.*)"
-_SIZES = r"([0-9]+(?:\.[0-9]+)?) ?([kKMGT]?)(i?)[bB] ?/ ?[0-9]"
+_SIZES = r"(?<![0-9])([0-9]+(?:\.[0-9]+)?) ?([kKMGT]?)(i?)[bB] ?/ ?[0-9]"
 _COMPLETE = ("done", "skipped", "Pull complete", "Already exists")
 # The registry has answered, or does not exist. Waiting is unlikely to help.
 _UNAVAILABLE = (

@@ -270,7 +270,7 @@ class _Parser:
     def _for(self) -> Node:
         self._match(_BLANKS)
         if self._sees("((") and (arithmetic := self._arithmetic()):
-            name = re.search(r"\w*(?=\s*=)|", arithmetic.source.lstrip())
+            name = re.match(r"\w*(?=\s*=)|", arithmetic.source.lstrip())
             variable = name[0] if name else ""
             values = [Word([arithmetic])]
         else:

@@ -61,7 +61,7 @@ _ERROR = re.compile(
     r"|: fatal error: |^(?:nvcc|ptxas\S*) fatal|^LLVM ERROR: "  # compilers
     r"|error while loading shared libraries"
     r"|^CUDA error|^ERROR: Unexpected bus error"
-    r"|terminated with exception|Assertion `.*` failed|died unexpectedly|^Duplicate GPU"
+    r"|terminated with exception|Assertion `.{0,600}` failed|died unexpectedly|^Duplicate GPU"
     r"|exitcode ?: -[679]\b|exitcode ?: -11\b"  # torchrun, about a rank that a signal has ended
 )
 # Without any of the above, the last lines with these words are the best guess.

@@ -26,7 +26,7 @@ VARIABLES = (
     ),
     *("MAMBARC", "MAMBA_ROOT_PREFIX", "MAMBA_CHANNEL_ALIAS"),
 )
-_URL = re.compile(r"(https?|file)://(?:[^\s'\"]*@)?([^\s/'\"?)]*)[^\s'\")]*")
+_URL = re.compile(r"(https?|file)://(?:(?:(?!://)[^\s'\"])*@)?([^\s/'\"?)]*)[^\s'\")]*")
 
 
 class CondaSettings(NamedTuple):

@@ -12,7 +12,7 @@ from gpulayer.model.errors import InvalidRequest
 
 PART = re.compile(r"-\d{5}-of-(\d{5})")
 _QUANTIZATION = re.compile(
-    r"(?:^|[-_./])((?:UD-)?(?:I?Q\d|TQ\d|MXFP4|NVFP4|B?F16|F32)(?:_[A-Z0-9]+)*)(?=[-./])", re.IGNORECASE
+    r"(?:^|[-_./])((?:UD-)?(?:I?Q\d|TQ\d|MXFP4|NVFP4|B?F16|F32)(?:_[A-Z0-9]+){0,16})(?=[-./])", re.IGNORECASE
 )
 _USUAL_QUANTIZATIONS = ("Q4_K_M", "Q4_K_S", "Q4_0", "MXFP4", "Q5_K_M", "Q8_0", "F16", "BF16")
 # Quantization harms an image encoder more than it saves, and not every GPU computes in BF16.

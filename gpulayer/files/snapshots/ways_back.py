@@ -15,7 +15,7 @@ from gpulayer.files.snapshots.manifest import Manifest
 from gpulayer.model.jobs.run.code import is_source
 
 _READ_BYTES_MAX = 256 * 1024
-_REPLACES_PYTHONPATH = re.compile(r"\bunset PYTHONPATH\b|\bPYTHONPATH=(?!\S*\$\{?PYTHONPATH)")
+_REPLACES_PYTHONPATH = re.compile(r"\bunset PYTHONPATH\b|\bPYTHONPATH=(?!(?:(?!PYTHONPATH=)\S)*\$\{?PYTHONPATH)")
 _PATH_IN_PROJECT = r"""(/[^\s'":;&|<>()]*)?(?![^\s'":;&|<>()])"""
 
 

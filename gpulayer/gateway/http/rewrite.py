@@ -21,7 +21,7 @@ WEBSOCKET_HEADERS = b"Connection: Upgrade\r\nUpgrade: websocket\r\n"
 _PHRASES = {int(status): status.phrase.encode() for status in HTTPStatus}
 _REQUEST = b"%b %b HTTP/1.1\r\nHost: %b\r\n%bX-Forwarded-For: %b\r\nX-Forwarded-Host: %b\r\nX-Forwarded-Proto: %b\r\n"
 # Servers believe these headers, because they expect them from a proxy. CGI and WSGI read an underscore as a dash.
-_OF_PROXIES = rb"x-forwarded-[^:]*|x-real-ip|(?:x|true)-client-ip|cf-connecting-ip|x-(?:original|rewrite)-url"
+_OF_PROXIES = rb"x-forwarded-[^:\n]*|x-real-ip|(?:x|true)-client-ip|cf-connecting-ip|x-(?:original|rewrite)-url"
 _LINE_OF_PROXY = re.compile(rb"(?im)^(?:%b):.*\n" % _OF_PROXIES.replace(b"-", b"[-_]"))
 
 

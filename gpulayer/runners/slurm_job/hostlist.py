@@ -12,7 +12,7 @@ NAMES_MAX = 65536
 def expand(text: str) -> list[str]:
     """Return the names in a list such as `gpu[01-03,7],login`. Raises CommandError."""
     names: list[str] = []
-    for pattern in re.findall(r"(?:\[[^\]]*\]|[^,\s])+", text):
+    for pattern in re.findall(r"(?:\[[^\[\]]*\]|[^,\s])+", text):
         names += _names_of(pattern, NAMES_MAX - len(names))
     return names
 
@@ -20,7 +20,7 @@ def expand(text: str) -> list[str]:
 def _names_of(pattern: str, count_max: int) -> list[str]:
     names = [""]
     # Literal text and the contents of brackets alternate.
-    for place, part in enumerate(re.split(r"\[([^\]]*)\]", pattern)):
+    for place, part in enumerate(re.split(r"\[([^\[\]]*)\]", pattern)):
         if "[" in part or "]" in part:
             raise CommandError(f"{pattern!r:.80} is not a list of hosts")
         endings = _numbers(part, pattern) if place % 2 else [part]

@@ -18,7 +18,7 @@ def scancel(arguments: list[str], request: Request = daemon.request) -> int:
     options = _options(arguments)
     if not set(options.clusters) <= {"all", "gpulayer"}:  # the number of another cluster's job may exist here too
         raise CommandError("--clusters must be all or gpulayer; nothing was cancelled")
-    ids = [each for text in options.ids for each in re.findall(r"(?:\[[^]]*\]|[^,])+", text)]
+    ids = [each for text in options.ids for each in re.findall(r"(?:\[[^\[\]]*\]|[^,])+", text)]
     records = _candidates(request, options, ids)
     chosen = [each for each in matching(records, options.name, options.state) if each.is_live]
     name = "KILL" if options.signal is None else _signal_name(options.signal)

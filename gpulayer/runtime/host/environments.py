@@ -56,7 +56,7 @@ def check_shared_memory(uid: int, root: Path = Path("/")) -> Iterator[Finding]:
     directories = (root / "usr/lib/systemd/logind.conf.d", root / "etc/systemd/logind.conf.d")
     drop_ins = sorted((path for each in directories for path in each.glob("*.conf")), key=lambda path: path.name)
     text = "\n".join(map(_text, (root / "etc/systemd/logind.conf", *drop_ins)))
-    setting = ["yes", *re.findall(r"^\s*RemoveIPC\s*=\s*(\w+)", text, re.MULTILINE)][-1]
+    setting = ["yes", *re.findall(r"^[ \t]*RemoveIPC\s*=\s*(\w+)", text, re.MULTILINE)][-1]
     if uid < REGULAR_UID_MIN or not (root / "run/systemd/users").is_dir() or setting.lower() in _FALSE:
         return
     with suppress(KeyError):

@@ -198,5 +198,5 @@ def _ids_of(groups: frozenset[str]) -> set[int]:
 
 def _first_regular(setting: str) -> int:
     """Return UID_MIN or GID_MIN of login.defs(5)."""
-    found = re.search(rf"(?m)^\s*{setting}\s+([0-9]{{1,10}})\s*$".encode(), tree.read("/etc/login.defs"))
+    found = re.search(rf"(?m)^[ \t]*{setting}\s+([0-9]{{1,10}})\s*$".encode(), tree.read("/etc/login.defs"))
     return int(found[1]) if found else FIRST_REGULAR_ID

@@ -66,7 +66,7 @@ def _raise_if_limited(response: Any) -> None:
     text = headers.get("X-Error-Message", "too many requests")
     # Every response has a header such as `RateLimit: "api";r=0;t=55`. It is the cause only if no request remains.
     if spent := re.search(r'"(\w+)"\s*;\s*r\s*=\s*0\s*;\s*t\s*=\s*(\d{1,9})', headers.get("RateLimit", "")):
-        policy = re.search(r"q\s*=\s*(\d+).*?w\s*=\s*(\d+)", headers.get("RateLimit-Policy", ""))
+        policy = re.search(r"q\s*=\s*(\d{1,18}).{0,100}?w\s*=\s*(\d+)", headers.get("RateLimit-Policy", ""))
         allowed = f" of {policy[1]} requests in {policy[2]}s" if policy else ""
         text = f"its {spent[1]!r} limit{allowed} is reached"
         seconds = int(spent[2])

@@ -158,4 +158,4 @@ def _originals(release: Release) -> str:
 
 def _shown(url: str) -> str:
     """Return a URL without its user name and password."""
-    return re.sub("[^/]*@", "", url)
+    return re.sub("(?<![^/])[^/]*@", "", url)

@@ -12,7 +12,8 @@ _CREDENTIAL_NAME = (
     r"|(^|_)(PAT|AUTH|AUTHORIZATION|COOKIES?|DSN|JWT|SAS)(_|\d|$)"
 )
 _CREDENTIAL_VALUE = (
-    r"://[^/@\s]*:(?!\d+/)\S*@|https?://[^/@\s]+@|PRIVATE KEY-----|\bBearer \S"
+    r"://(?>[^/@\s]*?:(?!\d+/))(?:(?!://)[^@\s])*+@"  # user:password@, sought only up to the next URL
+    r"|https?://[^/@\s]+@|PRIVATE KEY-----|\bBearer \S"
     r"|(?i:(token|password|passwd|pwd|secret|key|sig|signature)\"?\s*(=|\":|: )\s*\S)"
     r"|\b(hf_|sk-|gh[pousr]_|github_pat_|glpat-|xox[abp]-|AKIA|eyJ)[\w-]{16}"
 )

@@ -24,7 +24,7 @@ _OF_THIS_SHELL = (
     r"|TMUX\w*|LS_COLORS|PS[1-4]|PROMPT_COMMAND|TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
 )
 # For a variable that nothing suggests the job needs, a weaker suspicion is enough.
-_MAY_BE_SECRET = r"(?i)(\w*_)?(KEY|TOKEN|SECRETS?|PASS|PWD|PAT|AUTH\w*|CRED\w*|COOKIE|SESSION|WEBHOOK|DSN)(_\w*)?"
+_MAY_BE_SECRET = r"(?i)(^|_)((KEY|TOKEN|SECRETS?|PASS|PWD|PAT|COOKIE|SESSION|WEBHOOK|DSN)(_|$)|AUTH|CRED)"
 
 
 class _Groups(NamedTuple):
@@ -110,7 +110,7 @@ def _may_hold_credential(name: str, value: str, *, is_likely_read: bool) -> bool
     has_url_with_login = re.search(r"://[^/\s]*@", value) is not None
     if looks_secret(name) or has_url_with_login:
         return True
-    return not is_likely_read and re.fullmatch(_MAY_BE_SECRET, name) is not None
+    return not is_likely_read and re.search(_MAY_BE_SECRET, name) is not None
 
 
 def _is_of_the_laptop(name: str, value: str, *, is_used: bool) -> bool:

@@ -38,7 +38,7 @@ _INSTALLING = re.compile(
     r"|uv (sync|venv)|poetry install|python[0-9.]* setup.py (install|develop)|(hf|huggingface-cli) download) "
 )
 # The runner gives each node its own NODE_RANK, and the others only name a file that nodes can do without or share.
-_INDIFFERENT_TO_RANK = re.compile(r"NODE_RANK|\w*(LOG|ERROR|CACHE|DEBUG)\w*")
+_INDIFFERENT_TO_RANK = re.compile(r"^NODE_RANK$|LOG|ERROR|CACHE|DEBUG")
 _SHARED_PORT = re.compile(r"(?i)(master|main|head|rdzv|dist|coordinator)\w*port|port|rdzv\w*")
 
 
@@ -252,7 +252,7 @@ def _is_incidental(calls: Sequence[Call], place: int, last_step: int) -> bool:
 def _passes_on_rank(call: Call) -> bool:
     if call.program in _WITHOUT_EFFECT:  # a rank that is only printed, or only assigned so far, changes nothing
         return False
-    exported = [value for name, value in call.assigned.items() if not _INDIFFERENT_TO_RANK.fullmatch(name)]
+    exported = [value for name, value in call.assigned.items() if not _INDIFFERENT_TO_RANK.search(name)]
     text = " ".join((*call.words, *exported, call.input))
     if re.search(r"--rdzv[_-]backend[= ]+c10d", text):  # with this rendezvous, torchrun assigns the ranks itself
         text = re.sub(rf"--(node|machine)[_-]rank[= ]+{RANK}", "", text)
