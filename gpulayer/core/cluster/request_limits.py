@@ -7,7 +7,7 @@ restart meets them, and neither does a request that adds nothing, such as a canc
 from __future__ import annotations
 
 from gpulayer.core.cluster.applied import Rejected
-from gpulayer.core.cluster.commands import Command, SubmitJob
+from gpulayer.core.cluster.commands import Command, EndRollout, SubmitJob, UpdateJob
 from gpulayer.model.jobs.spec_bytes import LIVE_BYTES_MAX, OWNER_BYTES_MAX
 from gpulayer.model.shared_map import differences
 from gpulayer.model.state.cluster import ClusterState
@@ -17,6 +17,8 @@ _FEWER_BYTES = "put large values into a file, or submit many tasks as one array"
 
 
 def obstacle_to_request(before: ClusterState, command: Command, after: ClusterState) -> Rejected | None:
+    if isinstance(command, EndRollout) or (isinstance(command, UpdateJob) and command.back_to):
+        return None  # a rollback must work on a full cluster, and a service retains only a few revisions
     is_rerun = isinstance(command, SubmitJob) and command.rerun_of is not None
     return _over_budget(before, after) or (None if is_rerun else _looks_like_option(before, after))
 

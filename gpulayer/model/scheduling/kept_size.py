@@ -20,12 +20,14 @@ class KeptSize(Struct, frozen=True):
 
     @classmethod
     def needed_by(cls, needs: Requirements) -> KeptSize:
-        return cls(1, needs.gpus_milli, needs.cpus_milli, needs.memory_mib, needs.disk_mib)
+        memory_mib = max(needs.memory_mib, needs.counted_limit_mib or 0)
+        return cls(1, needs.gpus_milli, needs.cpus_milli, memory_mib, needs.disk_mib)
 
     @classmethod
     def held_by(cls, instance: Assignment) -> KeptSize:
         gpus_milli = sum(share.milli for share in instance.devices)
-        return cls(1, gpus_milli, instance.cpus_milli, instance.memory_mib, instance.disk_mib)
+        memory_mib = max(instance.memory_mib, instance.counted_limit_mib or 0)
+        return cls(1, gpus_milli, instance.cpus_milli, memory_mib, instance.disk_mib)
 
     def __add__(self, other: KeptSize) -> KeptSize:
         return KeptSize(*map(add, astuple(self), astuple(other), strict=True))

@@ -203,3 +203,20 @@ def test_a_guest_waits_rather_than_share_a_members_gpu(order):
         lab.settle()
     assert lab.held == {"ann": 0.5}
     assert "a guest and a member never share a GPU" in lab.reason("bob").text
+
+
+def test_a_service_that_was_preemptible_at_the_change_keeps_nothing():
+    lab = given_away(service("web", gpus=1, preemptible=True))
+    job = lab.job("j-web")
+    result = lab.do(cmd.UpdateJob(job=job.id, spec=replace(job.spec, preemptible=False), revision=1)).result
+    assert "must stay preemptible" in result.message
+
+
+def test_a_stateful_service_that_has_outgrown_its_host_is_told_the_way_back():
+    lab = given_away(service("nb", gpus=1, stateful=True))
+    update(lab, "nb", gpus=2)
+    lab.do(cmd.ParkJob(job="j-nb"))
+    lab.release_stopped()
+    lab.do(cmd.ScaleJob(job="j-nb", replicas=1))
+    lab.settle()
+    assert "gpulayer job rollback nb" in lab.reason("nb").hint

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
 from tests.core.cluster.states import GIB, admit, batch, gpu, service
+from tests.core.placement.shared_cluster import run_leader
 from tests.core.placement.team_lab import Lab
 
 
@@ -58,3 +59,14 @@ def test_without_the_policy_no_limit_counts(lab):
     lab.state = replace(lab.state, policy=replace(lab.state.policy, limits_memory=False))
     lab.start("ann", batch("a", gpus=1, memory_limit_mib=1024 * GIB), batch("b", gpus=1, memory_mib=60 * GIB))
     assert len(lab.of("ann")) == 2
+
+
+def test_earlier_work_gets_no_more_memory_through_its_limit(lab):
+    lab.give()
+    lab.start("bob", service("small", gpus=0, memory_limit_mib=100))
+    lab.give("n1")
+    lab.do(cmd.UpdateJob(job="j-small", spec=service("small", gpus=0, memory_limit_mib=60 * GIB), revision=1))
+    for _ in run_leader(lab, 40):
+        pass
+    lab.start("ann", batch("train", gpus=1))
+    assert lab.where("train") == ["n1"]

@@ -52,7 +52,7 @@ def _with_sizes(before: ClusterState, after: ClusterState, job: Job) -> Job:
     if not (job.kept_hosts or job.kept_sizes):
         return job
     held: dict[str, KeptSize] = {}
-    for node, size in _holdings(job):
+    for node, size in () if job.spec.preemptible else _holdings(job):
         if node in after.nodes:
             host = after.nodes[node].name
             held[host] = held.get(host, NOTHING) + size

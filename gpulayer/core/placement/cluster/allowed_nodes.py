@@ -96,8 +96,14 @@ def refusal_by_options(state: ClusterState, spec: JobSpec, owner: str, node: Nod
     if _has_fixed_size(state, spec, owner) and len(gpus_of(node)) * MILLI > spec.requirements.gpus_milli:
         return TooManyGpus(node=node.name, all=len(gpus_of(node)), requested_milli=spec.requirements.gpus_milli)
     if not spec.preemptible and _would_be_guest(state, spec, owner, node.name):
-        return OwnedByTeam(node=node.name, team=team_of_host(state, node.name))
+        outgrown_by = spec.name if node.name in _hosts_with_kept_size(state, spec, owner) else ""
+        return OwnedByTeam(node=node.name, team=team_of_host(state, node.name), outgrown_by=outgrown_by)
     return None
+
+
+def _hosts_with_kept_size(state: ClusterState, spec: JobSpec, owner: str) -> list[str]:
+    services = state.live_jobs_named(spec.name) if spec.kind == "service" else ()
+    return [host for each in services if each.owner == owner for host in each.kept_sizes]
 
 
 def _would_be_guest(state: ClusterState, spec: JobSpec, owner: str, host: str) -> bool:
@@ -125,6 +131,7 @@ def restriction_of(state: ClusterState, spec: JobSpec, owner: str) -> Hashable:
     parts += (_works_in_new_sandbox(spec) and _FULL_DISKS.exist_in(state),)
     if foreign := [host for host in state.team_hosts if _would_be_guest(state, spec, owner, host)]:
         parts += (spec.preemptible, *((host, team_of_host(state, host)) for host in foreign))
+        parts += (bool(_hosts_with_kept_size(state, spec, owner)) and spec.name,)  # its refusals name it
     return parts if any(parts) else None
 
 

@@ -121,6 +121,8 @@ class OwnedByTeam(Struct, frozen=True, kw_only=True):
     """With --preemptible, the job could run here."""
     idle_milli: int | None = None
     """If it could then start at once: the node's idle GPUs, or 0 for a job without GPUs."""
+    outgrown_by: str = ""
+    """The name of the service, if it keeps a smaller size here."""
 
 
 class TooManyGpus(Struct, frozen=True, kw_only=True):

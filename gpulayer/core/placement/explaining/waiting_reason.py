@@ -122,9 +122,14 @@ def _hint_to_borrow(refusals: Sequence[OwnedByTeam]) -> str:
 def team_hint(refusals: Sequence[OwnedByTeam]) -> str:
     """Return the advice for a job that only other teams' hosts would suit."""
     joining = f"ask an administrator to add its owner to the team {_teams(refusals, 'or')}"
+    hint = f"{joining}, because a stateful service cannot borrow a host"
     if any(each.may_borrow for each in refusals):
-        return f"add --preemptible to run there whenever the team leaves room, or {joining}"
-    return f"{joining}, because a stateful service cannot borrow a host"
+        hint = f"add --preemptible to run there whenever the team leaves room, or {joining}"
+    if name := next((each.outgrown_by for each in refusals if each.outgrown_by), ""):
+        return (
+            f"it keeps only its earlier size there, to which `gpulayer job rollback {name}` returns; otherwise {hint}"
+        )
+    return hint
 
 
 def _teams(refusals: Sequence[OwnedByTeam], conjunction: str) -> str:
