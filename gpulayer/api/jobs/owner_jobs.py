@@ -1,4 +1,4 @@
-"""Cancel all live jobs of an owner, or a list of jobs."""
+"""Cancel all live jobs of an owner, or some of them."""
 
 from typing import Annotated
 
@@ -15,7 +15,6 @@ from gpulayer.core.root_jobs import check_not_root
 from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.state.cluster import Job
 from gpulayer.wire.api.description import Owner
-from gpulayer.wire.api.fields import invalid
 from gpulayer.wire.api.responses.job_actions import CancelledJobsJson, CancelledJson
 from gpulayer.wire.api.schema import doc
 
@@ -25,10 +24,10 @@ JOBS_PER_ENTRY = 250
 
 
 class CancelJobsBody(Struct, frozen=True):
-    owner: Owner | None = None
+    owner: Owner
     jobs: Annotated[
         Annotated[tuple[str, ...], Meta(min_length=1, max_length=JOBS_PER_REQUEST)] | None,
-        doc("The ids of the jobs, instead of `owner`. An unknown or ended job is skipped."),
+        doc("Cancel only those of the owner's live jobs that have these ids."),
     ] = None
     force: Annotated[bool, doc("Kill the processes at once, also of jobs that are already stopping.")] = False
     cursor: Annotated[
@@ -42,14 +41,12 @@ async def cancel_jobs(request: Request, body: CancelJobsBody) -> CancelledJobsJs
 
     A user can cancel only their own. Schedules are not paused.
     """
-    if (body.owner is None) == (body.jobs is None):
-        raise invalid("owner", "give either owner or jobs", 'send a body such as {"owner": "alice"}')
     node = node_of(request)
     caller = caller_of_request(request)
     state = node.cluster.state
     before = None if body.cursor is None else int(body.cursor)
     listed = set(body.jobs or ())
-    meant = (job for job in state.jobs.values() if job.owner == body.owner or job.id in listed)
+    meant = (job for job in state.jobs.values() if job.owner == body.owner and (job.id in listed or not listed))
     jobs = [job for job in meant if job.outcome is None and (before is None or job.submitted_at_index < before)]
     if body.owner == caller.name:
         jobs = list(filter(caller.owns, jobs))

@@ -15,6 +15,8 @@ import re
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from itertools import batched
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.access.classes import existing_owners
@@ -402,18 +404,17 @@ def _cancel_together(
     client: Client, handles: Sequence[Job], *, force: bool
 ) -> tuple[list[CancelledJson], list[GpulayerError]]:
     """Cancel jobs with one request for each thousand."""
-    if len(handles) <= _JOBS_NAMED_MAX:
-        return _cancel_each(client, handles, force=force)
     cancelled: list[CancelledJson] = []
-    for start in range(0, len(handles), _JOBS_PER_REQUEST):
-        ids = [each.id for each in handles[start : start + _JOBS_PER_REQUEST]]
-        try:
-            cancelled += request_json(client, "POST", "/v1/cancel", {"jobs": ids, "force": force})["jobs"]
-        except GpulayerError:
-            # The daemon is of the previous release, or refuses some of these jobs. Each then gets its own answer.
-            more, failed = _cancel_each(client, handles[start:], force=force)
-            return cancelled + more, failed
-    return cancelled, []
+    if len(handles) > _JOBS_NAMED_MAX:
+        # The previous release refuses `jobs`, and a user may be refused some of them. The rest then go one by one.
+        with suppress(GpulayerError):
+            owner = client.whoami()["name"]
+            for part in batched(handles, _JOBS_PER_REQUEST, strict=False):
+                body = {"owner": owner, "jobs": [each.id for each in part], "force": force}
+                cancelled += request_json(client, "POST", "/v1/cancel", body)["jobs"]
+    done = {each["id"] for each in cancelled}
+    more, failed = _cancel_each(client, [each for each in handles if each.id not in done], force=force)
+    return cancelled + more, failed
 
 
 def _cancel_each(

@@ -92,8 +92,7 @@ def test_a_pattern_cancels_many_jobs_with_one_request(daemon, monkeypatch, knows
         if call.method == "POST":
             posted.append(call.path)
         if call.path == "/v1/cancel" and not knows_ids:
-            assert "owner" not in call.body  # or such a daemon might cancel all jobs of that owner
-            raise gl.InvalidRequest("jobs: unknown field", hint="remove it")
+            raise gl.InvalidRequest('unknown key "jobs"', hint="remove it")
         return send(self, call)
 
     monkeypatch.setattr(gl.Client, "_call", call)
@@ -106,20 +105,20 @@ def test_a_pattern_cancels_many_jobs_with_one_request(daemon, monkeypatch, knows
     assert daemon.job(spared)["state"] == "waiting"
 
 
-def test_a_list_of_ids_with_another_users_job_cancels_nothing(daemon):
+def test_a_list_of_ids_spares_all_other_jobs_and_owners(daemon):
     request = gl.batch(["true"], labels=NOWHERE)
     user = client_of(daemon, "kim", "user")
     ids = [each.submit_document(request)["id"] for each in (user, client_of(daemon, "lee", "user"))]
     with pytest.raises(gl.PermissionDenied):
-        request_json(user, "POST", "/v1/cancel", {"jobs": ids})
-    for body in ({}, {"jobs": ids[:1], "owner": "kim"}):
-        with pytest.raises(gl.InvalidRequest, match="either owner or jobs"):
-            request_json(user, "POST", "/v1/cancel", body)
+        request_json(user, "POST", "/v1/cancel", {"owner": "lee", "jobs": ids})
+    with pytest.raises(gl.InvalidRequest):
+        request_json(user, "POST", "/v1/cancel", {"owner": "kim", "jobs": []})
+    assert request_json(user, "POST", "/v1/cancel", {"owner": "kim", "jobs": ids[1:]})["jobs"] == []
     assert [daemon.job(id)["state"] for id in ids] == ["waiting", "waiting"]
 
 
 def test_the_answer_for_a_list_of_ids_names_the_users_of_a_service(daemon):
     service = daemon.submit(["sleep", "300"], name="store", labels=NOWHERE)
     daemon.wait_replica(daemon.batch(["sleep", "300"], name="reader", uses=["store"]), lambda each: each["node"])
-    [cancelled] = daemon.call("POST", "/v1/cancel", {"jobs": [service, "j-forgotten"]})["jobs"]
+    [cancelled] = daemon.call("POST", "/v1/cancel", {"owner": daemon.job(service)["owner"], "jobs": [service]})["jobs"]
     assert cancelled["used_by"] == ["reader"]
