@@ -53,12 +53,12 @@ def test_a_trainers_state_of_a_million_lists_is_not_parsed(tmp_path, monkeypatch
     assert training_checkpoints._state_of(tmp_path) == {}
 
 
-@pytest.mark.parametrize("depth", [6, 25], ids=["above our limit", "above the kernel's"])
-def test_weights_in_deeply_nested_directories_are_refused(tmp_path, monkeypatch, depth):
+@pytest.mark.parametrize(("depth", "problem"), [(6, "a path of more than 1,024 bytes"), (25, "File name too long")])
+def test_weights_in_deeply_nested_directories_are_refused(tmp_path, monkeypatch, depth, problem):
     monkeypatch.chdir(tmp_path)
     for _ in range(depth):
         os.mkdir("d" * 200)
         os.chdir("d" * 200)
     open("model.bin", "x").close()
-    with pytest.raises(InvalidRequest, match="has a path of more than 1,024 bytes"):
+    with pytest.raises(InvalidRequest, match=problem):
         sizes_in(parse_reference(reference_of(str(tmp_path))))

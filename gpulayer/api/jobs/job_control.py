@@ -77,14 +77,9 @@ async def cancel(request: Request, body: CancelBody) -> CancelledJson:
     now = node.cluster.state.jobs.get(job.id, job)
     state = view_of(request).view(now).state if now.outcome is None else now.outcome.result
     cancelled: CancelledJson = {"id": job.id, "name": job.name, "state": state}
-    return with_kept_days(node.cluster.state, now, with_users(node.cluster.state, job, cancelled))
-
-
-def with_users(state: ClusterState, job: Job, cancelled: CancelledJson) -> CancelledJson:
-    """Add the live jobs that use a cancelled service. `job` is as it was before the cancel."""
-    if users := users_of_service(state, job):
-        return {**cancelled, "used_by": [user.name for user in users]}
-    return cancelled
+    if users := users_of_service(node.cluster.state, job):
+        cancelled["used_by"] = [user.name for user in users]
+    return with_kept_days(node.cluster.state, now, cancelled)
 
 
 def with_kept_days(state: ClusterState, job: Job, cancelled: CancelledJson) -> CancelledJson:

@@ -9,9 +9,10 @@ from starlette.requests import Request
 from gpulayer.api.http.access import not_own
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
-from gpulayer.api.jobs.job_control import with_kept_days, with_users
+from gpulayer.api.jobs.job_control import with_kept_days
 from gpulayer.core.cluster.commands import StopJobs
 from gpulayer.core.root_jobs import check_not_root
+from gpulayer.core.views.used_services import users_of_service
 from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.state.cluster import Job
 from gpulayer.wire.api.description import Owner
@@ -66,7 +67,8 @@ async def cancel_jobs(request: Request, body: CancelJobsBody) -> CancelledJobsJs
     for job in (each for each in page if each.id in after.jobs):  # a job may have been pruned meanwhile
         document = with_kept_days(after, after.jobs[job.id], _document(after.jobs[job.id]))
         if listed and job.spec.kind == "service":
-            document = with_users(after, job, document)
+            if users := users_of_service(after, job):
+                document["used_by"] = [user.name for user in users]
             await trio.lowlevel.checkpoint()  # that has searched all live jobs
         documents.append(document)
     remaining = len(jobs) - len(page)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import glob
 import os
 import stat
@@ -15,14 +14,7 @@ from urllib.parse import quote, unquote
 from gpulayer.files.transfers.held_files import STAGING_PREFIX
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.trees.job_paths import has_short_form
-from gpulayer.model.trees.weights import (
-    PACKED_FILES_MAX,
-    File,
-    Reference,
-    check_path_length,
-    parse_reference,
-    validate_files,
-)
+from gpulayer.model.trees.weights import PACKED_FILES_MAX, File, Reference, parse_reference, validate_files
 from gpulayer.system.files import LITTER, is_link, with_slashes
 
 # Their contents are no part of a model or a data set, and .git would double its size.
@@ -163,8 +155,6 @@ def readable() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        if error.errno == errno.ENAMETOOLONG:
-            check_path_length(str(error.filename), "the directory")
         fix = "restore the file or its link's target" if isinstance(error, FileNotFoundError) else "fix its permissions"
         hint = f"{fix}, or leave it out with #!PATTERN"
         raise InvalidRequest(f"weights: cannot read {error.filename}: {error.strerror}", hint=hint) from error

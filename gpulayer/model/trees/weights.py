@@ -227,12 +227,6 @@ def _refused(what: str, problem: str, hint: str = "leave that file out with #!PA
     return InvalidRequest(f"weights: {what} {problem}", hint=hint, field="weights")
 
 
-def check_path_length(path: str, what: str) -> None:
-    if len(path.encode(errors="replace")) > PATH_BYTES_MAX:
-        hint = "shorten the path, or leave it out with #!PATTERN"
-        raise _refused(what, f"has a path of more than {PATH_BYTES_MAX:,} bytes: {path!r:.200}", hint)
-
-
 def validate_files(files: Collection[File], what: str) -> None:
     """Raise InvalidRequest unless the files are within the limits and stay inside their directory."""
     if not files:
@@ -243,7 +237,8 @@ def validate_files(files: Collection[File], what: str) -> None:
     sizes: dict[str, int] = {}
     for file in files:
         path = file.path
-        check_path_length(path, what)
+        if len(path.encode(errors="replace")) > PATH_BYTES_MAX:
+            raise _refused(what, f"has a path of more than {PATH_BYTES_MAX:,} bytes: {path!r:.200}")
         enclosed = f"/{file.path}/"
         leaves = "//" in enclosed or "/./" in enclosed or "/../" in enclosed
         if leaves or not path.isprintable():
