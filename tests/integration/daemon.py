@@ -67,6 +67,13 @@ class Answered(Exception):
         self.hint: str = body.get("hint", "")
 
 
+def remove_port_filter(data_dir: Path) -> None:
+    """A killed daemon's table would close its ports to the services of later tests."""
+    if table := re.match(rb"add table inet (\w+)", read(str(data_dir / "ports.nft"))):
+        with suppress(FileNotFoundError):
+            subprocess.run(["/usr/sbin/nft", "delete", "table", "inet", table[1]], capture_output=True, check=False)
+
+
 class UnixConnection(http.client.HTTPConnection):
     def __init__(self, path: Path, timeout: float) -> None:
         super().__init__("localhost", timeout=timeout)
@@ -421,7 +428,7 @@ class Daemon:
         wait_for(lambda: not any(map(is_spawner, self._orphaned_spawners)))
         wait_for(lambda: not self.kill_all_on_host(), what=lambda: describe(self.all_on_host()))
         self._remove_cgroups()
-        self._remove_port_filter()
+        remove_port_filter(self.data_dir)
         assert not disordered, disordered
 
     def kill_all_on_host(self) -> set[int]:
@@ -431,12 +438,6 @@ class Daemon:
         for pid in found:
             end_process(pid)
         return found
-
-    def _remove_port_filter(self) -> None:
-        """A killed daemon's table would close its ports to the services of later tests."""
-        if table := re.match(rb"add table inet (\w+)", read(str(self.data_dir / "ports.nft"))):
-            with suppress(FileNotFoundError):
-                subprocess.run(["/usr/sbin/nft", "delete", "table", "inet", table[1]], capture_output=True, check=False)
 
     def _remove_cgroups(self) -> None:
         """A killed daemon leaves its empty cgroups for its next start."""

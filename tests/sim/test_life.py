@@ -25,8 +25,10 @@ TEAM_SITUATIONS = {
     "teams: work started on a host that is own",
     "teams: work started on a host that is common",
     "teams: work started on a host that is borrowed",
+    "teams: earlier work kept its size",
+    "teams: earlier work started as a guest",
 }
-TEAM_SEED = 11
+TEAM_SEED = 8
 
 
 def test_the_five_properties_hold_while_traffic_flows():

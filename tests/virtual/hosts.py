@@ -14,6 +14,7 @@ from gpulayer.node.sd_notify import ServiceNotifier
 from gpulayer.node.worker import downtime
 from gpulayer.runtime.process.shim_link import lock_holders
 from gpulayer.shim import linux, tree
+from tests.integration.daemon import remove_port_filter
 from tests.virtual import edges
 
 CONFIG = """
@@ -83,6 +84,7 @@ class Host:
     async def _run_daemon(self, config):
         edges.HOST.set(self)
         with self._life, ExitStack() as self.at_exit:
+            self.at_exit.callback(remove_port_filter, self.data_dir)
             await startup._main(config, ServiceNotifier({}))
         self._exited.set()
 
