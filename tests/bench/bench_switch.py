@@ -35,6 +35,13 @@ from tests.serving.serve_command import in_background
 CONTEXT, THREADS = 2048, 2
 # Between two switches. A model that has only just answered counts as busy, and does not yield at once.
 PAUSE_SECONDS = 1.5
+# What the model's own template makes of one message.
+CHAT_TEMPLATE = """<|im_start|>system
+You are a helpful AI assistant named SmolLM, trained by Hugging Face<|im_end|>
+<|im_start|>user
+{{ .Prompt }}<|im_end|>
+<|im_start|>assistant
+"""
 IMPORT_SECONDS = 10
 STAND_IN = """
 import glob, os, sys, time
@@ -74,14 +81,17 @@ def headers_with(key):
 
 def first_token(port, model, key=""):
     """Return the seconds until the first token. Raises ConnectionError if the server is not ready."""
-    body = json.dumps({"model": model, "prompt": "The capital of France is", "max_tokens": 1, "stream": True})
+    # A chat's template adds about 30 tokens, which the engine must read first.
+    messages = [{"role": "user", "content": "Hello"}]
+    body = json.dumps({"model": model, "messages": messages, "max_tokens": 1, "stream": True})
     began = time.perf_counter()
     with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=SECONDS_MAX)) as connection:
-        connection.request("POST", "/v1/completions", body, headers_with(key))
+        connection.request("POST", "/v1/chat/completions", body, headers_with(key))
         response = connection.getresponse()
         if response.status != 200:
             raise ConnectionError(response.status, response.read())
-        assert response.readline().startswith(b"data:")
+        events = (json.loads(line[5:]) for line in response if line.startswith(b"data: {"))
+        next(event for event in events if event["choices"][0]["delta"].get("content"))
         seconds = time.perf_counter() - began
         response.read()
     return seconds
@@ -89,14 +99,15 @@ def first_token(port, model, key=""):
 
 def tokens_per_second(port, model, key=""):
     """Return the rate after the first token. Raises ConnectionError if the request is refused."""
-    body = {"model": model, "prompt": "1, 2, 3, 4, 5, 6,", "max_tokens": 128, "temperature": 0, "stream": True}
+    messages = [{"role": "user", "content": "Write a long story about a lighthouse."}]
+    body = {"model": model, "messages": messages, "max_tokens": 128, "temperature": 0, "stream": True}
     with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=SECONDS_MAX)) as connection:
-        connection.request("POST", "/v1/completions", json.dumps(body), headers_with(key))
+        connection.request("POST", "/v1/chat/completions", json.dumps(body), headers_with(key))
         response = connection.getresponse()
         if response.status != 200:
             raise ConnectionError(response.status, response.read())
         events = (json.loads(line[5:]) for line in response if line.startswith(b"data: {"))
-        times = [time.perf_counter() for event in events if event["choices"][0]["text"]]
+        times = [time.perf_counter() for event in events if event["choices"][0]["delta"].get("content")]
     return (len(times) - 1) / (times[-1] - times[0])
 
 
@@ -111,7 +122,7 @@ def two_models(directory):
 def by_ollama(stack, directory, files):
     ollama = stack.enter_context(ollama_in(directory, OLLAMA_MAX_LOADED_MODELS="1"))
     for name, path in files.items():
-        settings = f"PARAMETER num_ctx {CONTEXT}", f"PARAMETER num_thread {THREADS}", 'TEMPLATE "{{ .Prompt }}"'
+        settings = f"PARAMETER num_ctx {CONTEXT}", f"PARAMETER num_thread {THREADS}", f'TEMPLATE """{CHAT_TEMPLATE}"""'
         ollama.create(name, path, *settings)
     return ollama.port
 
