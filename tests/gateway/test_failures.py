@@ -66,6 +66,13 @@ def test_a_post_avoids_a_connection_that_an_idle_timeout_may_close(gateway, web)
     assert not web.dropped
 
 
+def test_a_post_avoids_the_connection_of_an_unhandled_exception(gateway, web):
+    """uvicorn answers with 500, and then closes the connection without having said so."""
+    web.drops_reused = True
+    assert gateway.request("POST", "/s/web/status?n=500", b"{}").status == 500
+    assert gateway.request("POST", "/s/web/", b"{}").status == 200
+
+
 def test_a_request_that_reached_a_replica_is_not_repeated(gateway, web, make_replica):
     other = make_replica("b")
     gateway.set_routes(route("web", web.port, other.port))

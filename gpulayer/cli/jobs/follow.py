@@ -168,7 +168,13 @@ def _hint_of(status: JobStatusJson | None) -> str:
     """Return the first hint of a replica that is not ready, as a prefix for a longer hint."""
     replicas = status["replicas"] if status is not None else ()
     hints = [replica["reason"]["hint"] for replica in replicas if replica["state"] != "ready" and replica["reason"]]
+    if any(map(_has_ready_successor, replicas)):
+        hints.append("a new instance must first stay ready for up to a minute, unless you give --min-healthy 5s")
     return f"{hints[0]}; " if hints and hints[0] else ""
+
+
+def _has_ready_successor(replica: ReplicaJson) -> bool:
+    return replica["successor"] is not None and replica["successor"]["state"] == "ready"
 
 
 def _how_to_end(job: Job, before: JobStatusJson | None, revision: int) -> str:

@@ -390,7 +390,9 @@ class Exchange(Intake):
         # 4. End the exchange, or note its progress.
         if is_complete:
             assert self._response is not None
-            self._complete(is_reusable=self._response.is_reusable and not has_surplus)
+            # After an unhandled exception, uvicorn closes without notice, and the next POST could not be repeated.
+            may_close = self._response.status == 500
+            self._complete(is_reusable=self._response.is_reusable and not (has_surplus or may_close))
             return
         if not self._first_byte_at and has_content and self.service is not None:
             self._first_byte_at = client.loop.now
