@@ -42,7 +42,10 @@ def test_the_wait_for_a_service_ends_with_its_endpoints_or_a_next_step(shown):
     cases = {
         "ready": ([loading, service(replica(), replica(index=1, endpoint=None))], {}),
         "failed": ([failed], {}),
-        "timeout beside a ready successor": ([service(replica(successor=READY_SUCCESSOR)), TIMEOUT], update),
+        "timeout beside a ready successor": (
+            [service(replica(successor=READY_SUCCESSOR), rollout=ROLLOUT), TIMEOUT],
+            update,
+        ),
         "failed in the foreground": ([failed], {"in_foreground": True}),
         "idle before it was ready": ([never_ready], {}),
         "idle after it was ready": ([idle | {"autoscaling": {"start_seconds": 3.0}}], {}),
