@@ -371,3 +371,23 @@ def test_a_tracked_env_file_holds_a_job_and_is_not_stored(project):
     assert "submitted version of .env" in project.cli("job", "release", "--as-submitted", job)[2]
     write(project.directory, {".env": "TOKEN=private"})
     ended(project, job)
+
+
+def test_ignored_settings_that_a_sweep_or_an_earlier_job_rewrites_hold_nothing(project):
+    save = "import os, sys\nprint(sys.argv[1], file=open(os.path.join('exp', sys.argv[2], 'config.json'), 'w'))"
+    commit(project.directory, {".gitignore": "exp/\n", "save.py": save})
+    write(project.directory, {f"exp/{index}/config.json": "0.1" for index in range(2)})
+    sweep = ("--completions", "2", "--parallelism", "1", "sh", "-c", f"{PYTHON} save.py 0.2 $GPULAYER_INDEX")
+    first = project.queue(*blocker(project), *sweep)
+    job = project.queue("--after", first, "sh", "-c", "cat exp/*/*")
+    project.go()
+    for each in (first, job):
+        project.daemon.wait_job(each, lambda status: status["held_for"] or status["state"] == "succeeded")
+        assert not json.loads(project.cli("job", "status", "--json", each)[1])["held_for"]
+    assert b"0.2\n0.2\n" in project.cli("job", "logs", job)[1]
+
+    # While no job runs, only a person can have edited it.
+    waiting = project.queue("--begin", "+1h", "true")
+    write(project.directory, {"exp/0/config.json": "edited"})
+    wait_held(project, waiting)
+    assert project.cli("job", "cancel", waiting)[0] == 0
