@@ -81,6 +81,7 @@ def test_what_a_snapshot_has_linked_or_left_out_is_never_deleted(tmp_path, tmp_p
     commit(library, {"lib.py": ""})
     large(tmp_path / "same.bin")
     files = dict.fromkeys(("shards/a", "out/a", "grown.bin", "cached.py", "sparse.py", "x/nohup.out"), "")
+    files |= {"pyproject.toml": "[tool.gpulayer]\noutputs = []\n"}
     commit(tmp_path, files | {".gitignore": "local.yaml\ndata/\n", ".gpulayerignore": "shards/\nout/\n"})
     git(tmp_path, "submodule", "add", str(library), "lib")
     commit(tmp_path, {})
@@ -181,7 +182,7 @@ def test_the_code_covers_untracked_settings_and_no_outputs_or_weights(tmp_path, 
         write(tmp_path, files)
         return frozen_of(tmp_path).code.changes
 
-    save(tmp_path, {"a.py": "", ".gitignore": "*.bin\n"})
+    save(tmp_path, {"a.py": "", ".gitignore": "*.bin\n", "pyproject.toml": "[tool.gpulayer]\noutputs = []\n"})
     first = changes_after({})
     assert changes_after(dict.fromkeys(("best.pt", "out/metrics.json", "train.log", "conf/x.bin"), "")) == first
     one, two, one_again = (changes_after({"conf/hparams.json": text}) for text in "121")

@@ -30,10 +30,11 @@ def snapshot_of(directory, *argv, checkpoint=None):
     return Path(prepared.record.code.snapshot.directory), prepared
 
 
-def test_without_a_declaration_only_environments_are_shared(tmp_path, tmp_path_factory):
+def test_without_declared_links_only_environments_are_shared(tmp_path, tmp_path_factory):
     library = tmp_path_factory.mktemp("library")
     commit(library, {"lib.py": ""})
     commit(tmp_path, {"a.py": "", ".gitignore": "data/\nout\nckpt\n__pycache__\n"})
+    commit(tmp_path, {"pyproject.toml": "[tool.gpulayer]\noutputs = []\n"})
     git(tmp_path, "submodule", "add", str(library), "lib")
     write(tmp_path, dict.fromkeys(("out/a.pt", "ckpt/1.pt", "__pycache__/a.pyc", "data/x", "env/pyvenv.cfg"), ""))
     (tmp_path / "alias.py").symlink_to(tmp_path / "a.py")
@@ -44,7 +45,7 @@ def test_without_a_declaration_only_environments_are_shared(tmp_path, tmp_path_f
     links = {path.name: os.readlink(path) for path in found if path.is_symlink()}
     assert links == {"alias.py": "a.py", "env": f"{tmp_path}/env"}
     copies = sorted(str(path.relative_to(snapshot)) for path in found if path.is_file() and not path.is_symlink())
-    assert copies == ["a.py", "data/x", "lib/lib.py", "out/a.pt"]
+    assert copies == ["a.py", "data/x", "lib/lib.py", "out/a.pt", "pyproject.toml"]
     assert not (snapshot / ".gpulayer/runs").exists()
     assert [each.path for each in scan(str(tmp_path)) if each.path.startswith(".gpulayer/runs/")] == []
     assert git(snapshot, "diff", "--name-only") == ""

@@ -78,8 +78,9 @@ def in_snapshot(
     from gpulayer.files.snapshots.making import make_snapshot
 
     directory = os.path.realpath(spec.workdir or "")
+    is_new = continues is None and not is_release
     try:
-        project, plan = planned(spec, variables, checkpoint, options)
+        project, plan = planned(spec, variables, checkpoint, options, is_new=is_new)
         original = _recorded(spec, variables, project, directory)
         code = original.record.code
         if code.basis == "unknown" and project.is_git:  # otherwise Git would answer with the project's later commits
@@ -96,7 +97,7 @@ def in_snapshot(
     notes = [*original.notes, _place_note(snapshot, manifest)]
     if not is_release:
         notes += plan_notes(plan, has_earlier_jobs=bool(spec.dependencies))
-    if continues is None and not is_release:
+    if is_new:
         notes += resume_notes(spec, project.root, plan)
     if cause is not None:
         notes.append(escaped(f"warning: {cause}, so later edits may reach the job; its status will then say so"))

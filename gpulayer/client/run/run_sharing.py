@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shlex
@@ -10,16 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 
-from gpulayer.files.jobs.project import (
-    NO_OPTIONS,
-    OUTPUTS,
-    Project,
-    Sharing,
-    is_output,
-    parents_of,
-    project_of,
-    settings_of,
-)
+from gpulayer.files.jobs.project import NO_OPTIONS, Project, Sharing, is_output, parents_of, project_of, settings_of
 from gpulayer.files.snapshots.declaration import declared_links, declared_outputs, named_paths
 from gpulayer.files.snapshots.manifest import read_manifest
 from gpulayer.files.snapshots.plan import ENTRIES_MAX, Plan
@@ -36,9 +26,12 @@ _ADVISED_MAX = 8
 
 
 def planned(
-    spec: JobSpec, variables: Mapping[str, str], checkpoint: str | None, options: Sharing
+    spec: JobSpec, variables: Mapping[str, str], checkpoint: str | None, options: Sharing, *, is_new: bool = False
 ) -> tuple[Project, Plan]:
-    """Raises InvalidRequest and OSError."""
+    """Only a job that `is_new`, and continues no other, is refused for earlier outputs.
+
+    Raises InvalidRequest and OSError.
+    """
     directory = os.path.realpath(spec.workdir or "")
     project = project_of(directory)
     settings = settings_of(project, directory)
@@ -51,7 +44,8 @@ def planned(
         values = [value for name, value in (*variables.items(), *spec.env) if name not in _PLACES]
         words = [*spec.argv, *(value for value in values if value.startswith(f"{root}/"))]
         named = named_paths(words, directory, root)
-        plan = private_plan_of(root, outputs, named, saves, links, settings.path or f"{root}/pyproject.toml")
+        wanted = options.copied_outputs if is_new and not settings.has_outputs else (root,)
+        plan = private_plan_of(root, outputs, named, saves, links, settings.path or f"{root}/pyproject.toml", wanted)
         take_copied_outputs(root, plan, options.copied_outputs)
         return plan
 
@@ -70,19 +64,6 @@ def resume_notes(spec: JobSpec, root: str, plan: Plan) -> Iterator[str]:
         kind = "warning" if any(map(_RESUME.search, spec.argv)) else "note"
         text = f"it starts without the earlier outputs in {changed_text(empty)}"
         yield escaped(f"{kind}: {text}; to resume from them, give gpulayer run: {_options('--copy-output', empty)}")
-    # A project that declares its outputs means the other directories to be copied.
-    if not plan.outputs and (copied := _outputs_around(plan.with_untracked, OUTPUTS, root, spec)):
-        text = f"it starts with copies of the files in {changed_text(copied)}, and a program may resume from them"
-        advice = f"{_declaration(copied, root, spec)}; or give gpulayer run: {_options('--outputs', copied)}"
-        yield escaped(f"warning: {text}; to start without them, {advice}")
-
-
-def _declaration(outputs: Sequence[str], root: str, spec: JobSpec) -> str:
-    """Unlike an option, it also works for `job rerun`. Its paths count from the directory of its file."""
-    directory = os.path.realpath(spec.workdir or "")
-    file = settings_of(project_of(directory), directory).path or f"{root}/pyproject.toml"
-    paths = [f"/{os.path.relpath(f'{directory}/{path}', os.path.dirname(file))}" for path in outputs[:_ADVISED_MAX]]
-    return f"add outputs = {json.dumps(paths, ensure_ascii=False)} to [tool.gpulayer] in {file}"
 
 
 def _outputs_around(paths: Iterable[str], patterns: Sequence[str], root: str, spec: JobSpec) -> list[str]:

@@ -47,6 +47,7 @@ class Settings(NamedTuple):
     sharing: Sharing = NO_OPTIONS
     torchrun_variables: TorchrunVariables | None = None
     path: str | None = None
+    has_outputs: bool = False
 
     def with_options(self, given: Sharing) -> Sharing:
         """Return what applies to a job. Options add to the project's lists."""
@@ -181,4 +182,4 @@ def _settings_in(path: str, table: object) -> Settings:
     except InvalidRequest as error:
         raise InvalidRequest(f"{path}: {error.message}", hint=error.hint) from None
     has_snapshot = bool(table.get("snapshot", table.get("private")))
-    return Settings(has_snapshot, sharing, table.get(_TORCHRUN), path)
+    return Settings(has_snapshot, sharing, table.get(_TORCHRUN), path, has_outputs="outputs" in table)

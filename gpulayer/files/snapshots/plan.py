@@ -49,8 +49,6 @@ class Plan:
     """The copies that are not code."""
     copied_whole: list[str] = field(default_factory=list)
     """The outermost paths of the copies that a user may not expect, such as an ignored directory."""
-    with_untracked: set[str] = field(default_factory=set)
-    """The directories from which untracked files other than settings are copied."""
     too_large: list[str] = field(default_factory=list)
     """The outputs that the command names, and that are left out nevertheless."""
     copied_for: dict[str, str] = field(default_factory=dict)

@@ -33,6 +33,7 @@ from gpulayer.files.transfers.environments import is_environment
 from gpulayer.files.transfers.git_tree import tracked_paths
 from gpulayer.files.transfers.ignore_rules import Rules, is_ignored, is_spared, rules_in
 from gpulayer.model.errors import InvalidRequest, escaped
+from gpulayer.model.jobs.run.code import is_source
 from gpulayer.model.units import format_bytes
 
 NAMED_BYTES_MAX = 16 * 2**30
@@ -47,11 +48,17 @@ def private_plan_of(
     checkpoint: str | None,
     links: Collection[str],
     settings_path: str,
+    wanted: Sequence[str],
 ) -> Plan:
-    """`named` are the files and directories of the command line. Raises InvalidRequest and OSError."""
+    """`named` are the files and directories of the command line. Raises InvalidRequest and OSError.
+
+    Earlier outputs may be copied only from the absolute paths in `wanted`.
+    """
     planner = _Planner(root, outputs, checkpoint, links)
     planner.walk()
-    planner.copies.check(root, settings_path)
+    prefixes = tuple(f"{path}/" for path in wanted)
+    unwanted = [path for path in planner.with_results if not f"{root}/{path}".startswith(prefixes)]
+    planner.copies.check(root, settings_path, unwanted)
     planner.plan.add_declared(root, links)
     take_outputs_named(root, planner.plan, named, checkpoint)
     return planner.plan
@@ -150,6 +157,7 @@ class _Planner:
     def __init__(self, root: str, outputs: tuple[str, ...], checkpoint: str | None, links: Collection[str]) -> None:
         self.plan = Plan(outputs)
         self.copies = Copies()
+        self.with_results: set[str] = set()  # the directories with untracked files that a job may have written
         self._root = root
         self._checkpoint = checkpoint
         self._links = links
@@ -227,8 +235,8 @@ class _Planner:
             return None  # an editor's temporary file, for example, has just been removed
         self._count(directory, path, size_bytes, is_ignored=is_excluded)
         self.plan.copies.append(path)
-        if not is_tracked and not is_setting(path):
-            self.plan.with_untracked.add(directory.prefix)
+        if not is_tracked and not is_source(path) and not entry.name.startswith("."):
+            self.with_results.add(directory.prefix)
         if is_weights(path) or size_bytes >= LARGE_BYTES or (is_excluded and not is_setting(path)):
             self.plan.data.append(path)
         return None

@@ -12,7 +12,7 @@ import json
 import os
 from collections import Counter
 
-from gpulayer.files.jobs.project import DATABASE_SUFFIXES, OUTPUTS, is_output
+from gpulayer.files.jobs.project import DATABASE_SUFFIXES, OUTPUTS, is_among_outputs, is_output
 from gpulayer.files.snapshots.plan import COPIED_BYTES_MAX, ENTRIES_MAX, is_weights
 from gpulayer.model.errors import InvalidRequest, escaped
 from gpulayer.model.jobs.run.code import changed_text
@@ -41,9 +41,14 @@ class Copies:
         if is_ignored and path.endswith(DATABASE_SUFFIXES) and "/." not in f"/{path}" and "Thumbs.db" not in path:
             self._databases[path] = group
 
-    def check(self, root: str, settings_path: str) -> None:
+    def check(self, root: str, settings_path: str, with_results: list[str]) -> None:
         """Raises InvalidRequest. The paths of a declaration count from the directory of its file."""
         problems = []
+        # No default is safe: checkpoints/ has one project's input, and the state from which another would resume.
+        earlier = sorted(path for path in with_results if is_among_outputs(path, OUTPUTS))
+        names = tuple(name for name in OUTPUTS if any(is_among_outputs(path, (name,)) for path in earlier))
+        if earlier:
+            problems.append(f"earlier outputs, from which a program may resume: {changed_text(earlier)}")
         if large := _excess(self.sizes, COPIED_BYTES_MAX):
             largest = changed_text([f"{group} ({format_bytes(self.sizes[group])})" for group in large])
             problems.append(f"over {format_bytes(COPIED_BYTES_MAX)}, mostly in {largest}")
@@ -58,14 +63,17 @@ class Copies:
         def spelled(path: str) -> str:
             return os.path.relpath(f"{root}/{path}", os.path.dirname(settings_path))
 
+        groups = {group for group in groups if not is_among_outputs(f"{group}/", names)}
         links = [spelled(path) for path in sorted([*(groups - self._outputs), *databases[:_PROPOSED_MAX]])]
-        outputs = [f"/{spelled(path)}" for path in sorted(groups & self._outputs)]
+        outputs = [*names, *(f"/{spelled(path)}" for path in sorted(groups & self._outputs))]
         lists = (("links", links), ("outputs", outputs))
         declaration = " and ".join(f"{key} = {json.dumps(paths, ensure_ascii=False)}" for key, paths in lists if paths)
         hint = (
             f"add {declaration} to [tool.gpulayer] in {settings_path}; jobs share `links`, also for writing, "
             "and start without `outputs`; gpulayer run also takes them as --link and --outputs"
         )
+        if earlier:
+            hint += "; if the job needs those earlier files, give it --copy-output DIR instead, or declare outputs = []"
         message = f"a snapshot of {root} would copy {'; and '.join(problems)}"
         raise InvalidRequest(escaped(message), hint=escaped(hint), field="private")
 

@@ -114,13 +114,15 @@ def test_a_job_in_the_project_is_repeated_with_another_command_in_a_snapshot(pro
     commit(project.directory, {"train.sh": "mkdir -p out; echo $1 > out/w", ".gitignore": "out/\n"})
     write(project.directory, {"notes.txt": ""})
     assert project.run("--name", "plain", "sh", "train.sh", "first")[0] == 0
-    code, _, errors = project.cli("job", "rerun", "plain", "--", "sh", f"{project.directory}/train.sh", "second")
-    assert (code, "a program may resume from them" in errors) == (0, True), errors
+    rerun = ("job", "rerun", "plain", "--", "sh", f"{project.directory}/train.sh", "second")
+    code, _, errors = project.cli(*rerun)
+    assert (code != 0, "a program may resume: out/" in errors) == (True, True), errors
+    declare_as_advised(errors)
+    assert project.cli(*rerun)[0] == 0
     assert [project.cli("job", "cp", f"{job}:out/w", "-")[1] for job in ("plain", "plain-rerun")] == [
         b"first\n",
         b"second\n",
     ]
-    declare_as_advised(errors)
     code, _, errors = project.cli("job", "rerun", "plain", "--", "sh", "-c", "test ! -e ou?/w")
     assert (code, "may resume" in errors) == (0, False), errors
 

@@ -87,8 +87,9 @@ def test_without_one_the_printed_advice_leads_to_the_same(project, name, use_nam
         code, output, errors = project.run("--snapshot", *command)
     if code != 0 and "'../datasets/" in errors:
         assert "--link" in errors + project.cli("job", "status", "program")[1].decode()
-        code, output, errors = project.run("--link", "../datasets", *command)
-    elif code != 0:
+        command = ("--link", "../datasets", *command)
+        code, output, errors = project.run("--snapshot", *command)
+    if code != 0:
         options = re.search("give gpulayer run: (.*)", errors)[1]
         code, output, errors = project.run(*shlex.split(options), *command)
     assert code == 0, errors

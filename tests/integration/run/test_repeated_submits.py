@@ -4,9 +4,26 @@ import json
 
 import pytest
 
-from tests.integration.run.repository import PYTHON, blocker, commit, ended, write
+from tests.integration.run.repository import PYTHON, blocker, commit, declare_as_advised, ended, write
 
 pytestmark = pytest.mark.shared_daemon
+
+
+@pytest.mark.parametrize("options", [("--snapshot",), ("--private-copy",), ("--snapshot", "--outputs", "other")])
+@pytest.mark.parametrize("name", ["last.pt", "state.json"])
+def test_earlier_outputs_are_refused_until_the_user_chooses_to_keep_or_drop_them(project, options, name):
+    commit(project.directory, {".gitignore": "out/\n", "train.sh": f"cat out/{name} || echo -n fresh"})
+    write(project.directory, {f"out/{name}": "old"})
+    command = (*options, "sh", "train.sh")
+    code, output, errors = project.run(*command)
+    assert (code, output, (project.directory / ".gpulayer").exists()) == (125, b"", False)
+    assert ("--copy-output" in errors, "outputs = []" in errors) == (True, True)
+    assert project.run("--copy-output", "out", *command)[:2] == (0, b"old")
+    assert project.run("--outputs", "out*", *command)[:2] == (0, b"fresh")
+    declare_as_advised(errors)
+    assert project.run(*command)[:2] == (0, b"fresh")
+    write(project.directory, {"pyproject.toml": "[tool.gpulayer]\noutputs = []\n"})
+    assert project.run(*command)[:2] == (0, b"old")
 
 
 def test_each_submit_names_undeclared_copies_and_its_advice_works(project):
@@ -14,10 +31,9 @@ def test_each_submit_names_undeclared_copies_and_its_advice_works(project):
     commit(project.directory, {".gitignore": "out/\n*.csv\n", "train.sh": script, "results/table.txt": ""})
     write(project.directory, {"out/last.pt": "old", "results.csv": ""})
     for _ in range(2):
-        _, output, errors = project.run("--snapshot", "sh", "train.sh")
+        _, output, errors = project.run("--copy-output", "out", "sh", "train.sh")
         assert (output, (project.directory / "results.csv").read_text()) == (b"old", "")
         assert "(--link shares a table or a cache): out/, results.csv\n" in errors
-        assert "pyproject.toml; or give gpulayer run: --outputs out\n" in errors
 
     _, output, errors = project.run("--outputs", "out", "--link", "results.csv", "sh", "train.sh")
     assert (output, (project.directory / "results.csv").read_text()) == (b"", "1\n")

@@ -25,7 +25,7 @@ with open("out/result", "w") as file:
 def first_commit(project):
     write(project.directory, {"data/train.bin": "tokens", "out/result": "old"})
     files = {"train.py": TRAIN, "model.py": "NAME = 'first'", ".gitignore": "*.bin\nout/\n__pycache__/\ngo\n"}
-    return commit(project.directory, files)
+    return commit(project.directory, files | {"pyproject.toml": "[tool.gpulayer]\noutputs = []\n"})
 
 
 def result_of(status):
