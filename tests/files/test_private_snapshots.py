@@ -111,7 +111,7 @@ def test_a_declaration_that_cannot_work_is_refused_with_its_cause(tmp_path, sett
         (["data/train/1"], 'links = ["data/train"]'),
         (["data/1.bin", "data/2.bin"], 'links = ["data/*.bin"]'),
         ([f"data/{number}/1" for number in range(30)], 'links = ["data"]'),
-        (["saves/a/w.pt", "runs/a", "w.pt"], 'outputs = ["/*.pt", "/runs", "/saves"]'),
+        (["runs/a/w.pt", "out-1/a", "data/train/1"], 'links = ["data/train"] and outputs = ["out*", "runs"]'),
         (["sets/index.db", "study.db"], 'links = ["*.db", "sets"]'),
     ],
 )
@@ -125,6 +125,17 @@ def test_a_project_that_is_too_large_gets_a_declaration_that_works(tmp_path, mon
     assert f"add {declaration} to" in refused.value.hint
     declare_as_advised(refused.value.hint)
     in_snapshot(spec, os.environ, None)
+
+
+@pytest.mark.parametrize("add", [write, commit])
+def test_weights_under_an_unusual_name_are_proposed_neither_as_a_link_nor_as_an_output(tmp_path, monkeypatch, add):
+    monkeypatch.setattr(undeclared, "COPIED_BYTES_MAX", 500)
+    add(tmp_path, dict.fromkeys(("saves/a/w.pt", "runs/a"), "x" * 1000))
+    with pytest.raises(InvalidRequest) as refused:
+        snapshot_of(tmp_path, "outputs = []")
+    proposed, _, choice = refused.value.hint.partition("; choose for ")
+    assert ("saves" in proposed, 'outputs = ["/runs"]' in proposed) == (False, add is write)
+    assert 'links = ["saves"] if jobs only read there, or outputs = ["/saves"] if they save there' in choice
 
 
 def test_a_project_with_too_many_files_gets_a_declaration_that_works(tmp_path, monkeypatch):

@@ -1,8 +1,8 @@
 """Refuse a snapshot that cannot work without a declaration, and propose one. Pure.
 
 For example, a project has 80 GiB in data/, earlier weights in out/, and Optuna's ignored study.db. The refusal proposes
-`links = ["data", "study.db"]` and `outputs = ["/out"]`. A path with weights is proposed as an output, because a job can
-overwrite a link, whereas a job that lacks its input only fails.
+`links = ["data", "study.db"]` and `outputs = ["/out"]`. For weights under another name than a usual output's, the user
+must choose: a job can overwrite a link, and a job that searches an output for its input finds nothing, and may succeed.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ class Copies:
         self.sizes = Counter[str]()
         self.counts = Counter[str]()
         self._outputs: set[str] = set()
+        self._with_weights: set[str] = set()
         self._databases: dict[str, str] = {}
         """The group of each."""
 
@@ -35,8 +36,10 @@ class Copies:
         self.sizes[group] += size_bytes
         self.counts[group] += 1
         # A tracked file is copied even from an output.
-        if not is_tracked and (is_weights(path) or is_output(group, OUTPUTS)):
+        if not is_tracked and is_output(group, OUTPUTS):
             self._outputs.add(group)
+        elif is_weights(path):
+            self._with_weights.add(group)
         # Editors and other tools keep their indexes in hidden directories.
         if is_ignored and path.endswith(DATABASE_SUFFIXES) and "/." not in f"/{path}" and "Thumbs.db" not in path:
             self._databases[path] = group
@@ -64,18 +67,27 @@ class Copies:
             return os.path.relpath(f"{root}/{path}", os.path.dirname(settings_path))
 
         groups = {group for group in groups if not is_among_outputs(f"{group}/", names)}
-        links = [spelled(path) for path in sorted([*(groups - self._outputs), *databases[:_PROPOSED_MAX]])]
+        unclear = (groups & self._with_weights) - self._outputs
+        links = [spelled(path) for path in sorted([*(groups - self._outputs - unclear), *databases[:_PROPOSED_MAX]])]
         outputs = [*names, *(f"/{spelled(path)}" for path in sorted(groups & self._outputs))]
         lists = (("links", links), ("outputs", outputs))
         declaration = " and ".join(f"{key} = {json.dumps(paths, ensure_ascii=False)}" for key, paths in lists if paths)
+        steps = [f"add {declaration} to [tool.gpulayer] in {settings_path}"] if declaration else []
+        steps += [_choice(spelled(path), settings_path) for path in sorted(unclear)]
         hint = (
-            f"add {declaration} to [tool.gpulayer] in {settings_path}; jobs share `links`, also for writing, "
+            f"{'; '.join(steps)}; jobs share `links`, also for writing, "
             "and start without `outputs`; gpulayer run also takes them as --link and --outputs"
         )
         if earlier:
             hint += "; if the job needs those earlier files, give it --copy-output DIR instead, or declare outputs = []"
         message = f"a snapshot of {root} would copy {'; and '.join(problems)}"
         raise InvalidRequest(escaped(message), hint=escaped(hint), field="private")
+
+
+def _choice(path: str, settings_path: str) -> str:
+    link, output = (json.dumps([each], ensure_ascii=False) for each in (path, f"/{path}"))
+    choice = f"links = {link} if jobs only read there, or outputs = {output} if they save there"
+    return f"choose for [tool.gpulayer] in {settings_path}: {choice} (if both, link only the part that they read)"
 
 
 def pattern_for(path: str) -> str:

@@ -125,3 +125,16 @@ def test_a_path_of_an_ended_task_is_whole_although_its_unchanged_copies_are_remo
     script = "cd $GPULAYER_INPUTS/*/1; cat src/a.py model/vae/a/weights model/weights"
     inputs = ("--after", f"{job}:src", "--after", f"{job}:model")
     assert project.run(*inputs, "sh", "-c", script)[:2] == (0, b"avae1\n")
+
+
+def test_the_user_chooses_whether_large_weights_are_read_or_written(project):
+    root = project.directory
+    commit(root, {".gitignore": "data/\n"})
+    write(root, {"data/a.pt": ""})
+    os.truncate(root / "data/a.pt", 2**31)
+    code, _, errors = project.run("--snapshot", "ls", "data")
+    assert (code, "add outputs" in errors, "add links" in errors) == (125, False, False), errors
+    assert 'links = ["data"] if jobs only read there, or outputs = ["/data"] if they save there' in errors
+    assert project.run("--link", "data", "sh", "-c", "ls dat?")[:2] == (0, b"a.pt\n")
+    assert project.run("--outputs", "/data", "sh", "-c", "cd dat?; echo new > a.pt")[0] == 0
+    assert (root / "data/a.pt").stat().st_size == 2**31
