@@ -75,7 +75,7 @@ def run(
     file
         Read the job from a TOML file, whose keys are the option names and `command`. Options given here override it.
     snapshot
-        The same as --private-copy.
+        Like --private-copy, but refuse an absolute path to the project's data instead of redirecting it.
     no_snapshot
         Run it in this directory, although pyproject.toml or --after asks for a snapshot.
     private_copy

@@ -60,6 +60,7 @@ class Run(NamedTuple):
     snapshot: bool | None = None
     """None leaves the choice to the project, and to the jobs that this one runs after."""
     sharing: Sharing = NO_OPTIONS
+    private_copy: bool = False
     same_code: bool = False
     """Its snapshot has the code of the job that it runs after."""
     current_code: bool = False
@@ -117,7 +118,7 @@ def with_snapshot_options(
     if snapshot is False:
         message = "a private copy, links and outputs describe a snapshot, and the job is to have none"
         raise InvalidRequest(message, hint="remove them, or --no-snapshot")
-    return run._replace(snapshot=True, sharing=sharing)
+    return run._replace(snapshot=True, sharing=sharing, private_copy=private)
 
 
 def with_consent(run: Run, *, current_code: bool, resume: bool) -> Run:
@@ -329,7 +330,8 @@ def _prepared(transport: Transport, run: Run, variables: dict[str, str]) -> Prep
         prepared = run_code.in_earlier_code(spec, variables, code, earlier, gets_its_outputs=True)
         return prepared._replace(notes=[f"it has the code of {name}", *prepared.notes, *of_environment])
     options = run_code.with_awaited_options(transport, spec, run.sharing)
-    prepared = run_code.in_snapshot(spec, variables, run.checkpoint, options)
+    may_redirect = run.private_copy or bool(cause and spec.dependencies)  # the earlier job may be a private copy
+    prepared = run_code.in_snapshot(spec, variables, run.checkpoint, options, may_redirect=may_redirect)
     why = [f"the job gets a snapshot, because {cause}"] if cause is not None and spec.dependencies else []
     return prepared._replace(notes=[*why, *prepared.notes, *of_environment])
 

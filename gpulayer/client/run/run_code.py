@@ -66,12 +66,13 @@ def in_snapshot(
     *,
     continues: str | None = None,
     is_release: bool = False,
+    may_redirect: bool = True,
 ) -> Prepared:
     """Make a snapshot of the project around the job's directory. Raises GpulayerError.
 
     `continues` is the snapshot of the job that it resumes. A release gets no advice on the options of `run`.
     """
-    from gpulayer.client.run.run_sharing import planned, resume_notes
+    from gpulayer.client.run.run_sharing import planned, refuse_redirected_data, resume_notes
     from gpulayer.client.run.snapshot_notes import plan_notes
     from gpulayer.files.snapshots.frozen_code import with_untracked_copies
     from gpulayer.files.snapshots.lineage import record_continuation
@@ -81,6 +82,8 @@ def in_snapshot(
     is_new = continues is None and not is_release
     try:
         project, plan = planned(spec, variables, checkpoint, options, is_new=is_new)
+        if not (may_redirect or settings_of(project_of(directory), directory).is_private):
+            refuse_redirected_data(spec.argv, project.root, plan)
         original = _recorded(spec, variables, project, directory)
         code = original.record.code
         if code.basis == "unknown" and project.is_git:  # otherwise Git would answer with the project's later commits

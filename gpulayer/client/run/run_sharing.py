@@ -15,9 +15,9 @@ from gpulayer.files.snapshots.manifest import read_manifest
 from gpulayer.files.snapshots.plan import ENTRIES_MAX, Plan
 from gpulayer.files.snapshots.private_plan import private_plan_of, take_copied_outputs
 from gpulayer.files.transfers.git_tree import is_ignored_by_git
-from gpulayer.model.errors import escaped
+from gpulayer.model.errors import InvalidRequest, escaped
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.run.code import changed_text
+from gpulayer.model.jobs.run.code import OWN_DIRECTORY, changed_text, is_source
 
 # They say where the user is or has been, and not what the command reads.
 _PLACES = ("PWD", "OLDPWD")
@@ -28,10 +28,7 @@ _ADVISED_MAX = 8
 def planned(
     spec: JobSpec, variables: Mapping[str, str], checkpoint: str | None, options: Sharing, *, is_new: bool = False
 ) -> tuple[Project, Plan]:
-    """Only a job that `is_new`, and continues no other, is refused for earlier outputs.
-
-    Raises InvalidRequest and OSError.
-    """
+    """Only a job that `is_new` is refused for earlier outputs. Raises InvalidRequest and OSError."""
     directory = os.path.realpath(spec.workdir or "")
     project = project_of(directory)
     settings = settings_of(project, directory)
@@ -56,6 +53,17 @@ def planned(
             return project, plan
     # The repository ignores this directory, as a home directory in Git ignores most. A link to it would freeze nothing.
     return Project(directory, is_git=False), plan_in(directory)
+
+
+def refuse_redirected_data(argv: Sequence[str], root: str, plan: Plan) -> None:
+    """Whoever writes $PWD/models/best.pt may expect that file in the project, and a prune would delete it."""
+    for word in re.findall(rf"""(?<![^\s'"=:,(>])(?:{re.escape(root)})?/[^\s'":;,&|<>()]*""", " ".join(argv)):
+        path = os.path.relpath(os.path.realpath(word), root)
+        if {".", "..", ".git", OWN_DIRECTORY, *plan.links}.isdisjoint((*parents_of(path), path)):
+            below = (each for each in plan.copies if f"{each}/".startswith(f"{path}/"))
+            if not any(is_source(each) or os.access(f"{root}/{each}", os.X_OK) for each in below):
+                hint = "to use the project's files, give their directory to --link; otherwise write a relative path"
+                raise InvalidRequest(escaped(f"{word} would lead into the job's snapshot, not the project"), hint=hint)
 
 
 def resume_notes(spec: JobSpec, root: str, plan: Plan) -> Iterator[str]:

@@ -48,6 +48,7 @@ class Settings(NamedTuple):
     torchrun_variables: TorchrunVariables | None = None
     path: str | None = None
     has_outputs: bool = False
+    is_private: bool = False
 
     def with_options(self, given: Sharing) -> Sharing:
         """Return what applies to a job. Options add to the project's lists."""
@@ -182,4 +183,4 @@ def _settings_in(path: str, table: object) -> Settings:
     except InvalidRequest as error:
         raise InvalidRequest(f"{path}: {error.message}", hint=error.hint) from None
     has_snapshot = bool(table.get("snapshot", table.get("private")))
-    return Settings(has_snapshot, sharing, table.get(_TORCHRUN), path, has_outputs="outputs" in table)
+    return Settings(has_snapshot, sharing, table.get(_TORCHRUN), path, "outputs" in table, table.get("private", False))

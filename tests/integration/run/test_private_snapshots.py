@@ -138,3 +138,25 @@ def test_the_user_chooses_whether_large_weights_are_read_or_written(project):
     assert project.run("--link", "data", "sh", "-c", "ls dat?")[:2] == (0, b"a.pt\n")
     assert project.run("--outputs", "/data", "sh", "-c", "cd dat?; echo new > a.pt")[0] == 0
     assert (root / "data/a.pt").stat().st_size == 2**31
+
+
+@pytest.mark.parametrize("by_file", [False, True])
+def test_an_absolute_path_to_a_result_is_redirected_only_if_the_job_is_called_private(project, by_file):
+    root = project.directory
+    commit(root, {"src/save.sh": 'echo -n new > "$1"', "models/README": ""})
+    (root.parent / "alias").symlink_to(root)
+
+    def run(*words, key="snapshot"):
+        if by_file:
+            write(root, {"pyproject.toml": f"[tool.gpulayer]\n{key} = true\n"})
+        return project.run(*([] if by_file else ["--snapshot" if key == "snapshot" else "--private-copy"]), *words)
+
+    save = ("sh", f"{root}/src/save.sh")
+    for spelling in (root.parent / "alias", root):
+        code, _, errors = run(*save, f"{spelling}/models/best.pt")
+        assert (code, "--link" in errors, (root / ".gpulayer").exists()) == (125, True, False), errors
+    assert run(*save, "models/best.pt", str(root), f"{root}/src", f"{root}-2/a")[0] == 0
+    assert run(*save, f"{root}/models/best.pt", key="private")[0] == 0
+    assert not (root / "models/best.pt").exists()
+    assert run("--link", "models", *save, f"{root}/models/best.pt")[0] == 0
+    assert (root / "models/best.pt").read_text() == "new"
