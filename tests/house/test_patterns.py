@@ -34,7 +34,7 @@ def test_every_pattern_takes_linear_time():
 
 def test_the_patterns_are_found_in_calls_and_in_tables():
     found = {(each.path, each.method) for each in uses()}
-    assert {("core/views/terminal_text.py", "findall"), ("core/replica/causes.py", "findall")} <= found
+    assert {("model/terminal_text.py", "findall"), ("core/replica/causes.py", "findall")} <= found
     assert len(uses()) > 600
 
 

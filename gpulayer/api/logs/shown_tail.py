@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from gpulayer.api.logs.interleave import LogLineJson
-from gpulayer.core.views.terminal_text import abridged, as_displayed
+from gpulayer.model.terminal_text import abridged, as_displayed
 
 _COLUMNS_MAX = 8192
 

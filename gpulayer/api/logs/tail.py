@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from gpulayer.core.replica.start_errors import SEARCHED_LINES, with_errors
-from gpulayer.core.views.terminal_text import abridged, as_displayed
 from gpulayer.model.ids import AttemptId
+from gpulayer.model.terminal_text import abridged, as_displayed
 from gpulayer.runtime.process.sandbox.replica_logs import LogLine, last_lines
 
 LAST_LINES = 20

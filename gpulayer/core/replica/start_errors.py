@@ -20,7 +20,6 @@ from gpulayer.core.replica.causes import (
     Cause,
     of_older_build,
 )
-from gpulayer.core.views.terminal_text import abridged
 from gpulayer.model.reasons.containers import IMAGE_FAILURES
 from gpulayer.model.reasons.exits import EXIT_NONZERO, EXIT_ZERO, OUT_OF_MEMORY, SIGNAL
 from gpulayer.model.reasons.files import DISK_FULL, SANDBOX_FULL
@@ -30,6 +29,7 @@ from gpulayer.model.reasons.kind import codes_of
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.serving.conda_title import title_in
 from gpulayer.model.serving.fallback import BuildFault
+from gpulayer.model.terminal_text import abridged
 
 # Eight workers may each print a traceback after the error.
 SEARCHED_LINES = 1000

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gpulayer.core.views.terminal_text import abridged, as_displayed
+from gpulayer.model.terminal_text import abridged, as_displayed
 
 
 @pytest.mark.parametrize(
