@@ -211,7 +211,9 @@ def gaps_in(plan: CollectionPlan, found: Set[int], silent: Mapping[NodeId, str],
         causes = tuple(why for node, why in silent.items() if last is None or last[1] == node)
         by_causes[causes].append(index)
     for causes, indices in by_causes.items():
-        problem = f"no reachable node has the sandbox ({'; '.join(causes[:3]) or 'it has expired'})"
+        problem = (
+            f"no reachable node has the sandbox ({'; '.join(causes[:3]) or 'it has expired, or its host has left'})"
+        )
         gaps.append(Gap(indices, problem, "unreachable" if causes else "expired"))
     return gaps
 

@@ -30,7 +30,7 @@ def test_a_missing_task_is_blamed_only_on_a_silent_node_that_may_have_it(found, 
     plan = CollectionPlan(name="train", is_single=False, runs=(run,), unsuccessful=(3, 4))
     problems = {
         "unsuccessful": "no attempt has succeeded",
-        "expired": "no reachable node has the sandbox (it has expired)",
+        "expired": "no reachable node has the sandbox (it has expired, or its host has left)",
         "unreachable": "no reachable node has the sandbox (b is dead)",
     }
     assert gaps_in(plan, found, silent, any_outcome=any_outcome) == [

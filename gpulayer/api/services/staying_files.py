@@ -72,7 +72,7 @@ def directories_on(state: ClusterState, node: NodeId) -> list[JobDirectoryJson]:
 
 
 def ended_jobs_on(state: ClusterState, node: NodeId) -> list[Named]:
-    return [{"id": job.id, "name": job.name} for job in results_on(state, node)[:LISTED_MAX]]
+    return [{"id": job.id, "name": job.name} for job in results_on(state, node)]
 
 
 def files_on_absent_node(state: ClusterState, node: NodeId) -> list[StayingFilesJson]:

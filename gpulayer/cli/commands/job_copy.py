@@ -105,7 +105,7 @@ def job_cp(
         if replica is not None:
             job = run_with_task(client, job, replica)
         if attempt is None and not json:
-            _note_earlier_attempts(job, replica)
+            _note_state(job, replica)
         with CopyBar() as progress:
             copied = job.copy_from(
                 path,
@@ -175,10 +175,12 @@ class CopyBar:
             note(text)
 
 
-def _note_earlier_attempts(job: Job, index: int | None) -> None:
-    """Say where the files are that a batch wrote before it was interrupted or retried."""
+def _note_state(job: Job, index: int | None) -> None:
+    """Say if a batch job has failed, and where the files are that it wrote before it was interrupted or retried."""
     with suppress(GpulayerError):  # the copy reports its own errors
         found = job.status(index)
+        if found["kind"] == "batch" and found["state"] == "failed" and not found["tasks"]:
+            note(f"warning: {found['name']} ({found['id']}) has failed, so its files may be incomplete")
         for each in found["replicas"]:
             if found["kind"] == "batch" and each["index"] == (index or 0) and (last := each["attempt"]) > 1:
                 note(f"this is attempt {last}; for the files of an earlier one, add --attempt {last - 1}")

@@ -114,7 +114,7 @@ def note_results(jobs: Sequence[Named], node: str) -> None:
     note_hint("before you retire the host, copy each job's files by its id, with: gpulayer job cp ID:. ID")
     note_hint("for a job with several tasks: gpulayer job cp 'ID.*:.' ID")
     if names[NAMED_MAX:]:
-        note_hint(f"gpulayer job list --all shows the other jobs that ran on {node}")
+        note_hint(f"for the other jobs, see `results` in the output of: gpulayer node drain {node} --json")
 
 
 def note_staying_files(files: Sequence[StayingFilesJson], host: str) -> None:

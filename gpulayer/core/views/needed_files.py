@@ -71,7 +71,7 @@ def needed_files(state: ClusterState) -> Needs:
 
 
 def nodes_with(job: Job, need: Need) -> set[NodeId]:
-    """Return the nodes that are known to have these files. The state forgets the nodes of most tasks of an array."""
+    """Return the nodes that are known to have these files."""
     if need.places is not None:
         return {each.node for each in need.places}
     return _last_nodes(job)
@@ -91,7 +91,8 @@ def results_on(state: ClusterState, node: NodeId) -> list[Job]:
 
 def _last_nodes(job: Job) -> set[NodeId]:
     recorded = (*job.replicas, *(job.tasks.records if job.tasks else ()))
-    return {each.last_node for each in recorded if each.last_node is not None}
+    nodes = {each.last_node for each in recorded if each.last_node is not None}
+    return nodes | job.tasks.earlier_nodes if job.tasks else nodes
 
 
 def needed_on(state: ClusterState, node: NodeId) -> Iterator[tuple[Job, Need]]:

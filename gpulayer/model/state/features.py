@@ -80,6 +80,7 @@ _ROWS: tuple[Feature, ...] = (
     ),
     Feature(level=0, name="kills for the host's lack of memory", formats=("Exit.is_host_short",)),
     Feature(level=9, name="shortening ended jobs", formats=("ForgetJobs.shortened", "Job.is_shortened")),
+    Feature(level=9, name="the nodes of all tasks", formats=("Tasks.earlier_nodes",)),
     Feature(level=9, name="the past of teams", formats=("Job.kept_sizes", "ClusterState.team_history")),
     Feature(level=9, name="the source of a backlog", formats=("JobSpec.backlog_source",)),
     Feature(level=9, name="--truncate for an embedding model", formats=("JobSpec.truncates_embeddings",)),

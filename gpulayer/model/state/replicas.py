@@ -174,6 +174,8 @@ class Tasks(Struct, frozen=True, kw_only=True):
     """The retries of all ended tasks."""
     checkpoints: tuple[tuple[int, tuple[Saved, ...]], ...] = ()
     """The checkpoints of the tasks that have ended without success or are to resume, sorted by index."""
+    earlier_nodes: frozenset[NodeId] = frozenset()
+    """Where the tasks have run that are no longer in `records`. Their files are still there."""
 
     def checkpoints_of(self, index: int) -> tuple[Saved, ...]:
         at = bisect_left(self.checkpoints, (index,))

@@ -73,6 +73,7 @@ def test_a_copy_from_a_later_attempt_points_to_the_earlier_ones(shell, transfer)
     sweep = with_replica(status("a running sweep"), 1, attempt=3)
     shell.run("job cp train.1:out .", {"GET /jobs/train": sweep})
     shell.run("job cp train:out .", {"GET /jobs/train": sweep})
+    shell.run("job cp train:out .", {"GET /jobs/train": status("a running batch job") | {"state": "failed"}})
     shell.assert_transcript()
 
 

@@ -22,6 +22,7 @@ from gpulayer.model.units import counted
 
 # The records of this many failed tasks are kept, and as many of the others.
 RECORDS_KEPT = 32
+_EARLIER_NODES_LEVEL = 9
 
 
 def settled(state: ClusterState, job: Job) -> tuple[Job, tuple[Event, ...]]:
@@ -52,6 +53,8 @@ def _recorded(state: ClusterState, job: Job) -> Job:
         may_be_resumed = group != "succeeded" and history.keeps_checkpoints_of_tasks(state)
         saved = replica.checkpoints if may_be_resumed else ()
         record = replace(replica, weighed="", lost=(), failed_placements=(), retry_at_utc=0.0, checkpoints=saved)
+        if dropped is not None and dropped.last_node is not None and state.feature_level >= _EARLIER_NODES_LEVEL:
+            tasks = replace(tasks, earlier_nodes=tasks.earlier_nodes | {dropped.last_node})
         tasks = replace(
             tasks,
             records=(*(each for each in tasks.records if each is not dropped), record),
