@@ -84,6 +84,6 @@ def test_a_local_run_says_that_it_ignores_reuse_and_node(daemon):
     assert (done.returncode, "--reuse" in done.stderr, "--node" in done.stderr) == (0, True, True), done.stderr
 
 
-def test_fits_shows_no_count_for_a_job_that_requests_no_resources(daemon):
-    assert "10000" not in daemon.cli("resources", "list", "--fits", "--spread", "any").stdout
-    assert daemon.cli_json("resources", "list", "--fits", "--spread", "any")["replicas"] == 10000
+def test_fits_shows_a_nodes_limit_for_a_job_that_requests_no_resources(daemon):
+    assert "replicas could start now" in daemon.cli("resources", "list", "--fits", "--spread", "any").stdout
+    assert daemon.cli_json("resources", "list", "--fits", "--spread", "any")["replicas"] == 1000

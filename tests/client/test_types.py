@@ -72,6 +72,7 @@ def test_every_key_that_is_read_with_get_exists() -> None:
     keys.add("dropped")  # only the plan of a leader of 0.9.0 has it
     exempt = {
         "cli/commands/chat",
+        "optional/demo/sample_jobs",  # its stand-in model reads a chat request
         "cli/access/sign_in",
         "client/connecting/logins",
         "optional/slurm/cli/checks",

@@ -63,6 +63,10 @@ class Job(NamedTuple):
     claims: tuple = ()
     reservation: object = None
     reported: object = None
+    owner: str = "ann"
+    spec: object = None
+    past: tuple = ()
+    spec_bytes: int = 3
 
 
 names = st.sampled_from(["a", "a-1", "a-2", "a-3", "a-4", "a-02", "a-2-2"])
@@ -88,4 +92,5 @@ def test_the_indexes_of_a_job_table_match_its_jobs(steps):
             assert dict(each.active) == {id: job for id, job in plain.items() if job.is_active}
             reserving = {id: job for id, job in plain.items() if job.is_live and (job.claims or job.reservation)}
             assert dict(each.reserving) == reserving
+            assert (each.live_bytes.get("ann", 0), each.ended_bytes) == (3 * len(live), 3 * (len(plain) - len(live)))
             assert each.lowest_suffix("a") == next(number for number in count(2) if f"a-{number}" not in live)

@@ -426,9 +426,7 @@ def _fitting_replicas_text(count: int, *, is_one_per_node: bool) -> str:
 
 
 def _room_row(node: NodeRoom) -> Row:
-    # A node's count stops at the most replicas that a job may have.
-    count = "no limit" if node["replicas"] >= REPLICAS_MAX else node["replicas"]
-    return Row((node["node"], count))
+    return Row((node["node"], node["replicas"]))
 
 
 def _model_row(model: ModelCapacity) -> Row:

@@ -236,8 +236,8 @@ def test_a_drain_gives_the_id_of_each_result_because_a_name_means_only_its_newes
     note_results(jobs[:2], "gpu1")
     few = capsys.readouterr().err
     assert "train (j-00), train (j-01) stay on gpu1" in few
-    assert "job list" not in few
+    assert "--json" not in few
     note_results(jobs, "gpu1")
     many = capsys.readouterr().err
     assert "train (j-09) and more" in many
-    assert "gpulayer job list --all" in many
+    assert "gpulayer node drain gpu1 --json" in many

@@ -693,7 +693,7 @@ def test_cluster_time_never_goes_back() -> None:
 
 
 def test_more_events_than_an_entry_has_numbers_for_are_folded() -> None:
-    cluster = Cluster(admit("n1"), submit(service(replicas=1100, spread="any")))
+    cluster = Cluster(admit("n1"), admit("n2"), submit(service(replicas=1100, spread="any")))
     while any(replica.assignment is None for replica in cluster.job().replicas):
         cluster.plan()
     events = cluster.do(RestartReplicas(job=WEB, replicas=tuple(range(1100)))).events

@@ -15,6 +15,7 @@ FIELDS = (
     "set_aside",
     "resumes",
     "first_run",
+    "is_shortened",
     "save_seconds_max",
     "reported",
     "use",

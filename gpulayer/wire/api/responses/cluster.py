@@ -147,7 +147,7 @@ class NodeCareJson(Named):
         Annotated[list[JobDirectoryJson], doc("Up to 100 directories that live services need on the node.")]
     ]
     results: NotRequired[
-        Annotated[list[Named], doc("In a drain: up to 100 ended jobs with results there, kept and recent ones first.")]
+        Annotated[list[Named], doc("In a drain: the ended jobs with results there, kept and recent ones first.")]
     ]
     effects: NotRequired[
         Annotated[list[DrainEffectJson], doc("When a drain begins, or on request: what it does to each replica.")]
