@@ -116,7 +116,9 @@ def _may_be_output(recorded: Record, path: str) -> bool:
     """Return whether a job may have changed this file, rather than a person."""
     fingerprint = recorded.fingerprints.get(path, "")
     is_below = "/" in path and fingerprint.startswith(FOUND)
-    if _is_settings(path):  # people edit an ignored conf/local.yaml, but a sweep rewrites its exp/0/config.json
+    if _is_settings(os.path.dirname(path)):  # people edit an ignored conf/local.yaml
+        return False
+    if _is_settings(path):  # a sweep rewrites its exp/0/config.json
         return is_below and has_changed_while_jobs_ran(recorded, path)
     if is_below and recorded.code.basis == "git":  # such as the ignored exp/args.yaml
         return True

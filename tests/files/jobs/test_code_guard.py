@@ -76,6 +76,16 @@ def test_data_holds_nothing_only_if_it_has_changed_while_jobs_ran(tmp_path, in_g
     assert judged == [(of_person, of_jobs), *[(changed, [])] * 3]
 
 
+@pytest.mark.parametrize("in_git", [True, False])
+def test_an_ignored_directory_of_settings_holds_a_sweep_that_has_begun(tmp_path, in_git):
+    (commit if in_git else write)(tmp_path, {".gitignore": "conf/\nconfigs/\nexp/\n", "train.py": ""})
+    of_person, of_jobs = ["conf/local.yaml", "configs/model/large.json"], ["exp/0/config.json"]
+    write(tmp_path, dict.fromkeys((*of_person, *of_jobs), "1"))
+    found = submitted(tmp_path, ["python", "train.py"])._replace(writing_utc=(time.time() - 60, time.time() + 60))
+    write(tmp_path, dict.fromkeys((*of_person, *of_jobs), "2"))
+    assert judged_changes(found, [*of_person, *of_jobs], os.environ) == (of_person, of_jobs)
+
+
 def test_an_unrelated_job_may_append_to_a_table_and_rewrite_ignored_files(tmp_path):
     commit(tmp_path, {".gitignore": "exp/", "table.csv": "a\n"})
     write(tmp_path, {"exp/args.yaml": "1", "gen/k.py": "1"})
