@@ -1,24 +1,28 @@
 """Send each API operation each of its fields at the largest allowed size, and time the longest step of the event loop.
 
-    python -m tests.bench.bench_largest_requests [--only TEXT]
+    python -m tests.bench.bench_largest_requests [--only TEXT] [--placed 1600]
 
 The handlers, the planner and `apply` are the real ones, in process (tests/api/lab.py), so no request starts a program
 or opens a socket. The cluster has 32 nodes, 2,000 waiting jobs, a service of 10,000 replicas and an array of 100,000
-tasks. A step's CPU time leaves out what a daemon does in a thread. The address space is capped at 1 GiB.
+tasks. Another service has --placed running replicas, by default one for each GPU of the largest cluster. A step's CPU
+time leaves out what a daemon does in a thread. The address space is capped at 1 GiB.
 """
 
 import argparse
+import gc
 import json
 import re
 import resource
 import time
 from collections import Counter
+from functools import cache
 from urllib.parse import urlencode
 
 import structlog
 import trio
 
 from gpulayer.api.http.application import openapi_document
+from gpulayer.cli.commands.up import OBJECTS_PER_COLLECTION
 from gpulayer.wire.api.fields import BODY_BYTES_MAX
 from tests.api import lab as lab_module
 from tests.api.lab import Lab
@@ -29,7 +33,7 @@ SHOWN = 15
 # The first that matches a schema's pattern is used. None names another machine.
 TEXTS = ("a{}", "A{}", "A{}=1", "/a{}", "{}", "a{}:/a{}", "a{}*", "sha256:{:064d}", "{:064d}", "http://127.0.0.1:1/{}")
 IN_PATHS = {"node": "gpu2", "person": "alice", "owner": "alice", "digest": "0" * 64}
-JOB_NAMES = ("web", "wide", "sweep", "done")
+JOB_NAMES = ("web", "wide", "placed", "sweep", "done")
 # What people and pages ask after a change.
 FOLLOWING = ("/v1/jobs", "/v1/status", "/v1/overview")
 BASES = {"command": ["work"], "cron": "@daily", "model": "open/model"}
@@ -158,11 +162,14 @@ def requests_of(document):
                     yield f"{label} ?{each['name']}", method, f"{path}?{query}", body
 
 
-def crowded_lab():
+def crowded_lab(placed):
     lab = Lab(NODES)
     with_weights(lab)
     lab.serve(lab.ada, "web", expose=True)
     lab.ran(lab.ada, "done")
+    lab.submit(lab.ada, "placed", kind="service", replicas=placed, spread="any")
+    while lab.job("placed").queueing.waiting_replicas():
+        lab.settle()
     lab.submit(lab.ada, "wide", kind="service", replicas=10_000, spread="any", gpus=0.5, priority=10)
     lab.submit(lab.ada, "sweep", completions=100_000, gpus=1, priority=10)
     for number in range(JOBS):
@@ -174,18 +181,24 @@ def crowded_lab():
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="", help="only the requests whose label contains this")
-    only = parser.parse_args().only
+    parser.add_argument("--placed", type=int, default=1600)
+    options = parser.parse_args()
     resource.setrlimit(resource.RLIMIT_AS, (2**30, 2**30))
     structlog.configure(processors=[lambda *_: ""], logger_factory=structlog.ReturnLoggerFactory())
+    gc.freeze()  # as a daemon does
+    gc.set_threshold(OBJECTS_PER_COLLECTION)
     steps = Steps()
     lab_module.check = lambda state: None
     lab_module._without_thread = steps.threaded
-    lab = crowded_lab()
+    lab = crowded_lab(options.placed)
+    for node in lab.nodes.values():  # a daemon has these from gossip, and the lab would derive them for each table
+        node._records = cache(node._records)
+        node._records()
     state, run = lab.state, trio.run
     trio.run = lambda *arguments, **options: run(*arguments, **options, instruments=[steps])
     lab._record = lambda head, reply, *_: statuses.update([f"{reply.status // 100}xx"])
     statuses, found, unserved = Counter(), [], set()
-    for label, method, path, body in (each for each in requests_of(openapi_document()) if only in each[0]):
+    for label, method, path, body in (each for each in requests_of(openapi_document()) if options.only in each[0]):
         lab.state, steps.longest = state, 0.0
         try:
             response = lab.request(lab.ada, method, path, body, seconds=2)

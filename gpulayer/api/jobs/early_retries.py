@@ -24,10 +24,11 @@ def in_the_way_of_retries(
     away = {node.id for node in table.nodes.values() if node.state in ("unsupervised", "silent")}
     # The ranks of a gang start again together, so each of them must be given up.
     is_whole_job = indexes is None or job.spec.nodes is not None
+    named = frozenset(indexes or ())
     return [
         instance
         for replica in job.replicas
-        if is_whole_job or replica.index in (indexes or ())
+        if is_whole_job or replica.index in named
         for instance in replica.instances
         if instance.node in away and may_meet_a_retry(state, job, replica, instance)
     ]

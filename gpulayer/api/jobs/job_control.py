@@ -184,7 +184,7 @@ async def scale(request: Request, body: ScaleBody) -> ScaledJson:
     # Readiness is not in the log, so the command carries it.
     unready = [view for view in current.view(job).replicas if view.state != "ready" or not view.is_verified]
     busy = [view.index for view in reversed(unready) if TOO_BUSY.matches(view.reason)]
-    idle = [view.index for view in unready if view.index not in busy]
+    idle = [view.index for view in unready if not TOO_BUSY.matches(view.reason)]
     # A replica that is too busy for its check may still be serving, so name only as many as have to go.
     not_ready = (*idle, *busy[: max(0, job.size - replicas - len(idle))])
     accepted = await node.cluster.propose(

@@ -477,7 +477,7 @@ def _with_added(node: NodeFacade, asked: _Selection) -> _Selection:
     job = _state(node).jobs.get(asked.job)
     if job is None or not asked.is_all or not asked.follow or len(asked.replicas) >= REPLICAS_MAX:
         return asked
-    added = [replica.index for replica in job.wanted_ranks if replica.index not in asked.replicas]
+    added = sorted({replica.index for replica in job.wanted_ranks}.difference(asked.replicas))
     return replace(asked, replicas=(*asked.replicas, *added)[:REPLICAS_MAX]) if added else asked
 
 

@@ -718,16 +718,15 @@ class Draft:
         own = Counter({node: len(indexes) for node, indexes in there.items() if indexes and job.tasks is None})
         return {node.id: self.choice.verdict(job, node, own) for node in self.choice.by_name}
 
-    def verdict_without(self, job: Job, assignment: Assignment) -> Score | Refusal:
-        """Return the verdict of the assignment's node, as if the assignment were released."""
+    def verdict_without(self, job: Job, assignment: Assignment, own: Counter[NodeId]) -> Score | Refusal:
+        """Return the verdict of the assignment's node, as if the assignment were released. `own` still counts it."""
         node = self._state.nodes[assignment.node]
         free = self._index.free[node.id]
         self._index.put(node.id, free.given_back(assignment))
         try:
-            own = own_replicas(job, self._state)
             instances = job.replica(assignment.replica.index).instances
-            own[node.id] -= sum(instance.node == node.id and not instance.leaving for instance in instances)
-            return self.choice.verdict(job, node, +own)
+            released = Counter(each.node for each in instances if each.node == node.id and not each.leaving)
+            return self.choice.verdict(job, node, own - released)
         finally:
             self._index.put(node.id, free)
 

@@ -21,11 +21,7 @@ from gpulayer.core.cluster.jobs.shared_directory import overlaps_with_retries
 from gpulayer.core.cluster.jobs.start_holds import can_move
 from gpulayer.core.serving.llama_conda import conda_build_in
 from gpulayer.core.views.away_nodes import with_node_warning
-from gpulayer.core.views.batches import (
-    reason_of_budget,
-    shown_replicas,
-    tasks_view,
-)
+from gpulayer.core.views.batches import reason_not_queued, reason_of_budget, shown_replicas, tasks_view
 from gpulayer.core.views.directories import left_behind
 from gpulayer.core.views.groups import UNREACHED, as_listed
 from gpulayer.core.views.hints import for_user, hint_of, with_hint, with_job_hint
@@ -88,16 +84,30 @@ def job_view(
     hints. `also` names tasks of an array that must be among the replicas.
     """
 
+    def given_reason(index: int) -> Reason | None:
+        return waiting_reasons.get((job.id, index)) if isinstance(waiting_reasons, Mapping) else waiting_reasons(index)
+
     def waiting_reason(index: int) -> Reason | None:
-        found = waiting_reasons.get((job.id, index)) if isinstance(waiting_reasons, Mapping) else waiting_reasons(index)
-        if found is None:
+        if (found := given_reason(index)) is None:
             return None
         found = _with_stand_in(found, job)
         return _with_pointer_to_explain(found) if suggest_explain else found
 
-    def view_of(replica: Replica) -> ReplicaView:
+    def own_view_of(replica: Replica) -> ReplicaView:
         view = replica_view(job, replica, statuses, waiting_reason, node_names, nodes, now_utc)
         return with_node_warning(view, job, replica, seen, now_utc)
+
+    may_share_views = job.size > 1 and job.tasks is None and job.spec.nodes is None
+    shared_views: dict[Reason | None, ReplicaView] = {}
+
+    def view_of(replica: Replica) -> ReplicaView:
+        if not may_share_views or replica != Replica(index=replica.index):
+            return own_view_of(replica)
+        # Thousands of replicas may never have been placed. Those with one reason differ only in their index.
+        why = reason_not_queued(job, replica) or given_reason(replica.index)
+        if why not in shared_views:
+            shared_views[why] = own_view_of(replica)
+        return replace(shared_views[why], index=replica.index)
 
     if job.spec.has_groups:
         statuses = _with_whole_groups(job, statuses, seen)

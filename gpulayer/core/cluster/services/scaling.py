@@ -210,7 +210,8 @@ def without_replicas(state: ClusterState, job: Job, indexes: Collection[int], wh
     """Retire these replicas and lower the count. If none is left, the service becomes idle."""
     most = job.size - len(indexes)
     why = why or scaled_down(job.name, most)
-    replicas = [_retired(each, why) if job.head_of(each.index) in indexes else each for each in job.replicas]
+    going = frozenset(indexes)
+    replicas = [_retired(each, why) if job.head_of(each.index) in going else each for each in job.replicas]
     if not most:
         # Dropping a canary's rollout would promote it.
         goes_on = keeps_proven_revision(state, job) or job.revisions.canary

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Hashable, Iterator, Mapping
+from collections.abc import Collection, Hashable, Iterator, Mapping
 from functools import lru_cache
 
 from msgspec import Struct
@@ -14,6 +14,7 @@ from gpulayer.core.placement.draft import PLACEMENTS_MAX, Draft, Placed, Replica
 from gpulayer.core.placement.explaining.forecast import as_woken, outlook_of
 from gpulayer.core.placement.explaining.refusal import NotPlaceable, Refusal
 from gpulayer.core.placement.explaining.waiting_reason import waiting_reason
+from gpulayer.core.placement.fitting.choosing import own_replicas
 from gpulayer.core.placement.fitting.fit import count_fitting, without_weights
 from gpulayer.core.placement.fitting.score import Score
 from gpulayer.core.placement.plan import Planner
@@ -99,7 +100,7 @@ class Explainer:
         return _WaitingReasons(state, draft, is_complete=is_complete)
 
     def explain(
-        self, state: ClusterState, job: Job, closed_nodes: Mapping[NodeId, str], only: Container[int] | None = None
+        self, state: ClusterState, job: Job, closed_nodes: Mapping[NodeId, str], only: Collection[int] | None = None
     ) -> tuple[ReplicaExplained, ...]:
         """Explain the placement of each replica that has not ended, or `only` of these.
 
@@ -114,20 +115,21 @@ class Explainer:
         refusals: Mapping[ReplicaKey, tuple[Refusal, ...]] = {}
         if waiting := job.queueing.waiting_replicas():
             # The leader would commit several plans in a row for this many placements.
-            most = EXPLAINED_AHEAD_MAX + len(waiting)
+            most = EXPLAINED_AHEAD_MAX + len(waiting if only is None or job.starts_together else only)
             made = self._planner.plan(state, closed_nodes, why_of=(job.id,), placements_max=most)
             placed = {found.replica: found for found in made.placements if found.job == job.id}
             refusals = made.refusals
         explained = []
         # Thousands of waiting replicas share one tuple with a refusal for each node.
         waiting_by_refusals: dict[int, ReplicaExplained] = {}
+        own = own_replicas(job, state)
         with Draft(self._index, closed_nodes) as now:
             verdicts = now.verdicts(job) if any(replica.assignment is not None for replica in job.replicas) else {}
             for replica in map(job.replica, sorted({*waiting, *(each.index for each in job.replicas)})):
                 if replica.outcome is not None or (only is not None and replica.index not in only):
                     continue
                 if replica.assignment is not None:
-                    here = {replica.assignment.node: now.verdict_without(job, replica.assignment)}
+                    here = {replica.assignment.node: now.verdict_without(job, replica.assignment, own)}
                     explained.append(_explain_placed(state, replica.assignment, {**verdicts, **here}))
                 elif replica.index in placed:
                     explained.append(_explain_choice(state, placed[replica.index]))
