@@ -20,7 +20,7 @@ from gpulayer.cli.options import Json
 from gpulayer.cli.render import make_stdout_private, note, print_json, utc
 from gpulayer.model import history
 from gpulayer.model.errors import InvalidRequest, StorageFailed, Unreachable
-from gpulayer.model.units import counted
+from gpulayer.model.units import counted, format_exact_duration
 from gpulayer.system.host import needs_linux
 
 if TYPE_CHECKING:
@@ -231,6 +231,9 @@ def cluster_restore(
         note(f"warning: batch jobs that had not ended at the backup may repeat work that they did since: {named}")
     if any(job.spec.stateful for job in found.state.live_jobs()):
         _note_stateful_services(is_searched=history.searches_after_restores(found.state))
+    if period := found.state.policy.retention_seconds:
+        command = f"gpulayer policy set --retention {format_exact_duration(period)}"
+        note(f"warning: the retention period is now off; repeat every later job keep, and then run: {command}")
     note("warning: access is as it was at the backup; repeat every later revocation, suspension and removal")
     if len(found.state.nodes) > 1:
         note(

@@ -126,6 +126,8 @@ async def _restore(path: Path, backup: Backup, name: str, archive: str) -> NodeI
         pin_level(path, backup.state.feature_level)
         state = recovered_state(backup.state, data.node_id, backup.state.generation + GENERATIONS)
         state = restores.restored(state, time.time())
+        # The backup lacks every later `job keep`, so its period would delete kept results as soon as the daemon starts.
+        state = replace(state, policy=replace(state.policy, retention_seconds=0.0))
         # Usage is counted from the time of the restore. The backup's jobs may have ended long ago.
         state = replace(state, time_utc=max(state.time_utc, time.time()))
         # A daemon would start a new cluster from an empty log.db, so the log gets that name when it is complete.

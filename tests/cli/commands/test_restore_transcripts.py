@@ -47,4 +47,5 @@ def test_a_restore_says_what_may_be_lost_or_repeated(shell, restore):
     stateful = Example("web", stateful=True).cluster.state
     restore(stateful)
     restore(replace(stateful, feature_level=3))
+    restore(replace(alone.state, policy=replace(alone.state.policy, retention_seconds=90 * 86400.0)))
     shell.assert_transcript()
