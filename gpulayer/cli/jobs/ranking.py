@@ -58,6 +58,8 @@ def print_ranking(rows: Sequence[ResultRowJson], key: str, *, rows_max: int | No
     )
     if len(shown) < len(rows):
         note(f"these are the first {len(shown)} of {len(rows):,} rows; to see all, add: | less")
+    if rows[0]["name"] in ambiguous:
+        note(f"note: a name means only its newest job; for the first row, write {_id(rows[0])}")
 
 
 def note_mixed_projects(rows: Sequence[ResultRowJson], key: str) -> None:
@@ -70,7 +72,7 @@ def _name(row: ResultRowJson | EarlierJobJson) -> str:
     return row["name"] if row["task"] is None else f"{row['name']}.{row['task']}"
 
 
-def _id(job: EarlierJobJson) -> str:
+def _id(job: ResultRowJson | EarlierJobJson) -> str:
     return job["id"] if job["task"] is None else f"{job['id']}.{job['task']}"
 
 

@@ -73,3 +73,10 @@ def test_a_ranking_that_may_mislead_says_so(shown):
     with shown.case("incomplete"):
         require_complete([row("old", None, gpu_hours=None), row("sweep", None, task=7, missing=True)])
     assert shown.text == shown.snapshot
+
+
+def test_a_ranking_of_sweeps_with_one_name_says_how_to_name_the_best_task(capsys):
+    print_ranking([row("grid", 0.1, id="j-old", task=1), row("grid", 0.2, task=2)], "loss", rows_max=None)
+    assert "for the first row, write j-old.1" in capsys.readouterr().err
+    print_ranking([row("grid", 0.1, task=1), row("grid", 0.2, task=2)], "loss", rows_max=None)
+    assert not capsys.readouterr().err
