@@ -30,6 +30,9 @@ def check_variant(job: Job, task: int | None, *, failed: bool, resume: bool) -> 
         hint = "omit --resume, or submit a new job"
         if job.spec.snapshot is not None:
             hint = f"to start from its outputs: gpulayer run --after-any {job.name} --same-code COMMAND"
+        elif job.spec.checkpoint is not None:
+            after = f"--after-any {job.name}:{job.spec.checkpoint}"
+            hint = f"use gpulayer submit {after} for a new job that finds the checkpoint in $GPULAYER_INPUTS"
         raise InvalidRequest(message, hint=hint)
     if task is None:
         return

@@ -39,6 +39,12 @@ def test_only_a_batch_job_or_an_ended_task_has_variants(snapshot):
     )
 
 
+def test_a_refused_resume_says_how_another_command_gets_the_checkpoint():
+    assert "submit --after-any train:ck" in str(
+        tried(check_variant, job(batch("train", checkpoint="ck")), None, failed=False, resume=True)
+    )
+
+
 def test_names_become_ids_tasks_and_inputs(snapshot):
     def resolved(spec):
         return tried(lambda: differences(spec, with_dependency_ids(state(GRID, PREP), spec, "ann")))
