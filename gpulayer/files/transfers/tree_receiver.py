@@ -356,7 +356,8 @@ class TreeReceiver:
     def _is_protected(self, source: str, target: str) -> bool:
         if self._protect == "none" or not os.path.isfile(target):
             return False
-        if source == self._tree and os.path.islink(target):  # the file that it leads to stays
+        # The file that a link leads to stays. An empty file, as from mktemp, has nothing to lose.
+        if source == self._tree and (os.path.islink(target) or not os.path.getsize(target)):
             return False
         is_covered = self._protect == "all" or os.stat(target).st_mtime_ns > os.lstat(source).st_mtime_ns
         return is_covered and not (os.path.isfile(source) and filecmp.cmp(source, target, shallow=False))

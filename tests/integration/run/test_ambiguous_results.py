@@ -32,7 +32,8 @@ def test_a_copy_replaces_a_newer_file_only_when_told_to(project):
     ended(project, job)
     copy = ("job", "cp", f"{job}:model.pt", ".")
     local = project.directory / "model.pt"
-    for text, at_utc, code in (("trained\n", 4e9, 0), ("older\n", 1e9, 0), ("newer\n", 4e9, 5)):
+    from_mktemp = ("", 4e9, 0)
+    for text, at_utc, code in (("trained\n", 4e9, 0), ("older\n", 1e9, 0), from_mktemp, ("newer\n", 4e9, 5)):
         local.write_text(text)
         os.utime(local, (at_utc, at_utc))
         assert (project.cli(*copy)[0], local.read_text()) == (code, text if code else "trained\n")
