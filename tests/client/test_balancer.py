@@ -102,6 +102,18 @@ def test_the_arguments_are_checked_before_any_request(tmp_path: Path) -> None:
         assert caught.value.field == field
 
 
+def test_a_service_that_becomes_public_can_be_balanced_on_a_lone_host(daemon: Daemon) -> None:
+    job = daemon.client().submit(gl.service(serve(), name="opened", expose=True))
+    [endpoint] = job.endpoints(wait=60)
+    with pytest.raises(gl.PermissionDenied), gl.Balancer(job) as balancer:
+        chosen(balancer)
+    job.update(public=True)
+    wait_for(lambda: daemon.call("GET", "/v1/jobs/opened/endpoints")[0].get("closed") is None)
+    with gl.Balancer(job) as balancer:
+        assert chosen(balancer) == endpoint
+    job.cancel(wait=60)
+
+
 @pytest.mark.full
 def test_threads_share_a_balancer_that_follows_the_job_through_daemon_restarts(daemon: Daemon) -> None:
     job = daemon.client().submit(gl.service(serve(), name="shared", replicas=2, spread="any", balance="round-robin"))

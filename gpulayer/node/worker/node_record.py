@@ -29,6 +29,7 @@ from gpulayer.core.disk.report import Report, of_sandboxes, rounded
 from gpulayer.core.gateway.gpu_load import SAMPLE_SECONDS, GpuLoadMeter
 from gpulayer.core.leader.nodes.node_loss import HostsClassified
 from gpulayer.core.views.lost_address import at_lost_address
+from gpulayer.model.access.closed_services import needs_key
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.image import Containers
@@ -311,7 +312,9 @@ class OwnRecord:
             if order is None:
                 continue  # a leftover that is being stopped
             is_found_on_loopback = status.listener is not None and status.listener.address == LOOPBACK
-            has_chosen_loopback = order.assignment.may_use_loopback and is_found_on_loopback
+            # On a node that advertises loopback, a service that has become public keeps its process, and is open.
+            is_hidden_there = needs_key(order.spec) or self._config.advertise != LOOPBACK
+            has_chosen_loopback = order.assignment.may_use_loopback and is_found_on_loopback and is_hidden_there
             replicas[attempt] = ReplicaRecord(
                 status=status,
                 job_name=order.job_name,
