@@ -241,11 +241,11 @@ def _known(table: Mapping[str, Any], known: Collection[str]) -> Json:
     found: Json = {}
     for written, value in table.items():
         if (key := written.replace("_", "-")) not in known:
-            hint = (
-                "quote a name that has a dot"
-                if isinstance(value, dict) and "targets" in known and "targets" not in table
-                else nearest(key, known)
-            )
+            hint = nearest(key, known)
+            if key in ("gateway-only", "close-exposed"):
+                hint = "remove it; since release 0.10.0, the port of every service that needs a key is closed"
+            elif isinstance(value, dict) and "targets" in known and "targets" not in table:
+                hint = "quote a name that has a dot"
             raise InvalidRequest("unknown key", hint=hint, field=written)
         if found.setdefault(key, value) is not value:
             raise InvalidRequest("is given twice, with - and with _", hint="remove one of them", field=written)
