@@ -170,7 +170,7 @@ def node_drain(
     ----------
     deadline
         After this long, such as 15m or 0s, stop and queue the remaining replicas. A batch keeps only its checkpoint.
-        Default: an earlier drain's deadline, or none.
+        A job from run or with --workdir may fail instead. Default: an earlier drain's deadline, or none.
     wait
         Return only when the node is empty.
     """
@@ -182,6 +182,9 @@ def node_drain(
         # The others are listed as remaining.
         if each["effect"] in ("stays_down", "restarts") and not json:
             note(f"{each['name']}.{each['replica']} {each['text']}")
+    if deadline is not None and not json and any(each["kind"] == "batch" for each in state["left"]):
+        restarting = "--retries, --checkpoint or --preemptible"
+        note(f"note: at the deadline, a job from run or with --workdir fails, unless it has {restarting}")
     if wait:
         state = {**_wait_until_empty(client, state), "effects": effects}
     if json:
