@@ -6,6 +6,8 @@ The handlers, the planner and `apply` are the real ones, in process (tests/api/l
 or opens a socket. The cluster has 32 nodes, 2,000 waiting jobs, a service of 10,000 replicas and an array of 100,000
 tasks. Another service has --placed running replicas, by default one for each GPU of the largest cluster. A step's CPU
 time leaves out what a daemon does in a thread. The address space is capped at 1 GiB.
+
+The requests that need processes, disks or a Raft server then go to a real daemon, whose /healthz is timed meanwhile.
 """
 
 import argparse
@@ -13,9 +15,12 @@ import gc
 import json
 import re
 import resource
+import tempfile
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from functools import cache
+from pathlib import Path
 from urllib.parse import urlencode
 
 import structlog
@@ -27,6 +32,8 @@ from gpulayer.wire.api.fields import BODY_BYTES_MAX
 from tests.api import lab as lab_module
 from tests.api.lab import Lab
 from tests.api.lab_weights import with_weights
+from tests.bench.bench_tenfold import peak_mib
+from tests.integration.daemon import Daemon
 
 NODES, JOBS = 32, 2000
 SHOWN = 15
@@ -178,12 +185,50 @@ def crowded_lab(placed):
     return lab
 
 
+def report(where, found, statuses, peak):
+    print(f"{len(found)} requests {where}: {dict(statuses)}; peak {peak:.0f} MiB")
+    for seconds, label in sorted(found, reverse=True)[:SHOWN]:
+        print(f"{seconds:7.3f} s  {label}")
+
+
+def status_of(daemon, method, path, body):
+    try:
+        return f"{daemon.request(method, path, body, timeout=2)[0] // 100}xx"
+    except TimeoutError:
+        return "still open"  # a stream
+
+
+def send_to_daemon(daemon, requests):
+    found, statuses = [], Counter()
+    try:
+        daemon.start()
+        daemon.wait_ready(daemon.submit(["sleep", "3600"], name="web", port=False))
+        daemon.wait_ended(daemon.batch(["true"], name="done"))
+        daemon.batch(["true"], name="sweep", completions=100_000, gpus=1)
+        for name in ("wide", "placed"):
+            daemon.submit(["true"], name=name, replicas=10_000, spread="any", gpus=1)
+        with ThreadPoolExecutor(1) as thread:
+            for label, *request in requests:
+                sent, longest = thread.submit(status_of, daemon, *request), 0.0
+                while not sent.done():
+                    began = time.perf_counter()
+                    daemon.request("GET", "/healthz")
+                    longest = max(longest, time.perf_counter() - began)
+                    time.sleep(0.005)
+                statuses.update([sent.result()])
+                found.append((longest, label))
+        report("to a daemon", found, statuses, peak_mib(daemon.pid))
+    finally:
+        daemon.end()
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="", help="only the requests whose label contains this")
     parser.add_argument("--placed", type=int, default=1600)
     options = parser.parse_args()
-    resource.setrlimit(resource.RLIMIT_AS, (2**30, 2**30))
+    unlimited = resource.getrlimit(resource.RLIMIT_AS)
+    resource.setrlimit(resource.RLIMIT_AS, (2**30, unlimited[1]))
     structlog.configure(processors=[lambda *_: ""], logger_factory=structlog.ReturnLoggerFactory())
     gc.freeze()  # as a daemon does
     gc.set_threshold(OBJECTS_PER_COLLECTION)
@@ -197,13 +242,13 @@ def main():
     state, run = lab.state, trio.run
     trio.run = lambda *arguments, **options: run(*arguments, **options, instruments=[steps])
     lab._record = lambda head, reply, *_: statuses.update([f"{reply.status // 100}xx"])
-    statuses, found, unserved = Counter(), [], set()
+    statuses, found, unserved = Counter(), [], []
     for label, method, path, body in (each for each in requests_of(openapi_document()) if options.only in each[0]):
         lab.state, steps.longest = state, 0.0
         try:
             response = lab.request(lab.ada, method, path, body, seconds=2)
         except AssertionError:  # a 500: the lab has no processes, disks or Raft server
-            unserved.add(" ".join(label.split()[:2]))
+            unserved.append((label, method, path, body))
             response = None
         found.append((steps.longest, label))
         if (method, path) == ("POST", "/v1/jobs") and "id" in (response or ()):
@@ -211,11 +256,10 @@ def main():
                 steps.longest = 0.0
                 lab.request(lab.ada, "GET", following, None, seconds=2)
                 found.append((steps.longest, f"GET {following} after {label}"))
-    peak_mib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
-    print(f"{len(found)} requests: {dict(statuses)}; peak {peak_mib} MiB")
-    print("the lab cannot serve:", ", ".join(sorted(unserved)))
-    for seconds, label in sorted(found, reverse=True)[:SHOWN]:
-        print(f"{seconds:7.3f} s  {label}")
+    report("in process", found, statuses, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024)
+    resource.setrlimit(resource.RLIMIT_AS, unlimited)  # each of a daemon's threads reserves address space
+    with tempfile.TemporaryDirectory() as home:
+        send_to_daemon(Daemon(Path(home), env={"HF_ENDPOINT": "http://127.0.0.1:1"}), unserved)
 
 
 if __name__ == "__main__":
