@@ -60,3 +60,10 @@ def test_explaining_the_first_replicas_does_not_count_the_others_for_each():
         return counted_get(lab, "jobs/web/explain")[1]
 
     assert calls_with(500) <= 10 * calls_with(50)
+
+
+def test_a_job_that_waits_behind_an_equal_one_takes_no_more_work():
+    lab = Lab()
+    for name in ("first", "second"):
+        lab.submit(lab.ada, name, kind="service", replicas=500, spread="any", gpus=64)
+    assert counted_get(lab, "jobs/second")[1] <= 2 * counted_get(lab, "jobs/first")[1]

@@ -219,7 +219,8 @@ class _WaitingReasons(Mapping[ReplicaKey, Reason]):
         self._placed = {(each.job, each.replica): each.node for each in draft.placements}
         self._known: dict[int, Reason] = {}
         """By the identity of a tuple of refusals, which equal refusals share."""
-        self._waiting: dict[JobId, frozenset[int]] = {}
+        self._skipped: dict[JobId, tuple[frozenset[int], Hashable]] = {}
+        """A job's waiting replicas and its class, each of which takes a pass over all replicas."""
 
     def __getitem__(self, key: ReplicaKey) -> Reason:
         if key in self._placed:
@@ -227,11 +228,12 @@ class _WaitingReasons(Mapping[ReplicaKey, Reason]):
         refusals = self._draft.refusals.get(key)
         if refusals is None:
             job = self._state.jobs[key[0]]
-            if job.id not in self._waiting:
-                self._waiting[job.id] = frozenset(job.queueing.waiting_replicas())
-            if key[1] not in self._waiting[job.id] or not self._is_complete:
+            if job.id not in self._skipped:
+                self._skipped[job.id] = frozenset(job.queueing.waiting_replicas()), class_of(job)
+            waiting, alike = self._skipped[job.id]
+            if key[1] not in waiting or not self._is_complete:
                 raise KeyError(key)
-            if (alike := class_of(job)) not in self._by_class:
+            if alike not in self._by_class:
                 with self._draft:
                     self._by_class[alike] = self._draft.refusals_of_skipped(job)
             refusals = self._by_class[alike]
