@@ -47,7 +47,7 @@ def require_environment(argv: Sequence[str], directory: str, variables: Mapping[
     warnings = []
     for call in (words[at:] for at in starts[:_CALLS_MAX]):
         tool = os.path.basename(call[0])
-        if tool == "uv" and "run" in call and "UV_NO_SYNC" not in decided:
+        if tool == "uv" and "run" in call and call[1] != "tool" and "UV_NO_SYNC" not in decided:
             warnings += _check_uv(call, directory, variables)
         elif tool == "pixi" and {"run", "r"}.intersection(call) and "PIXI_NO_INSTALL" not in decided:
             _check_pixi(call, directory, variables)

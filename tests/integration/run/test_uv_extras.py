@@ -56,6 +56,8 @@ def test_a_missing_extra_or_dependency_is_refused_until_the_printed_command_has_
     commit(root, {"pyproject.toml": PYPROJECT.replace("dependencies = []", 'dependencies = ["fast"]')})
     code, _, errors = project.run("--snapshot", "uv", "run", "true")
     assert (code, "run `uv sync --inexact`" in errors) == (125, True), errors
+    code, _, errors = project.run("--snapshot", "uv", "tool", "run", "--help")  # a tool has its own environment
+    assert code == 0, errors
 
     shell(re.search("run `(.*)`", refusal)[1])
     code, _, errors = project.run(*with_extra)
