@@ -43,7 +43,7 @@ from gpulayer.cli.render import (
 )
 from gpulayer.client.methods.waits import ENDED_STATES, is_paused
 from gpulayer.client.sync import Client, Job
-from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound
+from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused
 from gpulayer.model.units import format_duration, parse_duration
 
 if TYPE_CHECKING:
@@ -365,7 +365,10 @@ def job_endpoints(
     if json:
         print_json(listed)
         return
-    for endpoint in _usable_endpoints(connection.client(), job, listed):
+    usable = _usable_endpoints(connection.client(), job, listed)
+    if listed and not usable:  # a script would take an empty list for a service that is down
+        raise Refused(f"{job} has no open port on this host", hint=f"use gpulayer job url {job}, with a key")
+    for endpoint in usable:
         print_line(endpoint)
     _note_unverified(listed)
 

@@ -102,6 +102,7 @@ def test_endpoints_are_listed_watched_and_awaited(shell):
     nodes = [{"name": "gpu1", "is_self": True}, {"name": "gpu2", "is_self": False}]
     closed = [each | {"closed": True} for each in (first, second)]
     shell.run("job endpoints web", {"GET /jobs/web/endpoints": closed, "GET /nodes": nodes}, "it needs a key")
+    shell.run("job endpoints web", {"GET /jobs/web/endpoints": closed[1:], "GET /nodes": nodes}, "and runs elsewhere")
     shell.run_with_json("job endpoints web --watch", {"GET /jobs/web/endpoints": Stream([first], [first, second], [])})
     shell.run("job endpoints web --watch", {"GET /jobs/web/endpoints": Stream([], [first])})
     web = status("a running service")
