@@ -377,7 +377,8 @@ def _usable_endpoints(client: Client, job: str, listed: Sequence[ReadyEndpoint])
     """Leave out the closed endpoints of other hosts, with a note. Here, another program may have such a port."""
     own_nodes = []
     if any(item.get("closed") for item in listed):
-        note(f"note: other machines reach it only through the gateway; see gpulayer job url {job}")
+        ways = f"with --uses {job}, or at its URL if it is exposed (gpulayer job url {job})"
+        note(f"note: other machines reach it only through the gateway: {ways}")
         own_nodes = [node["name"] for node in client.nodes() if node["is_self"] and client.is_local]
     return [item["endpoint"] for item in listed if not item.get("closed") or item["node"] in own_nodes]
 
