@@ -75,7 +75,7 @@ def job_cp(
     exclude
         Skip the names or relative paths that match, such as '*.tmp'. Repeatable. Virtual environments are skipped too.
     overwrite
-        Also replace local files that are newer. Without it, only older ones are replaced, and with JOB:. none.
+        Replace local files that differ. Without it, only an older file that DESTINATION names is replaced.
     attempt
         Copy from an earlier attempt of the replica, such as one that was preempted or updated.
     """

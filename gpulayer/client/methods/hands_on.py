@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
-from typing import Literal, TypeAlias
+from typing import TypeAlias
 
 from gpulayer.client import validation
 from gpulayer.client.connecting.session import Session
@@ -80,14 +80,6 @@ def copy_from(
         transfer.may_repeat = False  # another session would write the first bytes again
         with closing(StreamReceiver(local, transfer.meter)) as stream:
             return transfer.run(lambda: open_session("download", body), partial(_take_all, stream, transfer))
-    protect: Literal["none", "newer", "all"]
-    if overwrite:
-        protect = "none"
-    elif posixpath.normpath(remote) == ".":
-        # The working directory holds the code as it was submitted, with the time at which it was unpacked.
-        protect = "all"
-    else:
-        protect = "newer"
     parent = directory_for(local, must_be_directory=with_slashes(local).endswith("/"))
     staging: Staging | None = None
 
@@ -102,7 +94,9 @@ def copy_from(
             body["replica"], body["attempt"] = map(int, session.source.split(".")[1:])
             _send_held(session, staging)
         transfer.meter.become(Meter())
-        tree = TreeReceiver(local, name=name_of(remote), protect=protect, resumes_in=resumes_in, meter=transfer.meter)
+        tree = TreeReceiver(
+            local, name=name_of(remote), overwrite=overwrite, resumes_in=resumes_in, meter=transfer.meter
+        )
         with closing(tree):
             return _take_all(tree, transfer, session)
 

@@ -18,7 +18,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import chain
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from gpulayer.files.transfers.staging import Staging
 from gpulayer.files.transfers.tree_copy import explained, name_of
@@ -191,7 +191,7 @@ class CollectionReceiver:
         self._tree = TreeReceiver(
             target,
             name=self._name,
-            protect=self._protected(indices[0]),
+            overwrite=self._overwrite,
             resumes_in=self._staging_for(attempt, target),
             meter=self._meter,
         )
@@ -201,11 +201,6 @@ class CollectionReceiver:
         if self.staging is None or not attempt or os.stat(target).st_dev != os.stat(self.staging.path).st_dev:
             return None
         return self.staging.of(attempt)
-
-    def _protected(self, index: int) -> Literal["none", "newer", "all"]:
-        if self._overwrite:
-            return "none"
-        return "all" if index in self._earlier and not self._is_same_source(self._earlier[index]) else "newer"
 
     def _is_same_source(self, copy: _Copy) -> bool:
         return (copy.job_name, copy.path) == (self._job_name, self._path)

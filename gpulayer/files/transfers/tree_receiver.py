@@ -23,7 +23,7 @@ import stat
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from gpulayer.files.transfers.held_files import STAGING_PREFIX, HeldFiles
 from gpulayer.files.transfers.large_files import Appender
@@ -121,7 +121,7 @@ class TreeReceiver:
         *,
         must_be_directory: bool = False,
         name: str | None = None,
-        protect: Literal["none", "newer", "all"] = "none",
+        overwrite: bool = True,
         is_for_its_job: bool = False,
         resumes_in: str | None = None,
         meter: Meter | None = None,
@@ -130,8 +130,9 @@ class TreeReceiver:
     ) -> None:
         """`name` is the only name that the sender may give the tree.
 
-        `protect` selects the existing files that the tree may not replace if they differ. `is_for_its_job` means that a
-        requeued job gets its own files back, so the tree stays as it is, with links that lead outside it.
+        Without `overwrite`, the tree may not replace a file that differs, however old: it may be the only copy of an
+        earlier result. `is_for_its_job` means that a requeued job gets its own files back, so the tree stays as it is,
+        with links that lead outside it.
 
         `resumes_in` is a staging directory on the destination's file system, which stays if the copy is interrupted.
         `passed` gets the files that the sender passes.
@@ -146,8 +147,7 @@ class TreeReceiver:
         self.warning = ""
         """The sender's warning."""
         self._replaced_links: list[str] = []
-        self._replaced_files: list[str] = []
-        self._protect = protect
+        self._overwrite = overwrite
         self._destination = os.path.abspath(destination)
         self._is_destination_directory = os.path.isdir(destination)
         parent = directory_for(destination, must_be_directory=must_be_directory)
@@ -349,18 +349,19 @@ class TreeReceiver:
         for source, target in moves:
             if os.path.islink(target) and not os.path.islink(source):
                 self._replaced_links.append(f"{target!r} (to {os.readlink(target)!r})")
-            elif self._protect == "newer" and source != self._tree and _is_older_file(target, than=source):
-                self._replaced_files.append(repr(target))
             os.replace(source, target)
 
     def _is_protected(self, source: str, target: str) -> bool:
-        if self._protect == "none" or not os.path.isfile(target):
+        if self._overwrite or not os.path.isfile(target):
             return False
         # The file that a link leads to stays. An empty file, as from mktemp, has nothing to lose.
         if source == self._tree and (os.path.islink(target) or not os.path.getsize(target)):
             return False
-        is_covered = self._protect == "all" or os.stat(target).st_mtime_ns > os.lstat(source).st_mtime_ns
-        return is_covered and not (os.path.isfile(source) and filecmp.cmp(source, target, shallow=False))
+        # Whoever names a file as the destination means to replace it, unless it is the newer one.
+        is_named = source == self._tree and not self._is_destination_directory
+        if is_named and os.stat(target).st_mtime_ns <= os.lstat(source).st_mtime_ns:
+            return False
+        return not (os.path.isfile(source) and filecmp.cmp(source, target, shallow=False))
 
     @property
     def warnings(self) -> list[str]:
@@ -368,8 +369,6 @@ class TreeReceiver:
         if links := self._replaced_links:
             subject = "a file has replaced the link" if len(links) == 1 else "files have replaced the links"
             found.append(f"{subject} {_some(links)}; nothing was written through a link")
-        if self._replaced_files:
-            found.append(f"the copy has replaced older local files: {_some(self._replaced_files)}")
         return found
 
     @property
@@ -383,10 +382,6 @@ class TreeReceiver:
 def _some(names: list[str]) -> str:
     more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
     return ", ".join(sorted(names)[:_NAMED_MAX]) + more
-
-
-def _is_older_file(path: str, *, than: str) -> bool:
-    return os.path.isfile(path) and os.stat(path).st_mtime_ns < os.lstat(than).st_mtime_ns
 
 
 def _leaves_the_directory(name: str) -> GpulayerError:

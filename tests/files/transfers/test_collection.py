@@ -51,8 +51,8 @@ def test_a_local_file_survives_every_rerun(collect, results):
     """The merged tree was recorded as an unchanged copy, so the second rerun deleted it."""
     tree(results, {"0/out/notes": "mine"})
     for job in ("first", "second", "third"):
-        assert not collect(job, {"out/n": job})
-    assert contents(results) == {"n": "third", "notes": "mine"}
+        assert not collect(job, {f"out/{job}": ""})
+    assert contents(results) == {"first": "", "second": "", "third": "", "notes": "mine"}
 
 
 def test_an_exclusion_does_not_delete_files_that_were_collected(collect, results):
@@ -72,12 +72,13 @@ def test_another_job_or_path_replaces_files_only_with_overwrite(collect, results
     assert contents(results) == {"n": "2", "kept": "1"}
 
 
-def test_an_edited_single_file_is_replaced_only_with_overwrite(collect, results):
+@pytest.mark.parametrize("seconds", [-3600, 3600], ids=["before the rerun", "after the rerun"])
+def test_an_edited_single_file_is_replaced_only_with_overwrite(collect, results, seconds):
     collect("first", {"n": "1"}, "n")
-    edited, later = results / "0/n", time.time() + 3600
+    edited, edited_at = results / "0/n", time.time() + seconds
     while edited.stat().st_ctime <= (results / ".gpulayer-collected").stat().st_ctime + 0.02:  # a coarse clock
         edited.write_text("mine")
-    os.utime(edited, (later, later))
+    os.utime(edited, (edited_at, edited_at))
     assert collect("second", {"n": "2"}, "n")
     assert edited.read_text() == "mine"
     assert not collect("second", {"n": "2"}, "n", overwrite=True)

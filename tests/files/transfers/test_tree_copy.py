@@ -227,16 +227,16 @@ def test_a_file_that_vanishes_from_a_directory_is_skipped(source, into):
     assert receive([*first, *frames], into).skipped == ["./run\udcff\n"]
 
 
-@pytest.mark.parametrize(("protect", "age", "is_kept"), [("newer", 9, True), ("newer", -9, False), ("all", -9, True)])
-def test_a_directory_does_not_replace_a_local_edit(source, into, protect, age, is_kept):
+@pytest.mark.parametrize(("overwrite", "age"), [(False, 9), (False, -9), (True, 9)])
+def test_a_directory_does_not_replace_a_local_edit(source, into, overwrite, age):
     download(source, into, ".")
-    download(source, into, ".", protect=protect)  # identical files are no conflict
+    download(source, into, ".", overwrite=overwrite)  # identical files are no conflict
     edited, modified = into / "sub" / "big", (source / "sub" / "big").stat().st_mtime + age
     edited.write_text("edit")
     os.utime(edited, (modified, modified))
-    with pytest.raises(Refused, match="sub/big") if is_kept else nullcontext():
-        download(source, into, ".", protect=protect)
-    assert (edited.read_bytes() == b"edit") == is_kept
+    with nullcontext() if overwrite else pytest.raises(Refused, match="sub/big"):
+        download(source, into, ".", overwrite=overwrite)
+    assert (edited.read_bytes() == b"edit") != overwrite
 
 
 def test_a_tree_that_is_removed_during_the_copy_does_not_pass_for_complete(tmp_path):

@@ -27,18 +27,22 @@ def test_a_name_that_a_newer_job_would_have_had_is_refused(project):
         ended(project, job)
 
 
-def test_a_copy_replaces_a_newer_file_only_when_told_to(project):
+def test_a_copy_replaces_a_different_file_only_when_told_to(project):
     job = ok(project, "submit", "--detach", "--", "sh", "-c", "echo trained > model.pt").strip()
     ended(project, job)
     copy = ("job", "cp", f"{job}:model.pt", ".")
     local = project.directory / "model.pt"
     from_mktemp = ("", 4e9, 0)
-    for text, at_utc, code in (("trained\n", 4e9, 0), ("older\n", 1e9, 0), from_mktemp, ("newer\n", 4e9, 5)):
+    for text, at_utc, code in (("trained\n", 4e9, 0), ("older\n", 1e9, 5), from_mktemp, ("newer\n", 4e9, 5)):
         local.write_text(text)
         os.utime(local, (at_utc, at_utc))
         assert (project.cli(*copy)[0], local.read_text()) == (code, text if code else "trained\n")
     ok(project, *copy, "--overwrite")
     assert local.read_text() == "trained\n"
+    for at_utc, code in ((4e9, 5), (1e9, 0)):  # the destination names the file
+        local.write_text("other\n")
+        os.utime(local, (at_utc, at_utc))
+        assert (project.cli(*copy[:-1], "model.pt")[0], local.read_text()) == (code, "other\n" if code else "trained\n")
 
 
 def test_a_smaller_sweep_is_not_collected_into_the_directory_of_a_larger_one(project):

@@ -25,13 +25,12 @@ def trial(project):
     return ended(project, job)[0]
 
 
-def test_a_copied_directory_names_the_older_local_files_that_it_replaces(project, trial):
-    write(project.directory, {"out/weights": "baseline", "out/notes": "mine"})
+def test_a_copied_directory_does_not_replace_an_older_local_file(project, trial):
+    write(project.directory, {"out/weights": "baseline"})
     os.utime(project.directory / "out/weights", (1, 1))
     code, _, errors = project.cli("job", "cp", f"{trial['id']}:out", ".")
-    assert code == 0
-    assert f"replaced older local files: '{project.directory}/out/weights'\n" in errors
-    assert "warning" not in project.cli("job", "cp", f"{trial['id']}:out", ".")[2]
+    assert (code, (project.directory / "out/weights").read_text()) == (5, "baseline")
+    assert f"files that differ: '{project.directory}/out/weights'\n" in errors
 
 
 def test_a_commit_in_a_snapshot_is_merged_without_its_links(project, trial):
