@@ -17,6 +17,7 @@ TABLES = {
         "fill the disk": "only_the_job_that_is_about_to_fill",
         "local run": "the_directory_of_a_local_run",
         "ended jobs": "the_oldest_of_too_many_jobs",
+        "exceed 48 MiB": "only_a_large_ended_job_loses",
         "no longer listed": "only_the_log_of_an_unlisted_job",
         "exceeds 30 MiB": "a_log_loses_only",
     },

@@ -140,6 +140,29 @@ def test_the_oldest_of_too_many_jobs_goes_unless_it_is_needed(monkeypatch, most,
 
 
 @pytest.mark.parametrize(
+    ("most", "value_bytes", "has_ended", "is_kept", "is_shortened"),
+    [
+        (0, 100_000, True, False, True),
+        (2**20, 100_000, True, False, False),
+        (0, 60_000, True, False, False),
+        (0, 100_000, False, False, False),
+        (0, 100_000, True, True, False),
+    ],
+)
+def test_only_a_large_ended_job_loses_its_variables(monkeypatch, most, value_bytes, has_ended, is_kept, is_shortened):
+    monkeypatch.setattr(forgetting, "ENDED_BYTES_MAX", most)
+    cluster = Batches(1)
+    cluster.state = replace(cluster.state, feature_level=9)
+    cluster.start(batch("small"))
+    cluster.end("small")
+    cluster.start(batch("large", env=(("V", "x" * value_bytes),)))
+    if has_ended:
+        cluster.end("large")
+    cluster.do(KeepResults(job="j-large", kept=is_kept))
+    assert forgetting.overdue(cluster.state).shortened == (("j-large",) if is_shortened else ())
+
+
+@pytest.mark.parametrize(
     ("written", "is_removed"),
     [
         ([], True),
