@@ -106,6 +106,10 @@ def filter_failure(
         return False  # whether `replica` may be omitted depends on the job
     if isinstance(failure, RejectedPositiveData) and b"is not an array" in response.content:
         return False  # whether `task` may be given depends on the job
+    if isinstance(failure, RejectedPositiveData) and b"takes neither a task nor a command" in response.content:
+        return False  # whether `resume` takes a command depends on the job
+    if isinstance(failure, RejectedPositiveData) and b"removes no job from the list" in response.content:
+        return False  # only the description says that `node` needs `free` or `dry_run`
     is_submit = case.operation.label == "POST /v1/jobs"
     if isinstance(failure, RejectedPositiveData) and is_submit and not isinstance(case.body, dict):
         return False  # the schema requires an object, but the generator labels a scalar as valid

@@ -47,7 +47,7 @@ def test_the_page_promotes_a_canary_and_names_the_target_of_a_rollback_that_it_o
     expect(page.get_by_text("1 of 2 replicas at revision 2").first).to_be_visible(timeout=30_000)
 
     for label, title, revision in (("Promote", "revision 2 of web", 2), ("Roll back", "back to revision 1", 3)):
-        page.get_by_role("button", name=label, exact=True).click()
+        page.get_by_role("button", name=label, exact=True).first.click()  # the rollout's panel repeats the button
         expect(dialog).to_contain_text(title)
         dialog.get_by_role("button", name=label, exact=True).click()
         daemon.wait_job("web", lambda each, wanted=revision: (each["state"], each["revision"]) == ("running", wanted))
