@@ -75,7 +75,7 @@ def job_cp(
     exclude
         Skip the names or relative paths that match, such as '*.tmp'. Repeatable. Virtual environments are skipped too.
     overwrite
-        Replace local files that differ. Without it, only an older file that DESTINATION names is replaced.
+        Replace local files that differ. Not needed for a log that has grown, or an older file that DESTINATION names.
     attempt
         Copy from an earlier attempt of the replica, such as one that was preempted or updated.
     """

@@ -16,7 +16,6 @@ A *passed* file has no DATA frames: a sender on the same host passes its descrip
 from __future__ import annotations
 
 import errno
-import filecmp
 import os
 import shutil
 import stat
@@ -354,14 +353,13 @@ class TreeReceiver:
     def _is_protected(self, source: str, target: str) -> bool:
         if self._overwrite or not os.path.isfile(target):
             return False
-        # The file that a link leads to stays. An empty file, as from mktemp, has nothing to lose.
-        if source == self._tree and (os.path.islink(target) or not os.path.getsize(target)):
+        if source == self._tree and os.path.islink(target):  # the file that it leads to stays
             return False
         # Whoever names a file as the destination means to replace it, unless it is the newer one.
         is_named = source == self._tree and not self._is_destination_directory
         if is_named and os.stat(target).st_mtime_ns <= os.lstat(source).st_mtime_ns:
             return False
-        return not (os.path.isfile(source) and filecmp.cmp(source, target, shallow=False))
+        return not (os.path.isfile(source) and _begins_with(source, target))
 
     @property
     def warnings(self) -> list[str]:
@@ -382,6 +380,12 @@ class TreeReceiver:
 def _some(names: list[str]) -> str:
     more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
     return ", ".join(sorted(names)[:_NAMED_MAX]) + more
+
+
+def _begins_with(path: str, earlier: str) -> bool:
+    """Return whether a file has all of an earlier one, as when a log has grown. Replacing that one loses nothing."""
+    with open(path, "rb") as whole, open(earlier, "rb") as start:
+        return all(whole.read(len(block)) == block for block in iter(lambda: start.read(2**20), b""))
 
 
 def _leaves_the_directory(name: str) -> GpulayerError:

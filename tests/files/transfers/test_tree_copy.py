@@ -239,6 +239,18 @@ def test_a_directory_does_not_replace_a_local_edit(source, into, overwrite, age)
     assert (edited.read_bytes() == b"edit") != overwrite
 
 
+@pytest.mark.parametrize("lines", [1, 300_000])
+def test_a_repeated_copy_refreshes_a_log_that_has_grown_but_not_one_that_was_shortened(source, into, lines):
+    log = source / "sub" / "metrics.csv"
+    for count in (lines, lines + 1):
+        log.write_text("1,0.5\n" * count)
+        download(source, into, ".", overwrite=False)
+    log.write_text("1,0.5\n" * lines)
+    with pytest.raises(Refused, match=r"metrics\.csv"):
+        download(source, into, ".", overwrite=False)
+    assert (into / "sub" / "metrics.csv").read_text() == "1,0.5\n" * (lines + 1)
+
+
 def test_a_tree_that_is_removed_during_the_copy_does_not_pass_for_complete(tmp_path):
     (source := tmp_path / "out").mkdir()
     for name in "ab":
