@@ -16,5 +16,5 @@ def python_files(modules):
     linked = subprocess.check_output(["ldd", python, *(each for each in paths if each.endswith(".so"))], text=True)
     paths += [word for word in linked.split() if word.startswith("/") and os.path.isfile(word)]
     # The interpreter finds its library by the landmark os.py.
-    files = {path.lstrip("/"): Path(path).read_bytes() for path in (*paths, os.__file__)}
+    files = {os.path.normpath(path).lstrip("/"): Path(path).read_bytes() for path in (*paths, os.__file__)}
     return files | {"bin/python3": f'#!/bin/sh\nexec {python} "$@"\n'.encode()}
