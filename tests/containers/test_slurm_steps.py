@@ -23,12 +23,12 @@ srun sh -c 'trap "echo saved; exit 0" TERM; echo ready; sleep 300 & wait'
 def test_steps_run_in_the_container_of_each_rank(site, publish, tmp_path, changes):
     first = site.node()
     site.node(name="n2", join=first)
-    image = publish(f"python:{len(changes)}", *changes, files=python_files(f"__future__, {MODULES}"))
+    image = publish(f"python:{len(changes)}", *changes, files=python_files(f"__future__, annotationlib, {MODULES}"))
     (tmp_path / "job.sh").write_text(SCRIPT)
     command = [*first.command, "sbatch", "--parsable", "--image", image, "job.sh"]
     env = first.env | {"GPULAYER_DATA_DIR": str(first.data_dir)}
     job = first.client().job(subprocess.check_output(command, cwd=tmp_path, env=env, text=True).strip())
     wait_for(lambda: lines(job).count("ready") == 2 or job.status()["state"] == "failed", what=job.status)
-    assert lines(job) == ["prepared", "1", "ready", "ready"]
+    assert lines(job) == ["prepared", "1", "ready", "ready"], "\n".join(lines(job))
     job.cancel(wait=60)
     assert lines(job, 0).count("saved") == 2
