@@ -61,7 +61,10 @@ def test_500_tasks_wake_a_worker_are_done_once_and_it_returns_to_zero(daemon):
 def test_500_tasks_with_default_options_on_three_hosts(cluster):
     n1, n2, _ = cluster(3).all
     api = start_api(n1, "--node", n2.name)
-    ok(n1, "submit", *WORKER, *RANGE, "--", *QUEUE, "work")
+    # The default delay is 5 minutes, and no test may take 10. So only the return to zero has the default.
+    ok(n1, "submit", *WORKER, *RANGE, "--scale-down-after", "1s", "--", *QUEUE, "work")
+    wait_idle(n1)
+    ok(n1, "job", "update", "worker", "--unset", "scale-down-after")
     check_500_tasks(n1, api, seconds=420)
 
 
