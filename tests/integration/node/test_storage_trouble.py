@@ -188,8 +188,10 @@ def test_a_job_that_fills_the_disk_can_be_cancelled(small_disk: Path, make_daemo
     daemon.place(small_disk / "data")
     daemon.start()
     big = small_disk / "big"  # in its sandbox, the file would get the job stopped
-    greedy = daemon.submit(["sh", "-c", f"cat /dev/zero > {big}; exec sleep 1000"], name="greedy", port=False)
-    wait_for(lambda: os.statvfs(small_disk).f_bavail == 0, what="the disk fills up")
+    filled = daemon.home / "filled"  # the daemon may free a few blocks before a poll sees none
+    script = f"cat /dev/zero > {big}; touch {filled}; exec sleep 1000"
+    greedy = daemon.submit(["sh", "-c", script], name="greedy", port=False)
+    wait_for(filled.exists, what="the disk fills up")
     assert daemon.request("POST", "/v1/jobs", {"command": ["true"]})[0] == 507
     daemon.cancel(greedy)
     assert daemon.wait_ended(greedy)["state"] == "cancelled"
@@ -238,7 +240,7 @@ def test_nothing_is_placed_on_a_node_whose_disk_is_nearly_full(small_disk: Path,
     wait_for(lambda: conditions() == ["disk_low"], what=conditions)
     assert "nearly full" in str(second.call("GET", "/v1/status")["warnings"])
     job = first.batch(["true"], labels={"disk": "small"})
-    first.wait_replica(job, lambda replica: "disk_low" in str(replica["reason"]))
+    first.wait_replica(job, lambda replica: "disk is too full" in str(replica["reason"]))
     filler.unlink()
     assert first.wait_ended(job)["state"] == "succeeded"
     assert conditions() == []

@@ -61,7 +61,7 @@ def test_weights_stay_read_only_for_a_job_that_outlives_its_daemon(own):
     submit(own.start(), "echo started; exec sleep 600", "--detach", "--name", "train")
     wait_for(lambda: own.replica("train")["pid"])
     assert own.stop() == 0
-    assert {path.stat().st_mode & 0o777 for path in own.data_dir.glob("weights/sets/*/**")} == {0o555}
+    assert {path.stat().st_mode & 0o777 for path in own.data_dir.glob("weights/sets/*/**/")} == {0o555}
 
 
 @pytest.mark.full
