@@ -4,7 +4,6 @@ import json
 import os
 import shutil
 import sys
-import sysconfig
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -36,7 +35,7 @@ def test_the_second_start_compiles_nothing(site, where):
     python, packages = os.path.realpath(sys.executable), Path(find_spec("torch").origin).parents[1]
     env = {"PYTHONPATH": str(packages), "PATH": "/usr/bin:/bin", "TORCHINDUCTOR_COMPILE_THREADS": "1"}
     if where == "in a container":
-        paths = {packages, sysconfig.get_config_var("base"), "/usr", "/lib", "/lib64", "/etc/alternatives"} - {"/usr/"}
+        paths = {packages, sys.base_prefix, "/usr", "/lib", "/lib64", "/etc/alternatives"} - {"/usr/"}
         volumes = {f"v{number}": path for number, path in enumerate(sorted(map(str, filter(os.path.exists, paths))))}
         node = site.node(config="[volumes]\n" + "".join(f'{name} = "{path}"\n' for name, path in volumes.items()))
         submit = node.batch

@@ -121,6 +121,7 @@ def test_the_whole_first_hour_works_at_the_first_try(person, tmp_path, monkeypat
     download_model(tmp_path / "tried")  # skips the test without a hub
     monkeypatch.setattr(terminals, "WAIT_SECONDS", SECONDS_MAX)
     shutil.copytree(ROOT, person.home / "clone", ignore=shutil.ignore_patterns(".*", "tests", "__pycache__"))
+    person.types(f"PATH={sys.base_prefix}/bin:$PATH")  # the system's python3 may be too old
     person.types("cd clone")
     for line in re.findall(r"^\$ (.*)", (DOCS / "start/one-host.md").read_text(), re.MULTILINE):
         person.types(line)

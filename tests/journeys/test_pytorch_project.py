@@ -30,7 +30,8 @@ if rank is not None:
     torch.distributed.init_process_group("gloo")
     model = torch.nn.parallel.DistributedDataParallel(model)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-for batch in tqdm(torch.utils.data.DataLoader(rows, batch_size=2, shuffle=True, num_workers=1)):
+loader = torch.utils.data.DataLoader(rows, batch_size=2, shuffle=True, num_workers=1, multiprocessing_context="fork")
+for batch in tqdm(loader):
     optimizer.zero_grad()
     (model(batch) - 2 * batch).square().mean().backward()
     optimizer.step()

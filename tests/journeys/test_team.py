@@ -18,7 +18,7 @@ from tests.journeys.walk import DOCS, SECONDS_MAX, blocks_of, environment_of
 from tests.serving.models import llama_server
 from tests.ui.browser import CHROMIUM, chromium
 from tests.ui.notebook_steps import downloaded_jupyterlab, open_notebook, run_cell, wait_for_jupyterlab
-from tests.ui.steps import act, add_person, follow, last_answer, region, row_of, say
+from tests.ui.steps import act, add_person, choose, follow, last_answer, region, row_of, say
 
 GUIDE = DOCS / "guides/team.md"
 URL = "https://gpu.example.com"
@@ -272,7 +272,11 @@ def test_an_admin_takes_a_colleague_through_her_first_month_in_the_browser(machi
     assert '"chat.completion"' in laptop.run(ask(key))
 
     row = row_of(admins, "alice")
-    act(admins, "Extend", re.compile("^gpulayer cluster extend-person alice --until"), menu_of=row)
+    day = time.strftime("%Y-%m-%d", time.localtime(time.time() + 180 * 86400))
+    choose(row, "Extend")
+    admins.get_by_label("New last day").fill(day)
+    admins.get_by_role("dialog").get_by_role("button", name="Extend", exact=True).click()
+    expect(admins.get_by_role("dialog")).to_be_hidden()
     expect(row).to_contain_text("active")
     about_key = json.loads(laptop.run(f"{CURL} {URL}/v1/key -H 'Authorization: Bearer {key}'"))
     assert about_key["expires_at_utc"] > time.time() + 89 * 86400

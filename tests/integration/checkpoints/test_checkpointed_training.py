@@ -25,7 +25,7 @@ if os.path.exists(path):
     weights, step = torch.load(path)
     model.load_state_dict(weights)
 last = step + 10 if step else None
-batches = iter(torch.utils.data.DataLoader(torch.ones(10**6, 4), num_workers=2))
+batches = iter(torch.utils.data.DataLoader(torch.ones(10**6, 4), num_workers=2, multiprocessing_context="fork"))
 signal.signal(signal.SIGTERM, lambda *_: stopping.append(True))
 while step != last:
     optimizer.zero_grad()
