@@ -4,6 +4,7 @@
 """
 
 import ast
+import gc
 import importlib
 import os
 import random
@@ -220,6 +221,7 @@ def _seconds(use: Use, text: str, seconds_max: float = ABORT_SECONDS) -> float:
     """Return the CPU time of one call, which a timer ends after `seconds_max`."""
     subject = text if isinstance(use.pattern.pattern, str) else text.encode("latin-1", "replace")
     previous = signal.signal(signal.SIGVTALRM, _abort)
+    gc.disable()  # the timer's exception would get lost in a finalizer, or in hypothesis's callback
     began = time.thread_time()
     try:
         signal.setitimer(signal.ITIMER_VIRTUAL, seconds_max)
@@ -229,6 +231,7 @@ def _seconds(use: Use, text: str, seconds_max: float = ABORT_SECONDS) -> float:
         return seconds_max
     finally:
         signal.signal(signal.SIGVTALRM, previous)
+        gc.enable()
     return time.thread_time() - began
 
 
