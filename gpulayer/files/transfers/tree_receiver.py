@@ -355,7 +355,7 @@ class TreeReceiver:
             return False
         if source == self._tree and os.path.islink(target):  # the file that it leads to stays
             return False
-        # Whoever names a file as the destination means to replace it, unless it is the newer one.
+        # A destination that names a file is a request to replace that file, unless the local file is newer.
         is_named = source == self._tree and not self._is_destination_directory
         if is_named and os.stat(target).st_mtime_ns <= os.lstat(source).st_mtime_ns:
             return False
