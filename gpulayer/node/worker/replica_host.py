@@ -242,7 +242,7 @@ class ReplicaHost:
             watch_sandboxes,
             self._data.path,
             self._config.disk_free_min_mib,
-            self.supervisor.sandboxes,
+            self.supervisor,
             self._freeable_bytes,
             lambda: self._context.orders,
             self.agent_loop.put_nowait,

@@ -12,7 +12,7 @@ from gpulayer.core.agent.sandbox_guard import MIB, SandboxGuard
 from gpulayer.core.replica.messages import AttemptEvent, Order, Withdrawn
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.drive import now
-from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
+from gpulayer.runtime.process.supervisor import Supervisor
 from gpulayer.runtime.storage.room import space_of
 from gpulayer.runtime.ticks import next_tick
 
@@ -24,17 +24,19 @@ POLL_SECONDS = 1.0
 async def watch_sandboxes(
     path: Path,
     free_min_mib: int,
-    sandboxes: Sandboxes,
+    supervisor: Supervisor,
     freeable_bytes: Callable[[], int],
     orders: Callable[[], Mapping[AttemptId, Order]],
     emit: Callable[[AttemptEvent], None],
 ) -> None:
     guard = None
-    stopped = set[AttemptId]()
+    started, stopped = set[AttemptId](), set[AttemptId]()
     while True:
         await next_tick(POLL_SECONDS)
         stopped &= orders().keys()
-        live = {id: each.assignment for id, each in orders().items() if id not in stopped and not each.outcome_known}
+        # Before its first process, a sandbox gets only files of a known size, so their speed predicts nothing.
+        started = started.union(supervisor.running()) & orders().keys()
+        live = {id: orders()[id].assignment for id in started - stopped if not orders()[id].outcome_known}
         try:
             space = space_of(path, free_min_mib * MIB)
         except OSError:
@@ -42,7 +44,7 @@ async def watch_sandboxes(
         guard = guard or SandboxGuard(space.floor_bytes)
         if not (due := guard.to_measure(live, space.free_bytes, now())):
             continue
-        sizes = await trio.to_thread.run_sync(sandboxes.sizes, due, abandon_on_cancel=True)
+        sizes = await trio.to_thread.run_sync(supervisor.sandboxes.sizes, due, abandon_on_cancel=True)
         # Below storage.free_min, the disk budget has not kept up with the writer.
         freeable = freeable_bytes() if space.free_bytes >= space.free_min_bytes else 0
         for id, reason in guard.to_stop(live, sizes, now(), freeable).items():
