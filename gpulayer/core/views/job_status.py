@@ -12,7 +12,7 @@ wakes it. A replica's *successor* is the new instance that is to replace its cur
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import MappingProxyType
 
 from msgspec.structs import replace
@@ -93,26 +93,14 @@ def job_view(
         found = _with_stand_in(found, job)
         return _with_pointer_to_explain(found) if suggest_explain else found
 
-    def own_view_of(replica: Replica) -> ReplicaView:
+    def view_of(replica: Replica) -> ReplicaView:
         view = replica_view(job, replica, statuses, waiting_reason, node_names, nodes, now_utc)
         return with_node_warning(view, job, replica, seen, now_utc)
 
-    may_share_views = job.size > 1 and job.tasks is None and job.spec.nodes is None
-    shared_views: dict[Reason | None, ReplicaView] = {}
-
-    def view_of(replica: Replica) -> ReplicaView:
-        if not may_share_views or replica != Replica(index=replica.index):
-            return own_view_of(replica)
-        # Thousands of replicas may never have been placed. Those with one reason differ only in their index.
-        why = reason_not_queued(job, replica) or given_reason(replica.index)
-        if why not in shared_views:
-            shared_views[why] = own_view_of(replica)
-        return replace(shared_views[why], index=replica.index)
-
     if job.spec.has_groups:
         statuses = _with_whole_groups(job, statuses, seen)
-    shown = map(as_shown, shown_replicas(job, also))
-    replicas = tuple(view_of(replica) for replica in shown if replica is not None)
+    shown = filter(None, map(as_shown, shown_replicas(job, also)))
+    replicas = tuple(_replica_views(job, shown, view_of, given_reason))
 
     # A replica that is left over from a larger size says nothing about the job's state.
     wanted = without_other_ranks(job.spec.kind, (view for view in replicas if not view.is_surplus))
@@ -157,6 +145,22 @@ def job_view(
         held_for=job.start_hold.cause if job.start_hold and not job.is_on_hold and not job.stopping else None,
         reservation=job.reservation if job.reservation is not None and job.queueing.waiting_replicas() else None,
     )
+
+
+def _replica_views(
+    job: Job, replicas: Iterable[Replica], view_of: Callable[[Replica], ReplicaView], reason_of: WaitingReasons
+) -> Iterator[ReplicaView]:
+    """Thousands of replicas may never have been placed. Those with one reason differ only in their index."""
+    may_share = job.size > 1 and job.tasks is None and job.spec.nodes is None
+    shared: dict[Reason | None, ReplicaView] = {}
+    for replica in replicas:
+        if may_share and replica == Replica(index=replica.index):
+            why = reason_not_queued(job, replica) or reason_of(replica.index)
+            if why not in shared:
+                shared[why] = view_of(replica)
+            yield replace(shared[why], index=replica.index)
+        else:
+            yield view_of(replica)
 
 
 def _with_stand_in(reason: Reason, job: Job) -> Reason:
