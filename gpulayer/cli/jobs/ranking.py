@@ -27,8 +27,9 @@ def print_ranking(rows: Sequence[ResultRowJson], key: str, *, rows_max: int | No
     table = [
         {
             "RANK": "-" if score_of(row, key) is None else str(place),
-            "NAME": _name(row),
-            "ID": row["id"],
+            # In a command, grid.1 means the task of the newest grid, which may be another row.
+            "NAME": row["name"] if row["name"] in ambiguous else _name(row),
+            "ID": _id(row) if row["name"] in ambiguous else row["id"],
             "STATE": row["state"],
             "": _value_text(flattened(row["result"]).get(key)),
             "GPU-HOURS": "-" if row["gpu_hours"] is None else f"{row['gpu_hours']:.3f}",
@@ -48,7 +49,7 @@ def print_ranking(rows: Sequence[ResultRowJson], key: str, *, rows_max: int | No
     for column in ("CODE", "AFTER"):
         if all(cells[column] == "-" for cells in table):
             columns.remove(column)
-    has_namesakes = len(set(map(_name, shown))) < len(shown)
+    has_namesakes = any(row["name"] in ambiguous for row in shown)
     print_table(
         [column or escaped(key) for column in columns],
         [Row([cells[each] for each in columns], _remarks(row)) for cells, row in zip(table, shown, strict=True)],
@@ -58,8 +59,6 @@ def print_ranking(rows: Sequence[ResultRowJson], key: str, *, rows_max: int | No
     )
     if len(shown) < len(rows):
         note(f"these are the first {len(shown)} of {len(rows):,} rows; to see all, add: | less")
-    if rows[0]["name"] in ambiguous:
-        note(f"note: a name means only its newest job; for the first row, write {_id(rows[0])}")
 
 
 def note_mixed_projects(rows: Sequence[ResultRowJson], key: str) -> None:

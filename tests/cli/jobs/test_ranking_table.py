@@ -75,8 +75,9 @@ def test_a_ranking_that_may_mislead_says_so(shown):
     assert shown.text == shown.snapshot
 
 
-def test_a_ranking_of_sweeps_with_one_name_says_how_to_name_the_best_task(capsys):
+def test_a_ranking_of_sweeps_with_one_name_names_their_tasks_by_id(capsys):
     print_ranking([row("grid", 0.1, id="j-old", task=1), row("grid", 0.2, task=2)], "loss", rows_max=None)
-    assert "for the first row, write j-old.1" in capsys.readouterr().err
+    table = capsys.readouterr().out
+    assert ("j-old.1" in table, " grid.1" in table) == (True, False)
     print_ranking([row("grid", 0.1, task=1), row("grid", 0.2, task=2)], "loss", rows_max=None)
-    assert not capsys.readouterr().err
+    assert " grid.1" in capsys.readouterr().out
