@@ -67,6 +67,17 @@ def test_a_release_that_crashes_twice_after_its_update_is_rolled_back_and_stays_
 
 
 @pytest.mark.shared_daemon
+def test_a_stale_lock_file_after_a_drain_does_not_roll_a_good_release_back(daemon):
+    locking = ("sh", "-c", 'mkdir lock && exec "$@"', "sh")
+    ok(daemon, "submit", "--service", "--name", "web", "--", *locking, *server("old"))
+    ok(daemon, "job", "update", "web", *QUICKLY, "--", *locking, *server("new"))
+    ok(daemon, "node", "drain", daemon.name, "--deadline", "0s", "--wait")
+    ok(daemon, "node", "uncordon", daemon.name)
+    daemon.wait_job("web", lambda status: status["revision"] > 2 or status["replicas"][0]["restarts"] >= 3)
+    assert daemon.job("web")["revision"] == 2
+    assert "`gpulayer job stop web.0` tries a new one" in ok(daemon, "job", "status", "web")
+
+
 def test_a_canary_is_compared_with_the_others_and_promoted_by_the_printed_command(daemon, tmp_path):
     hold = tmp_path / "hold"
     old = ["sh", "-c", f'while [ -e {hold} ]; do sleep 0.1; done; exec "$@"', "sh", *server("old")]

@@ -94,6 +94,8 @@ class ReleaseWatch:
     def _next(self, job: Job, release: _Release, now: Instant, now_utc: float) -> _Command | None:
         observed = list(self._observed(job))
         if (probation := job.revisions.probation) is not None:
+            # The revision has worked in a directory that it gets back, so a failed start there is due to the files.
+            observed = [(each, status) for each, status in observed if not (each.inherits and status.start_failed)]
             if crash := self._confirmed_crash(job, release, observed, now, now_utc):
                 return CountCrash(job=job.id, revision=job.revision, run=crash.run, reason=crash.reason)
             if late := self._late_start(job, release, observed, now, probation.start_timeout_seconds, 0.0):
