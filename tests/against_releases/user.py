@@ -185,7 +185,13 @@ class User:
     def roll_back(self, name):
         revisions = self.services[name]
         revisions.append(revisions[-2])
-        self.replace(name, "job", "rollback", name, "--min-healthy", "0s")
+        old_pids = [replica["pid"] for replica in self.status(name)["replicas"]]
+        arguments = ("job", "rollback", name, "--min-healthy", "0s")
+        has_succeeded = self.gpulayer(*arguments)
+        if "has already been rolled back" in self.transcript[-1]:  # it returned to the newer revision before 0.10.0
+            has_succeeded = self.gpulayer(*arguments, "--to", self.status(name)["revision"] - 1)
+        self.note("`job rollback` succeeds", has_succeeded)
+        self.visit(name, old_pids)
 
     def restart(self, name):
         self.replace(name, "job", "restart", name)

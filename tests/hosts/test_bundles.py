@@ -39,7 +39,7 @@ def test_a_full_disk_refuses_the_upload_or_fails_the_start_with_a_reason(cluster
         assert not cluster[1].client().jobs("all")
         job = cluster[1].client().submit(request)
         # The node may notice its low disk before the job is placed on it.
-        cluster.wait_for(lambda: re.search("disk.full|disk.low", str(job.status()) + str(list(job.events()))))
+        cluster.wait_for(lambda: re.search("disk.full|disk is too full", str(job.status()) + str(list(job.events()))))
         assert not list(cluster[3].data_dir.glob("sandboxes/*/work/*"))
         assert sum(chunk.stat().st_size for chunk in cluster[3].data_dir.glob("chunks/*")) < 2**20
     finally:

@@ -37,7 +37,8 @@ class Scenario:
         self.working, self.random = at_work(f"groups/{seed}", HOSTS), Random(seed)
         self.asked_at, self.listed, self.healing = {}, set(), []
         self.working.wait_for(lambda: self.state.feature_level >= 2, 10.0)
-        options = {"lost_after_seconds": 5.0, "drain_timeout_seconds": 3.0, "expose": True}
+        # These nodes have no packet filter, which a group that needs a key would wait for.
+        options = {"lost_after_seconds": 5.0, "drain_timeout_seconds": 3.0, "expose": True, "public": True}
         specs = [service("fixed", nodes=2, gpus=1, replicas=self.random.choice((1, 2)), **options)]
         options |= {"min_replicas": 0, "max_replicas": 1, "max_wait_seconds": 3.0, "keep_warm": seed % 2 == 0}
         specs += [service(name, nodes=nodes, gpus=gpus, **options) for name, (nodes, gpus) in MODELS.items()]
