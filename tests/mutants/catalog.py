@@ -921,7 +921,7 @@ DATA = (
         old='any(each.cause != "protected" or job.spec.setup is None for each in of_results)',
         new="bool(of_results)",
         test=RANKS,
-        fails_at='"expendable files remain"',
+        fails_at="assert gone ==",
     ),
     Mutant(
         name="every-revision-protects-its-weights",
@@ -965,12 +965,12 @@ DATA = (
         fails_at="done.returncode, done.stdout",
     ),
     Mutant(
-        name="a-full-disk-takes-the-files-that-a-service-has-left",
+        name="a-lost-node-goes-with-the-files-that-a-service-has-left",
         file="core/views/needed_files.py",
         old="if files.is_needed:",
         new="if False:",
-        test="core/cluster/services/test_left_files.py::test_an_earlier_directory_is_needed_until_it_is_known_not_to_be",
-        fails_at=".cost is cost",
+        test="core/cluster/services/test_left_files.py::test_a_lost_node_is_removed_only_without_a_services_files",
+        fails_at="== is_removed",
     ),
     Mutant(
         name="a-removal-overtakes-a-keep",
