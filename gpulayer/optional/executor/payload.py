@@ -89,7 +89,8 @@ class Stage:
         with open(os.path.join(self.path, ".gpulayerignore"), "w") as ignore:
             ignore.write("!*\n")
         package = os.path.dirname(pickler().__file__ or "")
-        shutil.copytree(package, f"{self._own}/cloudpickle", ignore=shutil.ignore_patterns("__pycache__"))
+        caches = shutil.ignore_patterns("__pycache__")
+        shutil.copytree(package, f"{self._own}/cloudpickle", ignore=caches, copy_function=shutil.copy)
         with open(f"{self._own}/call.py", "wb") as runner:
             runner.write((files("gpulayer.runners") / "call.py").read_bytes())
 
