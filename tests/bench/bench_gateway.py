@@ -149,9 +149,10 @@ def contenders(bench: Bench, processes: Processes, replicas: list[int]) -> list[
     python.chmod(0o755)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "executable", str(python))
-        released = replace(gateway(bench, processes, replicas)[0], name=f"gpulayer {LATEST}")
-    remote = gateway(bench, processes, replicas, is_remote=True)[0]
-    return [gateway(bench, processes, replicas)[0], remote, released, *processes.peers(replicas, bench.sglang_python)]
+        released = [gateway(bench, processes, replicas, is_remote=each)[0] for each in (False, True)]
+    ours = [gateway(bench, processes, replicas, is_remote=each)[0] for each in (False, True)]
+    released = [replace(each, name=f"{LATEST}: {each.name}") for each in released]
+    return [*ours, *released, *processes.peers(replicas, bench.sglang_python)]
 
 
 def request_row(bench: Bench) -> None:
