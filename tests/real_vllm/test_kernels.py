@@ -63,6 +63,8 @@ def test_the_probe_finds_a_torchcodec_for_another_cuda_only_where_that_is_fatal(
     prefix = environment_of(version)
     env = {"PATH": os.defpath, "HOME": tmp_path, "GPULAYER_WEIGHTS": prefix, "PYTHONPATH": prefix / "torchcodec"}
     done = subprocess.run(command_for("vllm"), env=env, capture_output=True, text=True, timeout=300)
+    if "Found no NVIDIA driver" in done.stderr:
+        pytest.skip("needs PyTorch's CPU build, with which this torchcodec does not match")
     assert start_error(done.stderr.splitlines()).cause.fault.text == fault
 
 

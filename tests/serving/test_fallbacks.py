@@ -308,7 +308,8 @@ def test_an_edited_plan_does_not_crash_the_leader(host, parts):
     node.cancel("m")
     node.cancel(other)
     node.call("POST", "/v1/jobs", spec)
-    node.wait_replica("edited", lambda replica: replica["restarts"] >= 2)
+    # The leader leaves a plan that it cannot read alone. If Python can parse it after all, the build is replaced.
+    node.wait_job("edited", lambda job: job["restarts"] >= 2 or job["revision"] == 2)
 
 
 @pytest.mark.full

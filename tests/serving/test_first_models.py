@@ -168,7 +168,8 @@ def test_an_earlier_release_gives_a_key_for_one_model_which_stays_so(make_daemon
     release = extract("0.5.0")
     node = release.start(make_daemon(config=GPU))
     node.cli_json(*serve(node, "first"))
-    narrow = key_in(on_terminal(node, *serve(node, "second"), lines=40))
+    its_client = [*release.python, "-P", "-m", "gpulayer"]  # without -P, it would be this repository's
+    narrow = key_in(on_terminal(node, *serve(node, "second"), command=its_client, lines=40))
     upgrade(node).cli_json(*serve(node, "first"))
     assert node.job("first")["revision"] == 1
     wide = key_in(on_terminal(node, *serve(node, "third"), lines=40))
