@@ -196,9 +196,7 @@ class LightNode:
             self._changed = trio.Event()
             leader = self._session.leader if self._session.is_current else None
             ended = {key_of(id) for id, each in self._records.items() if each.status.state == "ended"}
-            tasks = self._tasks.publish(
-                mesh, entries_of(replicas=self._records.values()), ended=ended, leader=leader, level=SUPPORTED_LEVEL
-            )
+            tasks = self._tasks.publish(mesh, entries_of(replicas=self._records.values()), ended=ended, leader=leader)
             if changed := changes(mesh.gossip.record(self._own.node), {**tasks, **entries_of(facts=self._facts)}):
                 mesh.publish(changed)
             if self._events and leader is not None:
