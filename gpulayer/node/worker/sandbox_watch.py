@@ -33,10 +33,11 @@ async def watch_sandboxes(
     started, stopped = set[AttemptId](), set[AttemptId]()
     while True:
         await next_tick(POLL_SECONDS)
-        stopped &= orders().keys()
+        ordered = orders()
+        stopped &= ordered.keys()
         # Before its first process, a sandbox gets only files of a known size, so their speed predicts nothing.
-        started = started.union(supervisor.running()) & orders().keys()
-        live = {id: orders()[id].assignment for id in started - stopped if not orders()[id].outcome_known}
+        started = started.union(supervisor.running()) & ordered.keys()
+        live = {id: ordered[id].assignment for id in started - stopped if not ordered[id].outcome_known}
         try:
             space = space_of(path, free_min_mib * MIB)
         except OSError:
