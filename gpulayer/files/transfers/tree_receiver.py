@@ -41,6 +41,7 @@ from gpulayer.files.transfers.tree_stream import is_stream, names_descriptor
 from gpulayer.files.transfers.tree_writer import TreeWriter, UnsafeEntry
 from gpulayer.model.errors import GpulayerError, NotFound, Refused
 from gpulayer.model.jobs.replicas.session import Copied, Frame, Kind, malformed, warning_in
+from gpulayer.model.jobs.run.start_hold import is_code
 from gpulayer.model.meter import Meter
 from gpulayer.model.units import format_bytes
 from gpulayer.system.files import (
@@ -355,11 +356,16 @@ class TreeReceiver:
             return False
         if source == self._tree and os.path.islink(target):  # the file that it leads to stays
             return False
+        is_newer = os.stat(target).st_mtime_ns > os.lstat(source).st_mtime_ns
         # A destination that names a file is a request to replace that file, unless the local file is newer.
         is_named = source == self._tree and not self._is_destination_directory
-        if is_named and os.stat(target).st_mtime_ns <= os.lstat(source).st_mtime_ns:
+        if is_named and not is_newer:
             return False
-        return not (os.path.isfile(source) and _begins_with(source, target))
+        if not os.path.isfile(source) or not _begins_with(source, target):
+            return True
+        # Its last lines may have been deleted here. A bundle's code has the time of the job's start, which is later.
+        is_shorter = 0 < os.path.getsize(target) < os.path.getsize(source)
+        return is_shorter and (is_newer or is_code(target))
 
     @property
     def warnings(self) -> list[str]:
@@ -383,7 +389,7 @@ def _some(names: list[str]) -> str:
 
 
 def _begins_with(path: str, earlier: str) -> bool:
-    """Return whether a file has all of an earlier one, as when a log has grown. Replacing that one loses nothing."""
+    """Return whether a file has all of an earlier one, as when a log has grown."""
     with open(path, "rb") as whole, open(earlier, "rb") as start:
         return all(whole.read(len(block)) == block for block in iter(lambda: start.read(2**20), b""))
 

@@ -251,6 +251,19 @@ def test_a_repeated_copy_refreshes_a_log_that_has_grown_but_not_one_that_was_sho
     assert (into / "sub" / "metrics.csv").read_text() == "1,0.5\n" * (lines + 1)
 
 
+@pytest.mark.parametrize(("name", "age"), [("metrics.csv", 0), ("train.py", 0), ("train.py", 60), ("c.yaml", 60)])
+def test_a_copy_does_not_bring_back_the_last_line_that_was_deleted_here(source, into, name, age):
+    (source / name).write_text("a\nb\n")
+    download(source, into, ".", overwrite=False)
+    (into / name).write_text("a\n")
+    # A bundle's files have the time of the job's start, which may follow the edit.
+    edited_at = (source / name).stat().st_mtime + 1 - age
+    os.utime(into / name, (edited_at, edited_at))
+    with pytest.raises(Refused, match=name):
+        download(source, into, ".", overwrite=False)
+    assert (into / name).read_text() == "a\n"
+
+
 def test_a_tree_that_is_removed_during_the_copy_does_not_pass_for_complete(tmp_path):
     (source := tmp_path / "out").mkdir()
     for name in "ab":
