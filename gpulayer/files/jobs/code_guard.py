@@ -57,6 +57,7 @@ _CLOCKS_APART_SECONDS = 2.0
 
 _TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl")
 _SETTINGS = r"config|confs?(?![a-z])|cfg|param|setting|option|prompt(?!s\.)|(?:^|/)\.env$"
+_SETTINGS_DIRECTORY = r"(?:^|/)(?:confs?|configs?|cfgs?|settings|params|options)/"
 # Jobs write best_params.json and tokenizer_config.json.
 _NO_SETTINGS = r"best|tokenizer"
 _GENERATED = r"^(?:[^/]+/)*(?:gen|generated|build|cache|tmp)/"
@@ -116,8 +117,8 @@ def _may_be_output(recorded: Record, path: str) -> bool:
     """Return whether a job may have changed this file, rather than a person."""
     fingerprint = recorded.fingerprints.get(path, "")
     is_below = "/" in path and fingerprint.startswith(FOUND)
-    if _is_settings(os.path.dirname(path)):  # people edit an ignored conf/local.yaml
-        return False
+    if re.search(_SETTINGS_DIRECTORY, path) and not re.search(_GENERATED, path):
+        return False  # people edit an ignored conf/local.yaml
     if _is_settings(path):  # a sweep rewrites its exp/0/config.json
         return is_below and has_changed_while_jobs_ran(recorded, path)
     if is_below and recorded.code.basis == "git":  # such as the ignored exp/args.yaml

@@ -78,8 +78,9 @@ def test_data_holds_nothing_only_if_it_has_changed_while_jobs_ran(tmp_path, in_g
 
 @pytest.mark.parametrize("in_git", [True, False])
 def test_an_ignored_directory_of_settings_holds_a_sweep_that_has_begun(tmp_path, in_git):
-    (commit if in_git else write)(tmp_path, {".gitignore": "conf/\nconfigs/\nexp/\n", "train.py": ""})
-    of_person, of_jobs = ["conf/local.yaml", "configs/model/large.json"], ["exp/0/config.json"]
+    (commit if in_git else write)(tmp_path, {".gitignore": "conf/\nconfigs/\nexp/\nhparam*/\n", "train.py": ""})
+    of_person = ["conf/local.yaml", "configs/model/large.json"]
+    of_jobs = ["conf/generated/k.py", "exp/0/config.json", "exp/config_0/metrics.json", "hparam_search/0/config.json"]
     write(tmp_path, dict.fromkeys((*of_person, *of_jobs), "1"))
     found = submitted(tmp_path, ["python", "train.py"])._replace(writing_utc=(time.time() - 60, time.time() + 60))
     write(tmp_path, dict.fromkeys((*of_person, *of_jobs), "2"))
