@@ -66,7 +66,6 @@ def test_a_release_that_crashes_twice_after_its_update_is_rolled_back_and_stays_
     assert "has already been rolled back" in daemon.cli("job", "rollback", "late").stderr
 
 
-@pytest.mark.shared_daemon
 def test_a_stale_lock_file_after_a_drain_does_not_roll_a_good_release_back(daemon):
     locking = ("sh", "-c", 'mkdir lock && exec "$@"', "sh")
     ok(daemon, "submit", "--service", "--name", "web", "--", *locking, *server("old"))
@@ -78,6 +77,7 @@ def test_a_stale_lock_file_after_a_drain_does_not_roll_a_good_release_back(daemo
     assert "`gpulayer job stop web.0` tries a new one" in ok(daemon, "job", "status", "web")
 
 
+@pytest.mark.shared_daemon
 def test_a_canary_is_compared_with_the_others_and_promoted_by_the_printed_command(daemon, tmp_path):
     hold = tmp_path / "hold"
     old = ["sh", "-c", f'while [ -e {hold} ]; do sleep 0.1; done; exec "$@"', "sh", *server("old")]
