@@ -367,7 +367,7 @@ def job_endpoints(
         return
     usable = _usable_endpoints(connection.client(), job, listed)
     if listed and not usable:  # a script would take an empty list for a service that is down
-        raise Refused(f"{job} has no open port on this host", hint=f"use gpulayer job url {job}, with a key")
+        raise Refused(f"{job} has no open port on this host")
     for endpoint in usable:
         print_line(endpoint)
     _note_unverified(listed)
