@@ -193,9 +193,12 @@ def report(where, found, statuses, peak):
 
 def status_of(daemon, method, path, body):
     try:
-        return f"{daemon.request(method, path, body, timeout=2)[0] // 100}xx"
+        status, answer = daemon.request(method, path, body, timeout=2)
     except TimeoutError:
         return "still open"  # a stream
+    if status >= 500:
+        print(f"{method} {path:.80}: {status} {answer!s:.300}")
+    return f"{status // 100}xx"
 
 
 def send_to_daemon(daemon, requests):
