@@ -70,10 +70,19 @@ def test_each_run_has_its_own_lines(attempt: Any) -> None:
 
 
 @pytest.mark.parametrize(("max_bytes", "keep"), [(20_000, 3), (64_000, 1), (300_000, 2)])
-def test_segments_stay_within_their_bounds_at_every_moment(new_attempt: Any, max_bytes: int, keep: int) -> None:
+def test_segments_stay_within_their_bounds_at_every_moment(
+    new_attempt: Any, tmp_path: Path, max_bytes: int, keep: int
+) -> None:
     attempt = new_attempt(log={"max_bytes": max_bytes, "keep": keep})
-    attempt.python("for n in range(60_000): print('line', n, 'x' * 60)\nprint('the end')")
-    largest = 0
+    # A single segment is nearly full only for moments, so the program goes on until the test has seen one.
+    seen = tmp_path / "seen"
+    attempt.python(
+        "import os\n"
+        "for n in range(20_000_000):\n"
+        " print('line', n, 'x' * 60)\n"
+        f" if n >= 60_000 and os.path.exists({str(seen)!r}): break\n"
+        "print('the end', n)"
+    )
     done = False
     while not done:
         done = attempt.client.ask("hello")["gone"]
@@ -85,14 +94,16 @@ def test_segments_stay_within_their_bounds_at_every_moment(new_attempt: Any, max
                 pass  # rotated meanwhile
         assert all(size <= max_bytes for size in sizes)
         assert len(sizes) <= keep
-        largest = max(largest, sum(sizes))
-    assert largest > max_bytes * keep * 0.7  # and the space is actually used
+        if sum(sizes) > max_bytes * keep * 0.7:
+            seen.touch()
+    assert seen.exists()  # the space is actually used
     lines = list(replica_logs.read(logs(attempt)))
-    assert [line.text for line in lines if line.kind == "output"][-1] == "the end"
+    end, _, last = [line.text for line in lines if line.kind == "output"][-1].rpartition(" ")
+    assert end == "the end"
     gap = [line.kind for line in lines].index("rotated")
     assert (gap > 0) == (keep >= 3)
     numbers = [int(line.text.split()[1]) for line in lines[gap:] if line.text.startswith("line ")]
-    assert numbers == list(range(numbers[0], 60_000))
+    assert numbers == list(range(numbers[0], int(last) + 1))
 
 
 def test_a_following_reader_sees_every_line_across_rotation_or_is_told_what_it_missed(new_attempt: Any) -> None:
