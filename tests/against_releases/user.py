@@ -190,6 +190,8 @@ class User:
         has_succeeded = self.gpulayer(*arguments)
         if "has already been rolled back" in self.transcript[-1]:  # it returned to the newer revision before 0.10.0
             has_succeeded = self.gpulayer(*arguments, "--to", self.status(name)["revision"] - 1)
+        elif "(changed: movable)" in self.transcript[-1]:  # the last update took two revisions, and this was a third
+            has_succeeded = self.gpulayer(*arguments, "--to", self.status(name)["revision"] - 3)
         self.note("`job rollback` succeeds", has_succeeded)
         self.visit(name, old_pids)
 
