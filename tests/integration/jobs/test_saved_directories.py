@@ -208,7 +208,7 @@ def test_a_disk_without_room_for_a_copy_costs_the_service_nothing(make_daemon):
     node.data_dir.mkdir(mode=0o700)
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=100m,mode=700", "tmpfs", node.data_dir], check=True)
     try:
-        submit(node.start(), IDLE)
+        submit(node.start(), IDLE, "--disk", "64MiB")  # or the disk guard may stop the writer
         run(node, "head -c 60000000 /dev/urandom > large")
         refused = node.cli("job", "files", "db", "--save", "db.tar")
         assert (refused.returncode, "--stop" in refused.stderr) == (5, True)
@@ -288,7 +288,7 @@ def test_a_load_that_fits_but_would_leave_the_disk_low_is_refused_before_the_sto
     node.data_dir.mkdir(mode=0o700)
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=100m,mode=700", "tmpfs", node.data_dir], check=True)
     try:
-        submit(node.start(), IDLE)
+        submit(node.start(), IDLE, "--disk", "40MiB")  # or the disk guard may stop the writer
         run(node, "head -c 36000000 /dev/urandom > large")
         ok(node, "job", "files", "db", "--save", "db.tar", "--stop")
         pid = node.wait_replica("db", lambda each: each["state"] == "ready")["pid"]

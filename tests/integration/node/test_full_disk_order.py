@@ -72,7 +72,7 @@ def test_a_cancelled_stateful_service_loses_its_packages_before_a_result_and_kee
 @pytest.mark.root
 def test_a_save_deletes_no_new_result_for_its_temporary_copy(small_disks, tmp_path):
     node = small_disks()[1]
-    database(node)
+    database(node, "--disk", "48MiB")  # or the disk guard may stop the writer
     assert node.cli("job", "exec", "db", "--", "sh", "-c", f"head -c {40 * MIB} /dev/urandom > rows").returncode == 0
     model = result(node.client(), "model", 60)
     leave_free(node, 45)
