@@ -180,7 +180,7 @@ def estimated_bytes(work: Path, check: Callable[[], None]) -> int:
 
 @contextmanager
 def _opened(reader: TreeReader, member: Member) -> Iterator[int]:
-    """Open a file, and check afterwards that nothing outside the service, such as `job cp`, has written to it."""
+    """Open a file, and check afterwards that nothing, such as `job cp` or a new instance, has written to it."""
     fd = reader.open_file(member.path, is_at_rest=True)
     try:
         yield fd
@@ -188,5 +188,4 @@ def _opened(reader: TreeReader, member: Member) -> Iterator[int]:
     finally:
         os.close(fd)
     if (status.st_size, status.st_mtime_ns) != (member.size, member.mtime_ns):
-        message = f"{member.path!r:.200} was changed from outside the service during the save"
-        raise Refused(message, hint="save it again")
+        raise Refused(f"{member.path!r:.200} has changed during the save", hint="save it again")

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import pytest
 
-from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.runtime.archives.capture import Capture
 from gpulayer.runtime.archives.staged import read_staged, stage
 from gpulayer.runtime.archives.tar_format import ArchiveReader
@@ -115,6 +115,13 @@ def test_an_archive_that_is_cut_anywhere_is_refused(work, tmp_path):
 
 
 @pytest.mark.full
+def test_a_file_that_changes_during_a_save_refuses_it_without_guessing_the_writer(work):
+    capture = Capture(work, lambda: None)
+    (work / "run").write_text("#!/bin/sh\necho restarted\n")
+    with pytest.raises(Refused, match="'run' has changed during the save"):
+        list(capture.archive(None))
+
+
 def test_a_changed_byte_causes_no_other_error(work, tmp_path):
     content = saved(work)
     chance = random.Random(1)
