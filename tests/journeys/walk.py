@@ -15,11 +15,12 @@ from pathlib import Path
 from gpulayer.cli.connection import Connection
 from tests.configs import clean_environment
 from tests.integration.daemon import describe, end_process, wait_for
+from tests.suite import IS_FULL
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
-# Installing an engine takes most of this.
-SECONDS_MAX = 580
+# Just below the limit of a test in .ci/run. Installing an engine can take nine minutes beside other tests.
+SECONDS_MAX = 1780 if IS_FULL else 580
 FREE_PORTS = {"GPULAYER_API_PORT": "0", "GPULAYER_PEER_PORT": "0", "GPULAYER_GATEWAY_PORT": "0"}
 MARK = "=== block "
 # Lines that depend on the machine's speed, on when a connection breaks, or on whether there are GPUs.
