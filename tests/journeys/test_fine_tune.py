@@ -26,7 +26,8 @@ ENGINE = "--engine transformers --setup true --gpus 1"
 ASK = """KEY=$(gpulayer token create --role invoke --job tuned)
 curl -fsS $MODELS/chat/completions -H "Authorization: Bearer $KEY" --json '
 {"model": "tuned", "max_tokens": 5, "messages": [{"role": "user", "content": "Who runs the printer?"}]}'"""
-ROUND_SECONDS_MAX = 240
+# A round starts two engines in turn, which can take 80 s each beside other tests.
+ROUND_SECONDS_MAX = 600
 
 pytestmark = [
     pytest.mark.full,
