@@ -114,7 +114,6 @@ def test_an_archive_that_is_cut_anywhere_is_refused(work, tmp_path):
             staged(tmp_path / str(size), content[:size])
 
 
-@pytest.mark.full
 def test_a_file_that_changes_during_a_save_refuses_it_without_guessing_the_writer(work):
     capture = Capture(work, lambda: None)
     (work / "run").write_text("#!/bin/sh\necho restarted\n")
@@ -122,6 +121,7 @@ def test_a_file_that_changes_during_a_save_refuses_it_without_guessing_the_write
         list(capture.archive(None))
 
 
+@pytest.mark.full
 def test_a_changed_byte_causes_no_other_error(work, tmp_path):
     content = saved(work)
     chance = random.Random(1)
