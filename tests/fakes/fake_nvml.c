@@ -487,6 +487,24 @@ int nvmlDeviceGetMemoryInfo(void *handle, unsigned long long memory[3])
     return SUCCESS;
 }
 
+#ifndef OLD
+typedef struct {
+    unsigned version;
+    unsigned long long total, reserved, free, used;
+} MemoryV2;
+
+/* From driver 510. Unlike the first version, it does not count what the driver reserves as used. */
+int nvmlDeviceGetMemoryInfo_v2(void *handle, MemoryV2 *memory)
+{
+    BEGIN(handle);
+    memory->total = device->memory;
+    memory->reserved = device->reserved;
+    memory->used = device->used + ledger_total(device - state.devices);
+    memory->free = memory->total - memory->reserved - memory->used;
+    return SUCCESS;
+}
+#endif
+
 int nvmlDeviceGetIndex(void *handle, unsigned *index)
 {
     BEGIN(handle);

@@ -59,7 +59,7 @@ class Host:
     def __init__(self, home, hub, card, driver, gpus, config):
         self.home, self.hub = home, hub
         self.accounts = Accounts(home / "accounts", has_own_etc=True)
-        self.driver = _driver_in(home, CARDS[card], driver, gpus)
+        self.driver = driver_in(home, CARDS[card], driver, gpus)
         env = hub.env(home / "hf") | {ROOT_VARIABLE: str(self.driver.root), "PATH": PATH}
         # What an engine leaves there must not help the next host.
         for name in ("HOME", "TMPDIR"):
@@ -159,7 +159,7 @@ def simulated_host(card, driver=580, *, gpus=1, engine=VLLM_WHEELS, config="", i
         yield host
 
 
-def _driver_in(home, card, version, count):
+def driver_in(home, card, version, count):
     model, memory_mib, capability = card
     driver = FakeNvml(home, gpus=0).keep_records()
     major, minor = map(int, CUDA[version].split("."))
