@@ -109,7 +109,7 @@ class FakeGpu:
     busy_percent: int = 0
     used_mib: int = 0
     reserved_mib: int = 0
-    """What the driver keeps for itself. NVML counts it as used, and CUDA leaves it out of the total."""
+    """What the driver keeps for itself. NVML's older call counts it as used. CUDA leaves it out of the total."""
     fabric: tuple[int, int] = (0, 0)
     """The NVLink fabric's state and status. State 0 means that there is no fabric."""
     fault: int = 0

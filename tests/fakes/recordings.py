@@ -97,9 +97,8 @@ def _number(element, path):
 
 
 def _memory(element):
-    # The first version of nvmlDeviceGetMemoryInfo counts reserved memory as used.
-    used = _number(element, "fb_memory_usage/used") + _number(element, "fb_memory_usage/reserved")
-    return {"memory_mib": _number(element, "fb_memory_usage/total"), "used_mib": used}
+    total, used, reserved = (_number(element, f"fb_memory_usage/{each}") for each in ("total", "used", "reserved"))
+    return {"memory_mib": total, "used_mib": used, "reserved_mib": reserved}
 
 
 def _mig_ids(element):

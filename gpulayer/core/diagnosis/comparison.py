@@ -11,6 +11,8 @@ from gpulayer.model.nodes.inventory import DeviceReading
 
 # A context takes several hundred MiB. Without them, drivers return more errors than "out of memory".
 FREE_MIB_NEEDED = 1024
+# The driver keeps up to this much for itself, which counts neither as used nor as free.
+RESERVED_MIB_MAX = 768
 # Parts of the names of the errors that blame memory, permissions, MPS, or software that a job need not use.
 _EXCUSES = (
     *("OUT_OF_MEMORY", "OPERATING_SYSTEM", "NOT_PERMITTED", "NOT_SUPPORTED", "STUB_LIBRARY", "_MPS_", "_PTX", "_JIT_"),
@@ -25,7 +27,7 @@ def is_unexcused_error(facts: GpuFacts, gpu: DeviceReading) -> bool:
         return False  # a container may have the access that the daemon lacks
     if gpu.is_exclusive and facts.step in ("init", "context"):
         return False  # an MPS server or an unlisted process may have the only context
-    return gpu.memory_mib - (gpu.memory_used_mib or 0) >= FREE_MIB_NEEDED
+    return gpu.memory_mib - RESERVED_MIB_MAX - (gpu.memory_used_mib or 0) >= FREE_MIB_NEEDED
 
 
 def is_same_error(first: GpuFacts, second: GpuFacts) -> bool:

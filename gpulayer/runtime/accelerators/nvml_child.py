@@ -22,6 +22,7 @@ import resource
 import signal
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -101,6 +102,7 @@ NVML_GPU_FABRIC_STATE_NOT_STARTED = 1
 NVML_GPU_FABRIC_STATE_IN_PROGRESS = 2
 NVML_GPU_FABRIC_STATE_COMPLETED = 3
 NVML_MEMORY_ERROR_TYPE_UNCORRECTED = 1
+NVML_MEMORY_V2 = 0x02000028
 NVML_NVLINK_DEVICE_TYPE_SWITCH = 2
 NVML_NVLINK_MAX_LINKS = 36
 NVML_SUCCESS = 0
@@ -480,7 +482,11 @@ class Driver:
         if not _MIB <= memory.total <= _MEMORY_BYTES_MAX:
             query.problem(f"invalid memory size of {memory.total} bytes")
             return 0, None
-        return int(memory.total) // _MIB, int(memory.used) // _MIB if memory.used <= memory.total else None
+        used = memory.used
+        # That includes what the driver reserves. From driver 510, there is also the figure that nvidia-smi shows.
+        with suppress(pynvml.NVMLError):
+            used = _optional("nvmlDeviceGetMemoryInfo")(query.handle, NVML_MEMORY_V2).used
+        return int(memory.total) // _MIB, int(used) // _MIB if used <= memory.total else None
 
     def _numa_node(self, pci_bus_id: str) -> int | None:
         """Return the NUMA node of the GPU's bus, from sysfs. NVML's number refers to the GPU's own memory instead."""

@@ -20,6 +20,7 @@ BUSY = {"processes": (DeviceProcess(pid=7),)}
         ({"step": "kernel"}, {"is_exclusive": True}, True),
         ({}, {"is_exclusive": True}, False),
         ({}, {"memory_used_mib": 24000}, False),
+        ({}, {"memory_used_mib": 23400}, False),  # the driver has reserved a part of the rest
         ({"code": 0}, {}, False),
         ({"code_name": "CUDA_ERROR_OUT_OF_MEMORY"}, {}, False),
         ({"code_name": "CUDA_ERROR_MPS_SERVER_NOT_READY"}, {}, False),

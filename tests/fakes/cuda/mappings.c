@@ -34,8 +34,13 @@ CUresult cuMemGetAllocationGranularity(size_t *size, const CUmemAllocationProp *
 
 CUresult cuMemAddressReserve(CUdeviceptr *address, size_t size, size_t alignment, CUdeviceptr wanted, unsigned long long flags)
 {
-    CALL_IN_CONTEXT();
-    return allocate((void **)address, size, ON_DEVICE, 0);
+    /* It needs no context, and PyTorch's expandable segments call it without one. */
+    CALL_ON(0);
+    CUcontext before = current;
+    current = before ?: contexts;
+    CUresult error = create(current) ?: allocate((void **)address, size, ON_DEVICE, 0);
+    current = before;
+    return error;
 }
 
 CUresult cuMemAddressFree(CUdeviceptr address, size_t size)

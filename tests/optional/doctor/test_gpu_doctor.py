@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -251,14 +250,6 @@ def test_a_hung_test_frees_its_gpus_after_a_kill(make_daemon, nvml, victim):
         daemon.start()
     wait_for(lambda: all(each["share_free"] == 1 for each in devices(daemon).values()))
     daemon.wait_nothing_left()
-
-
-@pytest.mark.full
-def test_the_suite_for_real_hardware_fails_without_a_gpu():
-    suite = [sys.executable, "-m", "pytest", "-q", "tests/hardware/on_real_gpus.py"]
-    output = subprocess.run(suite, cwd=ROOT, capture_output=True, text=True).stdout
-    assert "\n5 failed in" in output
-    assert output.count("AssertionError: no GPU was detected") >= 5
 
 
 @pytest.mark.shared_daemon

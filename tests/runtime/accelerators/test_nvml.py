@@ -124,6 +124,14 @@ def healthy(devices: tuple[DeviceReading, ...]) -> list[int]:
 # --- readings ---
 
 
+def test_memory_that_the_driver_reserves_is_not_used_memory(fake: FakeNvml) -> None:
+    """nvidia-smi does not count it either. A driver before 510 cannot tell the two apart."""
+    fake.gpus[0].reserved_mib = fake.gpus[1].reserved_mib = 600
+    fake.use(0, 0, used_mib=1000)
+    fake.on("nvmlDeviceGetMemoryInfo_v2", "error", 999, gpu=1)
+    assert [(each.memory_used_mib, each.problems) for each in once(fake).devices] == [(1000, ()), (600, ())]
+
+
 def test_a_gpu_is_told_with_all_that_the_driver_knows(fake: FakeNvml) -> None:
     fake.processes(0, {4711: 20480, 4712: None})
     fake.pci_device("0000:01:00.0", numa_node=1)
