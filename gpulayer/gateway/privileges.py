@@ -27,8 +27,8 @@ from gpulayer.system.outbound import host_authorities
 _CALL_BYTES_MAX = 64 * 1024
 _LENGTH_BYTES = 4
 _PR_SET_NO_NEW_PRIVS = 38
-# Python imports these on first use, and its files may be in root's home directory.
-_LAZY_MODULES = ("encodings.ascii", "encodings.idna", "encodings.latin_1", "unicodedata")
+# Python imports these on first use. By then its files may be unreadable, as in root's home, or gone with an upgrade.
+_LAZY_MODULES = ("array", "encodings.ascii", "encodings.idna", "encodings.latin_1", "unicodedata")
 
 
 class _Call(msgspec.Struct, frozen=True):
@@ -49,11 +49,11 @@ class _Result(msgspec.Struct, frozen=True, kw_only=True):
 @contextmanager
 def without_root(host: DirectHost, sockets: Sequence[socket.socket]) -> Iterator[Host]:
     """Give up root for good, and provide what replaces `host`. The monitor must not keep the worker's `sockets`."""
+    for name in _LAZY_MODULES:
+        import_module(name)
     if os.geteuid() != 0 or (uid := gateway_uid()) is None:
         yield host
         return
-    for name in _LAZY_MODULES:
-        import_module(name)
     to_monitor, to_worker = socket.socketpair()
     if (monitor := os.fork()) == 0:
         for sock in (to_monitor, *sockets):

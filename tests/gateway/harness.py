@@ -3,10 +3,13 @@
 import http.client
 import json
 import socket
+import sys
 import threading
 from contextlib import closing, suppress
 from hashlib import sha256
 from pathlib import Path
+
+import pytest
 
 from gpulayer.core.gateway.traffic import TrafficTotals
 from gpulayer.core.orders.messages import BEFORE_ALL
@@ -77,8 +80,19 @@ def request(port, method, path, body=None, headers=AUTHORIZED):
         return Response(connection.getresponse())
 
 
+def private_python(directory: Path) -> Path:
+    """Return a PYTHONHOME that only this account can read, as one in root's home is."""
+    home = directory / "private" / "python"
+    home.parent.mkdir(mode=0o700, exist_ok=True)
+    home.symlink_to(sys.base_prefix)
+    return home
+
+
 class Gateway:
-    """`settings` are fields of WorkerSettings. Gateways with the same `trust` can choose for each other."""
+    """`settings` are fields of WorkerSettings. Gateways with the same `trust` can choose for each other.
+
+    Once it has started, the worker cannot read its interpreter's files. So every test also finds a late import.
+    """
 
     def __init__(self, directory: Path, **settings):
         self.notices, self.statuses = [], []
@@ -92,7 +106,10 @@ class Gateway:
         with listen("127.0.0.1", 0) as http_socket, listen("127.0.0.1", 0) as chooser:
             self.port, self.address = http_socket.getsockname()[1], Address(*chooser.getsockname())
             """`address` is for `route(chooser=…)`."""
-            self.worker = WorkerProcess.start(directory, made, 0, [http_socket, chooser])
+            self._python = private_python(directory)
+            with pytest.MonkeyPatch.context() as variables:
+                variables.setenv("PYTHONHOME", str(self._python))
+                self.worker = WorkerProcess.start(directory, made, 0, [http_socket, chooser])
         self.process = self.worker.process
         self.control = socket.socket(socket.AF_UNIX)
         self.used_keys = []
@@ -103,6 +120,7 @@ class Gateway:
         reader = wire.FrameReader(wire.FromWorker)
         with suppress(OSError):
             while data := self.control.recv(65536):
+                self._python.unlink(missing_ok=True)  # for a worker that keeps this account
                 for message in reader.feed(data):
                     if isinstance(message, wire.UseTaken):
                         self._take_use(message.report)

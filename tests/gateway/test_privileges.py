@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.gateway.harness import request, route
-from tests.integration.daemon import SECONDS_MAX, is_alive, wait_for
+from tests.gateway.harness import private_python, request, route
+from tests.integration.daemon import SECONDS_MAX, Daemon, get, is_alive, refuses, wait_for
+from tests.integration.programs import sh
+from tests.own_ports import free_port
 
 pytestmark = pytest.mark.root
 
@@ -47,3 +49,19 @@ def test_a_worker_without_its_monitor_retires(make_gateway):
     gateway.set_routes()
     os.kill(monitor_of(gateway), signal.SIGKILL)
     assert gateway.process.wait(SECONDS_MAX) == 0
+
+
+def test_a_daemon_whose_python_is_in_roots_home_relays_a_tcp_port(tmp_path):
+    daemon = Daemon(tmp_path, env={"PYTHONHOME": str(private_python(tmp_path))})
+    try:
+        daemon.start()
+        server = "echo hello > index.html; exec python3 -E -m http.server --bind $HOST $PORT"
+        daemon.wait_ready(daemon.submit(sh(server), name="web", expose=True))
+        workers = wait_for(daemon.gateway_workers)
+        endpoint = f"127.0.0.1:{(port := free_port())}"
+        daemon.cli_json("job", "update", "web", "--expose-port", str(port))
+        wait_for(lambda: not refuses(endpoint), what=daemon.log_tail)
+        assert get(endpoint) == "hello\n"
+        assert daemon.gateway_workers() == workers
+    finally:
+        daemon.end()

@@ -39,6 +39,7 @@ class WorkerProcess:
         """None if an earlier daemon started it."""
         self.is_retired = self.was_hung = False
         self._has_reported = False
+        self._has_lost_link = False
         self._updates_in, self._updates_out = trio.open_memory_channel[UseUpdate](UPDATES_MAX)
         self._sending = trio.Lock()
 
@@ -90,23 +91,31 @@ class WorkerProcess:
 
     async def run(self, routes: Watch[wire.Routes | None], on_message: Callable[[wire.FromWorker], None]) -> str:
         """Exchange messages until the worker is gone, and return a description of its end."""
+        await self._exchange(routes, on_message)
+        # If only the link has failed, the worker still has its ports. A second link shows whether it retires or hangs.
+        # That one carries no routes, which may have broken the first.
+        self._has_lost_link = True
+        await self._exchange(Watch(None), on_message)
+        ending = await trio.to_thread.run_sync(self._ending)
+        self.remove_files()
+        return ending
+
+    async def _exchange(self, routes: Watch[wire.Routes | None], on_message: Callable[[wire.FromWorker], None]) -> None:
         with trio.socket.socket(socket.AF_UNIX) as sock:
             try:
                 with _short(self.path) as address:
                     await sock.connect(address)
             except OSError:
-                pass  # it has exited
-            else:
-                stream = trio.SocketStream(sock)
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._send_routes, stream, routes)
-                    nursery.start_soon(self._send_updates, stream)
-                    nursery.start_soon(self._kill_if_hung)
-                    await self._receive(stream, on_message)
-                    nursery.cancel_scope.cancel()
-        ending = await trio.to_thread.run_sync(self._ending)
-        self.remove_files()  # if only the link has failed, this retires the worker
-        return ending
+                return  # it has exited or retired
+            if self._has_lost_link:
+                self.retire()
+            stream = trio.SocketStream(sock)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._send_routes, stream, routes)
+                nursery.start_soon(self._send_updates, stream)
+                nursery.start_soon(self._kill_if_hung)
+                await self._receive(stream, on_message)
+                nursery.cancel_scope.cancel()
 
     async def _send_routes(self, stream: trio.SocketStream, routes: Watch[wire.Routes | None]) -> None:
         sent = None
@@ -128,11 +137,14 @@ class WorkerProcess:
         reader = wire.FrameReader(wire.FromWorker, wire.STATUS_BYTES_MAX)
         with suppress(trio.BrokenResourceError, msgspec.DecodeError):
             async for data in stream:
-                self._has_reported = True
                 for message in reader.feed(bytes(data)):
                     if isinstance(message, wire.WorkerStatus):
                         self.status = message
+                        # A broken worker may still send notices of its errors, or report and never retire.
+                        self._has_reported = message.is_retiring or not self.is_retired
                     on_message(message)
+                if self._has_lost_link and self.status is not None and self.status.is_retiring:
+                    return  # without routes, it could not confirm a drain
 
     async def _kill_if_hung(self) -> None:
         """Count seconds instead of reading the clock, so that a stall of the whole host kills no worker."""
@@ -144,10 +156,12 @@ class WorkerProcess:
         self.was_hung = True
         if self.process is not None:
             self.process.kill()
-        elif self.status is not None:
-            # Its connection is open, so the pid has not been reused.
+            return
+        # Its connection is open, so the pid has not been reused. One that hung before this daemon began never sent it.
+        pids = _writers_of(_stderr_path(self.path)) if self.status is None else [self.status.pid]
+        for pid in pids:
             with suppress(OSError):
-                os.kill(self.status.pid, signal.SIGKILL)
+                os.kill(pid, signal.SIGKILL)
 
     def _ending(self) -> str:
         code = None
@@ -174,6 +188,15 @@ def found_in(directory: Path) -> list[WorkerProcess]:
 
 def _stderr_path(socket_path: Path) -> Path:
     return socket_path.with_suffix(".stderr")
+
+
+def _writers_of(stderr: Path) -> Iterator[int]:
+    """Yield the processes whose standard error is this file: a worker and its monitor."""
+    wanted = stderr.resolve()
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with suppress(OSError):
+            if Path(f"/proc/{pid}/fd/2").readlink() == wanted:
+                yield int(pid)
 
 
 @contextmanager
