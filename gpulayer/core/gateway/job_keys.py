@@ -24,10 +24,10 @@ from gpulayer.model.serving.model_route import Resolver, Served
 
 
 def calling_jobs(orders: Iterable[Order]) -> dict[JobId, list[Order]]:
-    """Return the assignments of each job that needs a key. A job that is being stopped may still call its models."""
+    """Return the assignments of each job that needs a key. It may call its models until its processes end."""
     found: dict[JobId, list[Order]] = {}
     for order in orders:
-        if order.spec.calls_models and not order.outcome_known:
+        if order.spec.calls_models:
             found.setdefault(order.assignment.replica.job, []).append(order)
     return found
 

@@ -23,11 +23,13 @@ def port_name(job: JobId, used: UsedService) -> str:
 
 
 def wanted_ports(orders: Iterable[Order]) -> dict[str, tuple[Order, UsedService]]:
-    """Return the ports by name. A job that is being stopped may still use its services."""
+    """Return the ports by name. They last as long as the assignment, which ends after the job's processes.
+
+    A known outcome takes nothing away: a worker that is scaled down has one while it still finishes its task.
+    """
     return {
         port_name(order.assignment.replica.job, used): (order, used)
         for order in orders
-        if not order.outcome_known
         for used in order.spec.used_services
         if used.has_port
     }

@@ -220,3 +220,24 @@ def test_a_private_service_stays_private_through_a_failed_update_and_owners_shar
     bob.client.submit(gl.service(sh(f"echo bob > index.html; {WEB}"), name="db", private=True))
     _, env = caller(bob.client, uses="db")
     assert request(int(env["DB_PORT"]), "GET", "/").body == b"bob\n"
+
+
+def test_a_worker_that_is_scaled_down_keeps_its_services_until_it_has_finished(daemon, tmp_path):
+    daemon.wait_ready(daemon.submit(sh(WEB), name="web", private=True))
+    daemon.wait_ready(daemon.submit(ENGINE, name="chat", model=["org/chat"], env=ENV))
+    finished = tmp_path / "finished"
+    task = f"trap 'echo TERM' TERM; env; echo END; until [ -e {finished} ]; do sleep 0.1; done"
+    options = {"port": False, "uses": ["web", "chat"], "stop_grace_seconds": 1800}
+    daemon.submit(sh(task), name="worker", **options)
+    try:
+        wait_for(lambda: "END" in daemon.output("worker"))
+        env = dict(line.partition("=")[::2] for line in daemon.output("worker"))
+        daemon.call("POST", "/v1/jobs/worker/scale", {"replicas": 0})
+        wait_for(lambda: "TERM" in daemon.output("worker"))
+        # This returns once the gateway has routes from after the scale-down.
+        daemon.cli_json("token", "create", "--role", "invoke")
+        assert request(int(env["WEB_PORT"]), "GET", "/").status == 200
+        assert ask(*model_access(env), "chat").status == 200
+    finally:
+        finished.touch()
+    wait_for(lambda: refuses(f"127.0.0.1:{env['WEB_PORT']}"))

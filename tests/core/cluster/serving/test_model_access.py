@@ -138,8 +138,6 @@ def test_a_job_has_a_key_only_while_it_runs_with_models_and_its_owner_has_a_temp
     calling = sketch.user("eval", "chat", on="a0")
     order = Order(assignment=calling.replicas[0].assignment, spec=calling.spec, job_name="eval")
     assert calling_jobs([order]) == {"j-eval": [order]}
-    assert (
-        calling_jobs([replace(order, outcome_known=True), replace(order, spec=replace(order.spec, used_models=()))])
-        == {}
-    )
+    assert calling_jobs([replace(order, outcome_known=True)]).keys() == {"j-eval"}  # its processes may still run
+    assert calling_jobs([replace(order, spec=replace(order.spec, used_models=()))]) == {}
     assert keys_of_jobs(b"seed", {"j-eval": [order]}, Catalog()) == ()
