@@ -5,7 +5,7 @@
 …/status?n=500           that status                …/drop     closes without a response
 …/raw                    sends the request's body   …/ws       accepts an upgrade and echoes
 …/crash                  ends the server            …/upload   reads the body once `gate` is set
-anything else            the request, as JSON
+anything else            the request, as JSON. Then …/close closes unannounced, and …/linger waits for the client.
 """
 
 import hashlib
@@ -116,6 +116,8 @@ class Handler(BaseHTTPRequestHandler):
                 content = json.dumps(seen).encode()
                 self.start(number if action == "status" else server.status, {"Content-Length": len(content)})
                 self.wfile.write(content if self.command != "HEAD" else b"")
+                if action in ("close", "linger"):
+                    self.close_connection = action == "close"
 
     do_GET = do_POST = do_PUT = do_HEAD = do_OPTIONS = do_DELETE = respond
 

@@ -6,6 +6,7 @@ import struct
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -23,6 +24,12 @@ TTL_MAX = 255
 
 def served_by(gateway, count=6):
     return {gateway.request("POST", "/s/web/", b"{}").json["replica"] for _ in range(count)}
+
+
+def ports_in_time_wait(replica):
+    """Include those on their way there, in FIN_WAIT1 and FIN_WAIT2."""
+    rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
+    return {row[1] for row in rows if row[2] == f"0100007F:{replica.port:04X}" and row[3] in ("04", "05", "06")}
 
 
 def test_a_refused_connection_is_retried_elsewhere_and_the_replica_is_restored(gateway, web, make_replica):
@@ -71,6 +78,45 @@ def test_a_post_avoids_the_connection_of_an_unhandled_exception(gateway, web):
     web.drops_reused = True
     assert gateway.request("POST", "/s/web/status?n=500", b"{}").status == 500
     assert gateway.request("POST", "/s/web/", b"{}").status == 200
+
+
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_posts_get_new_connections_once_a_replica_has_broken_a_reused_one(gateway, web, is_idle):
+    """uvicorn closes a connection when a background task raises, whichever request has it by then."""
+
+    def post():
+        return gateway.request("POST", "/s/web/linger", b"{}").seen_headers.get("connection")
+
+    def has_broken_one():
+        # On a slow machine, the connection may be too old for a POST, so that its end means nothing.
+        assert gateway.get("/s/web/close" if is_idle else "/s/web/").status == 200
+        if is_idle:
+            wait_for(lambda: not web.connections)
+        else:
+            assert gateway.request("POST", "/s/web/drop", b"{}").status == 502
+        return post() == "close"
+
+    assert post() is None
+    wait_for(has_broken_one)
+    web.drops_reused = True
+    web.paths.clear()
+    waiting = ports_in_time_wait(web)
+    assert [post() for _ in range(5)] == ["close"] * 5
+    assert (len(web.paths), web.dropped) == (5, 0)
+    assert ports_in_time_wait(web) <= waiting
+
+    web.drops_reused = False
+    assert "connection" not in gateway.request("POST", "/v1/completions", {"model": "m"}).seen_headers
+
+
+def test_an_idle_timeout_or_a_dropped_new_connection_does_not_end_the_reuse(gateway, web):
+    assert gateway.request("POST", "/s/web/drop", b"{}").status == 502
+    assert gateway.get("/s/web/").status == 200
+    time.sleep(0.4)
+    web.drops_reused = True
+    assert gateway.get("/s/web/").status == 200
+    web.drops_reused = False
+    assert "connection" not in gateway.request("POST", "/s/web/", b"{}").seen_headers
 
 
 def test_a_request_that_reached_a_replica_is_not_repeated(gateway, web, make_replica):

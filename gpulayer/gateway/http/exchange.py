@@ -214,6 +214,11 @@ class Exchange(Intake):
         assert self._destination is not None
         # Only inference goes to a URL.
         is_harmless = self._request.method in IDEMPOTENT or pool.is_url or self._is_for_engine(self._destination)
+        if not is_harmless and self._client.loop.now < pool.distrusted_until:
+            self._may_resend = False
+            self._upstream = pool.connect(self)
+            self._upstream.is_single_use = True
+            return
         is_whole = not self.awaits_body and self._buffered <= SMALL_BYTES
         upstream = pool.reuse(self) if is_whole and (is_harmless or pool.has_fresh_connection) else None
         self._may_resend = upstream is not None and is_harmless
@@ -236,6 +241,8 @@ class Exchange(Intake):
         else:
             framing = rewrite.CHUNKED_HEADER
             parts = (b"%x\r\n" % size, *parts, b"\r\n") if size else ()
+        if upstream.is_single_use:
+            framing += b"Connection: close\r\n"  # so that the replica does not wait for more, and log the reset
         if (service := self._destination.service).is_url:
             assert self._plan is not None
             head = self._plan.leave_cluster(upstream.pool)
@@ -293,6 +300,7 @@ class Exchange(Intake):
         self._upstream = None
         if not self._was_sent:
             return service.retry(self, pool)
+        pool.note_broken(upstream, self.sent_at)
         if self._may_resend and self._response is None and waited < CROSSED_CLOSE_SECONDS:
             self._may_resend = False
             with suppress(OSError):
@@ -624,7 +632,11 @@ class Exchange(Intake):
     def _complete(self, *, is_reusable: bool) -> None:
         upstream = self._upstream
         assert upstream is not None
-        if is_reusable and not self.awaits_body and not upstream.unsent:
+        if upstream.is_single_use:
+            # A close would hold the port for a minute, and many POSTs would leave none for other requests.
+            upstream.user = None
+            upstream.reset()
+        elif is_reusable and not self.awaits_body and not upstream.unsent:
             self._upstream = None
             upstream.pool.put_back(upstream)
         self.end(is_complete=True)

@@ -24,6 +24,8 @@ IDLE_SECONDS = 3.0
 IDLE_MAX = 256
 # No server's idle timeout is this short, so its close cannot cross a request.
 FRESH_SECONDS = 0.25
+# A replica that closes a fresh connection anyway will do so again, as uvicorn does whenever a background task raises.
+DISTRUST_SECONDS = 60.0
 # How much of a large body is copied to a connection's buffer at a time.
 PIECE_BYTES = 256 * 1024
 
@@ -58,6 +60,8 @@ class Pool:
         """When the first of the probes that have failed in a row ended."""
         self.problem = ""
         """Why this worker cannot connect, once that has lasted although the replica's host is up."""
+        self.distrusted_until = -math.inf
+        """Until then, a request that must not run twice gets a connection of its own."""
         self._loop = loop
         self._dialer = dialer
         self._is_listed = True
@@ -82,7 +86,12 @@ class Pool:
     @property
     def has_fresh_connection(self) -> bool:
         """Whether `reuse` would return a connection that was in use a moment ago."""
-        return bool(self.idle) and self.idle[-1].deadline - self.idle_seconds > self._loop.now - FRESH_SECONDS
+        return bool(self.idle) and self._loop.now - self.idle[-1].idle_since < FRESH_SECONDS
+
+    def note_broken(self, upstream: Upstream, idle_until: float) -> None:
+        """Note that the replica has closed a connection unannounced. After a pause, that was only its idle timeout."""
+        if idle_until - upstream.idle_since < FRESH_SECONDS:
+            self.distrusted_until = self._loop.now + DISTRUST_SECONDS
 
     def reuse(self, user: User) -> Upstream | None:
         if not self.idle:
@@ -94,6 +103,7 @@ class Pool:
     def put_back(self, upstream: Upstream) -> None:
         upstream.user = None
         if self._is_listed and len(self.idle) < IDLE_MAX and upstream.tunnel is self.target.tunnel:
+            upstream.idle_since = self._loop.now
             upstream.deadline = self._loop.now + self.idle_seconds
             upstream.resume()
             self.idle.append(upstream)
@@ -108,12 +118,14 @@ class Pool:
 
 
 class Upstream(ToReplica):
-    __slots__ = ("has_expired", "pool", "queued", "user")
+    __slots__ = ("has_expired", "idle_since", "is_single_use", "pool", "queued", "user")
 
     def __init__(self, loop: Loop, sock: socket.socket, pool: Pool, user: User) -> None:
         super().__init__(loop, sock, pool.target.tunnel, pool.peer_tls)
         self.pool = pool
         self.has_expired = False
+        self.idle_since = -math.inf
+        self.is_single_use = False
         self.user: User | None = user
         self.queued: deque[memoryview] | None = None
         """What follows `unsent`, which is not empty meanwhile."""
@@ -153,6 +165,7 @@ class Upstream(ToReplica):
 
     def ended(self) -> None:
         if self.user is None:
+            self.pool.note_broken(self, self.loop.now)
             self.close()
         else:
             self.user.replica_ended()
