@@ -3,17 +3,22 @@
 import json
 import re
 import shlex
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
 from gpulayer.runtime.pki.keystore import TrustFiles
+from gpulayer.runtime.process.port_filter import VERIFY_SECONDS
 from tests.accounts import Accounts, open_directory
 from tests.fakes.hub import chat_model
 from tests.hosts.hosts import CONFIG, Cluster, Node
 from tests.hosts.network import missing
-from tests.integration.daemon import GPULAYER, wait_for
+from tests.integration.daemon import GPULAYER, standing_still, wait_for
 from tests.journeys.walk import DOCS
 
 pytestmark = pytest.mark.root
@@ -211,6 +216,76 @@ def test_a_reload_of_a_saved_firewall_is_undone(team, first_line):
     wait_for(lambda: host.run("nft", "list", "ruleset") == rules)
     assert answers(team, "machine") == {"plain"}
     team.run("alice", "job", "cancel", "late", "--wait", "60s")
+
+
+# It asks once for each line of its input, over one connection.
+ASKER = """
+import os, socket, sys
+os.setuid(int(sys.argv[3]))
+sock = socket.socket()
+sock.settimeout(60)
+sock.connect((sys.argv[1], int(sys.argv[2])))
+for _ in sys.stdin:
+    try:
+        sock.sendall(b"secret?")
+        print(sock.recv(100).decode() or "ended", flush=True)
+    except ConnectionError:
+        print("reset", flush=True)
+"""
+ECHO = """
+import os, socket, threading
+def echo(sock):
+    while data := sock.recv(100):
+        sock.sendall(data)
+server = socket.create_server((os.environ["HOST"], int(os.environ["PORT"])))
+while True:
+    threading.Thread(target=echo, args=(server.accept()[0],)).start()
+"""
+
+
+@contextmanager
+def connection(host, endpoint, uid=0):
+    """Provide a function that asks over one connection from this host."""
+    command = host.inside(sys.executable, "-c", ASKER, *endpoint.split(":"), str(uid))
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+
+        def ask():
+            print(file=process.stdin, flush=True)
+            return process.stdout.readline().strip()
+
+        yield ask
+
+
+def test_a_flush_opens_no_served_model_and_its_connections_are_cut(team):
+    near, far, stranger = team.near, team.far, team.stranger.host
+    near.submit(["python3", "-c", ECHO], name="echo", node=far.name, expose=True, public=True)
+    (endpoint,) = near.wait_ready("echo")
+    port = endpoint.rpartition(":")[2]
+    port_of_model = near.wait_ready("model")[0].rpartition(":")[2]
+    with ExitStack() as stack:
+        stack.callback(near.cli_json, "job", "cancel", "echo", "--wait", "60s")
+        # Closing a service lets its open connections finish, such as those of other nodes' gateways.
+        early = stack.enter_context(connection(stranger, endpoint))
+        assert early() == "secret?"
+        near.cli_json("job", "update", "echo", "--unset", "public")
+        wait_for(lambda: f"dport {port} " in far.host.run("nft", "list", "ruleset"))
+        assert early() == "secret?"
+
+        with standing_still({far.pid}):
+            far.host.run("nft", "flush ruleset")
+            machine = stack.enter_context(connection(stranger, endpoint))
+            account = stack.enter_context(connection(far.host, endpoint, uid=54321))
+            assert (machine(), account()) == ("secret?", "secret?")
+            assert f" 127.0.0.1:{port_of_model} " in far.host.run("ss", "-Hltn")
+        wait_for(lambda: far.host.run("nft", "list", "tables"))
+        assert (machine(), account()) == ("reset", "reset")
+
+        # Together, these would take 25 s if only the periodic check noticed them.
+        began = time.monotonic()
+        for _ in range(6):
+            far.host.run("nft", "flush ruleset")
+            wait_for(lambda: far.host.run("nft", "list", "tables"))
+        assert time.monotonic() - began < 5 * VERIFY_SECONDS - 1
 
 
 def test_the_rules_outlast_the_daemon_and_a_flush_and_leave_others_alone(team):

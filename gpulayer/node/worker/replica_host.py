@@ -217,6 +217,7 @@ class ReplicaHost:
         await self._attempts_found.wait()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.supervisor.port_filter.run)
+            nursery.start_soon(self.supervisor.port_filter.follow_kernel)
             while True:
                 seen = catalog.value
                 await self.supervisor.port_filter.update()

@@ -3,6 +3,9 @@
 The daemon owns one table, and replaces it in one transaction. The table has no rule that accepts, so it opens nothing
 that the host's own firewall has closed. It stays while the daemon is down, as the replicas do.
 
+A reload of the host's firewall may delete the table. The daemon then restores it, and its rules reset the connections
+that were made meanwhile. With `flags owner`, the table would end with the daemon, and make that reload fail.
+
 The table also *stamps* each SYN to a port for `--uses` with the sender's account (gateway/jobs/peer_account.py). A
 stamp only states a fact, so neither a missing table nor an outdated one lets another account in.
 """
@@ -11,7 +14,8 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Mapping
+import socket
+from collections.abc import Callable, Iterable, Mapping, Set
 from contextlib import suppress
 from functools import cache
 from hashlib import blake2b
@@ -24,7 +28,7 @@ import trio
 
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.replicas.replica import LOOPBACK, Filtered
-from gpulayer.runtime.ticks import next_tick
+from gpulayer.runtime.ticks import Pace, next_tick
 from gpulayer.system.gateway_account import gateway_uid
 
 log = structlog.get_logger()
@@ -34,9 +38,15 @@ COMMAND_SECONDS_MAX = 10.0
 # A reload of the host's firewall may flush every table, or bring back a saved copy of ours.
 VERIFY_SECONDS = 5.0
 IDLE_TICKS_PER_CHECK = 12
+# A reload may flush again right after our restoration. That must not count as a failed filter, which stops replicas.
+TRIES_MAX = 10
 _SYSTEM_PATH = "/usr/sbin:/sbin:/usr/bin:/bin"
-# Open connections may finish when a running service is closed.
 _NEW = "tcp flags & (syn | ack) == syn"
+# A reset must pass, so that both ends of a cut connection forget it.
+_NEW_OR_OPEN = "tcp flags & rst == 0"
+_NETLINK_NETFILTER = 12
+_NFTABLES_EVENTS = 1 << 6  # the group NFNLGRP_NFTABLES
+_EVENT_BYTES_MAX = 64 * 1024
 # Connection tracking has the priority -200, and destination NAT -100.
 _PRIORITIES = {"prerouting": -300, "input": 0, "output": -150}
 
@@ -55,7 +65,13 @@ class UsedPorts(NamedTuple):
     uids: frozenset[int] = frozenset()
 
 
-def ruleset(table: str, closed: Mapping[AttemptId, ClosedPorts], used: UsedPorts, own_uids: frozenset[int]) -> str:
+def ruleset(
+    table: str,
+    closed: Mapping[AttemptId, ClosedPorts],
+    were_open: Set[AttemptId],
+    used: UsedPorts,
+    own_uids: frozenset[int],
+) -> str:
     """Return the script that replaces the table, or removes it if it would have no rule."""
     lines = [f"add table inet {table}", f"delete table inet {table}"]
     if closed or used.uids:
@@ -65,13 +81,19 @@ def ruleset(table: str, closed: Mapping[AttemptId, ClosedPorts], used: UsedPorts
             for hook, priority in _PRIORITIES.items()
         ]
     comment = f'comment "{_digest(closed)}"'
-    for ports, uid, _ in sorted(closed.values()):
-        match = f"{_NEW} tcp dport {{ {', '.join(map(str, ports))} }}"
+    for attempt, (ports, uid, _) in sorted(closed.items(), key=lambda item: item[1]):
+        packets = _NEW if attempt in were_open else _NEW_OR_OPEN
+        numbers = ", ".join(map(str, ports))
+        match = f"{packets} tcp dport {{ {numbers} }}"
         uids = ", ".join(map(str, sorted({uid, *own_uids})))
         # NAT skips an untracked packet, so a port that a container engine has published reaches the next rule too.
         lines.append(f"add rule inet {table} prerouting iif != lo {match} fib daddr type local notrack")
         lines.append(f"add rule inet {table} input iif != lo {match} reject with tcp reset {comment}")
         lines.append(f"add rule inet {table} output oif lo {match} meta skuid != {{ {uids} }} reject with tcp reset")
+        # A stream would go on to a client that only listens.
+        lines.append(
+            f"add rule inet {table} output oif != lo {packets} tcp sport {{ {numbers} }} reject with tcp reset"
+        )
     for uid in sorted(used.uids):
         match = f"ip daddr {LOOPBACK} {_NEW} tcp dport {{ {', '.join(map(str, sorted(used.ports)))} }}"
         lines.append(f"add rule inet {table} output oif lo {match} meta skuid {uid} tcp ackseq set {uid + 1}")
@@ -88,13 +110,20 @@ class PortFilter:
         self,
         data_dir: Path,
         name: str,
+        attempts: Callable[[], Iterable[AttemptId]],
         closed: Callable[[], Mapping[AttemptId, ClosedPorts]],
         used: Callable[[], UsedPorts],
         changed: Callable[[], None],
     ) -> None:
-        """`name` differs for each daemon of a host. `changed` is called when `state_of` may have changed."""
+        """`name` differs for each daemon of a host. `attempts` returns all that have ports, closed or not.
+
+        `changed` is called when `state_of` may have changed.
+        """
         self._path = data_dir / FILE_NAME
         self._table = "gpulayer_" + name.replace("-", "_")
+        self._attempts = attempts
+        self._were_open: set[AttemptId] = set()
+        """When a running service is closed, its open connections may finish, such as those of other gateways."""
         self._closed = closed
         self._used = used
         self._changed = changed
@@ -130,17 +159,13 @@ class PortFilter:
             return
         async with self._lock:
             closed = self._closed()
+            self._were_open = {each for each in self._attempts() if each not in closed or each in self._were_open}
             used = UsedPorts() if self._error else self._used()
             if (closed, used) == (self._applied, self._stamped) and not self._is_stale:
                 return
             self._has_had_table = True
             self._is_stale = True  # in case this call is cancelled
-            error = await self._replace(closed, used)
-            if error and used.uids:  # in a user namespace, the kernel may refuse rules that change a packet
-                error = await self._replace(closed, UsedPorts())
-            self._listing = await self._list() if (closed or used.uids) and not error else ""
-            if closed and not error and _digest(closed) not in self._listing:
-                error = "nft does not list the rules that it has just accepted"
+            error = await self._apply(closed, used)
             if error and error != self._error:
                 log.warning("ports.not_filtered", reason=error)
             self._error = error
@@ -149,9 +174,21 @@ class PortFilter:
             self._stamped = UsedPorts() if error else used
             self._changed()
 
+    async def _apply(self, closed: Mapping[AttemptId, ClosedPorts], used: UsedPorts) -> str:
+        """Replace the table and record its listing. Return the error if that fails."""
+        for _ in range(TRIES_MAX):
+            error = await self._replace(closed, used)
+            if error and used.uids:  # in a user namespace, the kernel may refuse rules that change a packet
+                error = await self._replace(closed, UsedPorts())
+            self._listing = await self._list() if (closed or used.uids) and not error else ""
+            if error or not closed or _digest(closed) in self._listing:
+                return error
+            self._were_open.clear()  # as after any gap
+        return "nft does not list the rules that it has just accepted"
+
     async def _replace(self, closed: Mapping[AttemptId, ClosedPorts], used: UsedPorts) -> str:
         """Replace the table, and return nft's error if that fails."""
-        script = ruleset(self._table, closed, used, await trio.to_thread.run_sync(_own_uids))
+        script = ruleset(self._table, closed, self._were_open, used, await trio.to_thread.run_sync(_own_uids))
         with suppress(OSError):  # a full disk must not leave a port open
             self._path.write_text(script)
         return (await _nft(script)).error
@@ -173,6 +210,21 @@ class PortFilter:
                 if not self._closed():
                     await self.update()
 
+    async def follow_kernel(self) -> None:
+        """Restore the table as soon as the kernel reports a change, until cancelled. Without NET_ADMIN, return."""
+        pace = Pace(burst=10, seconds_min=0.0, seconds_max=1.0)  # another program may undo every restoration
+        with suppress(OSError):
+            while os.geteuid() == 0:
+                # A new socket skips the rest of a burst. It is bound before the check, so it misses no later change.
+                with trio.socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as events:
+                    await events.bind((0, _NFTABLES_EVENTS))
+                    await self._verify()
+                    await self.update()
+                    with suppress(OSError):  # the kernel has dropped events, which may concern the table
+                        while self._table.encode() not in await events.recv(_EVENT_BYTES_MAX):
+                            pass
+                await trio.sleep(pace.pause_after(trio.current_time()))
+
     async def _probe(self) -> None:
         """Find out whether nft works before a port needs it. Root in a container usually lacks NET_ADMIN."""
         async with self._lock:
@@ -188,6 +240,7 @@ class PortFilter:
             if self._has_had_table and await self._list() != self._listing:
                 if not self._error:
                     log.warning("ports.filter_changed", reason="another program has changed the rules; restoring them")
+                self._were_open.clear()  # their earlier connections cannot be told from those of the gap
                 self._is_stale = True
 
     async def _list(self) -> str:

@@ -190,7 +190,9 @@ class Supervisor:
         """Returns the gateways' catalog, which says whose ports are closed."""
         self.accounts.uids_version = lambda: self.catalog().uids_version
         self._fallback_account = accounts.fallback_account
-        self.port_filter = PortFilter(data_dir, self._place, self._closed_ports, self._used_ports, accounts_changed)
+        self.port_filter = PortFilter(
+            data_dir, self._place, self.ports.by_attempt, self._closed_ports, self._used_ports, accounts_changed
+        )
         sandboxes = Sandboxes(data_dir.absolute())
         self.prepared = PreparedWakes(sandboxes.root)
         self._services = Services(
