@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Parameter
 from msgspec.structs import asdict, replace
 
-from gpulayer.cli.commands.jobs import check_replica
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.jobs.handles import run_with_task
@@ -80,8 +79,6 @@ def job_logs(
     is_unstarted = False
     has_ended = False
     if status is not None:
-        if chosen is not None:
-            check_replica(status, chosen)
         is_unstarted = _has_not_started(status, chosen)
         has_ended = status["state"] in ENDED_STATES
     if is_unstarted and follow and not has_ended:

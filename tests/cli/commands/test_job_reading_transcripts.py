@@ -148,7 +148,7 @@ def test_logs_pass_on_their_selection(shell):
         "web --tail 5 --json",
         "web -f --json",
         "web.0 --replica 1",
-        "web.2",
+        "web.2",  # the status omits a replica that was scaled away, so the daemon decides
         "web --tail -1",
         "web --run 0",
         "web --run 1 --previous",

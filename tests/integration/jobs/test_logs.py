@@ -162,6 +162,20 @@ def test_since_tail_and_replica_choose_what_is_shown(daemon: Daemon) -> None:
 
 
 @pytest.mark.shared_daemon
+def test_the_log_of_a_replica_that_was_scaled_away_can_be_read(daemon: Daemon) -> None:
+    job = daemon.submit(sh('echo "I am $GPULAYER_REPLICA"; exec sleep 1000'), replicas=2, spread="any", port=False)
+    daemon.wait_ready(job)
+    wait_for(lambda: len(daemon.output(job)) == 2)
+    assert daemon.cli("job", "scale", job, "1").returncode == 0
+    daemon.wait_job(job, lambda status: len(status["replicas"]) == 1)
+    for selection in ([f"{job}.1"], [f"{job}.1", "--follow"], [job, "--replica", "1", "--previous"]):
+        shown = daemon.cli("job", "logs", *selection)
+        assert (shown.returncode, "I am 1" in shown.stdout) == (0, True), shown.stderr
+    never = daemon.cli("job", "logs", f"{job}.2")
+    assert (never.returncode, "has no replica 2" in never.stderr) == (4, True)
+
+
+@pytest.mark.shared_daemon
 def test_a_reader_goes_on_from_the_offset_where_it_left_off(daemon: Daemon) -> None:
     job = daemon.batch(sh("for i in 1 2 3 4; do echo $i; done"))
     daemon.wait_ended(job)
