@@ -1,6 +1,6 @@
 """Relay the Prometheus metrics of a closed replica on this node, whose own port no scraper can reach."""
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import trio
 from msgspec import Meta, Struct
@@ -15,9 +15,13 @@ from gpulayer.model.jobs.replicas.replica import Endpoint
 from gpulayer.model.jobs.services.scraping import PATH_VARIABLE
 from gpulayer.wire.api.schema import doc
 
+if TYPE_CHECKING:
+    import httpx
+
 PATH = "/v1/replica-metrics"
 SECONDS_MAX = 8.0
 BYTES_MAX = 4 * 2**20
+REDIRECTS_MAX = 5
 
 
 class _Query(Struct, frozen=True):
@@ -40,23 +44,38 @@ async def replica_metrics(request: Request, query: _Query) -> Response:
 async def _fetch(url: str, name: str) -> bytes:
     import httpx  # a daemon without closed replicas may never need it
 
-    content = bytearray()
     problem = f"did not send them within {SECONDS_MAX:g} s"
     # The URL is plain HTTP, and loading the CAs would block the event loop.
     client = httpx.AsyncClient(trust_env=False, verify=False, timeout=None, headers={"Accept-Encoding": "identity"})
     with trio.move_on_after(SECONDS_MAX):
         try:
-            async with client, client.stream("GET", url) as response:
+            async with client:
+                return await _read(client, httpx.URL(url), name)
+        except httpx.HTTPStatusError as error:
+            problem = f"has answered {error.response.status_code}"
+        except (httpx.HTTPError, httpx.InvalidURL) as error:
+            problem = f"has not answered ({type(error).__name__})"
+    raise _unreadable(name, problem)
+
+
+async def _read(client: httpx.AsyncClient, url: httpx.URL, name: str) -> bytes:
+    """Follow only redirects to the same port, or a replica could make the daemon read another job's closed one."""
+    for _ in range(REDIRECTS_MAX + 1):
+        async with client.stream("GET", url) as response:
+            if response.next_request is None:
                 response.raise_for_status()
+                content = bytearray()
                 async for data in response.aiter_raw():
                     content += data
                     if len(content) > BYTES_MAX:
-                        problem = f"has sent more than {BYTES_MAX // 2**20} MiB"
-                        break
-                else:
-                    return bytes(content)
-        except httpx.HTTPStatusError as error:
-            problem = f"has answered {error.response.status_code}"
-        except httpx.HTTPError as error:
-            problem = f"has not answered ({type(error).__name__})"
-    raise Unreachable(f"cannot read the metrics: {name} {problem}", hint=f"check its {PATH_VARIABLE}")
+                        raise _unreadable(name, f"has sent more than {BYTES_MAX // 2**20} MiB")
+                return bytes(content)
+        target = response.next_request.url
+        if (target.scheme, target.netloc) != (url.scheme, url.netloc):
+            raise _unreadable(name, "has redirected to another address")
+        url = target
+    raise _unreadable(name, f"has redirected more than {REDIRECTS_MAX} times")
+
+
+def _unreadable(name: str, problem: str) -> Unreachable:
+    return Unreachable(f"cannot read the metrics: {name} {problem}", hint=f"check its {PATH_VARIABLE}")
