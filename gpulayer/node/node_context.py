@@ -6,6 +6,7 @@ daemon.py fills the context during start-up. Until then it behaves like an isola
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from ssl import SSLContext
 
 from gpulayer.core.leader.nodes.node_loss import MemberView, member_view
 from gpulayer.core.replica.messages import Order
@@ -152,6 +153,10 @@ class NodeContext:
             return node == self.own
         places = [(address.host, address.port) for address in self.mesh.peers.addresses(node)]
         return await any_responds(places, TRY_SECONDS, refusals_count=False)
+
+    def peer_tls(self) -> SSLContext:
+        assert self.mesh is not None, "only called for a peer"
+        return self.mesh.contexts.client
 
     def member_views(self) -> Mapping[NodeId, MemberView]:
         """Return the leader's view of each other member, from gossip."""

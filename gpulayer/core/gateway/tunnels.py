@@ -23,7 +23,7 @@ def with_way(target: Target, replica: KnownReplica, *, is_closed: bool) -> Targe
         return replace(target, is_on_loopback=is_on_loopback)
     if facts.gateway is None or facts.gateway.chooser is None:
         return None
-    run = _name_of_run(replica.reported.status)
+    run = name_of_run(replica.reported.status)
     return replace(target, tunnel=Tunnel(node=replica.node.id, gateway=facts.gateway.chooser, run=run))
 
 
@@ -36,7 +36,7 @@ def own_runs(catalog: Catalog, own: NodeView) -> dict[str, Endpoint]:
         is_running = status.state in ("starting", "ready", "unready", "stopping")
         if attempt.replica.job in exposed and is_running and status.port is not None and own.facts is not None:
             address = LOOPBACK if record.is_on_loopback else own.facts.advertise
-            runs[_name_of_run(status)] = Endpoint(address=address, port=status.port)
+            runs[name_of_run(status)] = Endpoint(address=address, port=status.port)
     return runs
 
 
@@ -47,6 +47,6 @@ def members_of(table: Table) -> frozenset[str]:
     return frozenset(node.id for node in nodes if node.is_member or not has_registry)
 
 
-def _name_of_run(status: ReplicaStatus) -> str:
+def name_of_run(status: ReplicaStatus) -> str:
     attempt = status.attempt
     return f"{attempt.replica.job}/{attempt.replica.index}/{attempt.attempt}/{status.run}"

@@ -52,12 +52,20 @@ class NodeView(Struct, frozen=True, kw_only=True):
     """The leader's list of the addresses that refuse connections. Empty unless this node is unsupervised."""
 
     def entrance_of(self, replica: ReplicaRecord) -> Address | None:
-        """Return where other hosts connect to a ready service: at its endpoint or, if that is closed, its gateway."""
+        """Return the address under which the leader probes a ready service, and lists it in `refusing`."""
         endpoint = replica.status.endpoint
         if endpoint is None or replica.status.state != "ready" or replica.is_task:
             return None
         if not replica.is_closed:
             return Address(endpoint.address, endpoint.port)
+        if self.facts is None or self.chooser is None:
+            return None
+        # The endpoint may be on loopback, which is the same on every node.
+        return Address(self.facts.advertise, endpoint.port)
+
+    @property
+    def chooser(self) -> Address | None:
+        """Where its gateway opens tunnels to its closed replicas."""
         return self.facts.gateway.chooser if self.facts and self.facts.gateway else None
 
     def is_out_of_reach(self, replica: ReplicaRecord) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from ssl import SSLContext
 from typing import TypeAlias
 
 from msgspec import Struct
@@ -43,6 +44,8 @@ class LeaderCallbacks(Struct, frozen=True, kw_only=True):
     """Probes whether anything on the node's host responds."""
     daemon_answers: Callable[[NodeId], Awaitable[bool]]
     """Probes whether the node's daemon responds."""
+    peer_tls: Callable[[], SSLContext]
+    """Returns the context with which this node connects to a peer. Only called if it has one."""
     activity: Callable[[], Mapping[NodeId, Activity]]
     secret: Callable[[str, str], str | None]
     """Returns the value of an owner's secret."""

@@ -144,6 +144,7 @@ class Leadership:
                 member_views=context.member_views,
                 host_answers=context.host_answers,
                 daemon_answers=context.daemon_answers,
+                peer_tls=context.peer_tls,
                 activity=self._activity,
                 secret=lambda owner, name: open_value(
                     context.raft.state.value, owner, name, self._config.secrets_keys, self._config.name

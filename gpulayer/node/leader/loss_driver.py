@@ -14,6 +14,7 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import MarkLost
+from gpulayer.core.gateway.tunnels import name_of_run
 from gpulayer.core.leader.core import ProposalFailed, Propose
 from gpulayer.core.leader.nodes.node_loss import (
     TRY_INTERVAL,
@@ -37,7 +38,7 @@ from gpulayer.node.leader.leader_callbacks import LeaderCallbacks, StartSoon
 from gpulayer.node.raft.proposals import Proposal
 from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.runtime.drive import Inbox, drive, now
-from gpulayer.runtime.net.tcp_probe import probe_tcp
+from gpulayer.runtime.net.tcp_probe import probe_tcp, probe_tunnel
 from gpulayer.wire.peer.messages import (
     HostTryWanted,
 )
@@ -106,16 +107,21 @@ class LossDriver:
         """Probe the replicas of a node whose daemon is down, because nothing else reports that one has died."""
         if (seen := self._callbacks.table().nodes.get(node)) is None:
             return
-        entrances = sorted({entrance for each in seen.replicas.values() if (entrance := seen.entrance_of(each))})
+        entrances = {entrance: each for each in seen.replicas.values() if (entrance := seen.entrance_of(each))}
         found = set[Address]()
 
         async def probe(entrance: Address) -> None:
-            if await probe_tcp(entrance.host, entrance.port) == "refused":
+            replica = entrances[entrance]
+            if replica.is_closed and seen.chooser is not None:
+                result = await probe_tunnel(seen.chooser, name_of_run(replica.status), self._callbacks.peer_tls())
+            else:
+                result = await probe_tcp(entrance.host, entrance.port)
+            if result == "refused":
                 found.add(entrance)
 
         with trio.move_on_after(TRY_INTERVAL):
             async with trio.open_nursery() as nursery:
-                for entrance in entrances[:ENTRANCES_TRIED]:
+                for entrance in sorted(entrances)[:ENTRANCES_TRIED]:
                     nursery.start_soon(probe, entrance)
         if found != self._refusing.get(node, set()):
             self._refusing[node] = found

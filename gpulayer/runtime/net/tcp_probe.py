@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
+from ssl import SSLContext
 from typing import Literal, TypeAlias
 
 import trio
+
+from gpulayer.model.nodes.address import Address
+from gpulayer.wire.gateway import CONNECTED, Connect, frame
 
 Found: TypeAlias = Literal["reached", "silent", "refused"]
 
@@ -22,6 +27,24 @@ async def probe_tcp(address: str, port: int) -> Found:
             return "silent"
         # With no listener, the kernel can connect a socket to itself.
         return "refused" if tried.getsockname()[:2] == tried.getpeername()[:2] else "reached"
+
+
+async def probe_tunnel(gateway: Address, run: str, tls: SSLContext) -> Found:
+    """Probe a closed replica by asking its node's gateway for a tunnel. The caller sets the timeout."""
+    try:
+        plain = await trio.open_tcp_stream(gateway.host, gateway.port)
+    except OSError:
+        return await probe_tcp(gateway.host, gateway.port)  # the error above hides whether it was a refusal
+    async with plain:
+        stream = trio.SSLStream(plain, tls)
+        try:
+            await stream.send_all(frame(Connect(run)))
+        except trio.BrokenResourceError:
+            return "silent"  # a failed handshake says nothing about the replica
+        with suppress(trio.BrokenResourceError):
+            if await stream.receive_some(len(CONNECTED)) == CONNECTED:
+                return "reached"
+        return "refused"
 
 
 async def any_responds(places: Iterable[tuple[str, int]], seconds: float, *, refusals_count: bool = True) -> bool:

@@ -16,7 +16,8 @@ GATEWAY = Address("10.0.0.1", 20001)
 ID = AttemptId(ReplicaId("j-web", 0), 1)
 STATUS = ReplicaStatus(attempt=ID, state="ready", endpoint=Endpoint(address=PORT.host, port=PORT.port))
 OPEN = ReplicaRecord(status=STATUS, job_name="web", kind="service")
-CLOSED = replace(OPEN, is_on_loopback=True)
+ON_LOOPBACK = replace(STATUS, endpoint=Endpoint(address="127.0.0.1", port=PORT.port))
+CLOSED = replace(OPEN, status=ON_LOOPBACK, is_on_loopback=True)
 
 
 @pytest.mark.parametrize(
@@ -29,8 +30,9 @@ CLOSED = replace(OPEN, is_on_loopback=True)
         ("unsupervised", (), OPEN, False),
         ("unsupervised", (PORT,), OPEN, True),
         ("unsupervised", (GATEWAY,), OPEN, False),
-        ("unsupervised", (GATEWAY,), CLOSED, True),
-        ("unsupervised", (PORT,), CLOSED, False),
+        ("unsupervised", (PORT,), CLOSED, True),
+        ("unsupervised", (), CLOSED, False),
+        ("unsupervised", (Address("10.0.0.2", PORT.port),), CLOSED, False),
     ],
 )
 def test_only_a_failed_probe_puts_a_service_out_of_reach(state, refusing, replica, expected):

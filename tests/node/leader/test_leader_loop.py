@@ -58,6 +58,7 @@ async def leading(path: Path) -> AsyncIterator[House]:
         member_views=dict,
         host_answers=_not_there,
         daemon_answers=_not_there,
+        peer_tls=tuple,
         activity=dict,
         notice_details=_not_there,
         report_throttle=print,
