@@ -17,8 +17,13 @@ from gpulayer.model.units import Instant
 MIB = 2**20
 # A sandbox with a limit is measured at least this often, because other processes may free what it takes.
 MEASURE_SECONDS = 30.0
-# How long before the disk would reach its floor the sandboxes are watched, and one is stopped.
-WATCH_SECONDS, STOP_SECONDS = 30.0, 3.0
+# How long before the disk would reach its floor the sandboxes are watched, the guard is alert, and one is stopped.
+# The last is under three polls, because a longer forecast kills a job whose save would have ended in time.
+WATCH_SECONDS, ALERT_SECONDS, STOP_SECONDS = 30.0, 10.0, 0.35
+# Both are exact in binary, so that rounding cannot repeat a tick.
+POLL_SECONDS, ALERT_POLL_SECONDS = 1.0, 0.125
+# An alert outlasts a writer's pauses, in which its growth so far would otherwise be forgotten.
+PAUSE_SECONDS = 2.0
 # A sandbox is to blame only if it has grown by this much, and by this share of what the disk has lost.
 GROWTH_MIN, GROWTH_SHARE = 16 * MIB, 0.25
 
@@ -34,6 +39,10 @@ class SandboxGuard:
         self._watched: dict[AttemptId, tuple[int, int]] = {}
         """The same, from when the disk came into danger."""
         self._is_watching = False
+        self._alert_until = -math.inf
+
+    def poll_seconds(self, now: Instant) -> float:
+        return ALERT_POLL_SECONDS if now < self._alert_until else POLL_SECONDS
 
     def to_measure(self, live: Mapping[AttemptId, Assignment], free: int, now: Instant) -> list[AttemptId]:
         """Take the disk's free bytes."""
@@ -44,7 +53,9 @@ class SandboxGuard:
             max(0.0, (before - free) / (now - at) if now > at else 0),
         )
         self._measured = {id: each for id, each in self._measured.items() if id in live}
-        self._is_watching = free - self._rate * WATCH_SECONDS < 2 * self._floor
+        if self._rate and free - self._rate * ALERT_SECONDS < self._floor:
+            self._alert_until = now + PAUSE_SECONDS
+        self._is_watching = now < self._alert_until or free - self._rate * WATCH_SECONDS < 2 * self._floor
         self._watched = {id: each for id, each in self._watched.items() if id in live and self._is_watching}
         return [id for id, instance in live.items() if self._is_due(id, instance, now)]
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import structlog
 import trio
 
-from gpulayer.core.agent.sandbox_guard import MIB, SandboxGuard
+from gpulayer.core.agent.sandbox_guard import MIB, POLL_SECONDS, SandboxGuard
 from gpulayer.core.replica.messages import AttemptEvent, Order, Withdrawn
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.drive import now
@@ -17,8 +17,6 @@ from gpulayer.runtime.storage.room import space_of
 from gpulayer.runtime.ticks import next_tick
 
 log = structlog.get_logger()
-
-POLL_SECONDS = 1.0
 
 
 async def watch_sandboxes(
@@ -29,10 +27,10 @@ async def watch_sandboxes(
     orders: Callable[[], Mapping[AttemptId, Order]],
     emit: Callable[[AttemptEvent], None],
 ) -> None:
-    guard = None
+    guard: SandboxGuard | None = None
     started, stopped = set[AttemptId](), set[AttemptId]()
     while True:
-        await next_tick(POLL_SECONDS)
+        await next_tick(POLL_SECONDS if guard is None else guard.poll_seconds(now()))
         ordered = orders()
         stopped &= ordered.keys()
         # Before its first process, a sandbox gets only files of a known size, so their speed predicts nothing.

@@ -32,23 +32,23 @@ GIB = 1024 * MIB
 
 
 def is_killed(*, free=1100, lost=200, grown=200, reserved=0, freeable=0, grown_by_another=0):
-    """Watch two sandboxes for one second. The sizes are in MiB, and the floor is 1000."""
+    """Watch two sandboxes for a tenth of a second. The sizes are in MiB, and the floor is 1000."""
     mine = replace(order(batch()).assignment, disk_mib=reserved)
     other = replace(mine, attempt=2)
     live = {mine.id: mine, other.id: other}
     guard = SandboxGuard(1000 * MIB)
     guard.to_measure(live, (free + lost) * MIB, 0)
     guard.to_stop(live, dict.fromkeys(live, 0), 0)
-    guard.to_measure(live, free * MIB, 1)
-    return mine.id in guard.to_stop(live, {mine.id: grown * MIB, other.id: grown_by_another * MIB}, 1, freeable * MIB)
+    guard.to_measure(live, free * MIB, 0.1)
+    return mine.id in guard.to_stop(live, {mine.id: grown * MIB, other.id: grown_by_another * MIB}, 0.1, freeable * MIB)
 
 
 @pytest.mark.parametrize(
     ("case", "expected"),
     [
         ({}, True),
-        ({"free": 1700}, False),
-        ({"freeable": 600}, False),
+        ({"free": 1750}, False),
+        ({"freeable": 650}, False),
         ({"reserved": 200}, False),
         ({"grown": 40}, False),
         ({"free": 900, "lost": 15, "grown": 15}, False),

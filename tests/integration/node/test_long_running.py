@@ -88,6 +88,20 @@ def test_the_job_that_fills_the_disk_is_stopped_while_there_is_room(make_daemon)
         subprocess.run(["umount", "-l", str(node.data_dir)], check=True)
 
 
+@pytest.mark.root
+def test_a_job_whose_save_fits_on_a_small_disk_is_not_stopped(make_daemon):
+    node = make_daemon()
+    node.data_dir.mkdir()
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=400m", "tmpfs", str(node.data_dir)], check=False).returncode:
+        pytest.skip("cannot mount a file system")
+    try:
+        save = "for part in $(seq 25); do head -c 8M /dev/zero >> f; sleep 0.1; done; sleep 1"
+        assert node.wait_ended(node.start().batch(["sh", "-c", save]))["state"] == "succeeded"
+    finally:
+        node.end()
+        subprocess.run(["umount", "-l", str(node.data_dir)], check=True)
+
+
 @pytest.mark.full
 def test_nodes_leave_one_after_another_and_the_last_has_the_bundle_and_the_checkpoint(tmp_path):
     hosts = Hosts(tmp_path, 3, config=ONE_GPU)
