@@ -242,6 +242,8 @@ async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
         return warning_of(node, each.spec, each.name, each.owner) is not None
 
     notes = list(notes_on(node.cluster.state, job, asked.name, cannot_start)) if job and is_new else []
+    if job and is_new:
+        notes += node.planner.notes_on_spread(node.cluster.observed_state, job.spec, job.owner)
     if command.spec.private and not asked.private:
         notes.append(f"{accepted.name} is private, because another owner's service had its URL or model name recently")
     return {

@@ -268,6 +268,8 @@ async def _commit_update(
         "changed": _changed_keys(job.spec, spec if spec.requirements.has_job_paths else now.spec),
         "warning": warning_of(node, now.spec, job.name, job.owner),
     }
+    if "max_replicas" in updated["changed"] or "spread" in updated["changed"]:
+        updated["notes"] = node.planner.notes_on_spread(node.cluster.observed_state, now.spec, job.owner)
     if outage is not None:
         updated["outage"] = outage
     return updated

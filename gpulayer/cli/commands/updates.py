@@ -355,6 +355,8 @@ def _follow_update(
     otherwise: str = "renewing the replicas",
 ) -> None:
     """Report and follow an update. `otherwise` describes one that changes no option."""
+    for text in response.get("notes", ()):
+        note(f"note: {text}")
     if response["warning"]:
         note(f"warning: {reason_sentence(response['warning'])}")
         note_hint(response["warning"]["hint"])

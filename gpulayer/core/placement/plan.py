@@ -26,7 +26,7 @@ from msgspec import Struct
 from gpulayer.core.placement.cluster.index import Index
 from gpulayer.core.placement.cluster.view import View
 from gpulayer.core.placement.draft import PLACEMENTS_MAX, Draft, Placed, ReplicaKey
-from gpulayer.core.placement.explaining.obstacles import Obstacles
+from gpulayer.core.placement.explaining.obstacles import Obstacles, notes_on_spread
 from gpulayer.core.placement.explaining.refusal import Refusal
 from gpulayer.core.placement.room.making_room import Clearing
 from gpulayer.core.placement.room.promises import Change
@@ -145,6 +145,10 @@ class Planner:
         """Return why a new job of `owner` could never start, or None if it could."""
         self.index.follow(state)
         return self._obstacles.of(self.index, spec, owner)
+
+    def notes_on_spread(self, state: ClusterState, spec: JobSpec, owner: str) -> list[str]:
+        self.index.follow(state)
+        return notes_on_spread(self.index, spec, owner)
 
 
 def obstacle(state: ClusterState, spec: JobSpec, owner: str = "") -> Reason | None:

@@ -117,3 +117,18 @@ def test_apply_takes_a_worker_with_its_source_and_does_not_prune_that_source(dae
     wait_for(lambda: "only a number" in (load_of(daemon).get("backlog_problem") or ""))
     ok(daemon, "job", "update", "worker", "--unset", "backlog", "--unset", "max-replicas")
     assert (daemon.job("worker")["autoscaling"], daemon.replica("worker")["attempt"]) == (None, 1)
+
+
+def test_a_spread_that_keeps_a_service_below_its_maximum_is_announced(daemon, tmp_path):
+    def notes(*arguments):
+        done = daemon.cli(*arguments)
+        assert done.returncode == 0, done.stderr
+        return done.stdout + done.stderr
+
+    waiting = ["--service", "--expose", "--detach", "--max-replicas", "4"]
+    assert "only 1 of up to 4 replicas" in notes("submit", "--name", "worker", *waiting, "--", "sleep", "300")
+    assert "only 1 of up to 6 replicas" in notes("job", "update", "worker", "--detach", "--max-replicas", "6")
+    assert "own node" not in notes("job", "update", "worker", "--detach", "--max-replicas", "1")
+    assert "own node" not in notes("submit", "--name", "shares", "--spread", "any", *waiting, "--", "sleep", "300")
+    (file := tmp_path / "app.toml").write_text('[services.a]\ncommand = ["true"]\nexpose = true\nmax-replicas = 3')
+    assert "only 1 of up to 3 replicas" in notes("apply", str(file), "--dry-run")

@@ -43,6 +43,19 @@ class Obstacles:
         return self._last[1] or _in_limits(state, spec, owner) or _beside_permanent_work(index, spec, owner)
 
 
+def notes_on_spread(index: Index, spec: JobSpec, owner: str) -> list[str]:
+    """Say if an autoscaled service could never reach its maximum, because its replicas do not share nodes."""
+    most = spec.max_replicas or 1
+    if most == 1 or spec.shares_nodes or spec.has_groups:
+        return []
+    fitting, _ = _fitting_and_refused(index, spec, owner)
+    # If even the first replicas cannot start, the job has an obstacle instead.
+    if not spec.replicas <= len(fitting) < most:
+        return []
+    limit = f"{spec.name} can have only {len(fitting)} of up to {most} replicas, because each needs its own node"
+    return [f"{limit}; use --spread any to let replicas share a node"]
+
+
 def _beside_permanent_work(index: Index, spec: JobSpec, owner: str) -> Reason | None:
     state = index.state
     job = Job(

@@ -402,6 +402,9 @@ def _change_json(node: NodeFacade, change: Change, strangers: Mapping[str, str],
     text = None if warning is None else warning["text"]
     if change.redirected:
         text = f"the target {wanted.id} of {', '.join(change.redirected)} will mean this route"
+    notes = unenforcing_nodes(change.state) if wanted.kind == "policy" else _notes_on_files(change)
+    if isinstance(after, JobSpec):
+        notes += node.planner.notes_on_spread(node.cluster.observed_state, after, wanted.owner)
     return {
         "path": wanted.path,
         "action": _action(change),
@@ -409,7 +412,7 @@ def _change_json(node: NodeFacade, change: Change, strangers: Mapping[str, str],
         "differences": differences_of(change),
         "restarts": change.restarts,
         "warning": text,
-        "notes": unenforcing_nodes(change.state) if wanted.kind == "policy" else _notes_on_files(change),
+        "notes": notes,
         "set_owner": strangers.get(wanted.path),
     }
 

@@ -151,6 +151,7 @@ class UpdatedJson(Named):
     warning: ReasonJson | None
     outage: NotRequired[Annotated[str, doc("Announces that the update stops every replica before a new one starts.")]]
     rollback: NotRequired[Annotated[RollbackReportJson, doc("In the response to a rollback.")]]
+    notes: NotRequired[Annotated[list[str], doc("Such as that the spread keeps the service below its maximum.")]]
     files: NotRequired[Annotated[GivenFilesJson, doc("In the response to giving an ended job or a notebook.")]]
 
 
