@@ -46,7 +46,7 @@ def as_submitted_by(parent: JobSpec, spec: JobSpec, *, has_account: bool) -> Job
         pids_limit=own.pids_limit,
     )
     # The submitting shell has the secrets as variables, whose values must not be stored with the new job.
-    hidden = set(map(variable_of, parent.secrets))
+    hidden = {*map(variable_of, parent.secrets), *parent.env_with_secrets}
     if parent.calls_models:
         hidden.update(MODEL_VARIABLES)
     for used in parent.used_services:  # their ports are only on the parent's node

@@ -96,3 +96,11 @@ def test_a_restarted_daemon_keeps_the_secrets_of_live_containers_only(node, imag
     node.start().wait_ended(lost)
     wait_for(lambda: len(in_memory(token)) == 1)
     assert node.cli("job", "exec", kept, "--", "sh", "-c", FINGERPRINT).stdout.strip() == fingerprint(token)
+
+
+def test_a_variable_that_contains_a_secret_is_on_no_disk(node, image, token):
+    script = f'TOKEN="$URL"; {FINGERPRINT}; exec sleep 1000'
+    job = node.batch(["sh", "-c", script], image=image, secrets=["TOKEN"], env={"URL": "db://${TOKEN}@host"})
+    wait_for(lambda: fingerprint(f"db://{token}@host") in node.output(job))
+    assert on_disk(node, token) == []
+    node.cancel(job)

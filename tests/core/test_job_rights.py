@@ -43,3 +43,8 @@ def test_a_submitted_job_inherits_the_limits_and_stores_no_secret(asked, priorit
     spec = batch("next", gpus=2, after=("j-a",), priority=priority, env=(("A", "secret"), ("LR", "1")), **asked)
     expected = batch("next", gpus=2, after=("j-a",), priority=granted, env=(("LR", "1"),), needs_account=True, **HELD)
     assert as_submitted_by(PARENT, spec, has_account=True) == expected
+
+
+def test_a_submitted_job_stores_no_variable_that_contains_a_secret():
+    parent = replace(PARENT, env=(("URL", "db://${A}"),), env_with_secrets=("URL",))
+    assert as_submitted_by(parent, batch(env=(("URL", "db://secret"),)), has_account=False).env == ()

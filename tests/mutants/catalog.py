@@ -405,7 +405,7 @@ JOBS = (
     Mutant(
         name="secret-misses-the-job",
         file="runtime/process/start/command.py",
-        old="secrets=self.secrets(order),",
+        old="secrets=secrets,",
         new="secrets={},",
         test="integration/users/test_shared_cluster.py::test_a_secret_reaches_only_its_owners_job_and_no_file_or_command_line",
         fails_at="== [fingerprint(value)]",

@@ -54,6 +54,7 @@ from gpulayer.core.weights.job_sources import records_failure, resolve_sources
 from gpulayer.core.weights.wants import live_specs
 from gpulayer.model.access.closed_services import must_rebind, needs_key, require_closable
 from gpulayer.model.errors import NotFound, Refused
+from gpulayer.model.jobs.building import with_same_values
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.services.safeguards import MIN_HEALTHY_SECONDS
 from gpulayer.model.reasons.commands import CANCELLED
@@ -203,6 +204,7 @@ async def _commit_update(
     spec = as_changed_by(caller, spec, job.spec)
     spec = within_bounds(node.cluster.state, caller.agent, spec, job.spec)
     if not back_to:
+        spec = spec if renews else with_same_values(spec, job.spec)
         spec = with_gpu_models(node.cluster.state, spec, job.spec)
         spec = with_model_rights(spec, caller, job.owner, job.spec)
         if isinstance(found := with_used(node.cluster.state, job.owner, spec, before=job.spec), Rejected):

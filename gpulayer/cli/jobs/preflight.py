@@ -101,7 +101,7 @@ def option_notes(spec: JobSpec, client: Client) -> Iterator[str]:
 
 def secret_notes(env: Mapping[str, str | None]) -> Iterator[str]:
     """Suggest --secret for variables that look like credentials."""
-    if names := [name for name, value in env.items() if value and looks_secret(name)]:
+    if names := [name for name, value in env.items() if value and looks_secret(name) and "${" not in value]:
         yield (
             f"--env stores {', '.join(names)} in clear, where gpulayer job history --json shows values; "
             f"instead, run gpulayer secret set {names[0]} and use --secret {names[0]}"

@@ -14,6 +14,7 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.limits import LABEL_CHARS_MAX, LABELS_MAX, PATH_BYTES_MAX, TOGETHER_MAX, VENDOR_CHARS_MAX
 from gpulayer.model.jobs.options import InvalidOption, Setting
 from gpulayer.model.jobs.requirements import Requirements
+from gpulayer.model.jobs.secret import PLACEHOLDERS_MAX, uses_secret
 
 _BATCH_DEFAULTS = {
     name: each.batch_default for name, each in OPTIONS.items() if each.batch_default is not msgspec.UNSET
@@ -28,8 +29,17 @@ def build_spec(kind: JobKind, values: Mapping[str, Any]) -> JobSpec:
         given["port"] = given["has_batch_ports"] = _asks_for_ports(values)
         _derive_for_batch(given)
     needs = {name: given.pop(name) for name in values if OPTIONS[name].part}
+    secrets = given.get("secrets", ())
+    given["env_with_secrets"] = tuple(name for name, value in given.get("env", ()) if uses_secret(value, secrets))
     spec = JobSpec(kind=kind, requirements=Requirements(**needs), **given)
     _validate_request(spec)
+    return spec
+
+
+def with_same_values(spec: JobSpec, before: JobSpec) -> JobSpec:
+    """Keep unchanged variables as they were. An old revision's program may expand `${VAR}` itself."""
+    if spec.env_with_secrets and (spec.env, spec.secrets) == (before.env, before.secrets):
+        return msgspec.structs.replace(spec, env_with_secrets=before.env_with_secrets)
     return spec
 
 
@@ -60,7 +70,9 @@ def _validate_request(spec: JobSpec) -> None:
         hint = "set the variable with {example}, or store a credential with gpulayer secret set"
         raise InvalidOption(OPTIONS["argv"], problem, hint=hint, name=name, example=example)
     labels = spec.requirements.labels
+    placeholders = sum(value.count("${") for _, value in spec.env if uses_secret(value, spec.secrets))
     for field, what, size, most in (
+        ("env", "references in variables that use secrets", placeholders, PLACEHOLDERS_MAX),
         ("labels", "labels", len(labels), LABELS_MAX),
         ("labels", "characters in a key or value", max(map(len, chain(*labels)), default=0), LABEL_CHARS_MAX),
         ("vendor", "characters", len(spec.requirements.vendor or ""), VENDOR_CHARS_MAX),

@@ -915,6 +915,8 @@ class JobFields(Struct, frozen=True, kw_only=True):
     ] = None
     backlog_source: UsedService | None = None
     """Not an option: the service that `backlog` means."""
+    env_with_secrets: tuple[str, ...] = ()
+    """Not an option: the variables into which the node fills secrets. An old revision has none."""
 
 
 OPTIONS: Mapping[str, Option] = {each.attribute: each for each in options_of(JobFields)}

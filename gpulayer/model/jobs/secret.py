@@ -1,7 +1,7 @@
 """Secrets: their stored form, their limits, and the NAME[=VAR] references of a job. Errors never quote a value."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import ClassVar
 
 from msgspec import Struct
@@ -12,6 +12,8 @@ from gpulayer.model.redaction import WithSecrets
 # An assignment with the most secrets of the largest size and the longest command still fits into one peer frame.
 VALUE_BYTES_MAX = 16 * 1024
 PER_JOB_MAX = 16
+# Of `${…}` in the variables that use secrets. Each may become a value of the largest size in the daemon's memory.
+PLACEHOLDERS_MAX = 64
 PER_OWNER_MAX = 100
 # Both count every retained version, as `SecretVersion.size`.
 OWNER_BYTES_MAX = 2**20
@@ -28,6 +30,7 @@ _LOOKS_SECRET = (
 # Such a variable says where a secret is, or is a model's special token.
 _LOOKS_HARMLESS = r"(?i).*_(?:FILE|PATH|DIR)|(?:.*_)?(?:BOS|EOS|PAD|UNK|STOP|MAX|PER)_TOKEN"
 _VERSION_OVERHEAD_BYTES = 256
+_PLACEHOLDER = re.compile(r"\$\{(\w+)\}")
 
 
 class Sealed(WithSecrets, frozen=True, kw_only=True):
@@ -78,6 +81,16 @@ def name_of(reference: str) -> str:
 
 def variable_of(reference: str) -> str:
     return reference.rpartition("=")[2]
+
+
+def uses_secret(value: str, references: Iterable[str]) -> bool:
+    """Return whether a variable's value has the `${VAR}` of one of these secrets."""
+    return any(f"${{{variable_of(each)}}}" in value for each in references)
+
+
+def with_secrets_filled(value: str, secrets: Mapping[str, str]) -> str:
+    """Replace each `${VAR}` of a secret. What a secret itself contains is not expanded."""
+    return _PLACEHOLDER.sub(lambda found: secrets.get(found[1], found[0]), value)
 
 
 def checked_references(key: str, references: Iterable[str]) -> tuple[str, ...]:

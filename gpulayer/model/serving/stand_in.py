@@ -73,6 +73,7 @@ def stand_in_spec(model: JobSpec, size: CpuSize, *, node: str, threads: int) -> 
         requirements=needs,
         env=tuple((env | _VARIABLES).items()),
         secrets=model.secrets,
+        env_with_secrets=model.env_with_secrets,
         workdir=model.workdir,
         bundle=model.bundle,
         image_pin=model.image_pin,

@@ -36,3 +36,5 @@ class SetMember(Struct, frozen=True, kw_only=True):
     is_dropped: bool = False
     """The files no longer describe it, and it waits for a prune."""
     plan: PlannedModel | None = None
+    is_held: bool = False
+    """The set has a chosen name and manages the object, so another such set must adopt the object to change it."""

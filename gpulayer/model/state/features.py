@@ -91,6 +91,8 @@ _ROWS: tuple[Feature, ...] = (
     ),
     Feature(level=9, name="the labels of revoked keys", formats=("TokenLedger.labels",)),
     Feature(level=0, name="replicas that have died after their daemon", formats=("NodeFacts.refusing",)),
+    Feature(level=10, name="keeping named sets apart", formats=("SetMember.is_held",)),
+    Feature(level=10, name="secrets within variables", formats=("JobSpec.env_with_secrets",)),
     # Add new features above this line.
 )
 

@@ -153,3 +153,15 @@ def test_a_key_file_keeps_values_from_backups_and_from_nodes_without_it(tmp_path
         assert (holding(value, files), holding(key, files)) == ([], [str(tmp_path / "key")])
     finally:
         hosts.end()
+
+
+def test_a_secret_within_a_variable_is_filled_in_verbatim_and_stored_nowhere(daemon, tmp_path):
+    password = new_value() + "$DB_HOST${PGPASSWORD}\\1"
+    daemon.client().set_secret("db-password", password)
+    daemon.submit(["sleep", "1000"], name="db", private=True)
+    url = "TOKEN=postgresql://app:${PGPASSWORD}@${DB_HOST}/${OTHER}$PGPASSWORD"
+    options = "--uses", "db", "--secret", "db-password=PGPASSWORD", "--env", url
+    done = succeeds(daemon, "submit", *options, "--", "sh", "-c", FINGERPRINT)
+    assert done.stdout.split() == [fingerprint(f"postgresql://app:{password}@127.0.0.1/${{OTHER}}$PGPASSWORD")]
+    assert "in clear" not in done.stderr
+    assert holding(password[:36], files_below(daemon.home) | command_lines()) == []

@@ -189,3 +189,23 @@ def test_the_stored_record_has_no_removed_object():
 def test_an_owner_that_a_table_names_says_nothing_about_who_has_applied_it():
     wanted = Wanted("services", "bob", "bob", service(), names_owner=True)
     assert outcome_of(member("services.bob", set_owner=""), [wanted]).members == member("services.bob")
+
+
+def test_which_set_holds_an_object():
+    cluster = Cluster(cmd.CreateCluster(cluster_id="c-1", feature_level=10))
+    cluster.do(cmd.SetQuota(owner="by-hand", gpus_milli=1000))
+
+    def files(name, **more):
+        return AppliedFiles(set_name=name, owner="ann", is_admin=True, **more)
+
+    def holders(name, **more):
+        wanted = [Wanted("quotas", each, each, 2000) for each in ("by-hand", "made", "loose")]
+        return membership(cluster.state, files(name, **more), wanted).holders
+
+    apply(cluster, files("directory", is_named=False), ["loose"], prune=False)
+    apply(cluster, files("first"), ["by-hand", "made"], prune=False)
+    apply(cluster, files("second"), ["by-hand", "made"], prune=False)  # an unchanged copy takes nothing away
+    assert holders("second") == {"quotas.by-hand": "first", "quotas.made": "first"}
+    assert holders("first") == holders("second", adopts=True) == holders("file", is_named=False) == {}
+    apply(cluster, files("first"), ["by-hand"], prune=False)  # the table has moved
+    assert holders("second") == {"quotas.by-hand": "first"}

@@ -53,6 +53,25 @@ def test_a_table_that_has_moved_to_another_set_is_pruned_only_when_neither_has_i
     assert changes(node, write(tmp_path / "second", a=services("two")), "--prune") == {"services.moved": REMOVED}
 
 
+def test_a_copy_with_another_set_name_changes_nothing_of_the_original_until_it_adopts(node, files, tmp_path):
+    def web(word):
+        return services("web") + f'env = {{ WORD = "{word}" }}\n'
+
+    production = files(set='set = "production"', web=web("one"))
+    run(node, "apply", production)
+    staging = write(tmp_path / "copy", set='set = "staging"', web=web("two") + services("extra"))
+    for options in ((), ("--dry-run",)):
+        done = node.cli("apply", staging, *options)
+        assert (done.returncode != 0, "set production" in done.stderr, "--adopt" in done.stderr) == (True, True, True)
+    assert (node.job("web")["revision"], live_names(node)) == (1, {"web"})
+
+    files(web=web("three"))
+    assert changes(node, f"{production}/web.toml") == {"services.web": ("update", 0)}
+    assert "services.web" in changes(node, staging, "--adopt")
+    write(tmp_path / "copy", web=web("four"))
+    assert changes(node, staging) == {"services.web": ("update", 0)}
+
+
 def test_one_file_of_a_set_prunes_only_what_it_has_described(node, files, tmp_path):
     named = 'set = "parts"\n'
     directory = files(a=named + services("a1", "a2", "a3"), b=named + services("b1"))

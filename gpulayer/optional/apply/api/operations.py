@@ -145,6 +145,10 @@ async def apply(request: Request, body: ApplyBody) -> AppliedJson:
     except (NotFound, Refused) as error:
         error.hint = _hint_from_set(state, error, described, members) or error.hint
         raise
+    for change in found:
+        if holder := members.holders.get(change.wanted.path):
+            hint = "give this set's object another name, or take this one over with --adopt"
+            raise Refused(f"{change.wanted.path} belongs to the set {holder}", hint=hint, field=change.wanted.path)
     after = found[-1].state if found else state
     removed_services = [JobId(each.id) for each in removals if each.kind == "services"]
     steps = steps_of(request, state, after, removed_services if may_hand_over else [])

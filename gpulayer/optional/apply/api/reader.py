@@ -39,6 +39,7 @@ from gpulayer.model.access.closed_services import needs_key, require_closable
 from gpulayer.model.access.owners import OWNER_PATTERN, QUOTA_GPUS_MAX
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied, Refused
 from gpulayer.model.ids import JobId
+from gpulayer.model.jobs.building import with_same_values
 from gpulayer.model.jobs.job import JobSpec, Requirements
 from gpulayer.model.scheduling.owner_limits import EVERYONE, GPUS, LIFTED, LIMITS
 from gpulayer.model.scheduling.policy import ClusterPolicy
@@ -279,6 +280,7 @@ class DescriptionReader:
             spec = for_user(spec, Requirements(user=user, avoids_root=self._caller.avoids_root and user is None))
         else:
             spec = for_user(spec, before.requirements)
+            spec = with_same_values(spec, before)
         spec = with_gpu_models(self.state, spec, before)
         check_options(self._request, spec, before)
         if before is None or (spec.node, spec.on_nodes, spec.nodes) != (before.node, before.on_nodes, before.nodes):

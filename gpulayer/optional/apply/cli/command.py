@@ -62,7 +62,7 @@ def apply(
         Also remove what this set has created, if the files no longer have it. A service keeps running until the one
         that takes over its model name or route is ready.
     adopt
-        Take over the described objects that already exist, so that a later --prune can remove them.
+        Take over the described objects that already exist, also from another set. A later --prune can remove them.
     yes
         Do not ask on a terminal before a service is cancelled.
     wait

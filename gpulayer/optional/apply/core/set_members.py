@@ -6,6 +6,9 @@ A prune removes an object only if all of these hold:
 2. It did so for the same owner. Two people's directories can have one name, and then share one record.
 3. The file that described it is among those that are applied.
 4. No other set describes it.
+
+A set with a chosen name *holds* what it has created or adopted, or was the first such set to describe. For example, a
+copy of production's files with `set = "staging"` cannot change production's services.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from gpulayer.model.access.owners import share_names
 from gpulayer.model.ids import JobId
 from gpulayer.model.state.applied_set import PlannedModel, SetMember
 from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.state.features import level_of
 from gpulayer.optional.apply.core.description import Kind, Wanted, value_of
 
 KINDS_OF_JOBS = ("services", "schedules")
@@ -64,6 +68,8 @@ class Membership:
     adopted: list[Wanted] = field(default_factory=list)
     strangers: dict[str, str] = field(default_factory=dict)
     """By the path of a described object: the other person whose set of the same name has created it."""
+    holders: dict[str, str] = field(default_factory=dict)
+    """By the path of a described object that this set must not change: the set that holds it."""
 
 
 def membership(state: ClusterState, files: AppliedFiles, wanted: Sequence[Wanted]) -> Membership:
@@ -71,8 +77,15 @@ def membership(state: ClusterState, files: AppliedFiles, wanted: Sequence[Wanted
     record = state.sets.get(files.set_name, {})
     earlier = {(_kind_of(path), member.id): member for path, member in record.items()}
     found = Membership()
+    holders = {
+        (_kind_of(path), member.id): name
+        for name, members in state.sets.items()
+        for path, member in members.items()
+        if name != files.set_name and member.is_held and not member.is_dropped
+    }
     for each in wanted:
-        _add_described(state, files, each, earlier.get((each.kind, each.id)), found)
+        key = each.kind, each.id
+        _add_described(state, files, each, earlier.get(key), holders.get(key), found)
     described = {(each.kind, each.id) for each in wanted}
     undescribed = {
         path: member
@@ -85,7 +98,12 @@ def membership(state: ClusterState, files: AppliedFiles, wanted: Sequence[Wanted
 
 
 def _add_described(
-    state: ClusterState, files: AppliedFiles, wanted: Wanted, old: SetMember | None, found: Membership
+    state: ClusterState,
+    files: AppliedFiles,
+    wanted: Wanted,
+    old: SetMember | None,
+    holder: str | None,
+    found: Membership,
 ) -> None:
     if not files.is_admin and wanted.kind not in KINDS_OF_JOBS:
         # They may apply such a table while it changes nothing. That must not keep an admin from pruning the object.
@@ -106,12 +124,19 @@ def _add_described(
         else:
             found.adoptable.append(wanted.path)
             found.strangers |= {wanted.path: set_owner} if is_created else {}
+    is_held = old is not None and old.is_held
+    if files.is_named and not is_held:
+        if is_created or holder is None:
+            is_held = state.feature_level >= level_of("SetMember.is_held")
+        else:
+            found.holders[wanted.path] = holder
     found.members[wanted.path] = SetMember(
         id=wanted.id,
         is_created=is_created,
         declaration=wanted.declaration,
         set_owner=set_owner,
         file=files.file_of.get(wanted.path, ""),
+        is_held=is_held,
     )
 
 

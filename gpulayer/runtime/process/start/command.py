@@ -9,6 +9,7 @@ from gpulayer.core.agent.shared_memory import sharing_variables
 from gpulayer.core.replica.messages import Order
 from gpulayer.core.serving.notebook_network import runs_notebook_server, with_daemon_settings
 from gpulayer.model.jobs.replicas.replica import LOOPBACK
+from gpulayer.model.jobs.secret import with_secrets_filled
 from gpulayer.runtime.net.interfaces import gang_interface
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.job_socket import socket_directories, socket_variables
@@ -89,6 +90,7 @@ class RunCommand:
 
     def environment(self, run: Run, order: Order) -> dict[str, str]:
         engine = self._context.sources.images.engine
+        secrets = self.secrets(order)
         env = run_environment(
             order,
             base=self._context.node.base_env,
@@ -103,7 +105,7 @@ class RunCommand:
             sandbox=str(self._context.directory),
             work_path=self._context.content.get("work_path"),
             of_shell=self._origin.variables(order),
-            secrets=self.secrets(order),
+            secrets=secrets,
             volumes=self._context.node.volumes,
             weights=self._context.weight_directories(order),
             gpus=run.gpus or name_gpus(self._context, order),
@@ -117,4 +119,6 @@ class RunCommand:
         if limit_mib := order.spec.requirements.memory_limit_mib or self._context.content.get("policy_limit_mib"):
             env["GPULAYER_MEMORY_LIMIT_MIB"] = str(limit_mib)
         env |= variables_of_uses(self._context, order, env)
+        # After the addresses, which must not be filled into a password that happens to contain a $.
+        env |= {name: with_secrets_filled(env[name], secrets) for name in order.spec.env_with_secrets if name in env}
         return with_cache_variables(self._context, order, with_setup(self._context, order, env))

@@ -64,7 +64,7 @@ class RunContainer:
         self._context = context
         self._order = order
         self._image = image
-        hidden = set(map(variable_of, order.spec.secrets))
+        hidden = {*map(variable_of, order.spec.secrets), *order.spec.env_with_secrets}
         self._env = {name: value for name, value in env.items() if name not in hidden}
         self._secrets = {name: value for name, value in env.items() if name in hidden}
         self._wrapper = WITH_SECRETS if hidden else ()
