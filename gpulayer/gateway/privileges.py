@@ -28,7 +28,7 @@ _CALL_BYTES_MAX = 64 * 1024
 _LENGTH_BYTES = 4
 _PR_SET_NO_NEW_PRIVS = 38
 # Python imports these on first use. By then its files may be unreadable, as in root's home, or gone with an upgrade.
-_LAZY_MODULES = ("array", "encodings.ascii", "encodings.idna", "encodings.latin_1", "unicodedata")
+_LAZY_MODULES = ("_colorize", "array", "encodings.ascii", "encodings.idna", "encodings.latin_1", "glob", "unicodedata")
 
 
 class _Call(msgspec.Struct, frozen=True):
