@@ -5,6 +5,7 @@ import math
 import pytest
 from msgspec.structs import replace
 
+from gpulayer.api.services import update_plans
 from gpulayer.core.cluster.applied import Rejected
 from gpulayer.core.cluster.commands import DrainNode, ParkJob, PromoteCanary, ScaleJob, UpdateJob
 from gpulayer.core.gateway.catalog import services_of
@@ -14,6 +15,7 @@ from gpulayer.model.jobs.services.check import CheckResult, CheckStatus, HealthC
 from gpulayer.model.jobs.services.safeguards import default_safeguards
 from gpulayer.model.jobs.services.used_services import UsedService
 from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.state.features import SUPPORTED_LEVEL
 from tests.core.cluster.states import batch, service
 from tests.sim.pool import EPOCH_UTC, World, model
 
@@ -27,18 +29,19 @@ def program(name, lasts=math.inf, code=1, loads=LOAD_SECONDS):
 class Releases(World):
     """Its nodes restart a run that ends. A command is a `program`."""
 
-    def __init__(self, *sizes, **options):
-        super().__init__(*sizes)
+    def __init__(self, *sizes, level=SUPPORTED_LEVEL, **options):
+        super().__init__(*sizes, level=level)
         self.submit(replace(service("web", **{"gpus": 1} | options), argv=program("good")), 0.001)
         self.run(5)
 
     def update(self, argv, *, min_healthy=None, canary=0, back_to=0, old_start=None, **changes):
         job = self.job("web")
         spec = replace(job.spec, argv=argv, **changes)
-        safeguards = replace(default_safeguards(spec, min_healthy, old_start), canary=canary)
+        safeguards = default_safeguards(spec, min_healthy, old_start)
         healthy = 5.0 if min_healthy is None else min_healthy
         update = UpdateJob(job=job.id, spec=spec, revision=job.revision, min_healthy_seconds=healthy, back_to=back_to)
-        assert not isinstance(self.do(replace(update, safeguards=safeguards)), Rejected)
+        update = update_plans.with_canary(self.state, job, replace(update, safeguards=safeguards), canary)
+        assert not isinstance(self.do(update), Rejected)
 
     def serving(self):
         job = self.job("web")
@@ -374,13 +377,51 @@ def test_a_further_canary_replaces_the_first_one():
     assert (world.serving(), world.job("web").rollout.is_paused) == (["good", "good", "newer"], True)
 
 
-def test_a_drain_moves_an_old_replica_to_the_new_revision_and_the_status_says_so():
-    world = with_canary(1, 1, 1, 1)
+def drain_an_old_replica(world):
     node = min(world._ready("j-web"), key=lambda each: each.copy.revision).copy.node
     world.do(DrainNode(node=node))
     world.run(30)
+    return node
+
+
+def test_a_drained_replica_keeps_its_revision_and_the_gpus_of_that_revision():
+    world = Releases(2, 2, 1, replicas=2)
+    world.update(program("new"), canary=1, requirements=replace(world.job("web").spec.requirements, gpus_milli=2000))
+    world.run(60)
+    node = drain_an_old_replica(world)
     assert node not in {each.copy.node for each in world.instances.values()}
+    assert sorted((each.copy.revision, len(each.copy.devices)) for each in world.instances.values()) == [(1, 1), (2, 2)]
+    assert reason_of_canary(world.job("web")).text == "paused with a canary: 1 of 2 replicas at revision 2"
+
+
+def test_the_status_says_so_if_a_drain_spreads_a_canary_before_every_node_is_upgraded():
+    world = with_canary(1, 1, 1, 1, level=9)
+    drain_an_old_replica(world)
     assert "2 of 3 replicas at revision 2, instead of 1" in reason_of_canary(world.job("web")).text
+
+
+def test_an_old_replica_that_fits_nowhere_does_not_keep_the_canary_waiting():
+    world = Releases(2, 2, 1, gpus=2, replicas=2)
+    world.do(DrainNode(node=world.job("web").replicas[1].assignment.node))
+    world.update(program("new"), canary=1, requirements=replace(world.job("web").spec.requirements, gpus_milli=1000))
+    world.run(60)
+    assert (world.serving(), world.job("web").rollout.is_paused) == (["good", "new"], True)
+
+
+def test_a_patch_that_undoes_the_canary_stops_no_old_replica():
+    world = with_canary(1, 1, 1)
+    old = {id for id, each in world.instances.items() if each.copy.revision == 1}
+    world.update(program("good"), canary=1)
+    world.run(60)
+    assert (world.serving(), old <= world.instances.keys()) == (["good"] * 3, True)
+
+
+def test_a_service_that_returns_with_one_replica_runs_the_old_revision():
+    world = with_canary(1, 1, 1)
+    world.do(ParkJob(job="j-web"))
+    world.do(ScaleJob(job="j-web", replicas=1))
+    world.run(60)
+    assert (world.serving(), world.job("web").rollout.is_paused) == (["good"], True)
 
 
 def test_a_service_with_a_canary_gives_up_a_gpu_but_does_not_follow_its_load():
@@ -401,3 +442,4 @@ def test_parking_does_not_promote_a_canary():
     world.do(ScaleJob(job="j-web", replicas=3))
     world.run(60)
     assert (world.job("web").rollout.is_paused, is_public(world), rollback_target(world.job("web"))) == (True, False, 1)
+    assert world.serving() == ["good", "good", "new"]

@@ -12,6 +12,7 @@ from gpulayer.core.cluster.commands import ReplaceReplicas, UpdateJob
 from gpulayer.core.cluster.services.updates import runs_alike
 from gpulayer.core.cluster.trials import tried_on
 from gpulayer.core.leader.scheduling.plan_commands import as_command
+from gpulayer.core.placement.cluster.canaries import chosen_canaries
 from gpulayer.core.placement.explaining.what_if import WhatIf
 from gpulayer.core.placement.fitting.fit import without_weights
 from gpulayer.model.errors import Refused
@@ -32,7 +33,7 @@ def safeguards_for(node: NodeFacade, job: Job, spec: JobSpec, min_healthy_second
     return default_safeguards(spec, min_healthy_seconds, _start_seconds(node, job))
 
 
-def with_canary(job: Job, command: UpdateJob, requested: int) -> UpdateJob:
+def with_canary(state: ClusterState, job: Job, command: UpdateJob, requested: int) -> UpdateJob:
     """Give an update its canary. Raises Refused if it cannot have one.
 
     A patch builds on the current revision. If that is a canary, the patch is one too, or it would promote it.
@@ -63,7 +64,13 @@ def with_canary(job: Job, command: UpdateJob, requested: int) -> UpdateJob:
     if not inherited and not command.renews and runs_alike(job.spec, spec):
         raise Refused(f"this update restarts no replica of {job.name}, so none can be a canary", hint="omit --canary")
     # In a cluster of an earlier level, the leader refuses these safeguards.
-    return replace(command, safeguards=replace(command.safeguards or Safeguards(), canary=requested or inherited))
+    safeguards = replace(command.safeguards or Safeguards(), canary=requested or inherited)
+    if state.feature_level >= level_of("Safeguards.canary_replicas"):
+        safeguards = replace(safeguards, canary_replicas=chosen_canaries(job, safeguards.canary))
+    if requested and len(safeguards.canary_replicas) >= job.size:
+        message = f"an unfinished update has reached every replica of {job.name}, so all would be canaries"
+        raise Refused(message, hint=f"wait for that update; see gpulayer job status {job.name}")
+    return replace(command, safeguards=safeguards)
 
 
 def _start_seconds(node: NodeFacade, job: Job) -> float | None:

@@ -38,6 +38,7 @@ from gpulayer.core.cluster.commands import EndRollout, UpdateBatch, UpdateJob
 from gpulayer.core.cluster.gateway.exposure import check_relayed_port
 from gpulayer.core.cluster.jobs.submission import BATCH_UPDATES
 from gpulayer.core.cluster.services.rollbacks import (
+    keeps_port_closed,
     restored_spec,
     with_access_and_scaling,
     with_narrower_audience,
@@ -252,7 +253,7 @@ async def _commit_update(
         rebinds=rebinds,
         safeguards=safeguards_for(node, job, spec, healthy),
     )
-    command = with_canary(job, command, canary)
+    command = with_canary(node.cluster.state, job, command, canary)
     if spec.requirements.has_job_paths and not job.serving.is_placeholder and revision == was:
         job = await _with_narrower_access(request, job, spec, pace)
         command = replace(command, revision=job.revision)
@@ -274,6 +275,8 @@ async def _commit_update(
         updated["notes"] = node.planner.notes_on_spread(node.cluster.observed_state, now.spec, job.owner)
     if outage is not None:
         updated["outage"] = outage
+    if not isinstance(trial, Rejected) and keeps_port_closed(trial, trial.jobs[job.id]):
+        updated["opening"] = f"{job.name} keeps its access until the update has succeeded, which opens its own port"
     return updated
 
 

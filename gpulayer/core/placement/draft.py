@@ -23,6 +23,7 @@ from typing import TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
+from gpulayer.core.placement.cluster.canaries import as_queued
 from gpulayer.core.placement.cluster.index import Index
 from gpulayer.core.placement.cluster.lending import Lending
 from gpulayer.core.placement.cluster.owners import Owners
@@ -323,7 +324,7 @@ class Draft:
         # A claim that this plan has made could not be held again after a turn. The next plan follows at once.
         clearing = {each.need.job.id for each in self.rooms.clearings}
         placed = {(each.job, each.replica): each.node for each in self.placements}
-        for job in [self._state.jobs[id] for id in self._results if id not in clearing]:
+        for job in [as_queued(self._state.jobs[id]) for id in self._results if id not in clearing]:
             if may_borrow(job):
                 self._allow_another_turn(job, placed)
         self.lending.is_open = True
@@ -398,6 +399,16 @@ class Draft:
             self._make_room(job, progress.rest, progress.refused_count, progress.own, standing)
         elif progress.together and progress.stop is not _Stop.NO_ROOM:
             self.together.append(job.id)
+
+    def place_canaries(self) -> None:
+        """Give the room that is left to the canaries of the services that were queued with their proven revision."""
+        for queued in self._index.queue.services.values():
+            job = self._state.jobs[queued.id]
+            if job.revision != queued.revision:
+                own = self._own_nodes(job)
+                own.update(each.node for each in self.placements if each.job == job.id)
+                waiting = [index for index in job.queueing.waiting_replicas() if not job.revisions.is_held_back(index)]
+                self._place_within_limits(job, waiting, frozenset(), own, [], None)
 
     def _should_start_at_home(self, job: Job, waiting: list[int]) -> bool:
         """A new stateful replica stays where it starts, so it stops its team's guests although a common GPU is free."""

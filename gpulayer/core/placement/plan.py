@@ -39,7 +39,7 @@ from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.stored_job import Claim
 
 # The planner's version. Increase it whenever the same state can yield another plan or digest: versions may be mixed.
-RULES = 23
+RULES = 24
 
 
 class Plan(Struct, frozen=True, kw_only=True):
@@ -139,6 +139,7 @@ class Planner:
                 return False
             draft.add(job, most=most, is_ahead=is_ahead)
         draft.reach(0)  # drops the reservations of jobs that no longer wait
+        draft.place_canaries()
         return len(draft.placements) < placements_max
 
     def obstacle(self, state: ClusterState, spec: JobSpec, owner: str = "") -> Reason | None:

@@ -21,7 +21,7 @@ def reason_of_canary(job: Job) -> Reason | None:
         return None
     count = len(job.revisions.canaries)
     text = f"paused with a canary: {count} of {job.size} replicas at revision {job.revision}"
-    if count > job.rollout.canary:
+    if count > job.rollout.canary and not job.rollout.canary_replicas:
         text += f", instead of {job.rollout.canary}, because a replica that is placed again gets the new revision"
     return CANARY.reason(text)
 

@@ -24,6 +24,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from gpulayer.core.placement.cluster.allowed_nodes import is_allowed, restriction_of
+from gpulayer.core.placement.cluster.canaries import as_queued
 from gpulayer.core.placement.explaining.explainer import Explainer
 from gpulayer.core.placement.explaining.refusal import MissingWeights, NotAllAtOnce, Refusal
 from gpulayer.core.placement.fitting.fit import Choice, count_fitting, fit, left_of, without_weights
@@ -92,10 +93,14 @@ class Wants:
     def of(self, jobs: Iterable[Job]) -> list[Want]:
         """Return the wants of these live jobs, the most urgent first."""
         jobs = sorted(jobs, key=lambda job: (-job.spec.priority, job.submitted_at_index))
-        self._for_waiting([job for job in jobs if job.spec.requirements.weights and job.queueing.waiting_replicas()])
+        queued = [as_queued(job) for job in jobs]
+        self._for_waiting([job for job in queued if job.spec.requirements.weights and job.queueing.waiting_replicas()])
         for job in jobs:
             self._for_instances(job)
             self._copies_of_uploads(job)
+            # Beside a canary, the proven revision must be able to start elsewhere too.
+            if job.rollout is not None and job.rollout.canary and job.rollout.back_to is not None:
+                self._spare_copies(replace(job, spec=job.spec_of(job.rollout.back_to)))
             self._spare_copies(job)
         return sorted(self._found.values(), key=lambda want: not want.is_required)
 

@@ -78,7 +78,8 @@ def may_postpone(state: ClusterState, job: Job) -> bool:
     """Return whether an update leaves a service without an instance, although its old revision might find room."""
     if job.rollout is None or job.rollout.back_to is None or not keeps_proven_revision(state, job):
         return False
-    if job.claims or any(replica.instances for replica in job.replicas):
+    # Beside a canary, the planner places the old revision anyway.
+    if job.claims or job.rollout.canary_replicas or any(replica.instances for replica in job.replicas):
         return False
     old = job.spec_of(job.rollout.back_to)
     new = job.spec

@@ -93,6 +93,7 @@ _ROWS: tuple[Feature, ...] = (
     Feature(level=0, name="replicas that have died after their daemon", formats=("NodeFacts.refusing",)),
     Feature(level=10, name="keeping named sets apart", formats=("SetMember.is_held",)),
     Feature(level=10, name="secrets within variables", formats=("JobSpec.env_with_secrets",)),
+    Feature(level=10, name="keeping the old revision beside a canary", formats=("Safeguards.canary_replicas",)),
     # Add new features above this line.
 )
 

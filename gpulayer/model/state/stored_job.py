@@ -87,6 +87,11 @@ class Rollout(Struct, frozen=True, kw_only=True):
         return 0 if self.safeguards is None or not self.other_revisions else self.safeguards.canary
 
     @property
+    def canary_replicas(self) -> tuple[int, ...]:
+        """The only replicas that may get the new revision. Empty if all may."""
+        return self.safeguards.canary_replicas if self.safeguards is not None and self.canary else ()
+
+    @property
     def is_paused(self) -> bool:
         """Whether its canary is ready, and awaits a promotion."""
         has_paused = self.safeguards is not None and self.safeguards.paused_at_utc is not None

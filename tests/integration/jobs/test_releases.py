@@ -107,6 +107,33 @@ def test_a_canary_is_compared_with_the_others_and_promoted_by_the_printed_comman
 
 
 @pytest.mark.shared_daemon
+def test_a_restart_of_the_service_does_not_promote_its_canary(daemon, tmp_path):
+    def release(name):
+        (tmp_path / "name").write_text(name)
+        return "--bundle", str(tmp_path), "--", "sh", "-c", f'exec {shlex.join(server("")[:4])} "$(cat name)" 200 9999'
+
+    ok(daemon, "submit", "--service", "--name", "pair", "--replicas", "2", "--spread", "any", *OPEN, *release("old"))
+    job = daemon.client().job("pair")
+    wait_for(lambda: job.status()["ready"] == 2)
+    ok(daemon, "job", "update", "pair", "--canary", "1", *QUICKLY, *release("new"))
+    ok(daemon, "job", "scale", "pair", "0")
+    ok(daemon, "job", "scale", "pair", "2", "--detach")
+    wait_for(lambda: job.status()["ready"] == 2)
+    assert [answer(job.url(index)) for index in (0, 1)] == ["new", "old"]
+    assert "keeps its number of replicas" in daemon.cli("job", "stop", "--shrink", "pair.1").stderr
+
+
+@pytest.mark.shared_daemon
+def test_a_failed_update_that_removes_the_url_leaves_the_key_and_the_closed_port(daemon):
+    ok(daemon, "submit", "--service", "--name", "keyed", "--expose", "--", *server("old"))
+    url = daemon.client().job("keyed").url()
+    failed = daemon.cli("job", "update", "keyed", "--unset", "expose", "--", "sh", "-c", "exit 1")
+    assert daemon.call("GET", "/v1/jobs/keyed/spec")["expose"]
+    assert (answer(url), daemon.replica("keyed")["closed"]) == (401, True)
+    assert "keyed keeps its access until the update has succeeded, which opens its own port" in failed.stderr
+
+
+@pytest.mark.shared_daemon
 def test_a_rerun_does_not_promote_a_canary(daemon):
     job = daemon.client().job(daemon.submit(["sleep", "300"], name="tried", port=False, replicas=2, spread="any"))
     wait_for(lambda: job.status()["ready"] == 2)

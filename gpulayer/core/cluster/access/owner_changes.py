@@ -100,7 +100,8 @@ def _obstacle_in_job(state: ClusterState, job: Job) -> Rejected | None:
         return _refused(f"{name} is stateful, and its files belong to its present account", hint)
     if job.pending is not None or job.awaited:
         return _refused(f"{name} is waiting for another job", f"try again later; see gpulayer job status {name}")
-    if job.rollout is not None and job.rollout.other_revisions:
+    has_stopped_canary = job.paused_rollout is not None and job.paused_rollout.canary_replicas
+    if has_stopped_canary or (job.rollout is not None and job.rollout.other_revisions):
         return _refused(f"{name} is being updated", f"wait for that, or end it with gpulayer job rollback {name}")
     return None
 

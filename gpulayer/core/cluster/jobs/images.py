@@ -70,9 +70,10 @@ def after_refusal(state: ClusterState, job: Job, instance: Assignment, reason: R
     """Roll back, fail the job or delay the replica, if `copy` was refused for its image. `job` no longer has `copy`."""
     replica = job.find_replica(instance.replica.index)
     is_wanted = job.stopping is None and instance.withdrawn is None and replica is not None and replica.outcome is None
-    if reason.code not in IMAGE_FAILURES or job.spec.image is None or replica is None or not is_wanted:
+    has_image = job.spec_of(instance.revision).image is not None
+    if reason.code not in IMAGE_FAILURES or not has_image or replica is None or not is_wanted:
         return job, ()
-    if instance.revision != job.revision:
+    if instance.revision != job.revisions.revision_for(replica.index):
         return job, ()  # the next attempt has another specification
     if failure_of_update(job, instance):
         return rolled_back(state, job, reason)

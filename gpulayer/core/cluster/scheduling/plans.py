@@ -32,6 +32,7 @@ from gpulayer.core.cluster.scheduling import making_room
 from gpulayer.core.cluster.scheduling.claims import trimmed
 from gpulayer.core.cluster.scheduling.preemption import has_quota_after, preempt
 from gpulayer.core.cluster.services import directories
+from gpulayer.core.cluster.services.updates import as_placed_for
 from gpulayer.model import history
 from gpulayer.model.access.port_switches import may_use_loopback, starts_on_loopback
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
@@ -130,6 +131,7 @@ def _placed_replicas(
         replicas = changed.get(placement.job, {})
         if job is not None and job.id not in waiting:
             waiting[job.id] = frozenset(job.queueing.waiting_replicas())
+        job = job and as_placed_for(job, placement.replica)
         if job is None or node is None or not _still_holds(placement, job, replicas, node, held, waiting[job.id]):
             dropped.append(placement)
             continue

@@ -4,7 +4,8 @@ A rollback never lets in a caller whom the current revision shuts out. For examp
 revision 2 is `--private`. The rollback runs the command of revision 1, and the service stays private.
 
 An update lets in no further caller until it has succeeded, because the earlier revision still answers. If revision 2
-adds `--public`, the gateways go on asking for a key during its rollout. That is the *access in force*.
+adds `--public`, the gateways go on asking for a key during its rollout. That is the *access in force*. Removing
+`--expose` is wider access too, because it opens the replicas' own ports.
 """
 
 from __future__ import annotations
@@ -24,12 +25,15 @@ from gpulayer.model.jobs.options import Setting
 from gpulayer.model.jobs.services.access_options import ACCESS_OPTIONS
 from gpulayer.model.serving.engine_keys import admits_more_keys, has_engine_key, may_run_engine, with_only_keys
 from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.features import level_of
 from gpulayer.model.state.stored_job import PastRevision
 
 SCALING_OPTIONS = tuple(name for name, each in OPTIONS.items() if each.group == "autoscaling")
 _AUDIENCES = ("public", "shared", "private")
 _NEED_EXPOSURE = ("hold_timeout_seconds", "max_wait_seconds")
 _CODE = "*.py"
+# It has no format of its own, and came with this one.
+_KEEPS_PORTS_CLOSED_LEVEL = level_of("Safeguards.canary_replicas")
 
 
 def weights_of(spec: JobSpec) -> list[str]:
@@ -64,21 +68,47 @@ def with_access_and_scaling(current: JobSpec, earlier: JobSpec) -> JobSpec:
 
 def with_access_in_force(state: ClusterState, job: Job) -> Job:
     """Return the job as the gateways must offer it now."""
-    if job.rollout is None:
+    if job.rollout is None and not job.revisions.canary:
         return job
     running = [each for replica in job.replicas for each in replica.instances if each.withdrawn is None]
     current = [each for each in running if each.revision == job.revision]
     restarts_nothing = bool(running) and current == running and all(each.was_adopted for each in current)
     # Its update has rested while it was at zero, and the request that has woken it may be from the new audience.
-    may_be_waking = job.spec.min_replicas == 0 and current == running and not job.rollout.canary
+    may_be_waking = job.spec.min_replicas == 0 and current == running and not job.revisions.canary
     return job if restarts_nothing or may_be_waking else replace(job, spec=before_success(state, job, job.spec))
+
+
+def keeps_port_closed(state: ClusterState, job: Job) -> bool:
+    """Return whether only the job's unfinished update keeps its replicas' own ports closed."""
+    return job.spec.port and not needs_key(job.spec) and needs_key(with_access_in_force(state, job).spec)
 
 
 def before_success(state: ClusterState, job: Job, spec: JobSpec) -> JobSpec:
     """Return `spec` without the access that the job's unfinished update adds."""
-    if job.rollout is None or job.rollout.back_to is None or not history.delays_wider_access(state):
+    rollout = job.revisions.open_rollout
+    if rollout is None or rollout.back_to is None or not history.delays_wider_access(state):
         return spec
-    proven = job.spec_of(job.rollout.back_to)
+    proven = job.spec_of(rollout.back_to)
+    narrowed = _without_further_callers(state, job, spec, proven)
+    if _has_url(narrowed) or narrowed.private or state.feature_level < _KEEPS_PORTS_CLOSED_LEVEL:
+        return narrowed
+    # An unfinished update that this one has replaced may have narrowed the access, or closed the port.
+    since = [past.spec for past in job.past if past.number >= rollout.back_to]
+    keyed = next((each for each in reversed(since) if needs_key(each)), proven)
+    closed = _without_further_callers(state, job, keyed, proven)
+    if not needs_key(closed):
+        return narrowed
+    access = _values(closed, ACCESS_OPTIONS) | {"expose_port": closed.expose_port and narrowed.expose_port}
+    # The old replicas still have a port, even if the new revision has none.
+    kept = _with_access(spec if spec.port else replace(closed, replicas=spec.replicas), access)
+    if exposure_conflict(state, job.id, kept) is None:
+        return kept
+    # Another service has taken its names while it was at zero.
+    return _with_access(kept, {name: OPTIONS[name].default for name in ACCESS_OPTIONS} | {"private": True})
+
+
+def _without_further_callers(state: ClusterState, job: Job, spec: JobSpec, proven: JobSpec) -> JobSpec:
+    """Return `spec` without the callers that a gateway would let in for it, but not for `proven`."""
     if not spec.is_exposed:
         return replace(spec, private=True) if spec.port and proven.is_only_for_jobs else spec
     access = _common_access(spec, proven)

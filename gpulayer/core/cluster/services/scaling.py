@@ -66,9 +66,13 @@ def scale_job(state: ClusterState, command: ScaleJob) -> Applied:
     if (outside := _outside_range(job, command.replicas)) is not None:
         return Applied(state=state, result=outside)
     if job.rollout is not None and job.rollout.canary and command.replicas != job.size:
-        hint = f"first run gpulayer job promote {job.name}, or gpulayer job rollback {job.name}"
-        return rejected(state, "refused", f"{job.name} keeps its number of replicas while it has a canary", hint)
+        return _refuse_beside_canary(state, job)
     return resized(state, job, command.replicas, not_ready=command.not_ready, keeps_ranks=command.keeps_ranks)
+
+
+def _refuse_beside_canary(state: ClusterState, job: Job) -> Applied:
+    hint = f"first run gpulayer job promote {job.name}, or gpulayer job rollback {job.name}"
+    return rejected(state, "refused", f"{job.name} keeps its number of replicas while it has a canary", hint)
 
 
 def park_job(state: ClusterState, command: ParkJob) -> Applied:
@@ -130,6 +134,8 @@ def stop_replica(state: ClusterState, command: StopReplica) -> Applied:
     replica = next((each for each in job.wanted if each.index == job.head_of(command.replica)), None)
     if replica is None:
         return rejected(state, "not_found", f"job {job.name} has no replica {command.replica}")
+    if command.shrinks and job.rollout is not None and job.rollout.canary_replicas:
+        return _refuse_beside_canary(state, job)
     if command.shrinks and job.spec.replicas == 1:
         return rejected(
             state,

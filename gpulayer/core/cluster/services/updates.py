@@ -14,7 +14,7 @@ A service without replicas has no old instance to keep serving, so it gets one w
 
     paused --wake--> updating --no room--> postponed --old revision placed--> updating, beside the old instance
 
-The planner places only a job's current revision, so postponing and resuming each add a revision.
+Except beside a canary, the planner places only the current revision, so postponing and resuming each add one.
 
 An *adopted* instance keeps its process and only gets the new revision's number. It is *proven* (`was_adopted`) unless
 an unfinished update has started it, and the end of a proven instance causes no rollback. A rollout without `back_to` is
@@ -235,18 +235,19 @@ def replace_replicas(state: ClusterState, command: ReplaceReplicas) -> Applied:
     for index in command.replicas:
         replica = job.replicas[index] if 0 <= index < len(job.replicas) else None
         own = replica.assignment if replica is not None else None
-        if replica is None or own is None or own.revision == job.revision or replica.outcome is not None:
+        revision = job.revisions.revision_for(index)
+        if replica is None or own is None or own.revision == revision or replica.outcome is not None:
             continue
         how = "the new instance takes over when ready"
         if command.stops_first:
-            why = MOVED.reason(f"stopped to make room for revision {job.revision} of {job.name}")
+            why = MOVED.reason(f"stopped to make room for revision {revision} of {job.name}")
             job = with_replica(job, stopped_there(replica, own, why))
             how = "the old instance stops first to make room"
         events += (
             event_of(
                 state,
                 "replica.replaced",
-                f"{job.name}.{index}: replacing with revision {job.revision}; {how}",
+                f"{job.name}.{index}: replacing with revision {revision}; {how}",
                 job=job.id,
                 replica=index,
                 node=node_name(state, own.node),
@@ -336,6 +337,15 @@ def interim_spec(job: Job) -> JobSpec:
     assert job.rollout.back_to is not None
     current = {name: getattr(job.spec, name) for name in _CHANGED_IN_PLACE if name != "check"}
     return replace(job.spec_of(job.rollout.back_to), **current)
+
+
+def as_placed_for(job: Job, index: int) -> Job:
+    """Return the job with the revision of a replica's next instance as its current one. It is never stored."""
+    revision = job.revisions.revision_for(index)
+    if revision == job.revision:
+        return job
+    spec = replace(job.spec_of(revision), replicas=job.spec.replicas, priority=job.spec.priority)
+    return replace(job, revision=revision, spec=_as_stateful_as(job.spec, spec))
 
 
 def _resume_rollout(state: ClusterState, job: Job, rollout: Rollout) -> Applied:
@@ -532,7 +542,11 @@ def _open_revisions(revised: Job, alike: set[int]) -> tuple[int, ...]:
 
 def _rollout_to_pause(state: ClusterState, job: Job, rollout: Rollout | None, alike: set[int]) -> Rollout | None:
     """Return the rollout that waits for the next replica, if there is a working revision to return to."""
-    if job.size or rollout is None or rollout.back_to in alike or not keeps_proven_revision(state, job):
+    if job.size or rollout is None or rollout.back_to in alike:
+        return None
+    if rollout.canary_replicas:  # dropping it would promote the canary
+        return rollout
+    if not keeps_proven_revision(state, job):
         return None
     has_worked = job.is_idle and job.scaling.failed_start is None
     return rollout if has_worked or job.paused_rollout is not None else None

@@ -78,7 +78,7 @@ class DuplicateResolver:
         """Return the attempt to keep and when to propose that, or None while no candidate is ready."""
         live = _going_on(job, job.replicas[index])
         # During an update, a replica may have two old instances before its turn.
-        current = [each for each in live if each.revision == job.revision] or live
+        current = [each for each in live if each.revision == job.revisions.revision_for(index)] or live
         # If all are leaving and no replacement fits, keep one of them.
         staying = [each for each in current if not each.leaving] or current
         ready = [(each.attempt, at) for each in staying if (at := self._passing.since(each)) is not None]

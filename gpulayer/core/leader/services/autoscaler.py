@@ -395,7 +395,7 @@ class Autoscaler:
             service.needs.add(now, 1)
         need = _replicas_needed(service, replicas)
         service.needs.add(now, min(need, job.size))
-        # Beside a canary, a further replica would get the new revision.
+        # A service keeps its count while it has a canary.
         if need > job.size and service.load.limit in ("", "max_replicas") and not job.revisions.canary:
             return _scale(service, need, "load", now)
         return self._shrink_or_keep(service, replicas, need, grace_seconds, now)

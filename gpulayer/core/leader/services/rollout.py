@@ -73,7 +73,7 @@ _Key: TypeAlias = tuple[JobId, int, int]
 
 @dataclass(slots=True)
 class _Survey:
-    """How far an update has come. Replicas that have ended, or that are settled at the new revision, are in no list."""
+    """How far an update has come. Replicas that have ended, are settled, or await a promotion are in no list."""
 
     unplaced: list[int] = field(default_factory=list)
     """They have no instance, and will be placed with the new revision."""
@@ -258,6 +258,8 @@ class Rollouts:
                 return EndRollout(job=job.id, revision=job.revision, failed=failed)
         elif command := self._against_crashes(job, now):
             return command
+        if unapproved := _unapproved(job, job.rollout):
+            return self._replaced(job, unapproved, stops_first=True)
         survey = self._survey(job, now)
 
         # 2. An old instance stops first if its replacement has no other room.
@@ -268,7 +270,7 @@ class Rollouts:
             return self._replaced(job, stoppable, stops_first=True)
 
         # 3. Further replicas get their turn.
-        if job.rollout.canary:
+        if job.rollout.canary and not job.rollout.canary_replicas:
             survey.outdated = _next_canaries(job, job.rollout, survey)
         if survey.outdated and job.starts_together:
             return self._replace_together(job, survey, pulling)
@@ -288,7 +290,7 @@ class Rollouts:
         for replica in job.wanted:
             if replica.is_to_move and self._is_indispensable(job, replica.index, now):
                 survey.indispensable.add(replica.index)
-            if replica.outcome is not None:
+            if replica.outcome is not None or job.revisions.is_held_back(replica.index):
                 continue
             if replica.assignment is None:
                 survey.unplaced.append(replica.index)
@@ -361,6 +363,8 @@ class Rollouts:
             return False
         if not survey.unplaced:
             return True
+        if job.rollout.canary_replicas:  # a pause would invite the promotion of a revision that has never run
+            return False
         is_proven = len(survey.unplaced) < sum(each.outcome is None for each in job.wanted)
         has_stopped_them = not set(survey.unplaced).isdisjoint(job.rollout.moving)
         return is_proven and not has_stopped_them and not job.claims and self._is_unplaceable(job, survey)
@@ -556,8 +560,15 @@ def is_clean_exit(rollout: Rollout, status: ReplicaStatus) -> bool:
     return last.uptime_seconds > READYING_SECONDS + rollout.min_healthy_seconds
 
 
+def _unapproved(job: Job, rollout: Rollout) -> list[int]:
+    """Return the canary that must return to the proven revision, because all other replicas have yielded."""
+    held_back = (job.replicas[index] for index in rollout.canary_replicas if job.revisions.is_held_back(index))
+    running = (own for each in held_back if (own := each.assignment) and each.outcome is None)
+    return [own.replica.index for own in running if own.revision > (rollout.back_to or 0) and not own.was_adopted]
+
+
 def _next_canaries(job: Job, rollout: Rollout, survey: _Survey) -> list[Replica]:
-    """Return the outdated replicas that belong to the canary: those of an earlier canary, and as many as it lacks."""
+    """Return the outdated replicas of a canary that names none: those of an earlier one, and as many as it lacks."""
     if rollout.is_paused:
         return []
     proven = [

@@ -22,6 +22,7 @@ from hashlib import blake2b
 from operator import attrgetter
 from typing import TypeAlias
 
+from gpulayer.core.placement.cluster.canaries import as_queued
 from gpulayer.core.placement.fitting.fit import generalized, gpu_memory_needed, is_confined
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.requirements import Requirements
@@ -125,9 +126,9 @@ class Queue:
 
     def update(self, old: Job | None, new: Job | None) -> None:
         if old is not None and old.is_live:
-            self._remove(old)
+            self._remove(as_queued(old))
         if new is not None and new.is_live:
-            self._add(new)
+            self._add(as_queued(new))
 
     def _add(self, job: Job) -> None:
         self._count_running(job, 1)

@@ -370,6 +370,10 @@ class Releases:
             return
         if times is None and not other.scaling.spare:
             return
+        # The minimum of a service with a canary includes a replica of the proven revision.
+        proven = (each for each in other.wanted if other.revisions.is_held_back(each.index))
+        if other.revisions.canary and other.spec.min_replicas != 0 and head is next(proven, None):
+            return
         # A replica that is being updated gives up its replacement too.
         ranks = other.gang_of(head.index)
         instances = tuple(each for rank in ranks for each in rank.instances if not each.withdrawn)

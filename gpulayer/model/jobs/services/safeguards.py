@@ -34,6 +34,8 @@ class Safeguards(Struct, frozen=True, kw_only=True):
     canary: int = 0
     """The update pauses after this many replicas; 0 if it does not pause, or has been promoted."""
     paused_at_utc: float | None = None
+    canary_replicas: tuple[int, ...] = ()
+    """The replicas that get the new revision before a promotion. Empty in an old log, where any replica may."""
 
 
 class Probation(Struct, frozen=True, kw_only=True):

@@ -60,8 +60,25 @@ class Revisions(Struct, frozen=True):
     @property
     def canaries(self) -> list[int]:
         """The replicas that have the current revision, or will be placed with it."""
+        return [
+            each.index
+            for each in self.job.wanted
+            if (each.assignment.revision if each.assignment else self.revision_for(each.index)) == self.job.revision
+        ]
+
+    def revision_for(self, index: int) -> int:
+        """Return the revision of a replica's next instance. Beside a canary, the others keep the proven one."""
         job = self.job
-        return [each.index for each in job.wanted if not each.assignment or each.assignment.revision == job.revision]
+        if job.rollout is None or job.rollout.back_to is None or not (chosen := job.rollout.canary_replicas):
+            return job.revision
+        # A service that has shrunk, or returns from zero, must not consist of canaries alone.
+        if job.size <= len(chosen) and all(each.index in chosen for each in job.wanted):
+            chosen = tuple(each.index for each in job.wanted[:-1])
+        return job.revision if job.head_of(index) in chosen else job.rollout.back_to
+
+    def is_held_back(self, index: int) -> bool:
+        """Return whether a replica gets the current revision only after a promotion."""
+        return self.revision_for(index) != self.job.revision
 
     def restored_by(self, revision: int) -> int | None:
         """Return the earlier revision that this one has restored, if it is a rollback."""
@@ -127,7 +144,7 @@ class Revisions(Struct, frozen=True):
     def is_outdated(self, instance: Assignment) -> bool:
         """Return whether an instance runs an older revision and is due to be replaced."""
         job = self.job
-        if instance.revision == job.revision or job.spec.kind == "batch":
+        if instance.revision == self.revision_for(instance.replica.index) or job.spec.kind == "batch":
             return False
         return job.rollout is None or job.head_of(instance.replica.index) in job.rollout.moving
 
