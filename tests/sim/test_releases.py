@@ -10,7 +10,8 @@ from gpulayer.core.cluster.applied import Rejected
 from gpulayer.core.cluster.commands import DrainNode, ParkJob, PromoteCanary, ScaleJob, UpdateJob
 from gpulayer.core.gateway.catalog import services_of
 from gpulayer.core.views.releases import reason_of_canary, release_problems, rollback_target
-from gpulayer.model.jobs.replicas.replica import Exit
+from gpulayer.model.errors import Refused
+from gpulayer.model.jobs.replicas.replica import Exit, Streaks
 from gpulayer.model.jobs.services.check import CheckResult, CheckStatus, HealthCheck
 from gpulayer.model.jobs.services.safeguards import default_safeguards
 from gpulayer.model.jobs.services.used_services import UsedService
@@ -225,6 +226,18 @@ def test_a_restart_that_hangs_is_the_second_crash():
     assert world.job("web").spec.argv == program("good")
 
 
+@pytest.mark.parametrize(("tries", "revision"), [(2, 2), (3, 3)])
+@pytest.mark.parametrize("code", ["spawn_failed", "disk_full"])
+def test_a_start_that_fails_because_of_its_host_gets_three_tries(code, tries, revision):
+    world = Releases(2)
+    world.update(program("new", loads=math.inf))
+    world.run(3)
+    new = max(world.instances.values(), key=lambda each: each.copy.revision)
+    world._change(new, state="backing_off", reason=Reason(code=code), streaks=Streaks(failed_starts=tries))
+    world.run(10)
+    assert (world.job("web").revision, world.serving()) == (revision, ["good"])
+
+
 def test_a_failure_names_the_unfinished_update_that_it_takes_with_it():
     world = Releases(2)
     world.update(program("good"), env=(("A", "1"),))
@@ -414,6 +427,15 @@ def test_a_patch_that_undoes_the_canary_stops_no_old_replica():
     world.update(program("good"), canary=1)
     world.run(60)
     assert (world.serving(), old <= world.instances.keys()) == (["good"] * 3, True)
+
+
+def test_a_canary_is_refused_if_an_unfinished_update_has_reached_every_replica():
+    world = Releases(1, 1, replicas=2)
+    world.update(program("new"))
+    while any(each.assignment is None or each.assignment.revision == 1 for each in world.job("web").wanted):
+        world.run(0.25)
+    with pytest.raises(Refused, match="all would be canaries"):
+        world.update(program("newer"), canary=1)
 
 
 def test_a_service_that_returns_with_one_replica_runs_the_old_revision():

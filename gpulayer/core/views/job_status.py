@@ -251,6 +251,7 @@ def _service_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
     if ready == len(replicas):
         return "running"
     is_failing = any(view.check is not None and view.check.stage == "unhealthy" for view in replicas)
+    is_failing |= any(view.last_exit is not None and view.last_exit.ended_by == "stop:unhealthy" for view in replicas)
     has_silent_host = any(AWAITS_HOST.matches(view.warning) for view in replicas)
     is_out_of_reach = any(view.state == "unready" and not view.is_verified and view.endpoint for view in replicas)
     return "degraded" if ready or is_failing or has_silent_host or is_out_of_reach else "starting"

@@ -8,7 +8,8 @@ A node is *away* if it is unsupervised (only its daemon is down), silent (its ho
 is a cause for which the job's program is not to blame. A job is listed for a fault, or else for a crash loop. For
 example, a service loses one of its two replicas with gpu2, and no other node has a free GPU. The service is then
 "degraded". If it has no ready replica at all, the problem has the severity `error`. A stateful service has
-no substitute, so it is also listed when it is down for any other cause.
+no substitute, so it is also listed when it is down for any other cause. So is any service that has been ready, and now
+has no ready replica.
 """
 
 from __future__ import annotations
@@ -16,9 +17,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 
+from msgspec.structs import replace
+
 from gpulayer.core.cluster.checkpoints.checkpoints import is_stranded
+from gpulayer.core.cluster.services.used_services import means
 from gpulayer.core.views.addresses import gateway_of
 from gpulayer.core.views.open_ports import open_port
+from gpulayer.core.views.releases import has_just_failed
 from gpulayer.core.views.status_types import JobView, ReplicaView
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.replicas.replica import CRASH_LOOP_RUNS, ReplicaStatus
@@ -27,7 +32,7 @@ from gpulayer.model.nodes.node_view import NodeView, Table
 from gpulayer.model.reasons.checkpoints import CHECKPOINT_UNAVAILABLE
 from gpulayer.model.reasons.containers import PULLING
 from gpulayer.model.reasons.files import BUNDLE_UNAVAILABLE, FETCHING
-from gpulayer.model.reasons.health import CHECK_PENDING, LISTENS_ELSEWHERE, NOT_LISTENING
+from gpulayer.model.reasons.health import CHECK_PENDING, LISTENS_ELSEWHERE, NOT_LISTENING, TOO_BUSY
 from gpulayer.model.reasons.kind import codes_of
 from gpulayer.model.reasons.nodes import (
     ADDRESS_LOST,
@@ -194,8 +199,16 @@ def job_problems(
             faulted.append(job)
         elif any(_may_crash_loop(job, each, statuses) or _may_be_down(job, each, statuses) for each in placed_before):
             troubled.append(job)
-    found = (_problem_of_job(state, job, view_of(job), away, now_utc) for job in (*faulted, *troubled))
-    return list(islice(filter(None, found), PROBLEMS_MAX))
+
+    def problem_of(job: Job) -> Problem | None:
+        view = view_of(job)
+        problem = _problem_of_job(state, job, view, away, now_utc)
+        if job.spec.kind == "batch" or any(each.state == "ready" and each.is_verified for each in view.replicas):
+            return problem
+        problem = problem or _problem_of_outage(job, view, statuses)
+        return problem and _with_users(state, job, problem)
+
+    return list(islice(filter(None, map(problem_of, (*faulted, *troubled))), PROBLEMS_MAX))
 
 
 def drain_problems(
@@ -270,7 +283,27 @@ def _may_crash_loop(job: Job, replica: Replica, statuses: Mapping[AttemptId, Rep
 
 def _may_be_down(job: Job, replica: Replica, statuses: Mapping[AttemptId, ReplicaStatus]) -> bool:
     status = statuses.get(replica.assignment.id) if replica.assignment is not None else None
-    return job.spec.stateful and (status is None or status.state != "ready")
+    is_unready = status is None or status.state != "ready"
+    return is_unready and (job.spec.stateful or _has_stopped_serving(job, replica, statuses))
+
+
+def _has_stopped_serving(job: Job, replica: Replica, statuses: Mapping[AttemptId, ReplicaStatus]) -> bool:
+    """Tell the outage of a replica that is not ready from a first start, a wake and an update that has not failed."""
+    own = replica.assignment
+    if job.spec.kind == "batch" or replica.is_held or replica.outcome is not None:
+        return False
+    if job.rollout is not None and not job.rollout.is_paused:
+        return has_just_failed(job)
+    is_restored = own is not None and own.placed_at_utc < (job.revised_at_utc or 0.0) + RESTART_SECONDS
+    if replica.losses or (is_restored and has_just_failed(job)):
+        return True
+    if own is None or (status := statuses.get(own.id)) is None:
+        return False
+    if status.state == "unready":
+        return not TOO_BUSY.matches(status.reason)
+    # A worker may exit after each task.
+    has_failed = status.last_exit is not None and not status.last_exit.is_clean
+    return (has_failed or own.carried_restarts > 0) and not status.start_failed
 
 
 def _is_fault(reason: Reason | None) -> bool:
@@ -301,6 +334,22 @@ def _problem_of_job(
         return Problem(code=fault.code, text=f"{job.name} is degraded: {fault.text}", hint=hint, job=job)
     text = f"{job.name} has no ready replica: {fault.text}"
     return Problem(code=fault.code, text=text, hint=hint, severity="error", job=job)
+
+
+def _problem_of_outage(job: Job, view: JobView, statuses: Mapping[AttemptId, ReplicaStatus]) -> Problem | None:
+    """Return the problem of a service without a ready replica. A stateful one has its own rule."""
+    is_down = not job.spec.stateful and any(_has_stopped_serving(job, each, statuses) for each in job.wanted)
+    reason = next((each.reason for each in view.replicas if each.reason is not None), None)
+    if not is_down or reason is None:
+        return None
+    hint = reason.hint or f"see `gpulayer job status {job.name}`"
+    return Problem(code=reason.code, text=f"{job.name} has no ready replica: {reason.text}", hint=hint, job=job)
+
+
+def _with_users(state: ClusterState, job: Job, problem: Problem) -> Problem:
+    others = (each for each in state.job_table.active.values() if each.id != job.id and each.size)
+    users = sorted({each.name for each in others if any(means(used, job) for used in each.spec.used_services)})
+    return replace(problem, text=f"{problem.text}; it is used by {', '.join(users):.400}") if users else problem
 
 
 def _problem_of_stateful(job: Job, view: ReplicaView, now_utc: float) -> Problem | None:

@@ -16,9 +16,10 @@ from gpulayer.core.views.problems import (
     lost_service_problems,
     node_problems,
 )
-from gpulayer.model.jobs.replicas.replica import ReplicaStatus, Saved, Streaks
+from gpulayer.model.jobs.replicas.replica import Exit, ReplicaStatus, Saved, Streaks
 from gpulayer.model.nodes.node import FLAPPING_SECONDS
 from gpulayer.model.nodes.node_view import NodeView, Table
+from gpulayer.model.reasons.health import TOO_BUSY
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from gpulayer.model.state.notification import Destination
@@ -94,6 +95,41 @@ def test_work_that_waits_for_a_lost_host_names_it(spec, code):
     lab.lose()
     (problem,) = lab.problems()
     assert (problem.code, problem.severity, "n1" in problem.text) == (code, "error", True)
+
+
+CRASH = Exit(run=1, code=1, uptime_seconds=600)
+
+
+@pytest.mark.parametrize(
+    ("status", "rollout", "is_listed"),
+    [
+        ({"state": "starting"}, None, False),
+        ({"state": "starting", "last_exit": CRASH}, None, True),
+        ({"state": "starting", "last_exit": CRASH}, Rollout(since_utc=0, back_to=1), False),
+        ({"state": "starting", "last_exit": CRASH, "start_failed": "exit_nonzero"}, None, False),
+        ({"state": "starting", "last_exit": replace(CRASH, code=0)}, None, False),
+        ({"state": "unready", "reason": Reason(code="check_failed")}, None, True),
+        ({"state": "unready", "reason": TOO_BUSY.reason()}, None, False),
+    ],
+    ids=["a start", "a crash", "an update", "never ready", "a task's end", "a failing check", "busy"],
+)
+def test_a_service_without_a_ready_replica_is_a_problem_only_if_it_has_stopped_serving(status, rollout, is_listed):
+    lab = Lab(SERVICE)
+    lab.state = replace(lab.state, jobs=lab.state.job_table.with_jobs([replace(lab.job(), rollout=rollout)]))
+    lab.statuses = {lab.id: ReplicaStatus(attempt=lab.id, **{"reason": Reason(code="starting")} | status)}
+    assert [problem.text.startswith("web has no ready replica") for problem in lab.problems()] == [True] * is_listed
+
+
+def test_a_service_is_a_problem_until_it_is_ready_on_the_host_that_replaces_a_lost_one():
+    lab = Lab(SERVICE, **OFF)
+    lab.do(admit("n3", gpu("g3")))
+    lab.lose()
+    lab.plan()
+    lab.id = lab.job().replicas[0].assignment.id
+    lab.says("starting", "starting")
+    assert [problem.severity for problem in lab.problems()] == ["warning"]
+    lab.says("ready")
+    assert lab.problems() == []
 
 
 def test_a_requeued_batch_is_a_problem_only_if_its_checkpoint_is_away():
@@ -195,7 +231,7 @@ def test_a_stateful_service_that_is_down_is_a_problem(stateful, status, restarts
     lab.says(*status)
     lab.statuses[lab.id] = replace(lab.statuses[lab.id], restarts=restarts)
     found = lab.problems(seconds_later)
-    assert [each.severity for each in found] == (expected if stateful else [])
+    assert [each.severity for each in found] == (expected if stateful or status[0] == "unready" else [])
     assert all(each.code == status[1] and each.hint for each in found)
     lab.do(HoldReplica(job="j-web", replica=0, held=True))
     assert lab.problems(seconds_later) == []

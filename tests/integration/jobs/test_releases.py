@@ -66,6 +66,19 @@ def test_a_release_that_crashes_twice_after_its_update_is_rolled_back_and_stays_
     assert "has already been rolled back" in daemon.cli("job", "rollback", "late").stderr
 
 
+def test_an_update_that_its_host_cannot_start_is_rolled_back(daemon):
+    ok(daemon, "submit", "--service", "--name", "web", "--", *server("old"))
+    daemon.wait_ready("web")
+    pid = daemon.replica("web")["pid"]
+    daemon.kill9()
+    config = daemon.config_path.read_text()
+    daemon.config_path.write_text(config.replace("[supervision]\n", '[supervision]\nrun_as = "gone-account"\n'))
+    daemon.start().wait_ready("web")
+    failed = daemon.cli("job", "update", "web", "--wait", "40s", "--", *server("new"))
+    assert "cannot switch to run_as" in daemon.job("web")["rolled_back"]["reason"]["text"]
+    assert (failed.returncode, daemon.replica("web")["pid"]) == (1, pid)
+
+
 def test_a_stale_lock_file_after_a_drain_does_not_roll_a_good_release_back(daemon):
     locking = ("sh", "-c", 'mkdir lock && exec "$@"', "sh")
     ok(daemon, "submit", "--service", "--name", "web", "--", *locking, *server("old"))

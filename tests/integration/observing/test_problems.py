@@ -2,6 +2,7 @@
 
 import json
 import re
+import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -91,3 +92,22 @@ def test_a_lasting_standstill_is_notified_once_with_its_recovery(restored, tmp_p
         run(restored, "job", "update", "site", "--min-healthy", "0s", "--bundle", str(tmp_path / "site"))
         wait_for(lambda: receiver.events("job.recovered"))
         assert [event["kind"] for event in receiver.events()] == ["job.stalled", "job.recovered"]
+
+
+def test_a_service_that_has_stopped_answering_is_listed_with_its_users(daemon, tmp_path):
+    healthy = tmp_path / "healthy"
+    healthy.touch()
+    check = ("--check-command", f"test -e {healthy}", "--check-interval", "1s", "--restart-after", "4")
+    server = ("sh", "-c", f"exec {sys.executable} -m http.server --bind $HOST $PORT")
+    run(daemon, "submit", "--service", "--name", "db", *check, "--", *server)
+    run(daemon, "submit", "--service", "--name", "app", "--no-port", "--uses", "db", "--", "sleep", "300")
+    daemon.wait_ready("db")
+    assert codes(daemon) == []
+
+    healthy.unlink()
+    daemon.wait_replica("db", lambda each: each["restarts"] and each["state"] == "starting")
+    (problem,) = daemon.client().status()["problems"]
+    assert re.fullmatch("db has no ready replica: .*; it is used by app", problem["text"])
+    assert daemon.job("db")["state"] == "degraded"
+    run(daemon, "job", "scale", "db", "0")
+    assert codes(daemon) == []

@@ -38,11 +38,12 @@ from gpulayer.core.cluster.commands import EndRollout, PassStage, PostponeRollou
 from gpulayer.core.cluster.services.updates import interim_spec
 from gpulayer.core.leader.services.readiness import Readiness
 from gpulayer.model.ids import AttemptId, JobId, NodeId
-from gpulayer.model.jobs.replicas.replica import Assignment, Outcome, ReplicaStatus
+from gpulayer.model.jobs.replicas.replica import CRASH_LOOP_RUNS, Assignment, Outcome, ReplicaStatus
 from gpulayer.model.jobs.services.check import CheckStatus
 from gpulayer.model.reasons.health import CHECK_FAILED, CHECK_REJECTED
 from gpulayer.model.reasons.queue import QUOTA
 from gpulayer.model.reasons.reason import Reason
+from gpulayer.model.reasons.starts import HOST_FAULT_REASONS
 from gpulayer.model.scheduling.pool import may_postpone, measured_start
 from gpulayer.model.scheduling.quota import amount_of, limits_of
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -464,6 +465,10 @@ class Rollouts:
             may_be_excused = bool(job.spec.used_services) and status.last_exit.is_own_fault
             if may_be_excused or is_clean_exit(job.rollout, status):
                 return None
+        # A fault of the host may pass, or may move the replica to another host, so it gets a few tries.
+        is_last_try = instance.attempt == job.replicas[instance.replica.index].attempts
+        if status is not None and is_last_try and _host_keeps_failing(status):
+            return status.reason
         return self._failed.get(instance.node, {}).get(instance.id)
 
     def _check_of(self, instance: Assignment) -> CheckStatus | None:
@@ -558,6 +563,11 @@ def is_clean_exit(rollout: Rollout, status: ReplicaStatus) -> bool:
     if last is None or not last.is_clean or status.start_failed:
         return False
     return last.uptime_seconds > READYING_SECONDS + rollout.min_healthy_seconds
+
+
+def _host_keeps_failing(status: ReplicaStatus) -> bool:
+    is_host_fault = status.reason is not None and status.reason.code in HOST_FAULT_REASONS
+    return is_host_fault and status.streaks.failed_starts >= CRASH_LOOP_RUNS
 
 
 def _unapproved(job: Job, rollout: Rollout) -> list[int]:

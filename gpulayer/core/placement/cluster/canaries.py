@@ -20,9 +20,11 @@ def chosen_canaries(job: Job, count: int) -> tuple[int, ...]:
     if rollout is not None and not job.size:  # a patch of a stopped service's canary
         return rollout.canary_replicas
     reached = set()
-    if rollout is not None and rollout.back_to is not None:
-        reached = {each.index for each in job.wanted if each.assignment and each.assignment.revision > rollout.back_to}
-        reached.update(job.revisions.canaries if rollout.canary_replicas else ())
+    if rollout is not None:
+        proven = rollout.back_to or job.revision  # the latter during a rollback
+        started = (own for each in job.wanted if (own := each.assignment) and not own.was_adopted)
+        reached = {own.replica.index for own in started if own.revision != proven}
+        reached.update(index for index in job.revisions.canaries if index in rollout.canary_replicas)
     # A replica without an instance comes next, because nothing has to stop for it.
     others = sorted((each.assignment is not None, each.index) for each in job.wanted if each.index not in reached)
     added = [index for _, index in others[: max(0, count - len(reached))]]
