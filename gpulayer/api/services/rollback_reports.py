@@ -7,7 +7,6 @@ import shlex
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.services.rollbacks import (
-    SCALING_OPTIONS,
     differing,
     kept_options,
     note_on_access,
@@ -18,6 +17,7 @@ from gpulayer.core.cluster.services.rollbacks import (
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.services.access_options import ACCESS_OPTIONS
+from gpulayer.model.jobs.services.earlier_specs import SCALING_OPTIONS
 from gpulayer.model.serving.plan_record import waiting_request
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.trees.job_paths import is_job_path, parse_job_path

@@ -12,7 +12,6 @@ from gpulayer.core.cluster.commands import ReplaceReplicas, UpdateJob
 from gpulayer.core.cluster.services.updates import runs_alike
 from gpulayer.core.cluster.trials import tried_on
 from gpulayer.core.leader.scheduling.plan_commands import as_command
-from gpulayer.core.placement.cluster.canaries import chosen_canaries
 from gpulayer.core.placement.explaining.what_if import WhatIf
 from gpulayer.core.placement.fitting.fit import without_weights
 from gpulayer.model.errors import Refused
@@ -20,6 +19,7 @@ from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.services.safeguards import Safeguards, default_safeguards
 from gpulayer.model.scheduling.autoscaling import within_range
+from gpulayer.model.scheduling.canaries import chosen_canaries
 from gpulayer.model.scheduling.pool import measured_start
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of

@@ -23,7 +23,6 @@ from typing import TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.core.placement.cluster.canaries import as_queued
 from gpulayer.core.placement.cluster.index import Index
 from gpulayer.core.placement.cluster.lending import Lending
 from gpulayer.core.placement.cluster.owners import Owners
@@ -46,6 +45,7 @@ from gpulayer.model.access.closed_services import closing_of
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.limits import TOGETHER_MAX
 from gpulayer.model.jobs.replicas.replica import Assignment, Closing, DeviceShare
+from gpulayer.model.scheduling.canaries import as_queued
 from gpulayer.model.scheduling.guests import Tenure, as_placed, may_borrow
 from gpulayer.model.scheduling.pool import first_instance, has_weights, yields_between_runs
 from gpulayer.model.state.cluster import Job

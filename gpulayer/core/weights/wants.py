@@ -24,7 +24,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from gpulayer.core.placement.cluster.allowed_nodes import is_allowed, restriction_of
-from gpulayer.core.placement.cluster.canaries import as_queued
 from gpulayer.core.placement.explaining.explainer import Explainer
 from gpulayer.core.placement.explaining.refusal import MissingWeights, NotAllAtOnce, Refusal
 from gpulayer.core.placement.fitting.fit import Choice, count_fitting, fit, left_of, without_weights
@@ -33,6 +32,7 @@ from gpulayer.core.placement.plan import Planner
 from gpulayer.core.weights.protection import protected_uploads
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.scheduling.canaries import as_queued
 from gpulayer.model.scheduling.guests import Tenure, tenure_of
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.trees.weights import key_of

@@ -32,7 +32,6 @@ from gpulayer.core.cluster.scheduling import making_room
 from gpulayer.core.cluster.scheduling.claims import trimmed
 from gpulayer.core.cluster.scheduling.preemption import has_quota_after, preempt
 from gpulayer.core.cluster.services import directories
-from gpulayer.core.cluster.services.updates import as_placed_for
 from gpulayer.model import history
 from gpulayer.model.access.port_switches import may_use_loopback, starts_on_loopback
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
@@ -40,6 +39,7 @@ from gpulayer.model.jobs.replicas.replica import Assignment
 from gpulayer.model.jobs.requirements import Requirements
 from gpulayer.model.nodes.node import Node, excluded_by
 from gpulayer.model.scheduling import guests
+from gpulayer.model.scheduling.canaries import as_placed_for
 from gpulayer.model.scheduling.memory_policy import is_limited_by_policy
 from gpulayer.model.scheduling.quota import has_limits, held_by_owner, is_exempt, limits_of
 from gpulayer.model.state.cluster import ClusterState, Job

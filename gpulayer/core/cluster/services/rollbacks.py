@@ -23,12 +23,12 @@ from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.options import Setting
 from gpulayer.model.jobs.services.access_options import ACCESS_OPTIONS
+from gpulayer.model.jobs.services.earlier_specs import SCALING_OPTIONS
 from gpulayer.model.serving.engine_keys import admits_more_keys, has_engine_key, may_run_engine, with_only_keys
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
 from gpulayer.model.state.stored_job import PastRevision
 
-SCALING_OPTIONS = tuple(name for name, each in OPTIONS.items() if each.group == "autoscaling")
 _AUDIENCES = ("public", "shared", "private")
 _NEED_EXPOSURE = ("hold_timeout_seconds", "max_wait_seconds")
 _CODE = "*.py"

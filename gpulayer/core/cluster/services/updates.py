@@ -65,8 +65,8 @@ from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replicas.replica import Assignment, Outcome
 from gpulayer.model.jobs.services.access_options import declared_after
+from gpulayer.model.jobs.services.earlier_specs import as_stateful_as
 from gpulayer.model.jobs.services.safeguards import Probation
-from gpulayer.model.jobs.spec_rules import STATEFUL_CONFLICTS
 from gpulayer.model.reasons.health import CHECK_REJECTED, LISTENS_WITHOUT_KEY
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.services import MOVED
@@ -134,7 +134,7 @@ def _requested_spec(job: Job, command: UpdateJob, size: int) -> JobSpec:
     if has_same_tag and not command.renews and not command.back_to:
         spec = replace(spec, image_pin=job.spec.image_pin)
     if command.back_to and not runs_alike(job.spec, spec):
-        spec = _as_stateful_as(job.spec, spec)
+        spec = as_stateful_as(job.spec, spec)
     return spec
 
 
@@ -339,15 +339,6 @@ def interim_spec(job: Job) -> JobSpec:
     return replace(job.spec_of(job.rollout.back_to), **current)
 
 
-def as_placed_for(job: Job, index: int) -> Job:
-    """Return the job with the revision of a replica's next instance as its current one. It is never stored."""
-    revision = job.revisions.revision_for(index)
-    if revision == job.revision:
-        return job
-    spec = replace(job.spec_of(revision), replicas=job.spec.replicas, priority=job.spec.priority)
-    return replace(job, revision=revision, spec=_as_stateful_as(job.spec, spec))
-
-
 def _resume_rollout(state: ClusterState, job: Job, rollout: Rollout) -> Applied:
     resumed = replace(rollout, back_to=job.revision, postponed=None)
     why = f"it continues the update to revision {rollout.postponed}"
@@ -434,7 +425,7 @@ def rolled_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tup
         spec = restored
     elif history.keeps_audience_in_rollbacks(state):
         spec = _no_more_open_than(job.spec, spec)
-    spec = _as_stateful_as(job.spec, spec)
+    spec = as_stateful_as(job.spec, spec)
     is_recorded = job.rollout.safeguards is not None
     if is_recorded and (undone := _note_on_undone(job, back_to)):
         why = replace(why, text=f"{why.text or why.code}; {undone}")
@@ -484,14 +475,6 @@ def _no_more_open_than(current: JobSpec, earlier: JobSpec) -> JobSpec:
     if current.private and (earlier.expose or earlier.models):
         return replace(earlier, private=True, shared=False, public=False, expose_port=None)
     return replace(earlier, shared=earlier.shared and current.shared, public=earlier.public and current.public)
-
-
-def _as_stateful_as(current: JobSpec, earlier: JobSpec) -> JobSpec:
-    """A rollback to a revision from before `--stateful` must not leave the service's files behind."""
-    if not current.stateful or earlier.stateful:
-        return earlier
-    conflicting = {name: getattr(current, name) for name in (*STATEFUL_CONFLICTS, *rollbacks.SCALING_OPTIONS)}
-    return replace(earlier, stateful=True, **conflicting)
 
 
 def _revised(

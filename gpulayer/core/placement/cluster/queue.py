@@ -22,10 +22,10 @@ from hashlib import blake2b
 from operator import attrgetter
 from typing import TypeAlias
 
-from gpulayer.core.placement.cluster.canaries import as_queued
 from gpulayer.core.placement.fitting.fit import generalized, gpu_memory_needed, is_confined
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.requirements import Requirements
+from gpulayer.model.scheduling.canaries import as_queued
 from gpulayer.model.scheduling.pool import leaves_room_for_models, surplus, wakes_on_gpus, would_be_surplus
 from gpulayer.model.state.cluster import Job
 

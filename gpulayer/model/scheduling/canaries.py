@@ -10,7 +10,7 @@ import math
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.services.updates import as_placed_for
+from gpulayer.model.jobs.services.earlier_specs import as_stateful_as
 from gpulayer.model.state.cluster import Job
 
 
@@ -29,6 +29,15 @@ def chosen_canaries(job: Job, count: int) -> tuple[int, ...]:
     others = sorted((each.assignment is not None, each.index) for each in job.wanted if each.index not in reached)
     added = [index for _, index in others[: max(0, count - len(reached))]]
     return tuple(sorted([*reached, *added]))
+
+
+def as_placed_for(job: Job, index: int) -> Job:
+    """Return the job with the revision of a replica's next instance as its current one. It is never stored."""
+    revision = job.revisions.revision_for(index)
+    if revision == job.revision:
+        return job
+    spec = replace(job.spec_of(revision), replicas=job.spec.replicas, priority=job.spec.priority)
+    return replace(job, revision=revision, spec=as_stateful_as(job.spec, spec))
 
 
 def as_queued(job: Job) -> Job:
