@@ -276,7 +276,8 @@ async def _commit_update(
     if outage is not None:
         updated["outage"] = outage
     if not isinstance(trial, Rejected) and keeps_port_closed(trial, trial.jobs[job.id]):
-        updated["opening"] = f"{job.name} keeps its access until the update has succeeded, which opens its own port"
+        opening = f"{job.name} keeps its access until the update has succeeded, which opens its own port"
+        updated.setdefault("notes", []).append(opening)
     return updated
 
 

@@ -362,8 +362,6 @@ def _follow_update(
         note_hint(response["warning"]["hint"])
     if "outage" in response:
         note(f"note: {response['outage']}")
-    if "opening" in response:
-        note(f"note: {response['opening']}")
     awaits_weights = response["revision"] == response["was"] and "weights" in response["changed"]
     if awaits_weights and not detach:
         wait_seconds = wait_for_weights(job, wait_seconds)

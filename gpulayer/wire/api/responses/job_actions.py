@@ -150,7 +150,6 @@ class UpdatedJson(Named):
     changed: Annotated[list[str], doc("The changed keys. Variables and labels are listed individually: env.MODEL.")]
     warning: ReasonJson | None
     outage: NotRequired[Annotated[str, doc("Announces that the update stops every replica before a new one starts.")]]
-    opening: NotRequired[Annotated[str, doc("Announces that the update opens the replicas' ports when it succeeds.")]]
     rollback: NotRequired[Annotated[RollbackReportJson, doc("In the response to a rollback.")]]
     notes: NotRequired[Annotated[list[str], doc("Such as that the spread keeps the service below its maximum.")]]
     files: NotRequired[Annotated[GivenFilesJson, doc("In the response to giving an ended job or a notebook.")]]
