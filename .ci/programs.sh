@@ -315,7 +315,7 @@ provide_for_part() {
       provide_web_apps
       provide_snakemake
       provide_mlflow
-      install_programs git-crypt:git-crypt
+      install_programs git-crypt:git-crypt ncat:ncat
       provide_newer git git 2.45
       provide_python_tools
       provide_fine_tuning

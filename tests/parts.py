@@ -20,6 +20,7 @@ PARTS = {
         "integration/checkpoints/test_interrupted_training.py",
         "integration/jobs/test_batch.py",
         "integration/jobs/test_real_servers.py",
+        "integration/jobs/test_relayed_connections.py",
         "integration/placement/test_groups.py",
         "integration/placement/test_pool.py",
         "integration/run/test_code_back.py",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import math
 import os
+import select
 import socket
 import ssl
 import struct
@@ -42,7 +43,7 @@ class Connection:
 
     __slots__ = (
         *("_fd", "_is_broken", "_is_finishing", "_is_paused", "_mask", "_opening"),
-        *("deadline", "is_closed", "loop", "sock", "unsent"),
+        *("deadline", "is_closed", "is_cut", "loop", "sock", "unsent"),
     )
     EVENTS_WHILE_PAUSED = 0
 
@@ -55,6 +56,8 @@ class Connection:
         self.unsent = bytearray()
         self.deadline = loop.now + CONNECT_SECONDS if is_connecting else math.inf
         self.is_closed = self._is_paused = self._is_finishing = self._is_broken = False
+        self.is_cut = False
+        """A write has taken the socket's error, so the end that a read finds next is no clean one."""
         self._opening = is_connecting or (has_handshake and isinstance(sock, ssl.SSLSocket))
         self._mask = EPOLLOUT if is_connecting else EPOLLIN
         loop.add(self._fd, self, self._mask)
@@ -128,8 +131,8 @@ class Connection:
             sent = self.sock.send(data)
         except _WOULD_BLOCK:
             sent = 0
-        except OSError:
-            self._break()
+        except OSError as error:
+            self._break(error)
             return
         if sent < len(data):
             self.unsent += memoryview(data)[sent:]
@@ -163,8 +166,7 @@ class Connection:
 
     def reset(self) -> None:
         """Close so that the peer sees an error instead of a complete stream."""
-        with suppress(OSError):
-            self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        reset_on_close(self.sock)
         self.close()
 
     def close(self) -> None:
@@ -239,8 +241,8 @@ class Connection:
                 del self.unsent[: self.sock.send(self.unsent)]
         except _WOULD_BLOCK:
             pass
-        except OSError:
-            self._break()
+        except OSError as error:
+            self._break(error)
         self._watch()
         if self._is_finishing:
             if not self.unsent:
@@ -251,8 +253,11 @@ class Connection:
         elif len(self.unsent) < waiting and not self._is_broken:
             self.progressed() if self.unsent else self.drained()
 
-    def _break(self) -> None:
+    def _break(self, error: OSError) -> None:
         """Give up on sending. The socket stays open until its hang-up is read, as a response may precede that."""
+        # As the first error, EPIPE means that the peer had ended its half before the reset.
+        if not self._is_broken and error.errno != errno.EPIPE:
+            self.is_cut = True
         self._is_broken = True
         self.unsent.clear()
         with suppress(OSError):
@@ -346,6 +351,26 @@ def dial(host: str, port: int) -> socket.socket:
         sock.close()
         raise
     return sock
+
+
+def reset_on_close(sock: socket.socket, *, resets: bool = True) -> None:
+    with suppress(OSError):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
+
+
+def has_final_write(sock: socket.socket, already_read: bytes = b"") -> bool:
+    """Return whether the peer has sent data and then ended its half. It may never notice a reset."""
+    poll = select.poll()
+    poll.register(sock, select.POLLRDHUP)
+    with suppress(OSError):
+        return bool(poll.poll(0) and (already_read or sock.recv(1, socket.MSG_PEEK)))
+    return False
+
+
+def turn_away(sock: socket.socket) -> None:
+    """Refuse a connection that was accepted. After a clean end, its client would take its writes for delivered."""
+    reset_on_close(sock)
+    sock.close()
 
 
 def tune(sock: socket.socket) -> None:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from gpulayer.gateway.loop import Loop
 from gpulayer.gateway.replicas.chooser_link import Dialer
+from gpulayer.model.ids import JobId
 from gpulayer.model.nodes.address import Address
 
 # An election or a daemon restart takes far less. After this long, requests that need a leader are not held.
@@ -24,6 +25,8 @@ class Context:
     own_chooser: Address | None
     notify: Callable[..., None]
     """Logs an event with details."""
+    warn: Callable[[JobId, str], None]
+    """Tells a job, in its status, that connections were dropped."""
     on_held: Callable[[], None]
     demand_elsewhere: Callable[[str, float], int] = lambda _job, _now: 0
     leaderless_since: float | None = -math.inf

@@ -20,7 +20,7 @@ import msgspec
 
 from gpulayer.core.gateway import limits
 from gpulayer.gateway.certificates import Certificates
-from gpulayer.gateway.connection import Listener, check_connections
+from gpulayer.gateway.connection import Listener, check_connections, turn_away
 from gpulayer.gateway.context import Context
 from gpulayer.gateway.host import Host
 from gpulayer.gateway.http.client import CONNECTIONS_MAX, Clients
@@ -48,6 +48,9 @@ RETIRE_SECONDS_MAX = 3600.0
 # How long a worker that has retired waits until the leader has its last counts.
 LAST_COUNTS_SECONDS = 10.0
 NOTICES_PER_REPORT = 20
+# Each warning becomes an entry in the cluster's log.
+REPEAT_WARNING_SECONDS = 300.0
+WARNINGS_MAX = 1000
 # The node's record carries these warnings, and one firewall may block many replicas.
 UNREACHABLE_NAMED_MAX = 3
 # For listeners, chooser links and idle connections to replicas.
@@ -79,6 +82,7 @@ class Worker:
             dialer=Dialer(loop),
             own_chooser=None,
             notify=self._notify,
+            warn=self._warn,
             on_held=self._report_early,
             authorities=host.authorities,
         )
@@ -93,7 +97,9 @@ class Worker:
         self._relay_problems: list[str] = []
         self._job_port = JobPort(loop, partial(self.clients.accept, is_plain=True))
         self._job_keys: frozenset[str] = frozenset()
-        self._used_ports = UsedPorts(loop, self.clients, self._report_early)
+        self._used_ports = UsedPorts(loop, self.clients, self._report_early, self._warn)
+        self._warnings: dict[tuple[JobId, str], bool] = {}
+        """The recent ones, and whether each has been reported."""
         self._updates = 0
         self._catalog_stamp: tuple[int, ...] = ()
         self._access: tuple[tuple[GatewayKey, ...], set[tuple[JobId, bool, bool, bool]], object] = (), set(), ()
@@ -115,6 +121,7 @@ class Worker:
         loop.every(CHECK_CONNECTIONS_SECONDS, partial(check_connections, loop))
         loop.every(TICK_SECONDS, self._tick)
         loop.every(REPORT_SECONDS, self._maintain)
+        loop.every(REPEAT_WARNING_SECONDS, self._forget_warnings)
         loop.every(limits.REPORT_SECONDS, self._report_use)
 
     # --- the daemon ---
@@ -166,7 +173,7 @@ class Worker:
         self._catalog_stamp = routes.catalog_stamp
         if self._exit_at is None:
             self._job_port.move_to(routes.job_port)
-        self._used_ports.update(routes.used_ports)
+        self._used_ports.update(routes.used_ports, has_filter=routes.has_filter)
         self._bind_relays()
         self._report()
 
@@ -204,7 +211,9 @@ class Worker:
                 catalog_stamp=self._catalog_stamp,
                 admitted=self._used_ports.admitted,
                 strangers=self._used_ports.strangers,
+                dropped=tuple(each for each, is_reported in self._warnings.items() if not is_reported),
             )
+            self._warnings = dict.fromkeys(self._warnings, True)
             self._daemon.send(status)
 
     def _report_use(self) -> None:
@@ -231,6 +240,14 @@ class Worker:
         if self._daemon is not None and self._notices_left > 0:
             self._notices_left -= 1
             self._daemon.send(wire.Notice(event=event, details=details))
+
+    def _warn(self, job: JobId, text: str) -> None:
+        if (job, text) not in self._warnings and len(self._warnings) < WARNINGS_MAX:
+            self._warnings[job, text] = False
+            self._report_early()
+
+    def _forget_warnings(self) -> None:
+        self._warnings = {each: False for each, is_reported in self._warnings.items() if not is_reported}
 
     # --- periodic work ---
 
@@ -301,12 +318,12 @@ class Worker:
     def _relay(self, port: int, sock: socket.socket, address: Any) -> None:
         service = next((each for each in self.router.services.values() if each.spec.tcp_port == port), None)
         if service is None or self.clients.is_full:
-            sock.close()
+            turn_away(sock)
         elif service.spec.has_models:
             # An engine speaks HTTP, and a plain relay would open its management paths.
             self.clients.accept(sock, address, service.spec.job)
         else:
-            Relay(self.loop, sock, service, self.clients.open)
+            service.begin(Relay(self.loop, sock, self.clients.open))
 
 
 class _DaemonLink(BatchingConnection):

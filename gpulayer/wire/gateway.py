@@ -81,6 +81,7 @@ class UsedPort(Struct, frozen=True, kw_only=True):
     """Empty while the name means no service that the job may call."""
     key: GatewayKey | None = None
     """Its requests are recorded under this key's id and owner."""
+    job: JobId = JobId("")
 
 
 class Routes(Struct, frozen=True, kw_only=True, tag=True):
@@ -108,6 +109,8 @@ class Routes(Struct, frozen=True, kw_only=True, tag=True):
     catalog_stamp: tuple[int, ...] = ()
     """The log position of the catalog that these come from, as in OrderStamp."""
     used_ports: tuple[UsedPort, ...] = ()
+    has_filter: bool = True
+    """The node can close a replica's own port to other accounts."""
 
 
 class UseGiven(Struct, frozen=True, tag=True):
@@ -152,6 +155,8 @@ class WorkerStatus(Struct, frozen=True, kw_only=True, tag=True):
     """Each of `Routes.used_ports` on which it listens, with each uid that it accepts there."""
     strangers: frozenset[tuple[int, int]] = frozenset()
     """The port and the uid of each connection that waits, because that account is not known to be the job's."""
+    dropped: tuple[tuple[JobId, str], ...] = ()
+    """A warning for each job whose connections it has dropped since the previous status."""
 
 
 class Notice(Struct, frozen=True, kw_only=True, tag=True):
@@ -214,9 +219,12 @@ class Connect(_LinkMessage, frozen=True, tag=7):
     run: str
     is_stream: bool = False
     """It carries plain TCP, whose client may close its sending side and still await the response."""
+    ends_with_fin: bool = False
+    """Either half of the stream may end with a bare FIN, because a failure is a reset. False from 0.10.0."""
 
 
 CONNECTED = b"+"
+CONNECTED_WITH_FIN = b"="
 
 ToChooser: TypeAlias = Connect | Open | Choose | Placed | Responding | Released | Ping
 FromChooser: TypeAlias = Chosen | Ping

@@ -26,6 +26,7 @@ from pathlib import Path
 
 from tests.bench.bench_gateway import Bench, report
 from tests.bench.proxies import Proxy, program
+from tests.compat.release import COMMITS, extract
 from tests.gateway.harness import make_trust
 from tests.integration.daemon import refuses, wait_for
 from tests.integration.local_cluster import Hosts
@@ -52,9 +53,11 @@ def load(path: Proxy, command: str, *, connections: int, requests: int, size: in
     return Result(used / requests * 1e6, float(row["rps"]), float(row["p50_latency_ms"]))
 
 
-def start_gpulayer(stack: ExitStack, directory: Path) -> tuple[Proxy, Proxy]:
+def start_gpulayer(stack: ExitStack, directory: Path, release: str = "") -> tuple[Proxy, Proxy]:
     """Start Redis on one node, and a job that uses it on another. Return the direct path and the relayed one."""
     hosts = Hosts(directory, 2)
+    for node in hosts.all if release else ():
+        node.command = extract(release).command
     stack.callback(hosts.end)
     first = hosts.start()[1]
     redis = first.submit(["sh", "-c", REDIS], name="redis", node="n1", private=True)
@@ -63,7 +66,7 @@ def start_gpulayer(stack: ExitStack, directory: Path) -> tuple[Proxy, Proxy]:
     [port] = wait_for(lambda: first.job(caller)["state"] == "running" and first.output(caller))
     near, far = (pid for node in hosts.all for pid in node.gateway_workers())
     direct = Proxy("no relay", int(endpoint.rpartition(":")[2]), os.getpid())
-    return direct, Proxy("gpulayer", int(port), near, other_pids=(far,))
+    return direct, Proxy(release or "gpulayer", int(port), near, other_pids=(far,))
 
 
 def start_haproxy(stack: ExitStack, directory: Path, port: int, bind: str, server: str) -> int:
@@ -116,6 +119,7 @@ def report_bytes(bench: Bench, paths: list[Proxy], command: str, requests: int) 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="one short round, too little for figures")
+    parser.add_argument("--release", choices=COMMITS, help="also measure the relay of this release")
     options = parser.parse_args()
     if missing := [name for name in ("redis-server", "redis-benchmark", "haproxy") if not program(name)]:
         parser.error(f"install {' and '.join(missing)} first")
@@ -126,6 +130,9 @@ def main() -> None:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="gpulayer-bench-")))
         direct, ours = start_gpulayer(stack, directory)
         relays = [ours, start_haproxies(stack, directory, direct.port)]
+        if options.release:
+            (directory / "release").mkdir()
+            relays.append(start_gpulayer(stack, directory / "release", options.release)[1])
         bench = Bench(directory, rounds, seconds=0, sglang_python=None, trust=())
         report_round_trips(bench, direct, relays, round_trips)
         # SET comes first, because it stores the large value that GET reads.

@@ -4,6 +4,8 @@ import socket
 import time
 from bisect import bisect_left
 
+import pytest
+
 from gpulayer.core.gateway.traffic import SERVICES_MAX, TrafficTotals
 from gpulayer.model.serving.traffic import LATENCY_BOUNDS_SECONDS, STATUS_CLASSES, Traffic
 from tests.gateway.harness import route
@@ -70,8 +72,8 @@ def test_a_service_without_replicas_counts_gateway_errors_also_on_its_tcp_port(g
     routes = route("parked", is_parked=True, tcp_port=port)
     gateway.set_routes(routes)
     assert gateway.get("/s/parked/").status == 503
-    with socket.create_connection(("127.0.0.1", port)) as sock:
-        assert read_all(sock) == b""
+    with pytest.raises(ConnectionResetError), socket.create_connection(("127.0.0.1", port)) as sock:
+        sock.recv(1)
     traffic = traffic_after(gateway, 2, routes)
     assert (by_status(traffic), traffic.gateway_errors, traffic.first_byte.count) == ({"5xx": 1, "tcp": 1}, 2, 0)
 

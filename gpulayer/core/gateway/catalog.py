@@ -221,6 +221,7 @@ def _exposed(state: ClusterState, job: Job, is_shared: bool) -> ExposedService:
         is_notebook=is_notebook(job),
         backlog=spec.backlog or "",
         backlog_source=JobId("") if source is None else source.id,
+        has_drain_timeout=spec.drain_timeout_seconds is not None,
     )
 
 

@@ -65,6 +65,11 @@ def report_of(effect: AttemptEffect) -> LogReport | None:
             return None
 
 
+def is_from_gateway(report: LogReport) -> bool:
+    """Return whether any node may send it. A gateway also relays for jobs that have ended, or that run elsewhere."""
+    return isinstance(report, WarnJob) and report.code == "connections_dropped"
+
+
 def readable_at(feature_level: int, report: LogReport) -> LogReport:
     """Return the report in a form that every leader of this feature level can decode.
 

@@ -72,6 +72,8 @@ class Call:
         *("active_at", "arrived_at", "hints", "is_counted", "is_socket", "lease", "model", "replica", "sent_at"),
         *("flow", "is_background", "is_queued", "pool", "preferred", "service", "ticket"),
     )
+    is_stream = False
+    """It is plain TCP."""
 
     def __init__(self) -> None:
         self.service: Service | None = None
@@ -127,11 +129,18 @@ class Call:
         """Return whether the network drops what is sent to the replica."""
         return False
 
+    def heard_at(self) -> float:
+        return self.active_at
+
+    def is_idle_stream(self) -> bool:
+        """Return whether it is a TCP connection on which the replica has had the last word, as in a pool."""
+        return False
+
     def replica_lost(self, refusal: Refusal) -> None:
         self.refuse(refusal)
 
     def close_socket(self) -> None:
-        """Ask the client of a WebSocket to connect again, and call `Service.end`."""
+        """Ask the client of a WebSocket or of a TCP connection to connect again, and call `Service.end`."""
         raise NotImplementedError
 
 
@@ -266,7 +275,7 @@ class Service:
             self._check_deliveries()
         if self.route.lost or self.spec.awaited or self.spec.socket_idle_seconds:
             for call in list(self._leased):
-                self._check_silence(call, now - max(call.active_at, call.sent_at))
+                self._check_silence(call, now - max(call.heard_at(), call.sent_at))
         if self.held.size:
             self._dispatch_held()
         self._review_held(now)
@@ -301,6 +310,8 @@ class Service:
         is_in_the_way = (target.replica, target.attempt) in self.spec.awaited and silent_seconds >= SILENT_SECONDS
         if call.is_socket and target.key not in self.pools and (is_in_the_way or not call.is_counted):
             call.close_socket()
+        elif is_in_the_way and call.is_idle_stream() and not self.has_replica and not self.spec.has_drain_timeout:
+            call.close_socket()  # otherwise the service would be down for as long as a pool keeps the connection
         elif target.key in self.route.lost and silent_seconds >= SILENT_SECONDS:
             name = f"{self.spec.name}.{target.replica}"
             if target.key in self.pools:
@@ -333,7 +344,7 @@ class Service:
 
     def _is_busy(self, pool: Pool) -> bool:
         """Return whether requests await the replica's answer. A full listen queue drops connections too."""
-        waiting = (call for call in self._leased if call.pool is pool and call.active_at < call.sent_at)
+        waiting = (call for call in self._leased if call.pool is pool and call.heard_at() < call.sent_at)
         return any(not call.is_cut_off() for call in waiting)
 
     def _probed(self, key: str, error: OSError | None) -> None:
@@ -565,7 +576,10 @@ class Service:
         if self.held.size > HELD_MAX:
             text = f"{HELD_MAX} requests are already waiting for a replica of {self.spec.name}"
             retry_seconds = self.expected_wait() or RETRY_AFTER_SECONDS
-            self.held.surplus().refuse(Refusal(429, "queue_full", text, "try again later", retry_seconds))
+            surplus = self.held.surplus()
+            if surplus.is_stream:  # a reset cannot name its cause
+                self._context.warn(self.spec.job, f"connections were reset, because {HELD_MAX} were already waiting")
+            surplus.refuse(Refusal(429, "queue_full", text, "try again later", retry_seconds))
 
     def _refuse(self, call: Call, refusal: Refusal) -> None:
         if call.is_counted and refusal.code == "no_ready_replica" and self._needs_room(call):

@@ -1,133 +1,122 @@
-"""Relay plain TCP from a fixed port to the replicas of a service. Each side may close its half independently."""
+"""Take a plain TCP connection to a replica of a service, as a call. stream.py then relays it."""
 
 from __future__ import annotations
 
 import socket
+from collections.abc import Callable
 
 from gpulayer.core.gateway.traffic import TCP
-from gpulayer.gateway.connection import Connection
+from gpulayer.gateway.connection import Connection, has_final_write, reset_on_close
 from gpulayer.gateway.http.replies import Refusal
 from gpulayer.gateway.loop import Loop
-from gpulayer.gateway.replicas.service import Call, Service
-from gpulayer.gateway.replicas.upstream import Pool, Upstream
-
-# How much of a client's input is read before a replica is connected. Reading shows whether the client has left.
-EARLY_BYTES_MAX = 64 * 1024
+from gpulayer.gateway.replicas.service import Call
+from gpulayer.gateway.replicas.stream import StreamEnd
+from gpulayer.gateway.replicas.tunnel import ToReplica, dial_target
+from gpulayer.gateway.replicas.upstream import Pool
 
 
 class Relay(Call):
-    __slots__ = ("_client", "_client_has_ended", "_early", "_replica_has_ended", "_upstream")
+    """`Service.begin` starts it. It is among `connections` until both of its sockets are closed."""
 
-    def __init__(self, loop: Loop, sock: socket.socket, service: Service, connections: set[Connection]) -> None:
+    __slots__ = ("_client", "_connections", "_on_lost_write", "_opening", "may_use_tunnel")
+    is_stream = True
+
+    def __init__(
+        self,
+        loop: Loop,
+        sock: socket.socket,
+        connections: set[Connection],
+        on_lost_write: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        """`on_lost_write` gets the cause of a refusal that the client may not notice, as it has ended its half."""
         super().__init__()
-        self._client = _Client(loop, sock, self, connections)
-        self._upstream: Upstream | None = None
-        self._early = b""
-        self._client_has_ended = self._replica_has_ended = False
-        service.begin(self)
+        self.may_use_tunnel = True
+        self._client = StreamEnd(loop, sock, self._review)
+        self._opening: _Opening | None = None
+        self._on_lost_write = on_lost_write
+        self._connections = connections
+        connections.add(self._client)
 
     def send_to(self, pool: Pool) -> None:
-        self._upstream = pool.connect(self)
-        self._upstream.is_stream = True
+        if pool.target.tunnel is not None and not self.may_use_tunnel:
+            self.refuse(Refusal(503, "no_ready_replica", "its replica has moved to another node"))
+            return
+        self._opening = _Opening(self._client.loop, pool, self._opened)
+
+    def _opened(self, sock: socket.socket | None) -> None:
+        self._opening = None
+        if self.service is None or self.pool is None:
+            return
+        if sock is None:
+            self.service.retry(self, self.pool)
+        else:
+            self.service.succeeded(self.pool)
+            self._client.join(StreamEnd(self._client.loop, sock, self._review))
 
     def refuse(self, refusal: Refusal) -> None:
-        if self.service is not None:
-            self.service.traffic.failures["gateway"] += 1
+        assert self.service is not None
+        self.service.traffic.failures["gateway"] += 1
+        client = self._client
+        # A client that is closed here was gone long ago, and is held only for its write.
+        if client.other is None and (client.is_closed or has_final_write(client.sock, client.early)):
+            self._on_lost_write(refusal.message)
+        self._end()
+
+    def heard_at(self) -> float:
+        replica = self._client.other
+        return 0.0 if replica is None else replica.received_at
+
+    def is_idle_stream(self) -> bool:
+        client, replica = self._client, self._client.other
+        if replica is None or client.unsent or replica.unsent:
+            return False
+        # A client that has sent last may be waiting for a long query.
+        return not client.received_at or client.received_at < replica.received_at
+
+    def close_socket(self) -> None:
+        self._end()
+
+    def _review(self) -> None:
+        if self.service is None:
+            return
+        client, replica = self._client, self._client.other
+        if replica is not None:
+            is_over = client.is_closed and replica.is_closed
+        elif client.has_ended and client.early:
+            is_over = False  # its write is complete, and waits for a replica even if the client is gone
+        else:
+            # A held client that closes without a byte has left, as a port scanner does.
+            is_over = client.is_closed or self in self.service.held
+        if is_over:
+            self._end()
+
+    def _end(self) -> None:
+        assert self.service is not None
+        replica = self._client.other
+        self.service.traffic.by_status[TCP] += 1
+        self.service.end(self, is_complete=replica is not None)
+        self._connections.discard(self._client)
+        if self._opening is not None:
+            self._opening.close()
+        # The replica's end goes first, or it would still try to deliver what the client has sent.
+        if replica is not None:
+            replica.close()
         self._client.close()
 
-    def connected(self, upstream: Upstream) -> None:
-        assert self.service is not None
-        self.service.succeeded(upstream.pool)
-        upstream.write(self._early)
-        self._early = b""
-        if not upstream.unsent:
-            self.replica_drained()
 
-    def from_client(self, data: bytes) -> None:
-        upstream = self._upstream
-        if upstream is not None and upstream.is_open:
-            upstream.write(data)
-            is_full = bool(upstream.unsent)
-        else:
-            self._early += data
-            is_full = len(self._early) >= EARLY_BYTES_MAX
-        if is_full:
-            self._client.pause()
+class _Opening(ToReplica):
+    """A stream's connection until it is open. `report` then gets its socket, or None if it has failed."""
 
-    def from_replica(self, data: bytes) -> None:
-        self.active_at = self._client.loop.now
-        self._client.write(data)
-        if self._client.unsent and self._upstream is not None:
-            self._upstream.pause()
+    __slots__ = ("_report",)
 
-    def replica_drained(self) -> None:
-        assert self._upstream is not None
-        self._upstream.shut_down() if self._client_has_ended else self._client.resume()
+    def __init__(self, loop: Loop, pool: Pool, report: Callable[[socket.socket | None], None]) -> None:
+        super().__init__(loop, dial_target(pool.target), pool.target.tunnel, pool.peer_tls)
+        reset_on_close(self.sock)
+        self.is_stream = True
+        self._report = report
 
-    def client_drained(self) -> None:
-        if self._upstream is not None:
-            self._client.shut_down() if self._replica_has_ended else self._upstream.resume()
-
-    def client_ended(self) -> None:
-        upstream = self._upstream
-        is_connected = upstream is not None and upstream.is_open
-        # A held client that closes without a byte has left, as a port scanner does.
-        has_left = self.service is not None and self in self.service.held and not self._early
-        if self._replica_has_ended or self._client_has_ended or has_left:
-            return self.end()
-        self._client_has_ended = True
-        self._client.pause()
-        if upstream is not None and is_connected and not upstream.unsent:
-            upstream.shut_down()
-        return None
-
-    def replica_ended(self) -> None:
-        assert self._upstream is not None
-        if self._client_has_ended or self._replica_has_ended:
-            return self.end()
-        self._replica_has_ended = True
-        self._upstream.pause()
-        if not self._client.unsent:
-            self._client.shut_down()
-        return None
-
-    def replica_closed(self, upstream: Upstream) -> None:
-        assert self.service is not None
-        self._upstream = None
-        self._client.reset() if upstream.is_open else self.service.retry(self, upstream.pool)
-
-    def end(self) -> None:
-        """Close both sides once they have received what is queued for them."""
-        upstream = self._upstream
-        self._upstream = None
-        is_complete = upstream is not None and upstream.is_open
-        if upstream is not None:
-            upstream.user = None
-            upstream.finish() if upstream.unsent else upstream.close()
-        if self.service is not None:
-            self.service.traffic.by_status[TCP] += 1
-            self.service.end(self, is_complete=is_complete)
-        self._client.finish()
-
-
-class _Client(Connection):
-    __slots__ = ("_connections", "_relay")
-
-    def __init__(self, loop: Loop, sock: socket.socket, relay: Relay, connections: set[Connection]) -> None:
-        super().__init__(loop, sock)
-        self._relay = relay
-        self._connections = connections
-        connections.add(self)
-
-    def received(self, data: bytes) -> None:
-        self._relay.from_client(data)
-
-    def drained(self) -> None:
-        self._relay.client_drained()
-
-    def ended(self) -> None:
-        self._relay.client_ended()
+    def opened(self) -> None:
+        self.detach()
 
     def closed(self) -> None:
-        self._connections.discard(self)
-        self._relay.end()
+        self._report(self.sock if self.is_open else None)

@@ -12,7 +12,6 @@ from __future__ import annotations
 import errno
 import socket
 import ssl
-from contextlib import suppress
 from typing import Any
 
 from gpulayer.gateway.connection import Connection, dial
@@ -34,6 +33,13 @@ def dial_target(target: Target) -> socket.socket:
     return dial(*target.first_hop)
 
 
+class _EndingWithFin(ssl.SSLSocket):
+    """OpenSSL must not see a bare FIN. It would take that for an attack, and send nothing more."""
+
+    def recv(self, buflen: int = 1024, flags: int = 0) -> bytes:
+        return socket.socket.recv(self, 1, socket.MSG_PEEK) and self.read(buflen)
+
+
 class ToReplica(Connection):
     """A connection from `dial_target`, which opens the target's tunnel if it has one."""
 
@@ -52,16 +58,11 @@ class ToReplica(Connection):
             return
         if not self._has_asked:
             self._ask(self.tunnel)
-        if self.sock.recv(len(wire.CONNECTED)) != wire.CONNECTED:
+        reply = self.sock.recv(len(wire.CONNECTED))
+        if reply == wire.CONNECTED_WITH_FIN:
+            self.sock.__class__ = _EndingWithFin
+        elif reply != wire.CONNECTED:
             raise ConnectionRefusedError(errno.ECONNREFUSED, "its node's gateway has refused")
-
-    def shut_down(self) -> None:
-        if self.tunnel is None:
-            super().shut_down()
-            return
-        # After a close_notify, Python could no longer decrypt the rest of the response.
-        with suppress(OSError):
-            socket.socket.shutdown(self.sock, socket.SHUT_WR)
 
     def _ask(self, tunnel: Tunnel) -> None:
         if self._tls is None:
@@ -72,5 +73,6 @@ class ToReplica(Connection):
         super().handshake()
         if node_of_peer(self.sock) != tunnel.node:
             raise OSError(errno.EPROTO, "another node has its address")
-        self.sock.send(wire.frame(wire.Connect(tunnel.run, self.is_stream)))  # a new socket's buffer has room
+        request = wire.Connect(tunnel.run, self.is_stream, ends_with_fin=self.is_stream)
+        self.sock.send(wire.frame(request))  # a new socket's buffer has room
         self._has_asked = True

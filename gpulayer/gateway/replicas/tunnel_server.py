@@ -13,6 +13,7 @@ from select import EPOLLRDHUP
 
 from gpulayer.gateway.connection import CONNECT_SECONDS, Connection, dial
 from gpulayer.gateway.loop import Loop
+from gpulayer.gateway.replicas.stream import StreamEnd
 from gpulayer.model.jobs.replicas.replica import Endpoint
 from gpulayer.wire import gateway as wire
 
@@ -22,40 +23,70 @@ TUNNELS_MAX = 10_000
 
 class Tunnels:
     def __init__(self, loop: Loop) -> None:
-        self.open: set[_PeerEnd] = set()
+        self.open: dict[Connection, str] = {}
+        """The peer's connection of each tunnel, with its node."""
         self._loop = loop
         self._runs: Mapping[str, Endpoint] = {}
 
     def update(self, runs: Mapping[str, Endpoint], members: Set[str]) -> None:
         self._runs = runs
-        for tunnel in [each for each in self.open if each.node not in members]:
+        for tunnel in [each for each, node in self.open.items() if node not in members]:
             tunnel.close()
 
     def accept(self, sock: socket.socket, node: str, asked: wire.Connect) -> None:
         """Take over the connection of a member of the cluster."""
-        peer = (_StreamEnd if asked.is_stream else _PeerEnd)(self._loop, sock, node, self.open)
         endpoint = self._runs.get(asked.run)
-        if endpoint is not None and len(self.open) <= TUNNELS_MAX:
+        to_replica = None
+        if endpoint is not None and len(self.open) < TUNNELS_MAX:
             with suppress(OSError):
-                peer.replica = _ReplicaEnd(self._loop, dial(endpoint.address, endpoint.port), peer)
-        if peer.replica is None:
-            peer.finish()
+                to_replica = dial(endpoint.address, endpoint.port)
+        if to_replica is None:
+            sock.close()
+        elif asked.ends_with_fin:
+            self.open[_StreamToReplica(self._loop, to_replica, sock, self.open).peer] = node
+        else:
+            peer = (_EarlierStreamEnd if asked.is_stream else _PeerEnd)(self._loop, sock, self.open)
+            peer.replica = _ReplicaEnd(self._loop, to_replica, peer)
+            self.open[peer] = node
+
+
+class _StreamToReplica(StreamEnd):
+    """A tunnel for plain TCP."""
+
+    __slots__ = ("_tunnels", "peer")
+
+    def __init__(self, loop: Loop, sock: socket.socket, peer: socket.socket, tunnels: dict[Connection, str]) -> None:
+        super().__init__(loop, sock, self._review, is_connecting=True)
+        self.peer = StreamEnd(loop, peer, self._review)
+        self._tunnels = tunnels
+
+    def opened(self) -> None:
+        self.deadline = math.inf
+        self.peer.write(wire.CONNECTED_WITH_FIN)
+        self.peer.join(self)
+
+    def _review(self) -> None:
+        if not self.is_open:
+            self.close()
+            self.peer.close()
+        if self.is_closed and self.peer.is_closed:
+            self._tunnels.pop(self.peer, None)
 
 
 class _PeerEnd(Connection):
-    __slots__ = ("_tunnels", "is_cut", "node", "replica")
+    """A tunnel for HTTP."""
+
+    __slots__ = ("_tunnels", "is_unfinished", "replica")
     # A client that leaves must cancel its request, although the replica is not reading.
     EVENTS_WHILE_PAUSED = EPOLLRDHUP
 
-    def __init__(self, loop: Loop, sock: socket.socket, node: str, tunnels: set[_PeerEnd]) -> None:
+    def __init__(self, loop: Loop, sock: socket.socket, tunnels: dict[Connection, str]) -> None:
         super().__init__(loop, sock, has_handshake=False)
         self.deadline = loop.now + CONNECT_SECONDS
-        self.node = node
         self.replica: _ReplicaEnd | None = None
-        self.is_cut = False
+        self.is_unfinished = False
         """The connection to the replica was open, and has not ended in good order."""
         self._tunnels = tunnels
-        tunnels.add(self)
 
     def received(self, data: bytes) -> None:
         assert self.replica is not None
@@ -68,7 +99,7 @@ class _PeerEnd(Connection):
         self.replica.resume()
 
     def shut_down(self) -> None:
-        if not self.is_cut:
+        if not self.is_unfinished:
             super().shut_down()
             return
         # Without close_notify. A reset could destroy a response that the replica has completed.
@@ -76,13 +107,13 @@ class _PeerEnd(Connection):
             self.sock.shutdown(socket.SHUT_WR)
 
     def closed(self) -> None:
-        self._tunnels.discard(self)
+        del self._tunnels[self]
         if self.replica is not None:
             self.replica.close()
 
 
-class _StreamEnd(_PeerEnd):
-    """The peer of a tunnel for plain TCP, which may close its sending side and still await the response."""
+class _EarlierStreamEnd(_PeerEnd):
+    """A tunnel for plain TCP from a gateway of 0.10.0, which takes only a close_notify for a clean end."""
 
     __slots__ = ()
     EVENTS_WHILE_PAUSED = 0
@@ -105,7 +136,7 @@ class _ReplicaEnd(Connection):
 
     def opened(self) -> None:
         self.deadline = self._peer.deadline = math.inf
-        self._peer.is_cut = True
+        self._peer.is_unfinished = True
         self._peer.write(wire.CONNECTED)
 
     def received(self, data: bytes) -> None:
@@ -117,7 +148,7 @@ class _ReplicaEnd(Connection):
         self._peer.resume()
 
     def ended(self) -> None:
-        self._peer.is_cut = False
+        self._peer.is_unfinished = False
         self.close()
 
     def closed(self) -> None:

@@ -23,6 +23,7 @@ WarningCode = Literal[
     "driver_too_old",
     "background_stopped",
     "process_killed",
+    "connections_dropped",
 ]
 """Each is declared in model/reasons/job_warnings.py."""
 KeptCode = Literal[WarningCode, "conda_build"]

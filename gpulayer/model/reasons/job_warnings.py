@@ -64,6 +64,14 @@ WARNING_KINDS = (
         remedy="Check the result. Raise the limit with the option that the warning names, or use less memory.",
     ),
     WarningKind(
+        code="connections_dropped",
+        meaning=(
+            "A gateway has [dropped a write](reference/uses.md#writing-without-reading) of the job to a used service, "
+            "or has reset connections at a [limit](reference/uses.md#limits)."
+        ),
+        remedy="Send the data again. Let the program wait for a response, or keep fewer connections open.",
+    ),
+    WarningKind(
         code="driver_too_old",
         meaning="PyTorch has reported that the host's driver is too old, so the job may have run on the CPU.",
         remedy="Install a build of PyTorch that suits the driver, or upgrade the driver.",

@@ -105,6 +105,8 @@ class ExposedService(Struct, frozen=True, kw_only=True):
     backlog_source: JobId = JobId("")
     """The service that `backlog` names, for as long as this one's owner may call it."""
     revision: int = 0
+    has_drain_timeout: bool = False
+    """Its owner has chosen how long connections may stay at a stopping replica."""
 
     @property
     def has_models(self) -> bool:

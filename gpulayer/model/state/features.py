@@ -94,6 +94,12 @@ _ROWS: tuple[Feature, ...] = (
     Feature(level=10, name="keeping named sets apart", formats=("SetMember.is_held",)),
     Feature(level=10, name="secrets within variables", formats=("JobSpec.env_with_secrets",)),
     Feature(level=10, name="keeping the old revision beside a canary", formats=("Safeguards.canary_replicas",)),
+    Feature(
+        level=10,
+        name="warnings about dropped connections",
+        formats=("WarnJob.code=connections_dropped", "JobWarning.code=connections_dropped"),
+    ),
+    Feature(level=0, name="resetting idle connections in an update", formats=("ExposedService.has_drain_timeout",)),
     # Add new features above this line.
 )
 

@@ -127,6 +127,7 @@ class JobAccessStore:
                 uids=access.uids.get(order.assignment.replica.job, frozenset()),
                 service=destination_of(used, catalog, rights, time.time()) or JobId(""),
                 key=rights,
+                job=order.assignment.replica.job,
             )
             ports.append(port)
         keys = routes.keys + keys_of_jobs(access.seed, calling_jobs(orders), catalog)

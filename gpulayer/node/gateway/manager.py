@@ -30,6 +30,7 @@ import trio
 from gpulayer import __version__
 from gpulayer.api.access.sign_in import origin_of_api
 from gpulayer.api.components.changes import Changes
+from gpulayer.core.cluster.commands import WarnJob
 from gpulayer.core.gateway.catalog import routes_of, withdrawn_instances
 from gpulayer.core.gateway.job_keys import templates_of
 from gpulayer.core.gateway.recent_requests import worth_logging
@@ -45,10 +46,12 @@ from gpulayer.model.jobs.limits import PORTS_MAX
 from gpulayer.model.jobs.services.used_services import UsedService
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.node_view import Table
+from gpulayer.model.nodes.software import PORT_FILTER
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.starts import SPAWN_FAILED
 from gpulayer.model.serving.gateway import Catalog, GatewayFacts
 from gpulayer.model.serving.request_record import RequestRecord
+from gpulayer.model.state.features import features_needed
 from gpulayer.node.config import Config
 from gpulayer.node.gateway.catalog_store import CatalogStore
 from gpulayer.node.gateway.job_access import JobAccessStore
@@ -211,12 +214,14 @@ class Gateway:
 
     def _with_replicas(self, routes: wire.Routes, catalog: Catalog) -> wire.Routes:
         table = self._table()
+        own = table.nodes[self._context.own]
         self._withdrawn = withdrawn_instances(catalog, table, self._withdrawn)
         return msgspec.structs.replace(
             routes,
             routes=routes_of(catalog, table, self._withdrawn),
             members=members_of(table),
-            own_runs=own_runs(catalog, table.nodes[self._context.own]),
+            own_runs=own_runs(catalog, own),
+            has_filter=own.facts is None or PORT_FILTER in dict(own.facts.capabilities.software or ()),
         )
 
     def _url_keys_of(self, catalog: Catalog) -> dict[JobId, wire.UrlKey]:
@@ -374,10 +379,19 @@ class Gateway:
         self._record_requests(message.requests)
         if message.loads and (leader := self._context.leader) is not None:
             self._context.send(leader, LoadReported(worker=message.pid, loads=message.loads))
+        for job, text in message.dropped:
+            self._warn_of_drop(job, text)
         if message.strangers:
             self._changes.notify()
         self._report_unlisted()
         self._publish()
+
+    def _warn_of_drop(self, job: JobId, text: str) -> None:
+        log.warning("gateway.connections_dropped", job=job, reason=text)
+        facts = self._table().nodes[self._context.own].facts
+        warning = WarnJob(job=job, replica=0, attempt=0, code="connections_dropped", text=text)
+        if facts is not None and not features_needed(warning, above=facts.pinned_level):
+            self._context.session.report_nowait(warning)
 
     def _record_requests(self, records: tuple[RequestRecord, ...]) -> None:
         self._requests.add(records)

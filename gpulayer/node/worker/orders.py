@@ -31,7 +31,7 @@ from gpulayer.core.orders.publisher import (
     ToNode,
     whose_report,
 )
-from gpulayer.core.orders.reports import LogReport
+from gpulayer.core.orders.reports import LogReport, is_from_gateway
 from gpulayer.core.orders.subscriber import PAUSE_SECONDS_MAX, OrderSubscriber
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.errors import BY_CODE, GpulayerError, Refused, StorageFailed, Unreachable
@@ -398,7 +398,7 @@ class AssignmentPublisher:
             self._answer(node, message, code="unreachable", text="this node is not the leader")
         elif is_paused(self._state()):
             self._answer(node, message, code="unreachable", text=PAUSE_TEXT)  # unlike a refusal, this is repeated
-        elif whose_report(self._state(), message) != node:
+        elif not is_from_gateway(message.report) and whose_report(self._state(), message) != node:
             # A late report from a node that was marked lost, or a report about another node's attempt.
             text = f"the attempt is not assigned to {node}"
             log.warning("report.refused", node=node, report=type(message.report).__name__, job=message.report.job)

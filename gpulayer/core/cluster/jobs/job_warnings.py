@@ -10,8 +10,9 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.applied import Applied, rejected
+from gpulayer.core.cluster.applied import Accepted, Applied, rejected
 from gpulayer.core.cluster.commands import WarnJob
+from gpulayer.core.cluster.instances import with_job
 from gpulayer.core.cluster.jobs.start_holds import held
 from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.model import ranges
@@ -27,6 +28,10 @@ _OTHER_TEXT = "a further warning of this kind is at the start of the log"
 
 def warn_job(state: ClusterState, command: WarnJob) -> Applied:
     job = state.jobs.get(command.job)
+    if job is not None and command.code == "connections_dropped":
+        # A write may wait at a gateway after its job has ended. The gateway knows only the job, and not its replica.
+        job = with_warning(job, command.code, command.text, None)
+        return Applied(state=with_job(state, job), result=Accepted(job=job.id, name=job.name))
     if job is None or not job.is_live:
         return rejected(state, "refused", f"job {command.job} has ended")
     job = with_warning(job, command.code, command.text, command.replica)
@@ -35,7 +40,7 @@ def warn_job(state: ClusterState, command: WarnJob) -> Applied:
     return finish(state, job, ())
 
 
-def with_warning(job: Job, code: KeptCode, text: str, replica: int) -> Job:
+def with_warning(job: Job, code: KeptCode, text: str, replica: int | None) -> Job:
     text = text[:TEXT_LENGTH_MAX]
     known_texts = [each.text for each in job.warnings if each.code == code]
     if text not in known_texts and len(known_texts) >= TEXTS_PER_CODE_MAX:
@@ -44,7 +49,7 @@ def with_warning(job: Job, code: KeptCode, text: str, replica: int) -> Job:
     warnings = {(each.code, each.text): each for each in job.warnings}
     earlier = warnings.get((code, text))
     replicas = earlier.replicas if earlier else ()
-    if not ranges.contains(replicas, replica):
+    if replica is not None and not ranges.contains(replicas, replica):
         replicas = ranges.toggled(replicas, replica)
     if len(replicas) > 2 * RANGES_MAX:
         replicas = _without_smallest_gap(replicas)
