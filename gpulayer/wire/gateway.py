@@ -220,7 +220,7 @@ class Connect(_LinkMessage, frozen=True, tag=7):
     is_stream: bool = False
     """It carries plain TCP, whose client may close its sending side and still await the response."""
     ends_with_fin: bool = False
-    """Either half of the stream may end with a bare FIN, because a failure is a reset. False from 0.10.0."""
+    """Either half of the stream may end with a bare FIN, because a failure is a reset."""
 
 
 CONNECTED = b"+"

@@ -72,6 +72,10 @@ class Host:
     """Describes `vllm`, or what is missing."""
     image: str | None
 
+    @property
+    def is_root(self):
+        return os.geteuid() == 0
+
     def free_card(self):
         """Return the NVIDIA GPU for a case that needs only one."""
         if not self.cards:
@@ -110,7 +114,7 @@ class Host:
             "date": f"{datetime.now(UTC):%Y-%m-%d}",
             "kernel": platform.release(),
             "cpus": os.process_cpu_count(),
-            "is_root": os.geteuid() == 0,
+            "is_root": self.is_root,
             "python": self.python.get("version"),
             **{name: packages.get(name) for name in ("torch", "transformers", "jax")},
             "engine": self.engine if self.vllm else None,

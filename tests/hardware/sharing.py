@@ -100,7 +100,7 @@ def isolation(trial):
 def other_account(trial):
     """A root daemon runs a job on the GPU under an account without privileges."""
     card = trial.host.free_card()
-    if os.geteuid():
+    if not trial.host.is_root:
         raise Skipped("root")
     with running_node(trial.directory, card=card, config=f'[supervision]\nrun_as = "{ACCOUNT}"\n') as node:
         commands = {"driver": program("hold", "1", "0")}

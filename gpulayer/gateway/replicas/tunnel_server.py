@@ -113,7 +113,7 @@ class _PeerEnd(Connection):
 
 
 class _EarlierStreamEnd(_PeerEnd):
-    """A tunnel for plain TCP from a gateway of 0.10.0, which takes only a close_notify for a clean end."""
+    """A tunnel for plain TCP from a gateway that is not upgraded yet, and whose clean end is a close_notify."""
 
     __slots__ = ()
     EVENTS_WHILE_PAUSED = 0
