@@ -250,6 +250,7 @@ def test_a_service_is_told_when_held_connections_are_refused(make_setting):
 
 def test_only_an_idle_connection_is_reset_and_only_while_it_keeps_its_service_down(make_setting):
     cases = {"idle": {}, "querying": {}, "chosen": {"has_drain_timeout": True}, "unready": {"awaited": ()}, "spare": {}}
+    cases["reading"] = {}
     clients = {}
     with ExitStack() as connections:
         for name in reversed(cases):  # so that the idle one is due last
@@ -261,11 +262,16 @@ def test_only_an_idle_connection_is_reset_and_only_while_it_keeps_its_service_do
             ]:
                 sender.sendall(b"!")
                 assert reader.recv(1) == b"!"
+            if name == "reading":  # the kernel takes all of it from the gateway, but not all fits at the client
+                client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+                server.sendall(bytes(300_000))
             setting.target = replace(route("db", 1).targets[0], attempt=2)
             setting.publish(is_ready=name == "spare", **{"awaited": ((0, 0),)} | cases[name])
         with pytest.raises(ConnectionResetError):
             clients.pop("idle").recv(1)
+        reading = clients.pop("reading")
         assert select.select(clients.values(), [], [], 0.5)[0] == []
+        assert len(reading.makefile("rb").read(300_000)) == 300_000
 
 
 @pytest.mark.full

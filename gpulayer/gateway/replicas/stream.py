@@ -13,7 +13,9 @@ complete after a timeout, a refusal, a bug or the death of this process, and non
 
 from __future__ import annotations
 
+import fcntl
 import socket
+import termios
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -50,6 +52,10 @@ class StreamEnd(Connection):
             self.pause()
         else:
             other.drained()
+
+    def is_sending(self) -> bool:
+        """Return whether its peer has yet to take some data, which may already be in our kernel."""
+        return not self.is_closed and bool(self.unsent or any(fcntl.ioctl(self.sock, termios.TIOCOUTQ, bytes(4))))
 
     def received(self, data: bytes) -> None:
         self.received_at = self.loop.now

@@ -68,7 +68,7 @@ class Relay(Call):
 
     def is_idle_stream(self) -> bool:
         client, replica = self._client, self._client.other
-        if replica is None or client.unsent or replica.unsent:
+        if replica is None or client.is_sending() or replica.is_sending():
             return False
         # A client that has sent last may be waiting for a long query.
         return not client.received_at or client.received_at < replica.received_at

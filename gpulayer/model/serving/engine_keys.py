@@ -9,7 +9,7 @@ from itertools import takewhile
 from msgspec.structs import replace
 
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.secret import name_of, variable_of
+from gpulayer.model.jobs.secret import name_of, uses_secret, variable_of
 
 KEY_OPTIONS = ("--api-key", "--api-key-file")
 _KEY_VARIABLES = frozenset(("VLLM_API_KEY", "LLAMA_API_KEY"))
@@ -45,7 +45,10 @@ def with_only_keys(spec: JobSpec) -> JobSpec:
 def _keys(spec: JobSpec) -> set[str | tuple[str, int | None]]:
     """Return the engine's keys. A file's path stands for the keys in it, and a secret's version for its value."""
     versions = dict(spec.secret_pins)
-    secrets = [name_of(each) for each in spec.secrets if variable_of(each) in _KEY_VARIABLES]
+    templates = " ".join(value for name, value in spec.env if name in _KEY_VARIABLES and name in spec.env_with_secrets)
+    secrets = [
+        name_of(each) for each in spec.secrets if variable_of(each) in _KEY_VARIABLES or uses_secret(templates, [each])
+    ]
     return {
         *_keys_in_arguments(spec.argv),
         *(value for variable, value in spec.env if variable in _KEY_VARIABLES),

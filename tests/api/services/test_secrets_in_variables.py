@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.commands import SubmitJob
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.secret import PLACEHOLDERS_MAX
+from gpulayer.model.serving.engine_keys import admits_more_keys
 from gpulayer.wire.api.job_spec import spec_from_json
 from tests.api.lab import Lab
 
@@ -46,3 +47,16 @@ def test_the_number_of_placeholders_is_bounded():
     spec_from_json(SPEC | {"env": {"A": "${PASSWORD}" * PLACEHOLDERS_MAX, "B": "${OTHER}"}})
     with pytest.raises(InvalidRequest, match="too many"):
         spec_from_json(SPEC | {"env": {"A": "${PASSWORD}" * PLACEHOLDERS_MAX, "B": "${PASSWORD}"}})
+
+
+def test_a_containers_variable_that_no_shell_can_export_keeps_its_text():
+    """The shell's error would quote the secret in the job's log."""
+    env = {"spring.password": "${PASSWORD}", "URL": "db://${PASSWORD}"}
+    assert spec_from_json(SPEC | {"env": env, "image": "org/app:1"}).env_with_secrets == ("URL",)
+    assert set(spec_from_json(SPEC | {"env": env}).env_with_secrets) == set(env)
+
+
+def test_a_new_version_of_the_secret_in_an_engines_key_is_another_key():
+    spec = spec_from_json(SPEC | {"command": ["vllm", "serve"], "env": {"VLLM_API_KEY": "${PASSWORD}"}})
+    old, new = (replace(spec, secret_pins=(("PASSWORD", version),)) for version in (1, 2))
+    assert (admits_more_keys(old, new), admits_more_keys(new, new)) == (True, False)
