@@ -31,7 +31,7 @@ def build_spec(kind: JobKind, values: Mapping[str, Any]) -> JobSpec:
     needs = {name: given.pop(name) for name in values if OPTIONS[name].part}
     secrets = given.get("secrets", ())
     filled = [name for name, value in given.get("env", ()) if uses_secret(value, secrets)]
-    if given.get("image"):
+    if needs.get("image"):
         # A shell exports these in the container. It would refuse any other name, and quote the secret in its error.
         filled = [name for name in filled if name.isascii() and name.isidentifier()]
     given["env_with_secrets"] = tuple(filled)
