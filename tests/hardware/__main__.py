@@ -50,7 +50,8 @@ def main():
     cases = list(dict.fromkeys(case for each in patterns for case in cases_named(each)))
     if given.list:
         for case in cases:
-            print(f"{case.name:22} {case.seconds:4} s  {case.summary}")
+            group = next(name for name, members in GROUPS.items() if case in members)
+            print(f"{case.name} ({group}, at most {case.seconds} s)\n    {case.summary}")
         return 0
 
     with tempfile.TemporaryDirectory(prefix="gl") as work:  # short enough for a socket

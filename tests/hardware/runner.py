@@ -86,6 +86,9 @@ def _run(case, host, report, sender, seconds_max):
         case.run(Trial(host, directory, report.directory, send))
     except Skipped as lack:
         send("skip", str(lack), None)
+    except AssertionError as error:
+        traceback.print_exc()
+        send("failure", str(error) or "an assertion has failed; the case's log has it", None)
     except (Exception, OutOfTime) as error:  # noqa: BLE001  (it becomes the result)
         traceback.print_exc()
         send("failure", f"{type(error).__name__}: {error}", None)

@@ -34,6 +34,6 @@ def fork_after_pytorch(trial):
 
 @case(seconds=120)
 def fork_after_vllm(trial):
-    """The same holds after the imports of vLLM's server and worker."""
+    """NVML's last shutdown closes the device files, and CUDA works in a child that is forked after vLLM's imports."""
     python = trial.host.engine_directory() / "python"
     _expect_fork_to_work(trial, python, vllm_start.CLI, "vllm.v1.engine.core", vllm_start.WORKER)
