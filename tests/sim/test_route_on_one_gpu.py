@@ -55,6 +55,7 @@ class RoutedWorld(World):
             dialer=Dialer(self.loop),
             own_chooser=None,
             notify=pytest.fail,
+            warn=pytest.fail,
             on_held=lambda: self.after(0, self._report),
             leaderless_since=None,
             has_daemon=True,

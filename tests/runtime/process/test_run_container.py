@@ -52,6 +52,7 @@ def make(tmp_path, monkeypatch):
         names = [each.partition(":")[0] for each in volumes]
         spec = dict.fromkeys(("timeout_seconds", "workdir", "bundle", "reuse", "setup", "cache"))
         spec |= {"secrets": (), "interactive": False, "stateful": False, "argv": ("bash",), "shm_size_mib": 64}
+        spec |= {"env_with_secrets": ()}
         spec |= {"stop_signal": "TERM", "stop_grace_seconds": 30}
         requirements = SimpleNamespace(volumes=volumes, volume_names=names, **limits)
         order = SimpleNamespace(job_name="train", spec=SimpleNamespace(requirements=requirements, **spec | fields))
