@@ -38,7 +38,7 @@ class BareHost:
         self.home = home
         self.driver = driver_in(home, H200, 580, 1)
         Accounts(home / "accounts", has_own_etc=True)
-        (packages,) = environment.glob("lib/python3*/site-packages")
+        packages = next(environment.glob("lib/python3*/site-packages"))
         toolkit = [packages / "nvidia" / name for name in ("cu13", "nccl")]
         built = libraries.build([each / "include" for each in toolkit], [each / "lib" for each in toolkit])
         shutil.copy(built.driver, self.driver.library.parent)
