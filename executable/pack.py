@@ -3,8 +3,6 @@
 Usage: pack.py COMPILER_PREFIX OUTPUT, in an empty working directory.
 """
 
-from __future__ import annotations
-
 import ast
 import gzip
 import hashlib

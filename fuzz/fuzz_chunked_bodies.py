@@ -1,7 +1,5 @@
 """Chunked bodies. Where h11 and the gateway both accept one, they must find the same content."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import h11

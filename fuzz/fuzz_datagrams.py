@@ -1,7 +1,5 @@
 """Datagrams: bytes of anybody, which get no answer, and the bodies of peers that hold the cluster's key."""
 
-from __future__ import annotations
-
 from gpulayer.model.access.trust import GossipKey, KeyRing
 from gpulayer.model.ids import node_id
 from gpulayer.model.nodes.address import Address

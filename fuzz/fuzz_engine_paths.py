@@ -1,7 +1,5 @@
 """Paths of requests for a model. If Starlette routes one to a management path, the gateway must close it."""
 
-from __future__ import annotations
-
 from urllib.parse import unquote
 
 from starlette.routing import compile_path

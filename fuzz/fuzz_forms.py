@@ -1,7 +1,5 @@
 """Multipart forms. The model must not depend on how a form arrives, and must be the one that `email` finds."""
 
-from __future__ import annotations
-
 from email import message_from_bytes
 from email.message import Message
 

@@ -1,7 +1,5 @@
 """Streams of peer frames, as they come over a link: before and after its hello was checked."""
 
-from __future__ import annotations
-
 from gpulayer.wire.codec import DecodeError
 from gpulayer.wire.peer.frames import FIRST_BYTES_MAX, FRAME_BYTES_MAX, HEADER_BYTES, FrameReader, encode_frame
 from gpulayer.wire.peer.messages import Hello, JoinRequest, PeerFrame

@@ -1,7 +1,5 @@
 """Payloads of gossip, as they come in datagrams and in frames of peers that hold the cluster's key."""
 
-from __future__ import annotations
-
 from gpulayer.wire.codec import DecodeError
 from gpulayer.wire.peer.gossip import HEAD_BYTES, decode_and_count, encode, size_of
 

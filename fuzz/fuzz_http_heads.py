@@ -1,7 +1,5 @@
 """Heads of requests and responses. What the gateway passes on must mean the same to h11, however it was cut."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import h11

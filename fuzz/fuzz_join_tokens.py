@@ -1,7 +1,5 @@
 """Join tokens, as people paste them and as a host that wants to join presents one."""
 
-from __future__ import annotations
-
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.wire.peer.join_token import parse_join_token
 

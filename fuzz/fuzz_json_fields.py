@@ -1,7 +1,5 @@
 """JSON requests for a model. The readers of small and of large bodies must agree with each other, and with `json`."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Entries and snapshots of the log, as a voter reads them from its disk and, later, from a peer."""
 
-from __future__ import annotations
-
 from gpulayer.core.cluster.commands import Command, LogEntry
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.wire.codec import DecodeError, decode, encode

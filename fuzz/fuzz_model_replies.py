@@ -1,7 +1,5 @@
 """Responses of a model, as the gateway counts their tokens and seals their ids. Neither may depend on the reads."""
 
-from __future__ import annotations
-
 import re
 
 from fuzz.pieces import pieces

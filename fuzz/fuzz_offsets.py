@@ -1,7 +1,5 @@
 """Offsets of the event feed and of logs, as they come back in a URL."""
 
-from __future__ import annotations
-
 from gpulayer.api.logs import interleave
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.runtime.storage.event_store import format_offset, parse_offset

@@ -1,7 +1,5 @@
 """Values of a node's record, as gossip brings them from peers: what a node has, its load, its replicas."""
 
-from __future__ import annotations
-
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.nodes.record import LOAD_KEY, NODE_KEY
 from gpulayer.wire.peer.record import entries_of, key_of, read

@@ -1,7 +1,5 @@
 """Bodies of HTTP requests, as anyone with a token may send them."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from gpulayer.api.http.application import OPERATIONS

@@ -1,7 +1,5 @@
 """What shim and daemon read from the disk, perhaps after a power cut: attempt.json, run notes, log records."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from gpulayer.shim import log_format, notes, requests

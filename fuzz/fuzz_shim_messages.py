@@ -1,7 +1,5 @@
 """Lines on a shim's socket, in both directions: what the shim is asked, and what the daemon is answered."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os

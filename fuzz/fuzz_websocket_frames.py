@@ -1,7 +1,5 @@
 """WebSocket frames. The gateway must see their ends where a plain reading of RFC 6455 does."""
 
-from __future__ import annotations
-
 from fuzz.pieces import pieces
 from gpulayer.core.gateway.websocket import Frames
 

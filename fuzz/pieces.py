@@ -1,7 +1,5 @@
 """Cut an input into the reads in which a socket might deliver it."""
 
-from __future__ import annotations
-
 from random import Random
 
 

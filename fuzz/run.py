@@ -6,8 +6,6 @@ printed as a command to paste; the input itself is written to build/fuzz/. With 
 drives the same targets, guided by coverage, where it is installed.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import signal

@@ -10,8 +10,6 @@
 first use, to keep start-up fast.
 """
 
-from __future__ import annotations
-
 __version__ = "0.10.0"
 
 # Type checkers recognize this name, so typing need not be imported.

@@ -1,7 +1,5 @@
 """The public names of the async client. `gpulayer.aio.connect()` corresponds to `gpulayer.connect()`."""
 
-from __future__ import annotations
-
 from gpulayer.client.aio import Client, Job, connect
 from gpulayer.client.balancing.aio_balancer import Balancer
 

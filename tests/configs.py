@@ -1,7 +1,5 @@
 """What keeps the daemon of one test apart from all else that happens on the machine."""
 
-from __future__ import annotations
-
 import os
 import re
 

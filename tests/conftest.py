@@ -1,7 +1,5 @@
 """Settings for all tests: hypothesis profile, daemon timing, scheduling and the summary of a run."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -5,8 +5,6 @@ its own taken. So each process that tests has numbers of its own below the kerne
 as it lives: some to listen on, and as many for the services of the daemons that it starts.
 """
 
-from __future__ import annotations
-
 import socket
 from functools import cache
 from itertools import cycle

@@ -5,8 +5,6 @@ files start first. Pure tests only compute. They all run on one worker, which sh
 files of process tests afterwards.
 """
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -17,8 +17,6 @@ GPULAYER_TEST_JITTER_MS               the longest pause under tests/jitter/run
 GPULAYER_TEST_RUNC, _PODMAN, _DOCKER  runc 1.3, podman 5.8 and a Docker client 28, or newer ones
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Sequence
 

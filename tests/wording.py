@@ -4,8 +4,6 @@ Tests assert codes and fields themselves, and pass user-facing text to `pin`. Af
 tests with `--rewrite-wording` and review the diff of the snapshot.
 """
 
-from __future__ import annotations
-
 import fcntl
 import functools
 import re

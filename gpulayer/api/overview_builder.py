@@ -8,8 +8,6 @@ A *holder* is an attempt that has resources on a node. A row's `fingerprint` cha
 job, so that a client knows when to request that status again.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Hashable, Mapping, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 For a fast start, only the requested command is imported.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

@@ -4,8 +4,6 @@
 an option starts the job's command, whose options must not be parsed as ours.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The table of commands, and suggestions for a command that does not exist. Importing it imports no command."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from importlib import import_module
 from typing import Any

@@ -1,7 +1,5 @@
 """Find and connect to the daemon that --url, --token and --data-dir select."""
 
-from __future__ import annotations
-
 import gc
 import os
 import time

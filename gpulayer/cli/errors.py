@@ -7,8 +7,6 @@ Some commands are *attached*: they pass on a job's exit code, as `run`, `job exe
 these, 125 replaces 1 to 5, because those belong to the job.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

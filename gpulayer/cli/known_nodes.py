@@ -1,7 +1,5 @@
 """Keep a saved login's node addresses current as nodes join and leave."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

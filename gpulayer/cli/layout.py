@@ -3,8 +3,6 @@
 All text is escaped before it is measured, so a line's width is what a terminal shows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal, NamedTuple, TypeAlias
 

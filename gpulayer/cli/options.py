@@ -1,7 +1,5 @@
 """Options and argument parsers that several commands share."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from datetime import UTC, datetime

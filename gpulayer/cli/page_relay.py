@@ -5,8 +5,6 @@ session secret, which is valid only at this relay and ends with it. Credentials 
 cookie, so another site cannot send them.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import os

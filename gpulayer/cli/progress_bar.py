@@ -1,7 +1,5 @@
 """Draw a progress bar on stderr, if that is a terminal."""
 
-from __future__ import annotations
-
 import sys
 
 from gpulayer.cli.render import screen_width

@@ -6,8 +6,6 @@ Results go to stdout (`print_*`), and everything else to stderr (`note`). A *rea
 state, with a `code`, a `text` and a `hint`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ Text is quoted. It also gets a leading apostrophe, as OWASP recommends against f
 execute it or convert it. `=1+1`, `007` and `mar-1` get one, and `7b` and `./train.sh` do not.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """The text of the daemon's systemd unit."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

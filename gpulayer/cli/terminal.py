@@ -1,7 +1,5 @@
 """Connect this process's terminal and standard streams to a session."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager

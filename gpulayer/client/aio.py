@@ -14,8 +14,6 @@ sync.py is generated from this file: after a change, run `python -m tests.house.
 aio_base.py, whose twin is sync_base.py. They import that code late, so that a command of the CLI starts quickly.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
 from contextlib import aclosing

@@ -4,8 +4,6 @@ Uploads and sessions are written once, as blocking code. This client runs them i
 is cancelled. For example, a cancelled `job.copy_from(...)` interrupts its session, so the thread's next read fails.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import AsyncGenerator, Callable, Mapping
 from types import AsyncGeneratorType

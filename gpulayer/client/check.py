@@ -1,7 +1,5 @@
 """`gl.Check`: a service's health check, as Python programs write it."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Operations on the blocking client that gpulayer's own commands need, and that are not part of the public API."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Mapping

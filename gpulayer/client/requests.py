@@ -3,8 +3,6 @@
 The only I/O is resolving a relative `workdir` or `bundle` against the current directory.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias

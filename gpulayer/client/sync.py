@@ -9,8 +9,6 @@ Results are the API's JSON documents (docs/reference/http-api.md), as dicts with
 raise a subclass of GpulayerError. Methods that send one request are written in cluster_calls.py and job_calls.py.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Generator, Iterable, Sequence

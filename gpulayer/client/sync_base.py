@@ -3,8 +3,6 @@
 Uploads and sessions run in the caller's thread, so Ctrl-C ends them and nothing has to be cancelled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self

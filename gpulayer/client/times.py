@@ -1,7 +1,5 @@
 """Read a time that a user has typed, such as that at which a job begins."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime, time, timedelta
 from zoneinfo import ZoneInfo

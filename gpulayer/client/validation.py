@@ -1,7 +1,5 @@
 """Read the Python arguments of a request, including those that name files on the client's machine."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 from collections.abc import Callable, Iterable, Mapping

@@ -4,8 +4,6 @@
 idle). The same events at the same instants give the same effects. A late or duplicate Tick is harmless.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 

@@ -1,7 +1,5 @@
 """Decide which bundles must be kept, how many nodes must hold each, and which nodes are asked first. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from hashlib import sha256
 

@@ -4,8 +4,6 @@ A caller gets another slot only while it holds less than twice the number that a
 use two thirds of the slots, a second one two thirds of the rest, and so on.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 The checks are those of OpenID Connect Core 1.0, sections 3.1.3.7 and 5.3.2. A claim may hold any JSON value.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import TypeAlias

@@ -8,8 +8,6 @@ has tune, without it. eval is a *follower*, which is expected to use the directo
 has changed during its visit is not copied as a result of train.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Decide what a job may do to other jobs through its socket, and what the jobs that it submits get. Pure."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.model.errors import PermissionDenied

@@ -10,8 +10,6 @@ Invariants:
 The caller provides the functions that encode and decode entries.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Literal, TypeAlias, assert_never

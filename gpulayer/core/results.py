@@ -12,8 +12,6 @@ array counts as a run of the same work if it has the same name, owner and comman
 a later run has fixed (`_runs_of`). A job that is not an array has only one run.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence, Set
 from typing import Literal

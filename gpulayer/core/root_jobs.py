@@ -9,8 +9,6 @@ Such other jobs are those of admins, and old ones. A session with a replica is c
 the replica's account (api/jobs/sessions.py).
 """
 
-from __future__ import annotations
-
 from gpulayer.model.access.standing import may_be_admin
 from gpulayer.model.errors import PermissionDenied
 from gpulayer.model.jobs.job import JobSpec

@@ -3,8 +3,6 @@
 A wrong jump would expire tokens and end waits, which setting the time back does not undo.
 """
 
-from __future__ import annotations
-
 from gpulayer.model.units import NEVER, Instant
 
 JUMP_SECONDS_MIN = 60.0

@@ -4,8 +4,6 @@ Chunks are shared by content. Without this record, a user who learns a digest co
 It is kept in memory: a user whose entries are gone sends those chunks again.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 

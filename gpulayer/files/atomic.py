@@ -1,7 +1,5 @@
 """Replace a file atomically: a reader, or the next start after a crash, sees the old content or the whole new one."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -4,8 +4,6 @@ Errors name the line and the variable, but never a value. A line that cannot be 
 may be a part of a secret. Unlike the library, and like a shell, single quotes prevent expansion.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from io import StringIO

@@ -4,8 +4,6 @@ The daemon writes the record at its start, and removes it when it is stopped del
 therefore means a crash or a reboot. A second file has the daemon's variables, for the start that follows those.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -7,8 +7,6 @@ team's members, which the caller has to look up.
 ui/class_list.js reads a pasted list by the same rules. tests/files/class_lists.py holds both to one table.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Paths expand `~`, sizes are bounded, and errors never quote the content. `what` names the kind of file in errors.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 import os

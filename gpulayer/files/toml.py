@@ -1,7 +1,5 @@
 """Read job and configuration files, and detect keys that were appended below a table by mistake."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Container, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Load a worker's TLS contexts, and load them again when their files change."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Non-blocking sockets for the event loop: connections, with or without TLS, and listeners."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -1,7 +1,5 @@
 """The context that the services of a worker share."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

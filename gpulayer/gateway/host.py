@@ -1,7 +1,5 @@
 """All that a worker needs from its host after its start. On a root daemon, this needs root (gateway/privileges.py)."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """Bind the gateway's TCP ports. The daemon binds a worker's own ports, and the worker those of plain TCP services."""
 
-from __future__ import annotations
-
 import socket
 
 BACKLOG = 4096

@@ -3,8 +3,6 @@
 See docs/contributing/decisions/0035-gateway.md says why.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

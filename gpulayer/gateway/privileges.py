@@ -4,8 +4,6 @@ A root daemon's worker forks a *monitor*, and then takes a user id that owns not
 request, and answers only the four calls of `Host`. It exits with its worker, so both outlive the daemon.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -5,8 +5,6 @@ is deleted or on SIGTERM: it stops listening, finishes its requests and exits. T
 replicas for other gateways, and relays their tunnels and the plain TCP ports.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import resource

@@ -4,8 +4,6 @@ api/http/problems.py renders them as HTTP responses, and cli/errors.py as text a
 as a plan that finds no node, are values and not errors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, ClassVar
 

@@ -8,8 +8,6 @@ level, which only the log raises, so all voters agree. The migrations of core/cl
 Outside `apply`, no code needs these questions: a cluster does no work until its level is `OLDEST_LIVE_LEVEL`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

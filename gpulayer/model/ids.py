@@ -1,7 +1,5 @@
 """Ids and names. The caller supplies the randomness for new ids."""
 
-from __future__ import annotations
-
 import re
 from typing import NewType
 

@@ -1,7 +1,5 @@
 """The paths and ports that both the daemon and its clients need. The caller supplies the environment and user id."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 LOCAL_RESULTS_NAME = "local-results"

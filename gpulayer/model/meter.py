@@ -1,7 +1,5 @@
 """Count the bytes of a transfer, and describe its progress in the same words everywhere."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 

@@ -1,7 +1,5 @@
 """Sets of task indices, stored as their sorted boundaries: (0, 5, 7, 8) is 0-4 and 7. Pure."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import chain

@@ -1,7 +1,5 @@
 """A base class for structs whose secret fields must not reach logs."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from msgspec import Struct

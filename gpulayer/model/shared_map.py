@@ -4,8 +4,6 @@ A version is a large shared dict and a small one with the latest changes. The tw
 Keys keep their insertion order. Values are never None.
 """
 
-from __future__ import annotations
-
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from itertools import chain, compress, repeat
 from operator import is_not

@@ -1,7 +1,5 @@
 """Reduce a line of a program's output to the text that a terminal would show, such as a progress bar's last state."""
 
-from __future__ import annotations
-
 import re
 
 # A control sequence, an operating system command such as a title or a link, or one of the other cursor movements.

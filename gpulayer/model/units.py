@@ -3,8 +3,6 @@
 Every parser raises an InvalidRequest that names the value and gives a valid example.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from datetime import UTC, datetime, timedelta

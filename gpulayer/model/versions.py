@@ -3,8 +3,6 @@
 Only the components that a bound states are compared: `<=12` accepts 12.8, and `==12.4` accepts 12.4.1.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 

@@ -8,8 +8,6 @@ A wire name defaults to the Python name. To rename a class or a field without ch
         models: tuple[str, ...] = msgspec.field(default=(), name="gpu_models")
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Annotated, get_origin
 

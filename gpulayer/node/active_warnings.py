@@ -1,7 +1,5 @@
 """Hold a node's active warnings. A warning expires unless its source repeats it."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 # Gossip and links repeat a warning every 300 s.

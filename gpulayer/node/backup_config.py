@@ -1,7 +1,5 @@
 """The `[backup]` table of the daemon's configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

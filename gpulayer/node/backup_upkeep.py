@@ -3,8 +3,6 @@
 The files' names are the only record, so leaders that share a directory also share its schedule.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

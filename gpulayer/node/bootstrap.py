@@ -1,7 +1,5 @@
 """Bootstrap the cluster on its sole voter. Each step is skipped if an earlier start has committed it."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Awaitable, Callable
 from pathlib import Path

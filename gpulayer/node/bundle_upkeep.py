@@ -1,7 +1,5 @@
 """On the leader, restore the second copy of bundles after a node is lost."""
 
-from __future__ import annotations
-
 import structlog
 import trio
 

@@ -3,8 +3,6 @@
 core/replica/checkpoint_fate.py decides, from the leader's description of each replica.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import assert_never
 

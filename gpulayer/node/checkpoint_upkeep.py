@@ -3,8 +3,6 @@
 A running attempt is copied at its job's interval, and once more after it has ended if the leader asks for that.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress

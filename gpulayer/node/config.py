@@ -1,7 +1,5 @@
 """The configuration of a node, and the flags of `gpulayer up`. config_loader.py builds and validates it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, ClassVar, Literal

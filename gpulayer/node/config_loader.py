@@ -1,7 +1,5 @@
 """Validate the settings that config_sources.py collects, and build a node's configuration from them."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

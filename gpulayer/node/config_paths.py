@@ -3,8 +3,6 @@
 A path that is in use as written keeps its meaning.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

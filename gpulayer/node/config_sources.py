@@ -3,8 +3,6 @@
 An unknown key is an error that suggests the nearest known key.
 """
 
-from __future__ import annotations
-
 import difflib
 import os
 import re

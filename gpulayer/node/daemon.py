@@ -11,8 +11,6 @@ share, the *host* runs this node's replicas, and the *mesh* is its links and gos
 of one `submit --target local`, and ends with that command (private.py). It has no mesh.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

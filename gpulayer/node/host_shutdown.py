@@ -12,8 +12,6 @@ daemon.py also calls `hand_over_vote` alone when a drained node's daemon stops, 
 host's address has changed.
 """
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import AsyncIterator, Callable, Iterable

@@ -1,7 +1,5 @@
 """Select the daemon's variables that `supervision.inherit_env` passes on to every replica."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 

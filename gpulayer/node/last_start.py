@@ -1,7 +1,5 @@
 """Record whether a daemon was started with options. It remembers none, so `gpulayer run` must not restart it."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 daemon.py fills the context during start-up. Until then it behaves like an isolated node without any state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from ssl import SSLContext
 

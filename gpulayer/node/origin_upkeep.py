@@ -1,7 +1,5 @@
 """Delete the stored variables of the jobs from `gpulayer run` that have ended. Only the leader's answer decides."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

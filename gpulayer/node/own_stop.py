@@ -1,7 +1,5 @@
 """Tell a deliberate stop of the user's own daemon from a shutdown or a logout, which send the same signal."""
 
-from __future__ import annotations
-
 import subprocess
 from contextlib import suppress
 from pathlib import Path

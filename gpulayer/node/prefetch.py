@@ -3,8 +3,6 @@
 core/leader/jobs/prefetch.py chooses the nodes.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 

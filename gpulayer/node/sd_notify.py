@@ -1,7 +1,5 @@
 """Report the daemon's state to systemd (sd_notify(3)): READY, STATUS, WATCHDOG and STOPPING."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Mapping

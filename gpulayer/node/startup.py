@@ -10,8 +10,6 @@ without peers. In a `Membership`, `is_voter` means that the Raft log is stored h
 that have it.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import resource

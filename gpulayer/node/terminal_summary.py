@@ -1,7 +1,5 @@
 """What `gpulayer up` shows on a terminal in place of the log's records of the level info."""
 
-from __future__ import annotations
-
 import os
 import shlex
 

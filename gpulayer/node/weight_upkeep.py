@@ -1,7 +1,5 @@
 """On the leader, keep sending each node its orders to fetch weights. core/weights has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import trio

@@ -1,7 +1,5 @@
 """The times of cron expressions, as Debian's cron reads them, including its rules for daylight saving."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime
 from zoneinfo import ZoneInfo

@@ -3,8 +3,6 @@
 The loop uses trio's clock, so tests can autojump it. It wakes only for an event or a deadline.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

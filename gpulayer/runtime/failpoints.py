@@ -10,8 +10,6 @@
 Failpoints are present in production, so that tests run the shipped code. An unarmed one costs a single check.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

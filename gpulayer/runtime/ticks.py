@@ -3,8 +3,6 @@
 A daemon has about thirty periodic tasks, and waking up costs more than most of their work.
 """
 
-from __future__ import annotations
-
 import math
 
 import trio

@@ -10,8 +10,6 @@ after all voters restart takes one to two election timeouts.
 The switch is an environment variable because tests also start older releases, which reject unknown configuration keys.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 Intermediate values can be missed; use an Inbox for events that must all be delivered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

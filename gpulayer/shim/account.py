@@ -11,8 +11,6 @@ directories there (decision 0044):
 No path that is used here with root's rights has a component that a job can replace.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import stat

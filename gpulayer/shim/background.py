@@ -10,8 +10,6 @@ For example, `(prepare && train) &` is awake nearly all of the time, and keeps t
 The shim measures their CPU time. Only the daemon can ask a GPU's driver, so they are never stopped without a daemon.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections import deque

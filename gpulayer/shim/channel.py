@@ -3,8 +3,6 @@
 Nothing here blocks on a client. A client that stops reading or sends invalid data is disconnected.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

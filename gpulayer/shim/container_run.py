@@ -4,8 +4,6 @@ The run counts as started once that command has been executed. Signals go to the
 exit code is the container's.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

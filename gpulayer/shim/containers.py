@@ -5,8 +5,6 @@ gets an empty mount at /.gpulayer/SHIM_PID/NAME, which its processes can neither
 environment. A container has its own pid namespace, so the end of its first process is the end of all of them.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -4,8 +4,6 @@ The file has a directory of its own, which the job cannot write to if it has an 
 directory through a mount, so the file can be replaced atomically.
 """
 
-from __future__ import annotations
-
 import os
 import time
 

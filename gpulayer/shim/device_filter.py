@@ -4,8 +4,6 @@ Opening or creating a denied device fails with EPERM, by whatever path. The prog
 attaching another one replaces it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

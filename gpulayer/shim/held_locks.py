@@ -1,7 +1,5 @@
 """Hold the descriptors of an attempt's device locks, so that its GPUs stay locked while no daemon runs."""
 
-from __future__ import annotations
-
 import os
 
 

@@ -5,8 +5,6 @@ and gets one back: the exit code, or why the command could not be executed. When
 the socket, also by dying, the keeper ends all of its descendants, and what the command started in a container.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

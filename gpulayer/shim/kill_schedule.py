@@ -6,8 +6,6 @@ In *grace*, the processes have had their stop signal, and get SIGKILL at `kill_a
 SIGKILL to all of them. Sweeps are repeated at growing intervals, and processes that outlast them are reported.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Literal
 

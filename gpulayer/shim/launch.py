@@ -5,8 +5,6 @@ stdin, no descriptors above 2, oom_score_adj 0, nice 0, umask 022, and the daemo
 from `gpulayer run` has its shell's stdin, umask and limit. The child reports failures through a close-on-exec pipe.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

@@ -4,8 +4,6 @@ The daemon decides what to write where (runtime/process/limit_groups.py). The gr
 command, because a shim recreates them between runs.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterable, Sequence

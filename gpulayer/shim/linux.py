@@ -4,8 +4,6 @@ conda-forge builds Python against old kernel headers, so these names are missing
 the running kernel has them. The numbers are the same on all architectures that GPUs are used with.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import os

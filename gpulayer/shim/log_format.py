@@ -11,8 +11,6 @@ covers the first 20 bytes of the record. It detects torn writes and zeroed block
 A CONDENSED record has the offset up to which the records before it stand for the log (log_head.py).
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from binascii import crc32

@@ -3,8 +3,6 @@
 A segment that rotation removes is added to the head, without the redraws of progress bars, until the head is full.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ A record is written completely or not at all. Output that cannot be written is c
 precedes the next successful write. Disk errors are never raised, so they do not affect the replica.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

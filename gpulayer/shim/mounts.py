@@ -1,7 +1,5 @@
 """Change the mounts of the calling thread. Every function raises OSError."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 

@@ -7,8 +7,6 @@ A marker with no exit note and no live process means that the shim or the host d
 marker belongs to a run that was never executed, usually the next one, prepared in advance.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -16,8 +16,6 @@ A response has `ok`, and else an `error` with a code. A shim outlives upgrades, 
 too: operations, keys and codes may be added, but never changed. requests.py validates the fields.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

@@ -10,8 +10,6 @@ With the stop target `top`, the first step signals the job's programs, which are
 The shim kills whatever is left at the end of the grace period.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterable

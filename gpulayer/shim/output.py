@@ -1,7 +1,5 @@
 """Fork a run's commands with pipes or a terminal for their output, and copy that output to the log."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

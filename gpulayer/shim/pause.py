@@ -5,8 +5,6 @@ at its bound, when the daemon disconnects, and before it starts or stops a run. 
 was cut short, so that the daemon discards its copy.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 The command is a child of the shim and part of the run's process tree, so it needs no daemon and cannot outlive the run.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from typing import NamedTuple

@@ -8,8 +8,6 @@ Only its cgroup, its output and LATE_VARIABLES change when it becomes the run.
 The process is the job's own, so its messages are not trusted, and no wait for it is unbounded.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -3,8 +3,6 @@
 Unknown keys come from a newer daemon, and are ignored.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

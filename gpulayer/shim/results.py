@@ -1,7 +1,5 @@
 """Write the files of a run to disk. The shim records a success only afterwards, so a power cut cannot empty them."""
 
-from __future__ import annotations
-
 import _thread
 import ctypes
 import errno

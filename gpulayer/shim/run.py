@@ -1,7 +1,5 @@
 """Track one run: its main process, its marker and its exit note. container_run.py has the variant for containers."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -4,8 +4,6 @@ A run's file has its *marker*, which is on disk before the command is executed, 
 without a note thus tells a later daemon that the command may have run.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any, TypeAlias
 

@@ -8,8 +8,6 @@
 A job or a user may delete any of these while the shim runs, so each except the lock can be created again.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

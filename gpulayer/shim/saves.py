@@ -8,8 +8,6 @@ Each of these is a sign of a save. Logs never count.
 - An open temporary file grows fast. Lightning writes its save there, and moves it afterwards.
 """
 
-from __future__ import annotations
-
 import _thread
 import math
 import os

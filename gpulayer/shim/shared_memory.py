@@ -4,8 +4,6 @@ logind's RemoveIPC deletes a user's files in the host's /dev/shm at logout, whic
 server leaves gigabytes there. The mount is in a mount namespace of the shim, which the run inherits and sessions enter.
 """
 
-from __future__ import annotations
-
 import errno
 import functools
 import os

@@ -18,8 +18,6 @@ pipe from the daemon, and takes its closing as such a signal. `submit --target l
 return.
 """
 
-from __future__ import annotations
-
 import json
 import mmap
 import os

@@ -17,8 +17,6 @@ shim itself, which halves the cost of a short task. It exits when the daemon clo
 The parent of a prepared process (prepared.py) is such a spare too, but the daemon starts it as a program of its own.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import json

@@ -3,8 +3,6 @@
 Line editors echo in their own ways, so this goes by time: the echo is what follows a key, up to the end of its line.
 """
 
-from __future__ import annotations
-
 ECHO_SECONDS_MAX = 0.5
 
 

@@ -4,8 +4,6 @@ In `while read x; do gpulayer run …; done < list`, input that the command leav
 begins with room for one page: it is writable again only when the command has read all of the first piece.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sys

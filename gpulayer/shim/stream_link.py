@@ -9,8 +9,6 @@ A connection also ends with any daemon on its path, while the client keeps waiti
 every byte, is awaited for as long as its client would wait, unless a daemon has seen that client leave.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

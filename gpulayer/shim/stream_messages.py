@@ -6,8 +6,6 @@ The daemons only carry them, each as one DATA frame of a session. Both ends keep
 send it again on the next connection, so a restart of a daemon loses nothing. Unknown kinds are ignored.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The shim owns them, so they outlive the client and the daemon. All output is logged, and stream_link.py delivers it.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

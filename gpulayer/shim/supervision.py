@@ -25,8 +25,6 @@ Two things postpone the event `exited`:
 shim.py calls `handle`, `handle_children` and `poll`. operations.py passes on the daemon's requests.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

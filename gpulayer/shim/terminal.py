@@ -6,8 +6,6 @@ whose connection may be dead without anyone knowing yet.
 Output is logged only until the first input. A terminal echoes, so any later output may contain a typed secret.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

@@ -7,8 +7,6 @@
 All times are of CLOCK_BOOTTIME, so the time during which a host is suspended counts.
 """
 
-from __future__ import annotations
-
 import ctypes
 import math
 import os

@@ -5,8 +5,6 @@ parent are verified before it is signalled. The caller's own unreaped children a
 cannot be reused. Only `kill_all` waits.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -3,8 +3,6 @@
 The run's exit status cannot tell: it is that of a shell or a launcher, which may die although its program has saved.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gpulayer.shim import ordered_stop, tree

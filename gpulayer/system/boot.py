@@ -1,7 +1,5 @@
 """Tell one boot of this host from another."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 

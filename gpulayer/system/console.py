@@ -1,7 +1,5 @@
 """The terminal, the standard streams and the signals of a command. windows_console.py has Windows' side."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """Open, lock and name files in the same way on every system."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

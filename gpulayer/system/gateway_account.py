@@ -1,7 +1,5 @@
 """The user id of a root daemon's gateway workers."""
 
-from __future__ import annotations
-
 import pwd
 import sys
 

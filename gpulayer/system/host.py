@@ -1,7 +1,5 @@
 """Name this system, and refuse what needs Linux. Every command imports this module, so keep it light."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -4,8 +4,6 @@
 hold a password, so no error quotes it. Most functions here block, on files or on a name lookup.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -4,8 +4,6 @@ On Windows, no signal interrupts a system call, and Python handles Ctrl-C only a
 wait there is therefore a series of short ones.
 """
 
-from __future__ import annotations
-
 import math
 import select
 import socket

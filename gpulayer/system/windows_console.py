@@ -3,8 +3,6 @@
 Windows can wait for a socket only together with other sockets, so a thread copies standard input into one.
 """
 
-from __future__ import annotations
-
 import codecs
 import ctypes
 import io

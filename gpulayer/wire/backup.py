@@ -3,8 +3,6 @@
 The state is encoded as in a Raft snapshot, and wrapped in JSON with a readable summary and a checksum.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

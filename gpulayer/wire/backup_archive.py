@@ -6,8 +6,6 @@ chunks/DIGEST   the chunks of bundles
 end.json        a summary, with the SHA-256 of the names and contents of all the members before it
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import tarfile

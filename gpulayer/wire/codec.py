@@ -13,8 +13,6 @@ Class and field names are wire names (model/wire_names.py), which default to the
 bytes, regardless of insertion order and hash seed. CBOR tags and indefinite lengths are not allowed.
 """
 
-from __future__ import annotations
-
 import math
 import types
 import typing

@@ -5,8 +5,6 @@ Each frame is a 4-byte length and MessagePack, which is cheap enough for a messa
 defaults. A gateway that cannot decode a peer's message closes the link and chooses by itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, ClassVar, TypeAlias
 

@@ -1,7 +1,5 @@
 """The requests that deliver an outbox: JSON that is signed as Standard Webhooks specifies, or a message for Slack."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

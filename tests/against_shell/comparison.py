@@ -1,7 +1,5 @@
 """Run a case in the shell and then under `gpulayer run`, in the same directory, and describe what differs."""
 
-from __future__ import annotations
-
 import difflib
 import os
 import shlex

@@ -3,8 +3,6 @@
 Each entry removes from an outcome what may differ, or adjusts the shell's command. Everything else must be equal.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ A script's result must not depend on timing. Background processes therefore keep
 ends writes to `runs/`, and a helper that never ends writes to `synced/`.
 """
 
-from __future__ import annotations
-
 import random
 import shlex
 from dataclasses import dataclass, field

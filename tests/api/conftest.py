@@ -1,7 +1,5 @@
 """A real daemon per module, and requests to it as bytes on a socket or through http.client: no client code of ours."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import signal

@@ -13,8 +13,6 @@ except for null values. Job ids appear as `j-NAME`. After a change, run pytest w
 difference as a user would.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The nodes of lab.py: the interfaces of api/components without a daemon. Tests set their attributes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from contextlib import asynccontextmanager

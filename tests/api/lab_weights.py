@@ -1,7 +1,5 @@
 """A model hub and the nodes' stores of weights, for lab.py."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any

@@ -4,8 +4,6 @@ Loaded by the schemathesis command, not by pytest; tests/api/http/test_openapi.p
 which jobs and tokens are there.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

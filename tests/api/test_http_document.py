@@ -1,7 +1,5 @@
 """Run the examples of docs/reference/http-api.md as one shell session, and compare the responses with the page."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

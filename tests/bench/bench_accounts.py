@@ -3,8 +3,6 @@
 python -m tests.bench.bench_accounts [--tasks 300] [--rounds 3]
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections import defaultdict

@@ -7,8 +7,6 @@ each of them. The series are the worst case: ten pages show ten different servic
 requests on every node for an hour.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

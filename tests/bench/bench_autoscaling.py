@@ -11,8 +11,6 @@ the model and the policies. The constants were chosen on Azure's trace and the g
 independent. gpulayer loses most at waits below the start time, which need replicas that run before the load rises.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import itertools

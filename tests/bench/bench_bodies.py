@@ -4,8 +4,6 @@ Each shape gets a new worker. A line has the response's status, the worker's CPU
 longest delay of any stream's event, and the worker's growth in memory as a multiple of the bytes that were in flight.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

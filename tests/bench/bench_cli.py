@@ -7,8 +7,6 @@ times `python -c pass` until its command starts; `run true` at most 1.1 times `s
 The baseline is interleaved with the other measurements, because load on the machine affects all of them.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

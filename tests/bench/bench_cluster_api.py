@@ -9,8 +9,6 @@ installed, latency and idle also measure it on the same hosts. `submits --releas
 and the release in tests/compat, with a new cluster for each turn.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -3,8 +3,6 @@
 The product's NVML code reads the fake driver of tests/fakes/nvml.py, so the latency of NVIDIA's driver is not included.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

@@ -4,8 +4,6 @@ Targets: a size of at most 60 MB; `gpulayer status` in at most 1.3 times the env
 shim. The two programs take turns, because load on the machine affects both.
 """
 
-from __future__ import annotations
-
 import re
 import statistics
 import sys

@@ -11,8 +11,6 @@ the median and the range of the rounds. A starved proxy merges events and so loo
 events are not counted. This needs wrk and nginx.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -17,8 +17,6 @@ Scenarios (default: all):
 Needs root, iproute2 and nftables. The comparisons need `serf` (Debian's package) and a Python with kinship.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -16,8 +16,6 @@ latency, and 1 % loss unless a row states otherwise. Except in `join`, clusters 
 membership, because simulating their discovery costs more than everything else.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import time

@@ -5,8 +5,6 @@
 Both ends run in this process, so a daemon pays half of the reported CPU time.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import time

@@ -5,8 +5,6 @@ baselines are interleaved with the measurements in the same directory, because d
 within a minute.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

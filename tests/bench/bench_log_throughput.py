@@ -6,8 +6,6 @@ The run is `head -c N /dev/zero`, and the baseline is `head -c N /dev/zero | cat
 into the page cache. The benchmark also times spawning a shim and starting a run, from request to response.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -15,8 +15,6 @@ In killed, paused and leader, no replica may move and no endpoint may disappear 
 share one clock, so process start times compare directly with the time of the fault. The last line of output is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

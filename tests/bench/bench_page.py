@@ -11,8 +11,6 @@ opened through `gpulayer ui`, on the three nodes at a follower.
 The last line of output is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -14,8 +14,6 @@ have the most frequent requests of a production cluster. Times are CPU times, so
 planner is that of a daemon that has just started and has not indexed the state yet.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import statistics

@@ -7,8 +7,6 @@ One client starts such a task every 0.2 s, four send small POSTs without a pause
 A POST that runs twice is counted too. This needs FastAPI and uvicorn: `pip install '.[dev-servers]'`.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import json

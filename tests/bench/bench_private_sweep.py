@@ -3,8 +3,6 @@
 python -m tests.bench.bench_private_sweep [--tasks 20] [--rounds 5]
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

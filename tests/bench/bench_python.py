@@ -4,8 +4,6 @@ Limit: import and connect take at most 250 ms in total. The baseline, `python -c
 measurements, because load on the machine affects all of them.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import sys

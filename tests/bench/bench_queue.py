@@ -14,8 +14,6 @@ operation, averaged over all turns so that snapshots and garbage collections cou
 `--release` adds a daemon of the latest release for each queue length. The last line of output is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -5,8 +5,6 @@
 Like a daemon, each process has its own log on disk and TLS links to the others. The last line of output is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

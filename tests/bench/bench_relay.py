@@ -11,8 +11,6 @@ Both nodes are real daemons on loopback. The paths take turns in a shuffled orde
 range of the rounds. This needs redis-server, redis-benchmark and haproxy.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import os

@@ -5,8 +5,6 @@ measurements, because load on the machine affects all of them. The hanging drive
 takes seconds.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

@@ -11,8 +11,6 @@ inference_model.py. The balancer is not told the size of their caches. Requests 
 gateway 0: the others wait a round trip for its choice, and it learns of their first tokens and ends half a trip late.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

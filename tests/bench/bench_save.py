@@ -4,8 +4,6 @@ Limit: the pause takes at most 1.3 times as long as `cp` of that file on the sam
 each begins with a synced disk. It needs cgroups, and 3 GB of disk space.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import subprocess

@@ -4,8 +4,6 @@ Each replica is a shell that first records its start time with `date +%s%N`. Tha
 is not subtracted. Each row shows the number of measurements and their spread.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

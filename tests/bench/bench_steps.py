@@ -5,8 +5,6 @@
 Each node is a network namespace, so it needs root, and Debian's slurm-wlm for the comparison.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

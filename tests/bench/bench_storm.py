@@ -5,8 +5,6 @@ connections, to a node that does not hold the log. The output has the response r
 lag over the last minute from its /metrics, preceded by the idle lag.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import json

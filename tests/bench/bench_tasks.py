@@ -9,8 +9,6 @@
   sandboxes on disk. Each version first runs those jobs itself, which takes minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -6,8 +6,6 @@ The target is twice Slurm's time plus Python's start. Slurm needs root and Debia
 a shell that is already in a terminal, so that entering Slurm's namespaces is not counted.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

@@ -4,8 +4,6 @@ Three daemons run on this host, and the request enters at a follower. The baseli
 executing the same server until it has answered.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

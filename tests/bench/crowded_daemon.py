@@ -5,8 +5,6 @@ figures, so Raft, gossip and requests to those nodes cost nothing. Each second, 
 start and arrive; every node reports new GPU figures every 5 s, and a new load every 10 s.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import time

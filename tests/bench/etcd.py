@@ -3,8 +3,6 @@
 The ratio to etcd's times carries over to other machines better than absolute times do.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import shutil

@@ -4,8 +4,6 @@ Each system prints its view of the other nodes. One reader timestamps every line
 the same way.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -6,8 +6,6 @@ each decoding request one token; it lasts 10 ms + 0.2 ms per decoding request + 
 looked up when it is first taken from, and is cached when it is complete, which also yields the first token.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections import OrderedDict, defaultdict, deque

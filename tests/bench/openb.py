@@ -13,8 +13,6 @@ The files (openb_*.csv, published.json) are read from $GPULAYER_OPENB, or from s
 repository.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import json

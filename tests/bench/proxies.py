@@ -1,7 +1,5 @@
 """Start the replicas and the other proxies for bench_gateway. Everything listens on 127.0.0.1 only."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

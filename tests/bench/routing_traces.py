@@ -4,8 +4,6 @@ Choose the balancer's rule and constants on TRAINING only. A change prompted by 
 $GPULAYER_MOONCAKE and $GPULAYER_AZURE_LLM override the paths of the two recorded traces.
 """
 
-from __future__ import annotations
-
 import csv
 import itertools
 import json

@@ -8,8 +8,6 @@
 - The service has one ready replica when the first request arrives. The policy gets one report per second.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

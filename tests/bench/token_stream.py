@@ -7,8 +7,6 @@ SIGINT ends the reading early. The server's streams are dealt into 10 batches th
 emit a token for a whole batch.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

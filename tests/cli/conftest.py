@@ -1,7 +1,5 @@
 """Provide a daemon for CLI tests. Afterwards, `leave --stop-all` must succeed on it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test the command line without a daemon: options, commands, job files, help and exit codes."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

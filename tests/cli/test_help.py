@@ -1,7 +1,5 @@
 """The help pages: their size, and that they agree with the parser."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from functools import cache

@@ -1,7 +1,5 @@
 """A job's output reaches the user byte for byte, and without waiting for a newline."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

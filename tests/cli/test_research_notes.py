@@ -1,7 +1,5 @@
 """Test the notes on Slurm scripts and DeepSpeed, and submitting from inside a job."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from pathlib import Path

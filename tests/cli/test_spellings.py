@@ -1,7 +1,5 @@
 """Values as people spell them for other tools, and options in every combination."""
 
-from __future__ import annotations
-
 import functools
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Render job, node and dry-run tables from documents, on terminals of several widths and in a pipe."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

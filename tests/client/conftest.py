@@ -1,7 +1,5 @@
 """A daemon of the test's own, left clean afterwards."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

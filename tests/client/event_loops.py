@@ -1,7 +1,5 @@
 """Run the async client under each event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import anyio

@@ -1,7 +1,5 @@
 """Run commands with a home directory of their own."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

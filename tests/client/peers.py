@@ -1,7 +1,5 @@
 """What a client may meet in place of a daemon: one whose answers break off, and a line that loses them."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """The bytes of a node's responses."""
 
-from __future__ import annotations
-
 import json
 
 ACCEPTED = json.dumps({"id": "j-abcdefghij", "name": "once", "revision": 1, "replayed": False}).encode()

@@ -1,7 +1,5 @@
 """The async client against a real daemon, on trio and on asyncio."""
 
-from __future__ import annotations
-
 import inspect
 import random
 import uuid

@@ -1,7 +1,5 @@
 """The client-side balancers, blocking and async."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import urllib.request

@@ -1,7 +1,5 @@
 """What the client makes of an answer that breaks off: a daemon may be killed at any byte of it."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run the examples of docs/guides/python.md as one program, which must leave no job behind."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

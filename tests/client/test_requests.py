@@ -1,7 +1,5 @@
 """What `gl.service(…)` and `gl.batch(…)` accept, and where `gl.connect(…)` goes; no daemon is asked."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import re

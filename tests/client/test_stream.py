@@ -1,7 +1,5 @@
 """How a stream is waited for and taken up again; no daemon, no clock."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

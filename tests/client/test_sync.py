@@ -1,7 +1,5 @@
 """The Python client against a real daemon."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

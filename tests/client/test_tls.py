@@ -1,7 +1,5 @@
 """Clients over TLS: whom they believe, with which token, and what `gpulayer login` keeps for that."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

@@ -1,7 +1,5 @@
 """The clients' results have the daemon's response types, so that a type checker finds a wrong key."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Fill an earlier release's daemon with jobs, and compare its documents."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.integration.daemon import Daemon, wait_for

@@ -1,7 +1,5 @@
 """Run a release from git history, next to the current code."""
 
-from __future__ import annotations
-
 import compileall
 import fcntl
 import shutil

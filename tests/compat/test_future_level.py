@@ -1,7 +1,5 @@
 """This version refuses the data of a cluster at a higher feature level, and leaves it unchanged."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Each release's data directory, backup and shims work with the current code, and so do the last one's clients."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Observe the versions and feature levels of a mixed cluster."""
 
-from __future__ import annotations
-
 from tests.integration.daemon import Daemon, wait_for
 from tests.integration.local_cluster import Hosts
 

@@ -1,7 +1,5 @@
 """The replicated state of a cluster with one voter."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """Test that the replicated state machine returns no result before the entries that it depends on are committed."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 

@@ -5,8 +5,6 @@ gpu = kfd.add()                       # an Instinct MI210
 daemon = Daemon(home, env=kfd.env())  # processes with this environment see it
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import secrets

@@ -11,8 +11,6 @@ Every mutating method rewrites the state file atomically; after changing `gpus` 
 UUIDs are random, so concurrent tests never lock the same device.
 """
 
-from __future__ import annotations
-
 import atexit
 import functools
 import os

@@ -1,7 +1,5 @@
 """Job files and env files as people write and save them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

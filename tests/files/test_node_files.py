@@ -1,7 +1,5 @@
 """Configuration, token, CA and backup files as people write and save them."""
 
-from __future__ import annotations
-
 import json
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The executables of the last release and of this tree."""
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 from pathlib import Path

@@ -3,8 +3,6 @@
 The hosts boot from overlays of one cached debootstrap tree. Needs root; a missing program skips the test.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -3,8 +3,6 @@
 The tests are the steps of one cluster's life, and run in this order.
 """
 
-from __future__ import annotations
-
 import hashlib
 import http.client
 import re

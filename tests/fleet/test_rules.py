@@ -1,7 +1,5 @@
 """The playbook's rules and its survey of a host, without Ansible."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import runpy

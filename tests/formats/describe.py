@@ -1,7 +1,5 @@
 """Describe every format of the current code as a flat set of entries. No entry contains prose."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import json

@@ -1,7 +1,5 @@
 """Describe the command line, the Python API and its result types as entries of the format lock."""
 
-from __future__ import annotations
-
 import inspect
 import typing
 from collections.abc import Iterator

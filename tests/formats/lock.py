@@ -3,8 +3,6 @@
 Usage: python -m tests.formats.lock [DIRECTORY]. See docs/contributing/formats.md.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from collections import Counter

@@ -5,8 +5,6 @@ worker afterwards runs the new `python -m gpulayer.gateway`. A path that has mov
 entry here, so the lock reports it as removed.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import pkgutil

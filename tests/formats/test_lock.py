@@ -1,7 +1,5 @@
 """The formats match the lock, and the lock catches the changes that it exists for."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Capture a host's network traffic with tcpdump."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import struct

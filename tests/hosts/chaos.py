@@ -8,8 +8,6 @@ exist at the end, no batch job may run twice, and the hosts must have no stray p
 order of faults, but not the history.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import json

@@ -1,7 +1,5 @@
 """Fixtures for clusters in network namespaces. Tests are skipped if namespaces cannot be created."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Read the hosts' gossip keys, and replay their packets."""
 
-from __future__ import annotations
-
 from gpulayer.model.ids import NodeId
 from gpulayer.runtime.pki.keystore import TrustFiles
 from tests.hosts.hosts import PEER_PORT, Node

@@ -4,8 +4,6 @@ Hosts have separate networks but share the file system, so a test can reach ever
 fault.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

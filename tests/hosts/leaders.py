@@ -1,7 +1,5 @@
 """Find the leader among real hosts."""
 
-from __future__ import annotations
-
 from tests.hosts.hosts import Cluster, Node
 
 

@@ -3,8 +3,6 @@
 Needs root, iproute2 and nftables; `missing()` reports what is absent. `close()` removes everything that was created.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import shlex

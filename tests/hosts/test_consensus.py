@@ -1,7 +1,5 @@
 """Raft under power loss and partitions: the cluster has one leader, and committed changes survive."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

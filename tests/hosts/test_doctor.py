@@ -1,7 +1,5 @@
 """`gpulayer doctor` names the firewall rule that a host is missing."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

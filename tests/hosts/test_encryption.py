@@ -1,7 +1,5 @@
 """Peer traffic cannot be read or replayed, and gossip keys reach all members."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Failure detection and its effect on replicas: killed and paused daemons, power loss, packet loss and partitions."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

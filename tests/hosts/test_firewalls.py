@@ -1,7 +1,5 @@
 """Failover when a firewall blocks only one direction or one protocol. tests/sim/test_firewalls.py has every case."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Any node serves the whole cluster: request forwarding, and the CLI on a host that is not a member."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

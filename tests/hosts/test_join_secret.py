@@ -1,7 +1,5 @@
 """Forming a cluster from a shared secret and host names, and finding it again after every address has changed."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

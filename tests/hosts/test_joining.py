@@ -1,7 +1,5 @@
 """Joining and leaving a cluster: advertised addresses, tokens, clones and rejections."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Failover: replicas move when their host is unreachable and stay when it responds, and lost hosts can return."""
 
-from __future__ import annotations
-
 import re
 import threading
 import time

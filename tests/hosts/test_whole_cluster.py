@@ -1,7 +1,5 @@
 """Outages of the whole cluster or of its only voter: services continue, new work waits, and nothing runs twice."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

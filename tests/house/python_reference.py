@@ -1,7 +1,5 @@
 """Generate the sections of the Python reference from the public signatures and docstrings."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

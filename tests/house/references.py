@@ -3,8 +3,6 @@
 Run `python -m tests.house.regenerate` after changing a command, an option, an operation or a client method.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import textwrap

@@ -1,7 +1,5 @@
 """The repository's Python files, each parsed once for all the rules."""
 
-from __future__ import annotations
-
 import ast
 import gc
 from functools import cache

@@ -1,7 +1,5 @@
 """Check the documentation: links, commands, code tables and line lengths, and that nothing local is committed."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

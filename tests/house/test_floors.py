@@ -1,7 +1,5 @@
 """A module imports only from the floors below its own, and the cores stay pure (docs/contributing/architecture.md)."""
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

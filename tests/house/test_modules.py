@@ -1,7 +1,5 @@
 """What every module owes its reader."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import re

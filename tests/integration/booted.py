@@ -4,8 +4,6 @@ systemd-nspawn boots this host's root file system with a private network and an 
 units that the script needs. Needs root and systemd-nspawn.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

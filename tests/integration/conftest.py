@@ -1,7 +1,5 @@
 """Fixtures: a running daemon with two declared GPUs, and factories for other daemons and clusters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

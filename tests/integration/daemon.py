@@ -3,8 +3,6 @@
 `end()` removes all of its processes from the host, and fails if the daemon did not stop them itself.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """A small file system that can be filled."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Helpers that query a daemon and its host about GPUs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.integration.daemon import Daemon, environment, wait_for

@@ -1,7 +1,5 @@
 """Run a cluster of several daemons on one host, and query it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import ExitStack, closing

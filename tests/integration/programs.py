@@ -1,7 +1,5 @@
 """Small programs for tests to submit. Each uses only the standard library and starts in tens of milliseconds."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Provide the libraries and the model for the guide to your own service."""
 
-from __future__ import annotations
-
 import importlib.util
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test examples/embeddings: serve.py's validation and shutdown, and ask.py's count of lost requests."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -3,8 +3,6 @@
 Every process ends with the namespaces' first process. Only the cgroups are shared with the host; close() removes them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

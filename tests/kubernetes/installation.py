@@ -1,7 +1,5 @@
 """Install gpulayer on a real Kubernetes, from its image and its manifests."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -1,7 +1,5 @@
 """The image and the manifests on a real Kubernetes. The tests share one installation, and each leaves it healthy."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

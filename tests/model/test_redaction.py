@@ -1,7 +1,5 @@
 """No log shows what a record names as its secrets."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import ClassVar

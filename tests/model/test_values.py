@@ -1,7 +1,5 @@
 """The vocabulary refuses nonsense, with the value and what to do."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

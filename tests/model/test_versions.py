@@ -1,7 +1,5 @@
 """Which versions a range takes, and what people type for one."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Plant a one-line bug in a copy of the repository, and run the gate's test that must catch it there."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

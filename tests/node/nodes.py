@@ -1,7 +1,5 @@
 """Run two or three API nodes in one trio run, with real logs, links, certificates and HTTP servers but no daemon."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

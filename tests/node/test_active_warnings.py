@@ -1,7 +1,5 @@
 """Expiry and replacement of a node's warnings."""
 
-from __future__ import annotations
-
 import math
 
 from gpulayer.node.active_warnings import LASTS_SECONDS, WARNINGS_MAX, ActiveWarnings

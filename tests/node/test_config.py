@@ -1,7 +1,5 @@
 """The configuration of `gpulayer up`: file, environment, flags, and their errors."""
 
-from __future__ import annotations
-
 import pwd
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Run Raft servers on real disks, without a daemon."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

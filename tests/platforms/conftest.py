@@ -1,7 +1,5 @@
 """Fixtures for running gpulayer on other Pythons, SQLites and C libraries, and as a single executable."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

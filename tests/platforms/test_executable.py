@@ -1,7 +1,5 @@
 """The single executable: unpacking, upgrades, its environment, and a host without Python."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -1,7 +1,5 @@
 """Install the single executable under a real systemd: join a cluster, upgrade, and run as an ordinary user."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.booted import run_booted

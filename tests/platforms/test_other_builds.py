@@ -1,7 +1,5 @@
 """gpulayer on conda-forge's Pythons, RHEL 8's SQLite and its oldest dependencies, and installed from git or by uv."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

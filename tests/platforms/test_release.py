@@ -1,7 +1,5 @@
 """The release script, its files, and the workflow that runs it."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

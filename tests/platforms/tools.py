@@ -1,7 +1,5 @@
 """Provide conda-forge environments, and run commands and test files in them."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """gpulayer on hosts that are set up as Debian sets them up: each host's name resolves only there, to 127.0.1.1."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """Real Slurm and gpulayer, each on three hosts in network namespaces."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -4,8 +4,6 @@ Its scheduling delays are turned off. It has no accounting and no cgroups, which
 about once a second, unless an epilog's end triggers a pass.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Test the loop that drives a core, and Watch."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

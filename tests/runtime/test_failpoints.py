@@ -1,7 +1,5 @@
 """Test the parsing and actions of failpoints."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Test that periodic tasks wake on a shared tick."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

@@ -1,7 +1,5 @@
 """The timing switch: production by default, and longer failure timeouts for test daemons."""
 
-from __future__ import annotations
-
 import pytest
 
 from gpulayer.core.consensus.settings import Profile as ConsensusProfile

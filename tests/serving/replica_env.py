@@ -1,7 +1,5 @@
 """Read a running replica's environment from /proc."""
 
-from __future__ import annotations
-
 from tests.integration.daemon import Daemon, environment
 
 

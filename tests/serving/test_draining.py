@@ -1,7 +1,5 @@
 """A withdrawn replica finishes its streams, and a streaming replica survives health checks that time out."""
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

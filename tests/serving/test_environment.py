@@ -1,7 +1,5 @@
 """The variables that model servers need, in replicas of a real daemon."""
 
-from __future__ import annotations
-
 import os
 import pwd
 

@@ -1,7 +1,5 @@
 """Real Ollama under a daemon that has no HOME, as under the systemd unit."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

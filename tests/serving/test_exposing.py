@@ -1,7 +1,5 @@
 """Expose a service from the command line, find its URL on any node, and create a key that the API refuses."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """GPU ids in CUDA_VISIBLE_DEVICES, and replicas on GPUs that they do not hold. Only the driver is faked."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`--ports N` reserves consecutive ports, also across a daemon restart."""
 
-from __future__ import annotations
-
 import socket
 from random import Random
 

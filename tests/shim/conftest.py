@@ -1,7 +1,5 @@
 """Provide a real spawner, shims and clients, and kill whatever a test leaves running."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Test the log reader on intact and damaged files from the shim's writer."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Test how the spawner, shim, daemon and run outlive each other (P8)."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

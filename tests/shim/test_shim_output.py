@@ -1,7 +1,5 @@
 """Test that a replica's output is logged in order and within limits, without blocking the replica."""
 
-from __future__ import annotations
-
 import re
 import sys
 import time

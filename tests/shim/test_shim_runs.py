@@ -1,7 +1,5 @@
 """Test a run from its marker to its exit note: its initial state, and how its end is reported."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Test that no process outlives its replica, however it forks, daemonizes or ignores signals (P7)."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

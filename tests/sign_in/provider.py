@@ -1,7 +1,5 @@
 """A real OpenID Connect provider on loopback (provider.mjs), and a person who signs in at it without a browser."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import ssl

@@ -1,7 +1,5 @@
 """Play one gossip seed (python -m tests.sim --seed N), and shrink its faults if it violates an invariant."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

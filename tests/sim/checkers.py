@@ -4,8 +4,6 @@ Local invariants are checked after each event, and global ones once per simulate
 with the invariant and the history of the node.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

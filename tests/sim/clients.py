@@ -1,7 +1,5 @@
 """Simulate clients that submit, cancel and read jobs, and record their history for the linearizability check."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

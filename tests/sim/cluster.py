@@ -1,7 +1,5 @@
 """Simulate a whole cluster in one thread: hosts, daemons and the network, on simulated time, from one seed."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable, Mapping

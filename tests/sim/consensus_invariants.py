@@ -50,8 +50,6 @@ Invariants across the log, gossip, assignments and processes are in system_invar
 | after faults, every batch job ends | calm() of consensus_run.py, with --batches |
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias

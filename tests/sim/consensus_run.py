@@ -6,8 +6,6 @@ A seed chooses the cluster, its clocks and its faults. After the faults the clus
 consensus_invariants.py has the per-step invariants, and raft_cluster.py the simulated Raft shell.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import random

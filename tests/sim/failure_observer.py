@@ -1,7 +1,5 @@
 """Record which node suspected which, and when, for tests and benchmarks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ A seed's faults are planned before the run, so that a failing plan can be shrunk
 fault may cause to be declared dead, while it lasts and shortly after.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 `Engine` stands in for runtime/process/start/image.py. It asserts that all runs of a revision have the same content.
 """
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

@@ -18,8 +18,6 @@ just in time, when the next result needs it. Applied open operations are tracked
 of them dominates an otherwise equal path, which is pruned.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence

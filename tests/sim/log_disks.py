@@ -4,8 +4,6 @@ A write is atomic, and is acknowledged once it is synced. A killed process leave
 where the next run finds them unless power is lost. A failed write may or may not have taken effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from random import Random

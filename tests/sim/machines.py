@@ -4,8 +4,6 @@ A run's behaviour is encoded in its command (see `command`), so a job behaves al
 CLOCK_BOOTTIME: it advances during a suspend, although processes do not run.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field

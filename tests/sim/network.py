@@ -3,8 +3,6 @@
 Payloads are opaque. The kernel's part is simulated too: refusals where nothing listens, retransmissions and timeouts.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Only the shells are simulated. As in runtime/drive.py, a process handles its inp
 process finds its backlog in the receive buffer.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable, Mapping

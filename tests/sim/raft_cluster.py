@@ -4,8 +4,6 @@ LogOf stands in for the shells in node/raft, and leaves every decision to the pr
 recovery. Raft shares the network and the processes with gossip (cluster.py).
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from functools import lru_cache, partial

@@ -3,8 +3,6 @@
 A run is reproducible from its seed, and a failing one can be shrunk to the faults that matter.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

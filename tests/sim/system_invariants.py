@@ -1,7 +1,5 @@
 """Check the invariants across gossip, the log, assignments and processes. consensus_invariants.py lists them."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING

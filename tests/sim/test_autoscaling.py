@@ -1,7 +1,5 @@
 """Autoscaling on simulated hosts whose leaders and gateways change."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

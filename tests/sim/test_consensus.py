@@ -1,7 +1,5 @@
 """Simulated clusters under seeded faults (python -m tests.sim.consensus_run), and fixed scenarios."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -4,8 +4,6 @@ A host without TCP can serve nothing and gets no assignments, so its work must l
 works normally, so nothing may move. The cut stays in place until the job has reached its goal.
 """
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the linearizability checker on recorded histories with known verdicts, small ones, and against brute force."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

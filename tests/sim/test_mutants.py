@@ -3,8 +3,6 @@
 A scenario that passes without the rule that it covers proves nothing.
 """
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Gossip scenarios on simulated time, many of them known failures of other systems."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

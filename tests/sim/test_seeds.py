@@ -1,7 +1,5 @@
 """Run the gossip simulator over a fixed number of seeds, each a different mixture of faults."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.scenarios import draw, play, shrink

@@ -1,7 +1,5 @@
 """Scenarios for jobs on simulated hosts that fail and return. test_consensus.py has the runs with random faults."""
 
-from __future__ import annotations
-
 import itertools
 from functools import partial
 

@@ -8,8 +8,6 @@ Invariants, in addition to the simulator's checks at each step, which include th
 - Every request reaches a replica within the hold timeout.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Simulate time with a heap of scheduled calls."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Simulate users who submit and cancel jobs of all kinds, and cordon and drain nodes."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from typing import Any

@@ -5,8 +5,6 @@ node/leader/leader_loop.py. The product's cores make every decision: core/agent,
 machines.py simulates the processes, and system_invariants.py checks them.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Mapping

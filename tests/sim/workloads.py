@@ -1,7 +1,5 @@
 """Submit jobs to simulated clusters, and observe them."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

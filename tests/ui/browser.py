@@ -1,7 +1,5 @@
 """Drive Chromium with Playwright, and run `gpulayer ui` for it."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Test the CBOR codec: round trips, compatibility between versions, and rejection of invalid input."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Run each fuzz target on its seeds and several hundred mutations, and test how failures are reported."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Describe the notebooks of people who have no access. Their nodes are asked for the sizes."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress

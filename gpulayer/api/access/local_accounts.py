@@ -1,7 +1,5 @@
 """Ask the nodes which Unix accounts reach their daemons without a token. Only each host's user database knows that."""
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd

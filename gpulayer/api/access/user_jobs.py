@@ -1,7 +1,5 @@
 """The additional rules for a specification that comes from a caller with the role `user`."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 from starlette.requests import Request
 

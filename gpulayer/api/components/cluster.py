@@ -1,7 +1,5 @@
 """The replicated state and its log, as handlers use them. node/components/cluster.py implements the interface."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The node's disk budget, as handlers use it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The components that a daemon gives to its HTTP handlers. Use them only from the daemon's trio thread."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field

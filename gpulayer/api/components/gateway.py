@@ -1,7 +1,5 @@
 """What the HTTP handlers need of their node's gateway."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from gpulayer.core.orders.messages import OrderStamp

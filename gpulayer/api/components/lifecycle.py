@@ -1,7 +1,5 @@
 """This node's readiness and its departure from the cluster. node/components/lifecycle.py implements the interface."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from gpulayer.model.reasons.reason import Reason

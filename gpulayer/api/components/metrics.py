@@ -1,7 +1,5 @@
 """The counters and measurements that /metrics, the overview and the series report."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 

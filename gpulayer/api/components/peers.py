@@ -1,7 +1,5 @@
 """The other nodes, as handlers see and reach them. node/components/peers.py implements the interface."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Protocol

@@ -1,7 +1,5 @@
 """What a node knows of the inputs and checkpoints that move while their jobs wait (node/prefetch.py)."""
 
-from __future__ import annotations
-
 from gpulayer.core.leader.jobs.prefetch import Prefetch
 from gpulayer.model.ids import JobId
 from gpulayer.runtime.drive import now

@@ -1,7 +1,5 @@
 """The replicas on this host, as handlers inspect and enter them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol

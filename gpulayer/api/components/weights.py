@@ -1,7 +1,5 @@
 """What the leader knows outside the log: manifests, pulls, wants and transfers. A new leader has none."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

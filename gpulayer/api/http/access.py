@@ -1,7 +1,5 @@
 """Decide what a caller may do: by its role, and for the role `user` also by the job's owner."""
 
-from __future__ import annotations
-
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import Operation
 from gpulayer.api.http.problems import no_such_path

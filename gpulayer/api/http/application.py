@@ -9,8 +9,6 @@ is the Raft log, which only some nodes have. For example, a submit that reaches 
 end date (standings.py). The three `make_*` functions differ in how they authenticate and limit streams.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Awaitable, Callable

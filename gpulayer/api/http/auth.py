@@ -4,8 +4,6 @@ The replicated state holds the token digests, so the leader validates tokens and
 digest is sent between nodes, never its secret.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -1,7 +1,5 @@
 """The authenticated sender of a request."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """Send a chat completion to this node's gateway, and stream its answer on as parts."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING

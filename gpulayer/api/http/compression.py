@@ -1,7 +1,5 @@
 """Compress a response with gzip, for operations whose documents are large and repetitive."""
 
-from __future__ import annotations
-
 import re
 import zlib
 

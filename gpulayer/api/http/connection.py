@@ -4,8 +4,6 @@ The connection has one task, which runs the application. Input is read only whil
 application awaits `receive`, so at most one read is buffered.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from contextlib import suppress

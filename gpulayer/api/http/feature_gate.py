@@ -1,8 +1,6 @@
 """Refuse a request that needs a higher feature level in the two cases where no command reaches this node's log: a dry
 run, and a request that would be forwarded to a leader too old to parse it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec import Struct

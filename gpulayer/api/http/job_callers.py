@@ -3,8 +3,6 @@
 Its node knows the attempt, and the leader checks again that the attempt is current and whom it acts for.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade

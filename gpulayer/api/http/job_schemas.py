@@ -1,7 +1,5 @@
 """The JSON Schemas of a job specification, derived from the option declarations."""
 
-from __future__ import annotations
-
 from gpulayer.model.jobs.declarations import OPTIONS, JobKind
 from gpulayer.model.jobs.image import VARIABLE_PATTERN
 from gpulayer.model.jobs.limits import TOGETHER_MAX

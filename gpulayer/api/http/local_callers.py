@@ -1,7 +1,5 @@
 """Identify the callers of the unix sockets by their peer credentials."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import socket

@@ -4,8 +4,6 @@ Nothing is buffered for a stalled client: its task waits until it reads or disco
 the final HTTP chunk, so clients can detect one that was cut.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing

@@ -9,8 +9,6 @@ The handler's name is the operation id, and the first line of its docstring is t
 a Response declares `responses` itself.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field

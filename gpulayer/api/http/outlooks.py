@@ -1,7 +1,5 @@
 """Compute the outlooks of waiting jobs on demand. Each costs a plan, so polls and watchers share recent ones."""
 
-from __future__ import annotations
-
 import trio
 from msgspec import Struct
 

@@ -1,7 +1,5 @@
 """Serve the web page's files. They hold no data, so they need no token; the page then calls the API with one."""
 
-from __future__ import annotations
-
 import hashlib
 from functools import cache
 from pathlib import Path

@@ -3,8 +3,6 @@
 Any exception other than a GpulayerError is a bug. Its traceback goes to the log, and the client gets no details.
 """
 
-from __future__ import annotations
-
 import structlog
 from starlette.responses import Response
 

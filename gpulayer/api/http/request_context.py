@@ -9,8 +9,6 @@ given the leader's (`of_leader`). `closed_nodes` gives the reason why each node 
 if it is not.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Parse the requests on one connection with llhttp. Pure: the caller feeds bytes and takes `requests` in order."""
 
-from __future__ import annotations
-
 from collections import deque
 from http import HTTPStatus
 

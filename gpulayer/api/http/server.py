@@ -4,8 +4,6 @@ Loopback uses plain HTTP and every other address uses TLS; there is no switch to
 the rest of the daemon starts, so a port in use is a clean error.
 """
 
-from __future__ import annotations
-
 import errno
 import grp
 import os

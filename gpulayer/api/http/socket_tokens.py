@@ -4,8 +4,6 @@
 that variable may also be left over from another cluster, and must then lock nobody out of their own daemon.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 from starlette.datastructures import Headers
 

@@ -4,8 +4,6 @@ Most nodes have no log. They ask the leader about a person once, and keep the an
 leader pushes to every node, has another `standings_version`. While nobody is restricted, they ask nothing.
 """
 
-from __future__ import annotations
-
 import time
 from collections import OrderedDict
 from contextlib import suppress

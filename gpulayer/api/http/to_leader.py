@@ -8,8 +8,6 @@ Otherwise the job could be submitted twice. `ask_leader` and `ask_node` are for 
 bodies.
 """
 
-from __future__ import annotations
-
 import json
 
 import structlog

@@ -1,7 +1,5 @@
 """Relay a part of an upload to the node that has its other parts, as a load balancer may send it to any node."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio

@@ -4,8 +4,6 @@ The leader cannot know that. While only the daemon of gpu1 is down, it therefore
 the same directory (core/cluster/jobs/shared_directory.py). `job restart` ends that wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from gpulayer.api.components.facade import NodeFacade

@@ -3,8 +3,6 @@
 An unreachable node becomes a note in the result and does not fail the request.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from functools import partial

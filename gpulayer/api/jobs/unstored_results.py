@@ -1,7 +1,5 @@
 """Ask the nodes for the results that are not in the replicated state: of running jobs, and of very large sweeps."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress

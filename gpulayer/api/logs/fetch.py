@@ -4,8 +4,6 @@ Remote logs are polled, not streamed. A poll costs a millisecond on an open link
 reader disconnects, and matches how the merge reads local files.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence
 

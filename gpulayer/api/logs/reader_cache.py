@@ -4,8 +4,6 @@ A new reader starts at the last record that begins a line. If writes end in mid-
 and reading it in pieces with new readers would take quadratic time.
 """
 
-from __future__ import annotations
-
 import time
 from collections import OrderedDict
 from threading import Lock

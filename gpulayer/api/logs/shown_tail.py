@@ -3,8 +3,6 @@
 A bar with 10,000 steps is a single line of 700 kB, which arrives in parts. All other lines stay exact.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress

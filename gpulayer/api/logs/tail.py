@@ -1,7 +1,5 @@
 """Read a run's last output for `job status`. This reads files, so call it in a thread."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 

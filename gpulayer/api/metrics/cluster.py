@@ -1,7 +1,5 @@
 """Export this node's view of the whole cluster. Every node has these series, so a query must select one node's."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import cast
 

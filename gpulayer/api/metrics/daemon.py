@@ -1,7 +1,5 @@
 """Export the state of this daemon: its role, its problems, its log store and its peer traffic."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gpulayer import __version__

@@ -1,7 +1,5 @@
 """Write the Prometheus text format, version 0.0.4."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import accumulate
 from typing import Literal, TypeAlias

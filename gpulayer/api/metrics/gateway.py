@@ -1,7 +1,5 @@
 """Export the requests that this node's gateway has received. No label holds text from a request."""
 
-from __future__ import annotations
-
 from gpulayer.api.http.request_context import ClusterView
 from gpulayer.api.metrics.exposition import Exposition
 from gpulayer.model.serving.traffic import LATENCY_BOUNDS_SECONDS, STATUS_CLASSES

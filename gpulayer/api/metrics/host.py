@@ -1,7 +1,5 @@
 """Export the GPUs and the replicas of this node."""
 
-from __future__ import annotations
-
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.request_context import ClusterView
 from gpulayer.api.metrics.exposition import Exposition

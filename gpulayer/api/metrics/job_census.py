@@ -1,7 +1,5 @@
 """Count jobs and replicas in one pass. Thousands of jobs may be queued or have ended, so those get no view."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from gpulayer.api.http.request_context import ClusterView

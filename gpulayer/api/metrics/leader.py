@@ -1,7 +1,5 @@
 """Export what the leader knows. Only the current leader has the gauges; a former leader keeps its counters."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from gpulayer.api.components.facade import NodeFacade

@@ -1,7 +1,5 @@
 """Produce a backup with bundles and usage, on the leader, which first fetches what it lacks."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import AsyncGenerator

@@ -4,8 +4,6 @@ Standard input is the request in JSON. The sandbox of a job with an account is r
 sees no other sandbox. The daemon keeps the sandboxes in place (result_streams.py).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

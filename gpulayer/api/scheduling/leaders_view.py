@@ -1,7 +1,5 @@
 """Ask the leader for what gossip lacks: the reserved room, the hosts' teams, and the latest states of tasks."""
 
-from __future__ import annotations
-
 import msgspec
 import trio
 

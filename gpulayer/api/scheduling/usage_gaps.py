@@ -3,8 +3,6 @@
 A gap appears when the node receives a snapshot instead of entries: after joining, or after a long absence.
 """
 
-from __future__ import annotations
-
 import msgspec
 import structlog
 import trio

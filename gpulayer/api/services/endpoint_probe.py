@@ -4,8 +4,6 @@ A successful probe is no proof, because another program may have taken the port.
 endpoint as unverified. A refused connection removes it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Refuse a move before it stops anything, if the new node has too little disk space for the directory."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import trio

@@ -1,7 +1,5 @@
 """Tell the author of a rollback what it has kept, and which weights the service has now."""
 
-from __future__ import annotations
-
 import shlex
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """List the needed files that stay on a node when it is drained, leaves, or is removed."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import suppress
 from itertools import islice

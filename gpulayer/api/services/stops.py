@@ -1,7 +1,5 @@
 """Choose what `job stop` does with a replica that cannot start in its directory."""
 
-from __future__ import annotations
-
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.core.cluster.commands import StopReplica, TryOtherDirectory
 from gpulayer.core.cluster.services.directory_trials import has_only_failed, next_trial

@@ -1,7 +1,5 @@
 """Choose an update's safeguards before it is committed, and foresee the outage that it causes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Find the job that `serve --update` means, and record in a plan what such an update needs to know."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Sequence

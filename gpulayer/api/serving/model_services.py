@@ -1,7 +1,5 @@
 """Find the service that a repeated `serve` means, and refuse the jobs that it must leave alone."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """On the leader: describe a model from the files that nodes have stored: an upload, or a copy while the hub is down."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

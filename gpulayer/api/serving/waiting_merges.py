@@ -1,7 +1,5 @@
 """Merge `serve --update` into an update that still waits for another job's files, so that neither loses a setting."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gpulayer.model.errors import InvalidRequest

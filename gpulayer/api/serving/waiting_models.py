@@ -3,8 +3,6 @@
 Clients submit it, or update a job with it, like any plan. node/leader/waiting_models.py makes the real plan.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -6,8 +6,6 @@ frames in both directions, and the process's last frame is END, with the result 
 daemon for room, and a further line of input is the response.
 """
 
-from __future__ import annotations
-
 import hashlib  # noqa: F401  # held_files.py imports it late, when the account may be unable to read it
 import json
 import os

@@ -1,7 +1,5 @@
 """Relay a session to the terminal of an interactive replica. The terminal outlives the session."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import trio

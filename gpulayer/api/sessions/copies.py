@@ -1,7 +1,5 @@
 """Run a copy (account_copy.py) on the replica's node: in a thread, or in a process of the job's account."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -3,8 +3,6 @@
 Only a session whose frames another node reads itself (direct_loads.py) goes through the loop.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence

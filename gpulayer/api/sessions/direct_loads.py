@@ -4,8 +4,6 @@ This runs on the node that gets the files. It reads the session `save` of the en
 if that were the input of the session `stage`. In the same way, it feeds the session `download` to `upload`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable
 from functools import partial

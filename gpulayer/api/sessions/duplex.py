@@ -1,7 +1,5 @@
 """Serve a session (model/jobs/replicas/session.py) on this node, or relay it to the node that has the replica."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """List one directory of a replica, under the rules of a copy (files/transfers/tree_copy.py). Blocks."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The client's frames are the archive as DATA, and then EOF.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

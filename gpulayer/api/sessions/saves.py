@@ -9,8 +9,6 @@ that still runs is instead *paused* while its files are copied to a *spool*, a t
 continues before the archive is sent. api/jobs/sessions.py calls this module for `gpulayer job files --save`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """Carry the messages between the client of `gpulayer run` and its command (shim/stream_messages.py)."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

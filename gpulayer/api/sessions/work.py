@@ -1,7 +1,5 @@
 """Run a session's command on the replica's node, or relay its connection."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """One node's side of sign-ins. The callers are unauthenticated, so what they cost the leader and the log is bounded."""
 
-from __future__ import annotations
-
 import json
 import math
 from typing import cast

@@ -10,8 +10,6 @@ Only the client keeps the verifier. The state, the nonce and the PKCE challenge 
 to anybody else, even with a provider that ignores PKCE.
 """
 
-from __future__ import annotations
-
 import base64
 import time
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ after each successful exchange of a code, so a rotation needs no handling, and a
 httpx and joserfc are imported at the first use, in a thread.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import logging

@@ -5,8 +5,6 @@ holds a slot at each of several nested levels, and a failed one keeps its slots 
 order, and a caller has only as many of them at a level as the level before lets through.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

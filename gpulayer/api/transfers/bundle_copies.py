@@ -1,7 +1,5 @@
 """Count the nodes that hold a bundle, and have more nodes fetch it until it survives the loss of one."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial

@@ -8,8 +8,6 @@ Their arrival (runtime/storage/arrivals.py) has:
     complete               the summary, once everything is here
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections import deque

@@ -1,7 +1,5 @@
 """On the leader: ask every node about files that are to go. api/transfers/retention.py serves the requests."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial

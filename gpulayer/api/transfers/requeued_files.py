@@ -1,7 +1,5 @@
 """Copy the working directory that a requeued attempt has left, from whichever node has it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import trio

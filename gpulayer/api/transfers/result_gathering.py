@@ -10,8 +10,6 @@ eight trees, and for tasks 8 and 9 a problem that names gpu2. When it asks again
 A run is thus a whole job here, and not one execution of a command. This serves `gpulayer job cp 'sweep.*:PATH'`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 

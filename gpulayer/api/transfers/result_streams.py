@@ -4,8 +4,6 @@ On a blob link, the asker sends a ReadRequest. The holder sends the reader's out
 one is a heartbeat, and then the reason for a failure, if any.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """The requests about results between the nodes and the leader. api/transfers/retention.py serves them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 

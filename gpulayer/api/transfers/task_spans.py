@@ -3,8 +3,6 @@
 The replicated state keeps only the last few tasks of a sweep, but each node has the times in its sandboxes.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import msgspec

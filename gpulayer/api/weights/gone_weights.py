@@ -1,7 +1,5 @@
 """Find the uploaded weights of a revision that no node has any more. Weights from the hub can be downloaded again."""
 
-from __future__ import annotations
-
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.components.weights import holds
 from gpulayer.api.weights.weight_sets import holders_of

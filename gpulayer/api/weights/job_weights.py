@@ -1,7 +1,5 @@
 """On the node that has a job's results: store one path of them as weights."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """Find stored weights by the name that `model list` shows, or by the one that `serve` has printed. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gpulayer.core.views.resolve import job_of_model

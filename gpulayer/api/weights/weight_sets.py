@@ -1,7 +1,5 @@
 """On the leader: pin references to weights, check the owner's access, and find manifests on the nodes or the hub."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Run an admin's command for several people. Every name is checked before the first change."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Sequence
 from typing import TYPE_CHECKING
 from urllib.parse import urlencode

@@ -1,7 +1,5 @@
 """Print people, their belongings, and the results of changes to their access."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ The person opens a link in any browser, on any machine, and pastes the code that
 works only together with a verifier that never leaves this process, except for the cluster.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from urllib.parse import parse_qs

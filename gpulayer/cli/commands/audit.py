@@ -1,7 +1,5 @@
 """gpulayer audit."""
 
-from __future__ import annotations
-
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import Json

@@ -1,7 +1,5 @@
 """gpulayer chat: a conversation with a served model, through the gateway or with one that runs without a daemon."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """gpulayer cluster status and rotate-keys."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING
 

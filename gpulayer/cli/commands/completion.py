@@ -1,7 +1,5 @@
 """gpulayer completion. cyclopts generates the script."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from gpulayer.cli.help.declaration import Help

@@ -8,7 +8,6 @@ gets a name of its own (api/jobs/reruns.py).
 command deletes snapshots itself (client/run/pruned_runs.py), and a `Removal` is the result for one of them.
 """
 
-# No `from __future__ import annotations`: add_job_options needs the evaluated signature.
 import time
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """gpulayer job attach."""
 
-from __future__ import annotations
-
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.jobs.terminal_job import TerminalJob

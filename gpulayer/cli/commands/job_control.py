@@ -8,8 +8,6 @@ A *group* is one replica of a service that spans several nodes, and a status lis
 `WrittenFiles` lists the replicas' files before a change, so that the command can say which of them stay behind.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import time

@@ -9,8 +9,6 @@ The arguments select one of three transfers, which the client's `Job` carries ou
 An *attempt* is a replica's stay on one node. Each has its own directory, so a retry leaves the earlier files behind.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """gpulayer job diff."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """gpulayer job exec and job shell."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing, nullcontext
 from typing import Annotated

@@ -1,7 +1,5 @@
 """gpulayer job files."""
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING, Annotated
 

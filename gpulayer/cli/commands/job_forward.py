@@ -1,7 +1,5 @@
 """gpulayer job port-forward."""
 
-from __future__ import annotations
-
 import gc
 import re
 import socket

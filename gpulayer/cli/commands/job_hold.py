@@ -1,7 +1,5 @@
 """gpulayer job hold and release."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """gpulayer job keep, and the lines about a job's results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

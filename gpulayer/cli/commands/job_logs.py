@@ -1,7 +1,5 @@
 """gpulayer job logs."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """gpulayer job move."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING
 

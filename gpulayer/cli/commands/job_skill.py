@@ -1,7 +1,5 @@
 """gpulayer job skill."""
 
-from __future__ import annotations
-
 import sys
 from importlib.resources import files
 

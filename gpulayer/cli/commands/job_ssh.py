@@ -1,7 +1,5 @@
 """gpulayer job ssh-config, and the proxy command that its configuration names."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

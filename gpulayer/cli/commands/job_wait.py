@@ -7,8 +7,6 @@ For example, if lr-1 and lr-2 have ended, two calls of `job wait --any --cursor-
 `WaitingNews` and `TransferNews` report on stderr why a job has not started, and how far its transfers are.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import time

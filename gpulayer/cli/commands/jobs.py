@@ -7,8 +7,6 @@ $GPULAYER_RESULT. `--kept` and the key `results` are about its files, which `job
 endpoint is *verified* if its node is alive and has checked it within the last seconds.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Sequence

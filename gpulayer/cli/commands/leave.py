@@ -1,7 +1,5 @@
 """gpulayer leave."""
 
-from __future__ import annotations
-
 import os
 import select
 import sys

@@ -1,7 +1,5 @@
 """gpulayer login and logout."""
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

@@ -1,7 +1,5 @@
 """gpulayer model list, pull, remove and accept."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

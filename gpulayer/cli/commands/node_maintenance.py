@@ -8,8 +8,6 @@ Most responses are a `NodeCareJson`. Its `marks` are the node's restrictions, su
 replicas that remain on the node, each with what it `waits_for`.
 """
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, Annotated
 

@@ -9,8 +9,6 @@ A node's `record` says whether its facts come from the current run of its daemon
 outside gpulayer uses it, and has a `parent` if it is a MIG partition.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, TypedDict

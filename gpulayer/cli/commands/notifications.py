@@ -1,7 +1,5 @@
 """gpulayer notification list, set, test and remove."""
 
-from __future__ import annotations
-
 import time
 from typing import Annotated, Literal, TypeAlias
 

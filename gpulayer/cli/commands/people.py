@@ -7,8 +7,6 @@ expiry of each. api/access/person_access.py makes the changes.
 A *class* is several names in one argument, as in alice,bob or @FILE. `_change` applies a command to each of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Annotated, TypeAlias

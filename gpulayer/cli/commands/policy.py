@@ -6,8 +6,6 @@ limit applies to each owner separately. For example, after `policy set --max-gpu
 alice,bob or @FILE.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Annotated

@@ -1,7 +1,5 @@
 """gpulayer quota list, set and remove."""
 
-from __future__ import annotations
-
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.errors import closest
 from gpulayer.cli.help.declaration import Help

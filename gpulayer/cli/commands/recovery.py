@@ -1,7 +1,5 @@
 """gpulayer cluster recover, backup and restore."""
 
-from __future__ import annotations
-
 import json as json_format
 import logging
 import os

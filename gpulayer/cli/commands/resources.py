@@ -1,7 +1,5 @@
 """gpulayer resources detect and list."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

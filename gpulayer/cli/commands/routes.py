@@ -5,8 +5,6 @@ llm-new=5 --fallback llm-small`, the *targets* llm and llm-new get 95 % and 5 % 
 has a `share` of 0, and is tried only if the targets fail. A target that no longer exists is `missing`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from functools import partial

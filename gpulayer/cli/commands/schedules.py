@@ -1,7 +1,5 @@
 """gpulayer schedule list, pause, resume, run and remove. `submit --cron` creates a schedule."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, TypeAlias
 
 from cyclopts import Parameter

@@ -1,7 +1,5 @@
 """gpulayer secret set, list and remove."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import re

@@ -1,7 +1,5 @@
 """gpulayer serve: plan the job for a model, submit it, and show how to call it."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 

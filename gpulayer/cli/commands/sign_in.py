@@ -1,7 +1,5 @@
 """gpulayer cluster sign-in."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import TYPE_CHECKING, Annotated, Any

@@ -3,8 +3,6 @@
 An upgrade needs `status` to work with every older daemon. So its keys are read with `get` if one of those omits them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Literal
 

@@ -1,7 +1,5 @@
 """gpulayer systemd: configure this host, install the daemon's unit, and start it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

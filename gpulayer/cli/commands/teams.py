@@ -1,7 +1,5 @@
 """gpulayer team list, set and remove."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter

@@ -10,8 +10,6 @@ A token's secret is printed once, and all other commands take its id, such as t-
 --user, as in alice,bob or @FILE. Each of them gets a token.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import shlex

@@ -1,7 +1,5 @@
 """gpulayer ui."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

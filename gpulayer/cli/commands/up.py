@@ -1,7 +1,5 @@
 """gpulayer up. node/config_loader.py validates the options, and node/startup.py runs the daemon."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from typing import Annotated, Literal

@@ -8,7 +8,6 @@ number of replicas does, or if the update waits for another job's weights.
 `WrittenFiles` lists the replicas' files before a change, so that the command can say which of them stay behind.
 """
 
-# No `from __future__ import annotations`: cyclopts would evaluate each annotation as text, which is slow.
 import os
 import shlex
 from collections.abc import Callable, Iterator

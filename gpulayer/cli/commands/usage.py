@@ -1,7 +1,5 @@
 """gpulayer usage."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Sequence

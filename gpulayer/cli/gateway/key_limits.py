@@ -1,7 +1,5 @@
 """The options for the limits of a gateway key, and their description."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Literal, TypedDict

@@ -1,7 +1,5 @@
 """Print the gateways' recent requests."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import Row, ago, note, print_json, print_line, print_table

@@ -1,7 +1,5 @@
 """Print the report of `gpulayer usage --tokens`."""
 
-from __future__ import annotations
-
 import sys
 from typing import TYPE_CHECKING
 

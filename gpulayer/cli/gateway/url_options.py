@@ -1,7 +1,5 @@
 """Read the CA file of a route's URL, for `route set` and for `apply`."""
 
-from __future__ import annotations
-
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.serving.url_target import CA_BYTES_MAX
 

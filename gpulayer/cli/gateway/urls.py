@@ -1,7 +1,5 @@
 """Describe how to call an exposed service."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 They come from the command table alone, so they import neither a command nor cyclopts.
 """
 
-from __future__ import annotations
-
 import sys
 
 from gpulayer.cli.command_tree import COMMANDS, GROUPS

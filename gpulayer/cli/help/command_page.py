@@ -3,8 +3,6 @@
 cyclopts supplies the usage, the description and the options. Its own formatters either need rich or do not align.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Declare, on a command's function, the parts of its help that its docstring and signature cannot hold."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """Lay out help pages as plain text that fits the terminal."""
 
-from __future__ import annotations
-
 import shutil
 import textwrap
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The names that the help gives to values, where cyclopts knows only their types."""
 
-from __future__ import annotations
-
 _OPTIONS_BY_PLACEHOLDER = {
     "DURATION": "--timeout --wait --for --deadline --older-than --half-life --idle-timeout --max-timeout "
     "--max-stop-grace",

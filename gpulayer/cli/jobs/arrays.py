@@ -1,7 +1,5 @@
 """Describe the tasks of an array, and show their progress on stderr."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -1,7 +1,5 @@
 """Describe a service's canary: its URLs, and its requests beside those of the other replicas."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from gpulayer.client.sync import Job

@@ -1,7 +1,5 @@
 """Read a health check from `--check…` options and from a job file's `[check]` table."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -8,8 +8,6 @@ Neither function stops the job, not even after Ctrl-C or a timeout. `in_foregrou
 as a local run does, and only changes what is printed.
 """
 
-from __future__ import annotations
-
 import shlex
 import signal
 import sys

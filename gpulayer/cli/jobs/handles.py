@@ -1,7 +1,5 @@
 """Turn the name on a command line into a job's handle."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from gpulayer.cli.render import note

@@ -1,7 +1,5 @@
 """Read a job from a TOML file. Its keys are the names of the command-line options."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from datetime import date, time

@@ -3,7 +3,6 @@
 Values are passed around as `keys`: a mapping by option name with underscores, as in a job file.
 """
 
-# No `from __future__ import annotations`: cyclopts would evaluate each annotation as text, which is slow.
 import inspect
 import os
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence

@@ -9,8 +9,6 @@ starts. A *wake* is the start of an idle service for a request. A replica's `res
 whereas the job's `results` are its files.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import shlex

@@ -1,7 +1,5 @@
 """Print the table of `job list`, with the columns that tell these jobs apart."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """Print the warnings that stay with a job, because its result may not be what its owner meant."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

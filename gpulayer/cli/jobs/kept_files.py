@@ -1,7 +1,5 @@
 """Tell what has become of a stateful service's files: which it has kept in an update, and whether it has lost all."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Submit a job with --begin, or a schedule with --cron. Neither is followed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Say where a service's earlier files are, in its status and in the commands that leave them behind."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 

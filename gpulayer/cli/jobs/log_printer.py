@@ -1,7 +1,5 @@
 """Print a job's output as the bytes that it wrote, including lines that have no newline yet."""
 
-from __future__ import annotations
-
 import re
 import sys
 from typing import TextIO, TypeAlias

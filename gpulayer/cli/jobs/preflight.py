@@ -3,8 +3,6 @@
 The warnings go to stderr, and nothing is refused. Paths on the node are checked only for a local daemon.
 """
 
-from __future__ import annotations
-
 import os
 import posixpath
 import re

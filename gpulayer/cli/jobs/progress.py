@@ -8,8 +8,6 @@ An *attempt* is a replica's stay on one node, and a *run* is one execution of it
 replica's *successor* is the new instance that takes over once it is ready.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Give a job from `submit` the defaults that its project declares in [tool.gpulayer]."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.cli.render import note

@@ -1,7 +1,5 @@
 """Print the table of `job list --sort`, or export it as CSV."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter

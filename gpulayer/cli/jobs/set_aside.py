@@ -1,7 +1,5 @@
 """Name the saves that a job's restores have left out. One of them may have been a result."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ environment, and a forced command restores it. The files are unlinked before the
 script's descriptors, so that nothing is left however the session ends.
 """
 
-from __future__ import annotations
-
 _SCRIPT = r"""
 fail() { printf 'gpulayer: %s\nhint: %s\n' "$1" "$2" >&2; exit 125; }
 find_program() { PATH=/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/sbin:$PATH; command -v "$1"; }

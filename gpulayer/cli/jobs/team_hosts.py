@@ -1,7 +1,5 @@
 """Ask the cluster which hosts belong to other teams, for the commands that size a job or give advice themselves."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

@@ -6,8 +6,6 @@ attaches again with the *offset* of the output that it has shown. Ctrl-] d detac
 If the job starts again, as after a preemption, the client attaches to that new *attempt*.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

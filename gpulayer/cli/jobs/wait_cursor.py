@@ -4,8 +4,6 @@ It lists their ids, and not the time of the latest end. Several jobs can end at 
 entries after a clock was set back, so a time could skip one.
 """
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -1,7 +1,5 @@
 """Say once why a job does not run yet, in a command that otherwise waits in silence."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import note, reason_sentence

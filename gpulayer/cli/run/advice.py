@@ -1,7 +1,5 @@
 """Tell the user of `gpulayer run` what works instead, and where GPUs are that the job cannot use."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

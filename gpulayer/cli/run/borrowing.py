@@ -3,8 +3,6 @@
 The command becomes a child of this process. So the enclosing job accounts for it, limits it and stops it.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

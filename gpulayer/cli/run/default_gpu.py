@@ -1,7 +1,5 @@
 """Decide whether `run --uses` must do without the GPU that it gives a job by default."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING

@@ -9,8 +9,6 @@ code 0 into 125, because the reader has incomplete data. A connection is *cut* i
 of the output.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -3,8 +3,6 @@
 The terminal keeps sending signals, so Ctrl-C also reaches a script that has called `gpulayer run`.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -1,7 +1,5 @@
 """Let the jobs of this host's daemon outlive the user's last logout, or warn that they will not."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Watch an attached job's status beside the relay of its streams, for the warnings that its user must see at once."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

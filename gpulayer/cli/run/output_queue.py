@@ -1,7 +1,5 @@
 """Hold a command's output until the writing thread takes it, in bounded memory."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 

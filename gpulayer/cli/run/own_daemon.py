@@ -13,8 +13,6 @@ cluster's configuration.
 ready.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -1,7 +1,5 @@
 """Find the daemon that `gpulayer run` has started, and tell its user how to upgrade it."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -7,8 +7,6 @@ A login session's scope already has OOMPolicy=continue, and needs no lingering t
 only on a host that kills sessions (logout.py).
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Read standard input for a command, but consume none of it unless the command reads (shim/stream_input.py)."""
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

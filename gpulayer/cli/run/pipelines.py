@@ -1,7 +1,5 @@
 """Explain why `gpulayer run A | gpulayer run B` may never end: one holds the GPU, and waits for the other."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """Connect this process's standard streams and signals to a command (shim/stream_messages.py)."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

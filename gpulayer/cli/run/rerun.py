@@ -1,7 +1,5 @@
 """Send a rerun, and add this shell's variables and streams if the job is from `gpulayer run`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import note

@@ -3,8 +3,6 @@
 Every command of that daemon's user passes here, so the code that starts a daemon is imported only when it is needed.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tell a dropped ssh connection from a reader such as head. Without a terminal, both only close a pipe."""
 
-from __future__ import annotations
-
 import os
 import select
 import time

@@ -1,7 +1,5 @@
 """Describe this process's standard streams, and write a command's output to them."""
 
-from __future__ import annotations
-
 import io
 import os
 import stat

@@ -1,7 +1,5 @@
 """The owners' limits as the command line and files write them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from decimal import Decimal

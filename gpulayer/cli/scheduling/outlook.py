@@ -1,7 +1,5 @@
 """Describe when a waiting job starts, and who is in its way."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Read the messages of `gpulayer chat` from its arguments, a pipe or a terminal."""
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

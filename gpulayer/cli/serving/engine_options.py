@@ -1,7 +1,5 @@
 """Explain an option that `serve` does not have. It is usually the engine's, and belongs after `--`."""
 
-from __future__ import annotations
-
 import difflib
 import shlex
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Find what a client needs to call a served model: its URL, a key, and the certificate authority."""
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

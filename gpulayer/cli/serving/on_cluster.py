@@ -9,8 +9,6 @@ After a failed start, `_after_failure` rolls the job back, parks it, or lets it 
 weights that another job has yet to write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, NamedTuple

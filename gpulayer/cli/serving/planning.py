@@ -1,7 +1,5 @@
 """Ask a daemon for a model's plan, and wait out the refusals that end by themselves."""
 
-from __future__ import annotations
-
 import math
 import time
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Tell from a model's job which step of its start is under way: a download, an installation, a pull or the loading."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Collection, Sequence

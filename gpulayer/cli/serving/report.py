@@ -1,7 +1,5 @@
 """Print how to call a model that is ready: its URL, its key, and a request to paste."""
 
-from __future__ import annotations
-
 import json as jsonlib
 import shlex
 from collections.abc import Mapping

@@ -9,8 +9,6 @@ has a *fallback*, which is another build or backend, it commits that as a new re
 (model/serving/fallback.py).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Show which step of a model's start is under way, on stderr."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Follow a model that runs in the foreground, and find such models from another terminal."""
 
-from __future__ import annotations
-
 import glob
 import os
 import shlex

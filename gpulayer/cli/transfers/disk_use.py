@@ -1,7 +1,5 @@
 """Describe what uses a node's disk, for node status and doctor."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from gpulayer.model.units import format_size

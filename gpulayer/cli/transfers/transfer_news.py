@@ -1,7 +1,5 @@
 """Choose when a waiting command prints the progress of inputs and checkpoints."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Show the progress of an upload on stderr."""
 
-from __future__ import annotations
-
 import time
 
 from gpulayer.cli.progress_bar import ProgressBar

@@ -1,7 +1,5 @@
 """Wait until a service has the weights that it takes from another job."""
 
-from __future__ import annotations
-
 import time
 
 from gpulayer.cli.jobs.job_warnings import doubt_lines

@@ -1,7 +1,5 @@
 """Say where a job's weights have come from, and which weights a job with `--uses` has got."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

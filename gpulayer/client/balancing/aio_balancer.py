@@ -1,7 +1,5 @@
 """The async client-side balancer, for trio and asyncio. A task follows the endpoint list."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager

@@ -1,7 +1,5 @@
 """The blocking client-side balancer. A thread follows the endpoint list."""
 
-from __future__ import annotations
-
 import socket
 import sys
 import threading

@@ -3,8 +3,6 @@
 It does no I/O and takes no lock.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

@@ -1,7 +1,5 @@
 """The addresses of a daemon: a Unix socket, plain HTTP on loopback, or HTTPS with the CAs to trust."""
 
-from __future__ import annotations
-
 from typing import ClassVar, TypeAlias
 
 from msgspec import Struct

@@ -4,8 +4,6 @@ Each request has its own connection, as in transport.py. Nothing is therefore ti
 meet a connection that the daemon is closing.
 """
 
-from __future__ import annotations
-
 import math
 import ssl
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator

@@ -3,8 +3,6 @@
 Pure. The transports try the routes in order, starting with the one that worked last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cached_property
 from typing import TYPE_CHECKING, ClassVar

@@ -1,7 +1,5 @@
 """Tell the user, once, what a daemon's responses say about their credential."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from gpulayer.model.access.headers import ACCESS_ENDS_HEADER, END_DATE_HEADER, IGNORED, TOKEN_HEADER

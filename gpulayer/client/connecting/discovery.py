@@ -1,7 +1,5 @@
 """Find the daemon to talk to, from the caller's arguments, the environment, the local socket and saved logins."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping

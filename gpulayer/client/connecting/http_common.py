@@ -1,7 +1,5 @@
 """The parts of a request that both transports share: headers, limits and errors. This module sends nothing."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

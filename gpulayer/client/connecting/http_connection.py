@@ -5,8 +5,6 @@ is an OSError, and the socket's timeout bounds each send and receive. A session 
 `request_head` and `ResponseReader`.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Mapping
 

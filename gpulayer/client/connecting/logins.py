@@ -4,8 +4,6 @@ Each cluster has one owner-only file in $XDG_CONFIG_HOME/gpulayer/logins. Keep t
 command reads these files.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

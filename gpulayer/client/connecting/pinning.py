@@ -3,8 +3,6 @@
 Nothing secret is sent. The caller must verify the certificate against a fingerprint from another source.
 """
 
-from __future__ import annotations
-
 import http.client
 import socket
 import ssl

@@ -3,8 +3,6 @@
 One thread drives both directions, as TLS sockets require.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import time

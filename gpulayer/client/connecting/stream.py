@@ -4,8 +4,6 @@ A stream survives a daemon restart by resuming from its last offset. Pure: the t
 and supply the time.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Detect root's daemon for a user who has none, and explain how to get access to it."""
 
-from __future__ import annotations
-
 import os
 import sys
 

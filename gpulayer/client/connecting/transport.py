@@ -4,8 +4,6 @@ httpx takes longer to import than most commands take to run. Each request has it
 locally and leaves nothing to share between threads.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 import sys

@@ -1,7 +1,5 @@
 """The requests about schedules, notifications and descriptions of the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal
 

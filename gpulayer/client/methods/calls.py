@@ -9,8 +9,6 @@ send. A *name clash* means that only ended jobs of several other owners have the
 newest, and its handle may read but not change it.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import warnings

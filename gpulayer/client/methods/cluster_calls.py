@@ -3,8 +3,6 @@
 Pure. sync.py and aio.py turn them into blocking and async methods, so their first parameter is the client.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterable, Mapping

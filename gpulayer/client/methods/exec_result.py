@@ -1,7 +1,5 @@
 """The result of `Job.exec`."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 

@@ -1,7 +1,5 @@
 """Run a command in a replica, and copy files from and to it. These block; client/aio.py runs them in a thread."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 import time

@@ -1,7 +1,5 @@
 """The methods of `Client` for keys, their limits and token counts. cluster_calls.py has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Literal
 

@@ -3,8 +3,6 @@
 Pure. sync.py and aio.py turn them into blocking and async methods, so their first parameter is the job's handle.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol

@@ -1,7 +1,5 @@
 """The log lines that `Job.logs` yields."""
 
-from __future__ import annotations
-
 from binascii import a2b_base64
 from collections.abc import Mapping
 from typing import Any

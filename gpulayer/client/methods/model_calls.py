@@ -3,8 +3,6 @@
 Every client imports this module, so it loads the job model only when that is needed.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The requests about the caller's notebook."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

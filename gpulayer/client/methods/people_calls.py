@@ -1,7 +1,5 @@
 """The requests about single sign-on and people."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Request the results that batch jobs have reported, and rank them by one of their values. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 

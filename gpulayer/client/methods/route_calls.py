@@ -1,7 +1,5 @@
 """The methods of `Client` for routes. cluster_calls.py has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 

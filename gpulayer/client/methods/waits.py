@@ -1,7 +1,5 @@
 """Decide from each job status whether a wait is over, and describe the state when it times out. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 The files are read on this machine. The daemon only says where they are.
 """
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING, Literal
 

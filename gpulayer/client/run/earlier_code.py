@@ -1,7 +1,5 @@
 """Find the frozen code of the jobs that a new job runs after, and compare it with the project. Blocks."""
 
-from __future__ import annotations
-
 import os
 import warnings
 from collections.abc import Iterable, Iterator

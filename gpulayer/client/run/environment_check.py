@@ -5,8 +5,6 @@ neither tool complains: uv goes without the extra, and pixi runs the host's prog
 it refuse, so the tool is asked first. A call is found anywhere in the command line, but not inside a script.
 """
 
-from __future__ import annotations
-
 import glob
 import json
 import os

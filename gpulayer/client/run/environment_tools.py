@@ -14,8 +14,6 @@ environment_check.py refuses a command that needs an install.
 An explicit install can still change the environment. files/snapshots/environments.py notices that.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Record the linked files of a job's new snapshot, so that its node can name those that change. Blocks."""
 
-from __future__ import annotations
-
 from gpulayer.client.run.run_code import Prepared
 from gpulayer.files.jobs.code_record import named_files
 from gpulayer.model.errors import escaped

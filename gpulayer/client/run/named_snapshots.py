@@ -4,8 +4,6 @@ That is in its variables, which never enter the replicated state, or through a l
 only the tags of those snapshots, so that `job prune --free` leaves them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

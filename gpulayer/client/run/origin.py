@@ -6,8 +6,6 @@ store_shell  the variables go to those nodes, and to no other
 submit       the job names only their id
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

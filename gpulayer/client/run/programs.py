@@ -1,7 +1,5 @@
 """Find a command's program as a shell does, and the other files that executing it takes."""
 
-from __future__ import annotations
-
 import os
 
 from gpulayer.model.errors import InvalidRequest

@@ -6,8 +6,6 @@ Only the client sees whether a snapshot has files to *spare* (files/snapshots/sp
 run, and then tells the leader which jobs stay listed.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import defaultdict

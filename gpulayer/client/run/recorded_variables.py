@@ -3,8 +3,6 @@
 Only the user can read these files, and they have no credentials. A file stays for as long as its job is listed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """Move a held job to a snapshot of today's project, with the files that have changed put back as submitted. Blocks."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

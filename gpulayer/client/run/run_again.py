@@ -1,7 +1,5 @@
 """Rerun a job from `gpulayer run`, as the same experiment or with a note of how it differs. Blocks."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import warnings

@@ -1,7 +1,5 @@
 """Record the code of a job from `gpulayer run`, and move the job to a snapshot if that is wanted. Blocks."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

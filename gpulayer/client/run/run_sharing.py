@@ -1,7 +1,5 @@
 """Plan the snapshot of a job, from its project's settings and the options of `run`. Blocks."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Tell a user what a new snapshot has. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from gpulayer.files.jobs.project import is_output

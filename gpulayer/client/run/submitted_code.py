@@ -4,8 +4,6 @@ They are in $XDG_CONFIG_HOME/gpulayer/runs/sources/, which only the user can rea
 equal files are stored once. The list of a job's files is named after the job's `guard`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """Say what a bundle lacks or holds that would change a job's result without an error."""
 
-from __future__ import annotations
-
 import json
 import os
 import posixpath

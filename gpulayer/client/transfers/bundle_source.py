@@ -1,7 +1,5 @@
 """Decide which local files a job request ships: a directory, the command's script, or none."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

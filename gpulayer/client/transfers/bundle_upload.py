@@ -1,7 +1,5 @@
 """Upload the bundle of a submit or an update, and wait until the cluster holds it durably. Blocks."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Send a local file or directory to a replica, and continue after an interruption. Blocks."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

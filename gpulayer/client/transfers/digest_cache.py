@@ -1,7 +1,5 @@
 """Remember the digests of local weights, as Git's index does, in $XDG_CACHE_HOME/gpulayer/digests. Blocks."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Load a replica's directory from an archive or an ended job. Blocks. api/services/loads.py has the steps."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Save a replica's directory to a file. Blocks. api/sessions/saves.py has the frames."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Generator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Turn a request with local files into a specification that names them by their digests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import cast
 

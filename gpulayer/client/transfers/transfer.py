@@ -1,7 +1,5 @@
 """Repeat the sessions of one copy while it makes progress, and report that progress. Blocks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Keep the requests of one upload with one node, also behind a load balancer. Blocks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

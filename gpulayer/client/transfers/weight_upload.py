@@ -1,7 +1,5 @@
 """Upload the local directories among a request's weights. Blocks."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """Average the readings of a node's GPUs, and track since when each held GPU has been idle. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final

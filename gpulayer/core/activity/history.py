@@ -5,8 +5,6 @@ its subject was measured, so a short job takes little room. Each kind of subject
 displace services.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence

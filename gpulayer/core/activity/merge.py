@@ -4,8 +4,6 @@ Nodes share no clock. A request says how long ago its newest step ended, and a n
 nearest to that, so rows are misaligned by at most half a step, whatever the wall clocks say.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator, Mapping
 from itertools import chain

@@ -8,8 +8,6 @@
 The rows of a job are additive: the sum of all nodes' rows is the row of the cluster.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence

@@ -14,8 +14,6 @@ Invariants (P4 and P10 are guarantees in docs/contributing/architecture.md):
   service's attempt is then refused, so the leader places a new one. A batch's is never executed again (P4).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

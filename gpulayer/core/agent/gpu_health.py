@@ -16,8 +16,6 @@ variable such as CUDA_VISIBLE_DEVICES (gpu_mask.py). A *notebook* is a set of id
 user that hold GPU memory.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence

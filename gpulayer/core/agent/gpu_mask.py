@@ -5,8 +5,6 @@ invalid entry, and an empty value hides every GPU. HIP's indices count the GPUs 
 HIP reads CUDA_VISIBLE_DEVICES if its own variable is unset.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TypeAlias
 

@@ -3,8 +3,6 @@
 That user's `gpulayer run` may start beside them. For every other job, the GPU stays taken.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

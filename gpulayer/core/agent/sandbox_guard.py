@@ -3,8 +3,6 @@
 Measuring walks every file, so it is driven by the disk's free space, which is cheap to read.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

@@ -9,8 +9,6 @@ check*: only the test's first step, which takes nothing from the job. A failed c
 fault, because a fault would move a service that may be working.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Account for GPU memory that a job shares with a desktop, with the host, or with another MIG instance. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

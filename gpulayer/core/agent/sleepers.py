@@ -8,8 +8,6 @@ five seconds, chat gets its process. That process goes when chat is updated, or 
 host's memory. A dropped process is not made again before the model's next sleep.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 

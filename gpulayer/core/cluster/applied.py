@@ -1,7 +1,5 @@
 """Define the result of applying a log entry, and the helpers that all commands share."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import TypeAlias
 

@@ -1,7 +1,5 @@
 """Record which objects belong to a set of files. set_members.py computes the record."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected

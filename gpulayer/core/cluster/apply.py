@@ -7,8 +7,6 @@ Decisions such as placement and garbage collection are made before a command is 
 against the current state, and enforces the guarantees that only the log can (P1, P3, P4).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

@@ -13,8 +13,6 @@ freed for a job, and a *reservation* is room that a job waits for (core/placemen
 batch job goes through SubmitJob, CommitPlan, ReplicaEnded and, much later, ForgetJobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar, Literal, TypeAlias
 

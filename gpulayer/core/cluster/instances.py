@@ -11,8 +11,6 @@ requests first. For example, `stopped_there` makes the primary of a preempted re
 then has no primary, so it waits for a new placement.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import event_of

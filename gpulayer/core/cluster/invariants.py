@@ -1,7 +1,5 @@
 """Assert the invariants of the cluster state, which every entry that apply.py applies must preserve. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from itertools import combinations

@@ -4,8 +4,6 @@ The leader checks them before the log, against the state that the request would 
 restart meets them, and neither does a request that adds nothing, such as a cancel.
 """
 
-from __future__ import annotations
-
 from gpulayer.core.cluster.applied import Rejected
 from gpulayer.core.cluster.commands import Command, EndRollout, SubmitJob, UpdateJob
 from gpulayer.model.jobs.spec_bytes import LIVE_BYTES_MAX, OWNER_BYTES_MAX

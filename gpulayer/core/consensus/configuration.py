@@ -5,8 +5,6 @@ dissertation, §4.3). One change can therefore replace a dead voter, and any two
 log but do not vote (§4.2.1).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 
 from msgspec import Struct

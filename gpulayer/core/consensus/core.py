@@ -6,8 +6,6 @@ writes), leadership.py (replication, commits and reads) and election.py.
 A write is never retried. The caller must stop the machine at the first failed write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from random import Random
 from typing import assert_never

@@ -1,7 +1,5 @@
 """Track pending writes, and hold back votes and acknowledgements until a crash can no longer undo them."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 

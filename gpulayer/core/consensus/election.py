@@ -7,8 +7,6 @@ Three rules prevent needless leader changes:
 - A node whose disk has stalled does not vote.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from gpulayer.core.consensus.configuration import Config

@@ -1,7 +1,5 @@
 """Hold a Raft leader's state for one term: follower progress, pending reads and leadership transfer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random

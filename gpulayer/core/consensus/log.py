@@ -3,8 +3,6 @@
 Entries before the first one are unknown. `term_at` returns None there, and a follower that needs them gets a snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate
 from typing import Literal, TypeAlias

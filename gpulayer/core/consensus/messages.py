@@ -5,8 +5,6 @@ numbers refer to Ongaro, "Consensus: Bridging Theory and Practice" (2014); see a
 an Understandable Consensus Algorithm" (2014).
 """
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 from msgspec import Struct

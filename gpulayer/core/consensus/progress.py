@@ -5,8 +5,6 @@
 - snapshot: the follower needs entries that are compacted.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Literal, TypeAlias
 

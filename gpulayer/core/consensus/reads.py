@@ -4,8 +4,6 @@ The proof is a quorum of responses to a heartbeat round that began after the rea
 term, so a late response to an older round proves nothing. Many reads share one round.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

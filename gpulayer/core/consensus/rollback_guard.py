@@ -5,8 +5,6 @@ voter's messages are therefore accepted only after its disk is checked against t
 whole quorum at once cannot be detected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from msgspec import Struct

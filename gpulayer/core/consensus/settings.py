@@ -1,7 +1,5 @@
 """Define Raft's timeouts and limits. All voters of a cluster use the same values; tests shorten some."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 

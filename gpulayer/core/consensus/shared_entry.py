@@ -5,8 +5,6 @@ each member remembers the last committed entry that it shared with each peer, an
 takes a committed entry from a sole voter. The peer that is healthy has every entry that the outdated one can name.
 """
 
-from __future__ import annotations
-
 from binascii import crc32
 
 from msgspec import Struct

@@ -7,8 +7,6 @@ Invariants:
 - A node bootstraps a cluster only if no other node has ever held its log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Literal

@@ -1,7 +1,5 @@
 """Decide whether `doctor` asks for a backup of a host that has none. Pure."""
 
-from __future__ import annotations
-
 from gpulayer.model.state.cluster import ClusterState
 
 # A newcomer is still trying things out.

@@ -4,8 +4,6 @@ It is, if it has no known excuse, it repeats, and the same test works on this GP
 comparison, a bug in the test would take every GPU of a cluster out of service.
 """
 
-from __future__ import annotations
-
 from gpulayer.core.diagnosis.gpu import GpuFacts
 from gpulayer.model.nodes.inventory import DeviceReading
 

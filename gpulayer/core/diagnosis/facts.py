@@ -1,7 +1,5 @@
 """Read the output of a program in probes/. Pure."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from contextlib import suppress

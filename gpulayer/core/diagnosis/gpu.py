@@ -1,7 +1,5 @@
 """Interpret the facts from probes/gpu.py: name the likely cause of a failure and its fix, and find slow GPUs. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from statistics import median

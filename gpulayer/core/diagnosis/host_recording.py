@@ -9,8 +9,6 @@ has that form, with these additions:
     <gpulayer>                                            the versions of gpulayer, Python and the kernel
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 from xml.etree.ElementTree import Element, SubElement, indent, tostring

@@ -1,7 +1,5 @@
 """Interpret the facts from probes/network.py, which runs as a gang. Pure."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 

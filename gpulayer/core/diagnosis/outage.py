@@ -1,7 +1,5 @@
 """Explain why a node has no leader, and decide whether it serves without one. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from gpulayer.model.ids import NodeId

@@ -1,7 +1,5 @@
 """Decide what the inputs and checkpoints that a node has fetched for its jobs are worth. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -9,8 +9,6 @@ There is one rule for sandboxes, weights, setups, caches and bundles:
 Every function takes time in proportion to the number of items, apart from sorting them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

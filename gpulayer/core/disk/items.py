@@ -1,7 +1,5 @@
 """Describe everything that a node stores in one form, so that one rule can compare it (budget.py)."""
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple, TypeAlias
 
 from msgspec import Struct

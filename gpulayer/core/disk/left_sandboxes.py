@@ -4,8 +4,6 @@ The leader describes the service (core/views/standings.py), because only the nod
 core/cluster/services/left_files.py has the record that results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec import Struct

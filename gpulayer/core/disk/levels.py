@@ -11,8 +11,6 @@ The space below `room` is the *reserve*, from which services restart and running
 purpose, because the data directory often shares a nearly full disk with other programs.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from gpulayer.core.disk.budget import Shortage

@@ -1,7 +1,5 @@
 """Describe why files must stay, as the leader tells the nodes. core/views/needed_files.py explains the causes."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from msgspec import Struct

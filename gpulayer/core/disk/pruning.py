@@ -1,7 +1,5 @@
 """Describe pruned jobs and their files, as the leader and the nodes exchange them. Pure."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import Struct

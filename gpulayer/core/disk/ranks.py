@@ -7,8 +7,6 @@ A request for room names the highest rank that it may delete (runtime/storage/ro
 an upload, because those may be the only copy (P19).
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from functools import cache
 from typing import Literal, TypeAlias, assert_never

@@ -1,7 +1,5 @@
 """Sum up what uses a disk, what could be freed, and by whom. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Decide what the sandboxes of a node are worth, from what the leader knows of their jobs. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from msgspec import Struct

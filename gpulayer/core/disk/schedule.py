@@ -3,8 +3,6 @@
 Reading the free space costs nothing, but a survey lists every item and asks the leader.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

@@ -9,8 +9,6 @@
 Ties go to each replica in turn. The caller releases every lease.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@
 A request without an alternative is sent in every state.
 """
 
-from __future__ import annotations
-
 import math
 
 FAILURES_MAX = 5

@@ -10,8 +10,6 @@ its one *target*. Without a target, a model uses those of its *stand-in*, a job 
 service's *chooser* is the gateway that picks the replica for each request.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Set
 from functools import cache

@@ -5,8 +5,6 @@ or the model wrote, such as the schemas and arguments of tools. Those lie deeper
 the counts in the least nested objects are used. No input makes the scanner raise.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Final, TypeAlias
 

@@ -8,8 +8,6 @@ doubles with each ejection, until the replica has served a request.
 The caller reports the result of each request, and calls `probed` once for each replica that `due` returns.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ The lists follow the route tables of vLLM, SGLang, llama.cpp, Ollama and `transf
 but the management ones.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ Each key is a flow, whose calls leave in the order of their arrival. The next fl
 the replicas, and among those the one that was served longest ago. Background flows come after all others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Protocol

@@ -4,8 +4,6 @@ An engine sends a stream's head before it has generated anything, so the status 
 failure as an event. Some providers also put an error in a whole response with the status 200.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final, Literal, TypeAlias
 

@@ -1,7 +1,5 @@
 """Find the `model` field of a multipart form while the form arrives. Pure."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Tell the callers of a service what has the GPUs for which it waits. Pure."""
 
-from __future__ import annotations
-
 from gpulayer.model.scheduling.pool import is_personal_model, jobs_in_the_way, lacks_room
 from gpulayer.model.state.cluster import ClusterState, Job
 

@@ -1,7 +1,5 @@
 """Turn samples of a replica's GPU utilization into a figure that changes rarely enough for gossip. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

@@ -6,8 +6,6 @@ port. Bob can use those names only for a private service, which no key of hers o
 The ended job is the only record, so pruning it or giving it away ends the hold. An admin's service is exempt.
 """
 
-from __future__ import annotations
-
 import math
 
 from msgspec.structs import replace

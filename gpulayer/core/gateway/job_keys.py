@@ -7,8 +7,6 @@
 No key is replicated or stored, and each ends with its job's last assignment on the node.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Iterable, Iterator, Mapping
 from hashlib import sha256

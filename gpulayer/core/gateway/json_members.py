@@ -3,8 +3,6 @@
 For valid JSON, the result is that of a parser. Only the outermost level is validated: the engine checks the rest.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Generator, Iterator

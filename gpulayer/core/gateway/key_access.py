@@ -1,7 +1,5 @@
 """Decide which services a gateway key opens. The gateway enforces this, and the API predicts it. Pure."""
 
-from __future__ import annotations
-
 from gpulayer.model.jobs.services.used_models import UsedModel
 from gpulayer.model.serving.gateway import ExposedService, GatewayKey
 

@@ -1,7 +1,5 @@
 """Say what a new key opens, and explain whatever it names but does not open. Pure."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Choose the uses of keys that a worker reports, so that a busy key costs the log next to nothing. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

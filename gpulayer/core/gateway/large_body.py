@@ -3,8 +3,6 @@
 The results are those that request_body.py gives for a small body.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final

@@ -6,8 +6,6 @@ continues from the levels that it knew last, so each worker then allows the whol
 Invariant: every count is in `_pending`, in `_batch`, or committed. A batch keeps its number until it is acknowledged.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping
 

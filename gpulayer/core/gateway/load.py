@@ -1,7 +1,5 @@
 """Measure the load of one service at one gateway, for the autoscaler. Pure."""
 
-from __future__ import annotations
-
 from gpulayer.model.ids import JobId
 from gpulayer.model.serving.gateway import ServiceLoad
 

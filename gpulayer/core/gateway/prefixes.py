@@ -3,8 +3,6 @@
 A prompt is a sequence of chained block hashes, so a replica that holds a block also holds all blocks before it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -3,8 +3,6 @@
 An error's message may quote the prompt or the key. So a cause is only the error's code, or a phrase from the list here.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 Each outcome has its own room, so neither successes nor a flood of bad keys displace a failure.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 Workers never get these keys, so none of them can grant access.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec import Struct

@@ -4,8 +4,6 @@ No function here raises on any body, and each takes linear time. The hashes are 
 cryptographic: a collision only sends a request to a replica that has not cached its prompt.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from bisect import bisect_right

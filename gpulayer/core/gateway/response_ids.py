@@ -8,8 +8,6 @@ The holder of a key can seal any text for that key. So an opened id proves nothi
 and the protection of a response rests on its engine's id being random.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from hashlib import blake2b, shake_256

@@ -1,7 +1,5 @@
 """Describe a route's targets as services, so that key_access.py decides which keys open them. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec.structs import replace

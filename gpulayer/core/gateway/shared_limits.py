@@ -4,8 +4,6 @@ Rates are kept in memory only. After an election, a worker keeps its own lower l
 allow no burst. Budgets come from the committed counts.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from gpulayer.core.cluster.serving.model_access import calling_owners

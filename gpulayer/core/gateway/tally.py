@@ -3,8 +3,6 @@
 If the response has no counts (count_scanner.py), a tally estimates the tokens. No input makes it raise.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

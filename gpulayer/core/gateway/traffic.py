@@ -4,8 +4,6 @@ Workers report increments, so the totals do not depend on when a worker starts o
 daemon is connected are not counted.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Literal, TypeAlias

@@ -1,7 +1,5 @@
 """Decide how a gateway reaches a replica, and what other gateways may reach through it. Pure."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.views.gossiped_jobs import KnownReplica

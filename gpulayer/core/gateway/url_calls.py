@@ -4,8 +4,6 @@ The gateway lends that server's key to its callers. So everything here is a list
 request's headers and the response's headers. The caller's own path and query are never sent.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Predict which model names a key opens, as a gateway's /v1/models would list them. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec import Struct

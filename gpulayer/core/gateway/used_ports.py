@@ -4,8 +4,6 @@ A job has one port for each service that it uses. The port stays the same while 
 leads to follows the catalog: the service may be cancelled, submitted again, or closed to the job's owner.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

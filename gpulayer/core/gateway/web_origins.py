@@ -12,8 +12,6 @@ can. Where the services have several owners, that origin belongs to one of them 
 A page may be able to delete claims. It cannot forge a key's claim, so that only signs the browser out.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from hashlib import sha256

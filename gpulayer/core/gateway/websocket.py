@@ -1,7 +1,5 @@
 """Follow the frames of one direction of a WebSocket, without reading their payload (RFC 6455, section 5.2). Pure."""
 
-from __future__ import annotations
-
 # 1012 is "service restart": the client should connect again.
 CLOSE_FOR_RESTART = b"\x88\x02" + (1012).to_bytes(2)
 _IS_CONTROL = 0x08

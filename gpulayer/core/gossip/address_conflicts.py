@@ -7,8 +7,6 @@ A host with a wiped data directory also has a new id at its old address. That is
 again, and dies normally.
 """
 
-from __future__ import annotations
-
 from gpulayer.core.gossip.effects import Outbox
 from gpulayer.core.gossip.members import Members
 from gpulayer.core.gossip.settings import Profile

@@ -12,8 +12,6 @@ Each side pushes what the other lacks. In datagrams, it only announces the recor
 Members are ordered by (epoch, incarnation, state rank). Pure functions, called by record_sync.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from hashlib import sha256

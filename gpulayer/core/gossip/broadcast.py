@@ -5,8 +5,6 @@ also triggers its own packets until it is done, and any other only for its first
 again counts as sending it (feedback; Demers et al. 1987, §1.4).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache

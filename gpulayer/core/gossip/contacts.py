@@ -5,8 +5,6 @@ contacts one dead member or unknown seed, indefinitely, so that a partition heal
 other dead.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from random import Random
 

@@ -13,8 +13,6 @@ Pure: events in, effects out, with time and randomness supplied by the caller. T
 A stalled process misses acks. Every step therefore first checks whether it is late, and if so blames no peer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from random import Random
 from typing import assert_never

@@ -4,8 +4,6 @@ The node keeps responding while they spread the rumour. If it exited earlier, it
 two refusals would declare it dead.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -6,8 +6,6 @@ This is SWIM (Das, Gupta, Motivala 2002) with Lifeguard (Dadgar, Phillips, Curre
 - After a local stall, no member is blamed for missing acks.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from random import Random

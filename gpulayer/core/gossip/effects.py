@@ -1,7 +1,5 @@
 """Collect a gossip step's effects, piggyback rumours on its packets, and keep each member's history."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Sequence
 from random import Random

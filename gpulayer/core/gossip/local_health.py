@@ -4,8 +4,6 @@
 slows our probes, and makes peers ignore our confirmations.
 """
 
-from __future__ import annotations
-
 from gpulayer.core.gossip.settings import Profile
 from gpulayer.core.gossip.strain import Strain
 

@@ -7,8 +7,6 @@ A gone member is forgotten when its registry entry is removed, on all nodes at o
 members without an entry: it happens at different times, so nodes would relearn the member from each other.
 """
 
-from __future__ import annotations
-
 from collections.abc import KeysView, Mapping
 from enum import Enum, auto
 

@@ -3,8 +3,6 @@
 members.py orders the rumours, and detection.py applies accusations.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import assert_never
 

@@ -4,8 +4,6 @@ Messages are a wire format (wire/peer/gossip.py): new behaviour needs a new mess
 A message never names its sender, which is always the authenticated run that it came from.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, Literal, TypeAlias
 
 from msgspec import Struct

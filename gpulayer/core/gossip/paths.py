@@ -1,7 +1,5 @@
 """Detect members that TCP reaches but UDP does not, and route their messages over links."""
 
-from __future__ import annotations
-
 from gpulayer.core.gossip.effects import Outbox
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import Instant

@@ -5,8 +5,6 @@ repeated through relays and over TCP. Without any ack, the round fails. This mod
 detection.py sends the messages and handles failures.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from random import Random

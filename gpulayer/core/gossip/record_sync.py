@@ -7,8 +7,6 @@ A node announces a new version only once it has that version itself. Receivers p
 record spreads along a tree instead of being fetched from its owner by everyone.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass

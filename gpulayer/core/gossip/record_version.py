@@ -3,8 +3,6 @@
 records.py decides when they are applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 

@@ -14,8 +14,6 @@ and Flow Control for Anti-Entropy Protocols", 2008).
 This module knows nothing about liveness. It provides the Deltas and Pulls that record_sync.py sends.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """Announce this node's own state, and refute accusations against it with a higher incarnation."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.gossip.broadcast import RumourQueue

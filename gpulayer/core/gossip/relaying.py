@@ -1,7 +1,5 @@
 """Relay pings for members whose direct probe failed (SWIM's ping-req)."""
 
-from __future__ import annotations
-
 from gpulayer.core.gossip.effects import Outbox
 from gpulayer.core.gossip.members import Members
 from gpulayer.core.gossip.messages import Ack, Nack, PingRequest, Suspect

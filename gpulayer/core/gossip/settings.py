@@ -1,7 +1,5 @@
 """Define the gossip protocol's parameters. All nodes of a cluster use the same values; tests shorten some."""
 
-from __future__ import annotations
-
 import math
 
 from msgspec import Struct

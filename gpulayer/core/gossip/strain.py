@@ -8,8 +8,6 @@ The exception is the leader of a large cluster. It is the first node to be overl
 because every node opens a link to the new leader. One stall of a leader is therefore enough, and counts for longer.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable
 

@@ -14,8 +14,6 @@ higher *incarnation* number. A *witness* is a member that pings the suspect afte
 *table merge* is the receipt of a peer's member table, which may start a suspicion without any report.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ An outcome that the leader does not commit promptly is gossiped regardless. Othe
 the task would count as lost.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Set
 

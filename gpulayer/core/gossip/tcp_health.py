@@ -4,8 +4,6 @@ A few failed connections may be the peers' fault. If several fail while those pe
 is up, the fault is local. The node then flags itself, so that nothing new is placed on it.
 """
 
-from __future__ import annotations
-
 from gpulayer.core.gossip.contacts import Contacts
 from gpulayer.core.gossip.effects import Outbox
 from gpulayer.core.gossip.members import Members

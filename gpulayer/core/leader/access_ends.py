@@ -1,7 +1,5 @@
 """Announce the end of a person's access a week ahead, and commit its passing. Pure; runs by the leader's wall clock."""
 
-from __future__ import annotations
-
 import math
 from typing import TypeAlias
 

@@ -4,8 +4,6 @@ This module decides when to propose. placement/ decides where replicas go, and c
 leader is harmless, because apply() validates every command again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TypeAlias, assert_never
 

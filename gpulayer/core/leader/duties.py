@@ -4,8 +4,6 @@ Each duty is a small state machine in a module of its own. It follows the replic
 and returns the commands that are due. To add one, write its module and give it an entry in `Duties`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol

@@ -15,8 +15,6 @@ that the registry lacks is a joining node if that position is later than the reg
 joining.py validates the request that adds a node to the registry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Set
 
 from msgspec import Struct

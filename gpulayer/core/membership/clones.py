@@ -8,8 +8,6 @@ asks some peers first. A peer that knows an earlier run at another address pings
 - nothing otherwise. A restart at the same address is accepted without a ping.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Final, Literal
 

@@ -3,8 +3,6 @@
 core/cluster/nodes/registry.py checks the token and the node name, because every voter must repeat those checks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv6Address, ip_address
 

@@ -4,8 +4,6 @@ The leader's ring always wins, even with a lower version: a recovery or a restor
 Without a leader, any member's ring wins if its version is higher.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from gpulayer.core.orders.messages import BEFORE_ALL, OrderStamp

@@ -1,7 +1,5 @@
 """Track removals: of other nodes from the registry, and of this node as its peers report it."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 from gpulayer.model.access.trust import LEAVE_GRACE_SECONDS

@@ -3,8 +3,6 @@
 Only the leader counts, so the sum over all nodes has each event once. Entries of an earlier term are not counted.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

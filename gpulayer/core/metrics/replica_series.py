@@ -1,7 +1,5 @@
 """Choose the labels of the per-replica GPU series, so that a sweep of short jobs creates no series of its own. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Sum the restarts of all jobs so that the sum never falls, although jobs are pruned and replicas replaced. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 
 from gpulayer.model.ids import JobId

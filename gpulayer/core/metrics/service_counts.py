@@ -1,7 +1,5 @@
 """Count the restarts and health checks of a node's services, by job name, since the daemon started. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Jobs are immutable and shared between states, so the diff skips unchanged jobs by identity.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace

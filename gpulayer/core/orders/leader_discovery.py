@@ -5,8 +5,6 @@ assignments, with the leader's id, or with no leader if an election is in progre
 waits for the new leader to announce itself by gossip.
 """
 
-from __future__ import annotations
-
 from binascii import crc32
 from collections.abc import Collection
 

@@ -5,8 +5,6 @@ daemon. core/leader/nodes/node_loss.py decides when the replica may be reschedul
 advances during suspend.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from gpulayer.core.orders.messages import LeaseWanted

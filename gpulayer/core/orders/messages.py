@@ -3,8 +3,6 @@
 The messages travel over the peer link to the leader, and are a wire format (wire/peer/messages.py).
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, TypeAlias
 
 from msgspec import Struct

@@ -4,8 +4,6 @@ The publisher tracks which nodes have subscribed and what each was last sent. A 
 again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Convert the agent's reports to log commands."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TypeAlias
 

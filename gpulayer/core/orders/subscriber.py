@@ -12,8 +12,6 @@ Invariants (P4):
 - While a request is pending, only its response counts. A confirmation that was buffered during a stall proves nothing.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import assert_never
 

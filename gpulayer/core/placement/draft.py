@@ -10,8 +10,6 @@ For example, a has three waiting replicas, and two GPUs are free. Its turn place
 or reserve a place for it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import Enum, auto

@@ -17,8 +17,6 @@ explainer.py uses the same steps to tell users why a job waits, and what_if.py t
 The docstring of this package defines the terms: need, place, claim, reservation and others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 
 from msgspec import Struct

@@ -20,8 +20,6 @@ example, alice holds 4 GPUs, bob holds none, and both have queued an array. bob'
 reaches hers, and then the two alternate.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from heapq import heapify, heappop, heappush, merge, nsmallest

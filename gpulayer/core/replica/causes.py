@@ -1,7 +1,5 @@
 """The known causes of failed and silent runs, with their next steps. start_errors.py finds them in the output."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gpulayer.model.serving.fallback import BuildFault

@@ -10,8 +10,6 @@
 A sandbox's files are deleted only if the leader names their successor, and never because it knows nothing of them.
 """
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 from msgspec import Struct

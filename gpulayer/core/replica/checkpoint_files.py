@@ -1,7 +1,5 @@
 """Describe the files of a checkpoint directory, and decide which a rank of a gang starts with. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Container, Sequence
 from typing import Literal

@@ -8,8 +8,6 @@ Only the submitter sees the notes, but every user sees a job's hints. Those name
 Nothing is rejected. Rules fire only when there is little doubt, because false alarms teach users to ignore the hints.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import zip_longest

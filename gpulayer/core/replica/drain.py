@@ -7,8 +7,6 @@ Pure. lifecycle.py keeps a `Drain` in its Stopping phase, and runtime/checks/con
 Gateways close their idle connections to an unlisted replica, so an open connection is a request in progress.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 from msgspec.structs import replace
 

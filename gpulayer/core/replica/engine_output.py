@@ -1,7 +1,5 @@
 """Interpret what podman and Docker print: the progress of a pull, and the cause of a failure. Pure."""
 
-from __future__ import annotations
-
 import re
 
 from gpulayer.model.ids import program_name

@@ -1,7 +1,5 @@
 """Decide whether a job's command is meant for its image's entry point, and fill in the address there. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 

@@ -5,8 +5,6 @@ can prove it (`Inventory.cuda_index`). Otherwise a job that asked for indices it
 gets UUIDs and a warning.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

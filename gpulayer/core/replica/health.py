@@ -14,8 +14,6 @@ Invariants:
 The caller must call `begin` when `deadline` is due, and `finish` exactly once for each `begin`.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.replica.polling import poll_seconds

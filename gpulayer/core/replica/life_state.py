@@ -7,8 +7,6 @@ that supervises a run and outlives the daemon. The *shell* is the daemon's code 
 hold`) stops the run, but keeps the sandbox and the GPUs for debugging.
 """
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from msgspec import Struct

@@ -5,8 +5,6 @@ what the replica is waiting for. For example, a crashed service is in the phase 
 survives SIGKILL, no restart can follow, so its state is `stopping`, with the pids in its reason.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple, assert_never
 
 from msgspec.structs import replace

@@ -34,8 +34,6 @@ The caller must answer each StartRun once (RunStarted, StartFailed, StartRefused
 deliver a run's events in order, and send TreeGone after every RunExited, ShimDied and end of a hold.
 """
 
-from __future__ import annotations
-
 from typing import TypeAlias, assert_never
 
 from msgspec.structs import replace

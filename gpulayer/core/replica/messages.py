@@ -13,8 +13,6 @@ For example, a batch job's attempt begins with the effect StartRun, which the ev
 leads to Report, and TreeGone to ReportReleased and Discard.
 """
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from msgspec import Struct

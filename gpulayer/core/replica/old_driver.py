@@ -4,8 +4,6 @@ PyPI's torch is built for CUDA 13, which needs driver 580. With an older one, `t
 warning and returns False, so the usual script trains on the CPU and succeeds.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

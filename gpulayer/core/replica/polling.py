@@ -1,7 +1,5 @@
 """Space the polls of a run for which requests may be waiting. Pure."""
 
-from __future__ import annotations
-
 import math
 
 # A poll adds at most this part to the time that a run has taken so far.

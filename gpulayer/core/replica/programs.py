@@ -5,8 +5,6 @@ that override CUDA_VISIBLE_DEVICES (command_lint.py). Only the command line is r
 script file or in a container is not recognised.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

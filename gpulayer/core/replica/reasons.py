@@ -7,8 +7,6 @@ example, a batch job's exit code 1 gives the text "exit code 1 after 3 s", with 
 JOB and RERUN in a hint are placeholders, which are filled in before a user sees it.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.replica import command_lint

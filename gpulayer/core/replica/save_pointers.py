@@ -10,8 +10,6 @@ Many trainings finish a save by writing such a *pointer*, and resume only throug
 unfinished_saves.py decides what follows from that.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Collection, Iterable

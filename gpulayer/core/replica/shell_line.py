@@ -4,8 +4,6 @@ Used for hints (command_lint.py) and to recognise known programs (programs.py). 
 out.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ The tree keeps what they ask: which commands there are, with which words, and wh
 Every conditional construct becomes a `Choice`. The parser accepts more than bash does, and validates nothing.
 """
 
-from __future__ import annotations
-
 import bisect
 import re
 from collections.abc import Iterator

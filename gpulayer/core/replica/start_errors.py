@@ -4,8 +4,6 @@ The last lines rarely have it. vLLM ends with "See root cause above", torchrun w
 llama-server with its usage or its clean-up.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Count how many runs of an attempt in a row have ended badly, to detect crash loops and unsuitable nodes."""
 
-from __future__ import annotations
-
 from gpulayer.model.jobs.replicas.replica import STEADY_SECONDS, Streaks
 from gpulayer.model.reasons.exits import EXIT_NONZERO
 from gpulayer.model.reasons.health import UNHEALTHY

@@ -5,8 +5,6 @@ may still answer metrics scrapes and send response headers, but it does so at on
 the request has arrived shows that the engine is working.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec import Struct

@@ -19,8 +19,6 @@ What is left out stays in its sandbox. The caller provides the state of each fil
 file without a state is one that the attempt has restored and not changed. Begin with `settle`.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence

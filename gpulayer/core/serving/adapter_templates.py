@@ -3,8 +3,6 @@
 vLLM and SGLang read no template from an adapter's directory, and use one template for all the models of a process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Handle the arguments with which a user would change how an engine is reached. The gateway decides that. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import takewhile
 

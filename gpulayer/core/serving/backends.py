@@ -3,8 +3,6 @@
 Triton brings its own assembler, so its kernels need neither a CUDA toolkit nor a driver that compiles PTX.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 

@@ -4,8 +4,6 @@ Each need is taken from the source that docs/reference/engines.md names. needs.p
 reports.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Literal, NamedTuple, TypeAlias, cast

@@ -6,8 +6,6 @@
 4. conda-forge may be out of reach, or its build too old. A small model that depends on it also gets a choice for a CPU.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Write the command line of an engine, with everything that the plan has assumed. Pure."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Mapping, Sequence

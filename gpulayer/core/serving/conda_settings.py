@@ -4,8 +4,6 @@ Their other channels are never used. A URL may hold a password or a token, so pa
 through `without_credentials`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from string import Template

@@ -1,7 +1,5 @@
 """Judge whether a llama-server was built with the vector instructions that its CPU has. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from gpulayer.model.reasons.engines import built_without

@@ -6,8 +6,6 @@ model. tests/null_gpu/starts.json records which starts fail, and the gate holds 
 A limit only changes the order of the builds, and adds a note. It refuses nothing.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -5,8 +5,6 @@ Our server (runtime/weights/embedding_server.py) embeds all 512. Users have buil
 stays the default, and `-- --truncate` gives the library's vectors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gpulayer.core.serving.engines import BUILT_IN, Engine

@@ -5,8 +5,6 @@ the manual with it, and tests/serving/test_real_engines.py compares it with the 
 versions, and never refuses a model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple, TypeAlias
 

@@ -3,8 +3,6 @@
 See docs/reference/engines.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Literal, TypeAlias
 

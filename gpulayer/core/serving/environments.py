@@ -4,8 +4,6 @@ A node installs a reference once, so other contents need another name. Jobs keep
 long as a release that planned it may have left a job behind.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Explain the size that was chosen for a model. Pure."""
 
-from __future__ import annotations
-
 from gpulayer.core.serving.engines import Engine
 from gpulayer.core.serving.size import Rank, Size
 from gpulayer.core.serving.sizing import fits_own_context

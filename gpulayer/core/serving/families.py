@@ -3,8 +3,6 @@
 The knowledge is in families.toml and vllm_releases.toml. A user's own option always wins over both.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple, get_args

@@ -1,7 +1,5 @@
 """The keys of the table of model families, and which families a model is in. It reads only the package's data."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches

@@ -4,8 +4,6 @@ The node changes the command as it starts the run. The job keeps its plan, so a 
 still run on a node of the previous release.
 """
 
-from __future__ import annotations
-
 import shlex
 
 from gpulayer.core.serving.environments import EARLIER_VLLM, VLLM

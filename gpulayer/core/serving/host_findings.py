@@ -1,7 +1,5 @@
 """Report which inference engines a host can run, and what the others lack. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from gpulayer.core.serving.builds import builds_of

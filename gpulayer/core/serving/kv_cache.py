@@ -4,8 +4,6 @@ A layer keeps the whole context, a window of recent tokens, or a state of fixed 
 hold beyond that. The rules of vLLM and llama.cpp are tested against those programs (docs/reference/performance.md).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from typing import NamedTuple, assert_never
 

@@ -7,8 +7,6 @@ keeps it. A suffix such as `,llama.cpp==6800` names one build.
 env://llama.cpp-conda-forge-all-cards-cuda==12.9 leaves out the builds that have machine code only for some cards.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A reference such as env://llama.cpp-vulkan-x64==12359 has the form of a package.
 nodes copy like weights. Jobs keep references, so a pin stays.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 The constants are upper bounds of what vLLM and llama.cpp reported in public logs (docs/reference/performance.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

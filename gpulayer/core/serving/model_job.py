@@ -1,7 +1,5 @@
 """Write the job that serves a model, and explain its numbers. Pure."""
 
-from __future__ import annotations
-
 import glob
 import re
 import shlex

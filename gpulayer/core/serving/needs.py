@@ -4,8 +4,6 @@ One rule decides both the plan and the job: a need is checked, and then carried 
 kind of fact. A declared GPU may have no compute capability, and a node reports its software only after a while.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from enum import IntEnum
 from typing import NamedTuple

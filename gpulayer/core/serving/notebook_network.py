@@ -4,8 +4,6 @@ A proxy's URL may hold a password. Only a notebook under the daemon's own accoun
 read the daemon's environment anyway. For other accounts, `doctor` names the variables, and never their values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from gpulayer.model.jobs.job import JobSpec

@@ -4,8 +4,6 @@ The old node reads the list and sends it with its offer of the files. The new no
 (runtime/checkpoints/package_list.py). The old directory stays unchanged.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """List every way in which the nodes could run a model: each kind of device, with each build of each engine. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from typing import NamedTuple

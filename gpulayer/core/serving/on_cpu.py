@@ -1,7 +1,5 @@
 """Plan how a model that has been sized for GPUs would run on a CPU while it waits for them. Pure."""
 
-from __future__ import annotations
-
 from gpulayer.core.serving.engines import BUILT_IN, Engine
 from gpulayer.core.serving.memory import Load, need_of
 from gpulayer.core.serving.size import MIB, Size

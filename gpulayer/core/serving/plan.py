@@ -16,8 +16,6 @@ team_hosts.py calls `plan_for` for `gpulayer serve`. A *declared* engine is one 
 and it gets no fallback. The *last resort* is a build for the CPU, which is tried if conda-forge's GPU builds fail.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

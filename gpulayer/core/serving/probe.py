@@ -4,8 +4,6 @@ The probe runs as the model would, with its owner, account, variables and image.
 and the driver, so a probe that has succeeded is also the record of that result.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from importlib.resources import files

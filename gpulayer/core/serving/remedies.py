@@ -1,7 +1,5 @@
 """Explain why no build of an engine runs on a device, and what would make one run. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """What a replica of a model gets: its devices, its context and its KV cache. Pure."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The estimate decides the GPUs. It is the engine's limit only where the engine ca
 CPU, and if it allocates whole contexts. What the user has chosen runs even if the estimate says that it cannot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

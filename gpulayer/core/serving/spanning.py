@@ -1,7 +1,5 @@
 """Find the sizes of a model on one node, or on several nodes with equal GPUs. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from gpulayer.core.serving.engines import Engine

@@ -1,7 +1,5 @@
 """Suggest models for a cluster: the examples in families.toml for which `serve` has a comfortable plan. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ For example, vision owns the only H100, and bob is not a member. His model of 30
 of a common host. One of 60 GiB is refused, with the advice to add --preemptible.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from gpulayer.core.placement.explaining.refusal import OwnedByTeam

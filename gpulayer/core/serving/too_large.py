@@ -1,7 +1,5 @@
 """Explain why a model does not fit, and what would. Pure."""
 
-from __future__ import annotations
-
 from gpulayer.core.serving.engines import Engine
 from gpulayer.core.serving.memory import USUAL_WEIGHT_FACTOR, can_split, need_of
 from gpulayer.core.serving.offers import Asked

@@ -1,7 +1,5 @@
 """Fit a model on one allocation: its context, its KV cache, and the requests that run at a time. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 

@@ -1,7 +1,5 @@
 """What each pinned release of vLLM can load, from its own registries. Pure, but for reading the package's table."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Estimate how the user's arguments change the weights that GPUs hold, and the host memory for the rest. Pure."""
 
-from __future__ import annotations
-
 from gpulayer.core.serving.engines import Engine
 from gpulayer.core.serving.memory import GIB
 from gpulayer.core.serving.wishes import Wishes

@@ -4,8 +4,6 @@ The engine may not be chosen yet, so the options of all built-in engines are rea
 ignored here: the engine gets it anyway, and reports it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from itertools import pairwise

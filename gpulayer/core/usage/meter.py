@@ -5,8 +5,6 @@ An instance holds its GPUs from its assignment, or from the arrival of its files
 changes of the committed entries into segments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from operator import indexOf, is_not

@@ -4,8 +4,6 @@ Every log replica derives the same holds for the same cluster time. Records from
 one rule: take from a segment only the periods that are not covered yet. Nothing is counted twice, in any order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, TypeAlias
 

@@ -6,8 +6,6 @@ counts half for each. An hour on a host of robots also counts half for each, as 
 The teams' hours therefore add up to the cluster's, and as much is lent as is borrowed.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Say under which Unix account a person's jobs would run, from what the nodes report about their user databases."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Build the addresses of an exposed service from the gateway facts in the nodes' records. Pure."""
 
-from __future__ import annotations
-
 from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.node_view import NodeView, Table
 from gpulayer.model.serving.gateway import GatewayFacts

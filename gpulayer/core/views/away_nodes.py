@@ -5,8 +5,6 @@ often of the network. For example, a service whose daemon has been down for 10 s
 The state is replaced if probes show that no request reaches the replica, or if the report would mislead for long.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec.structs import replace

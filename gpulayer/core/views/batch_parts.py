@@ -3,8 +3,6 @@
 Tasks that have not started, or whose records are no longer kept, share one part for each state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal, TypeAlias
 

@@ -1,7 +1,5 @@
 """The parts of a job's status that concern arrays, retries, dependencies and preemption. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from msgspec import Struct

@@ -4,8 +4,6 @@ For example, alice has a notebook and the job `train`, each with a GPU. Before h
 the notebook will be parked and that `train` will go on. Afterwards, `train` is a problem until it ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from gpulayer.core.cluster.access.person_access import serves_others, waits_for_owner

@@ -1,7 +1,5 @@
 """Resolve the jobs and paths in `after`, `after_any` and `after_each`. Pure."""
 
-from __future__ import annotations
-
 import posixpath
 
 from msgspec.structs import replace

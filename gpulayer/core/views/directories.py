@@ -1,7 +1,5 @@
 """List the current and the earlier working directories of a service's replicas. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Literal, TypeAlias
 

@@ -6,8 +6,6 @@ plan cannot place it, so it `stays_down`. It has left web running, and the plan 
 The plan is one for this moment. A replica that it cannot place may still move later, and its text says so.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Literal, NamedTuple, TypeAlias
 

@@ -1,7 +1,5 @@
 """Name the jobs whose work a job builds on, such as the training that an evaluation scores. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

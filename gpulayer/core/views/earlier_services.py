@@ -1,7 +1,5 @@
 """Find the ended stateful service whose files a new one of the same name lacks. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from gpulayer.model.access.principal import Principal

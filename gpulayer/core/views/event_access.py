@@ -1,7 +1,5 @@
 """Show a reader only as much of an event as the API would show them of its subject."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.model.state.event import CHANGES, HOLDER, Event

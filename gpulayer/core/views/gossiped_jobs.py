@@ -3,8 +3,6 @@
 Records hold only job names, ids and assigned replicas. Waiting and ended jobs are not in any record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec import Struct

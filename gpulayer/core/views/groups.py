@@ -1,7 +1,5 @@
 """The parts of a status that concern the groups of a service with `--nodes`. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import replace

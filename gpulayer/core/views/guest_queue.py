@@ -1,7 +1,5 @@
 """Leave out the queued jobs that can only borrow. They wait as long as a team is busy, which is no fault. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from gpulayer.core.placement.fitting.fit import suits, without_weights

@@ -5,8 +5,6 @@ task, and `RERUN` is the command that runs the unfinished work again. Clauses ar
 backticks.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 

@@ -4,8 +4,6 @@ For example, `train` has one of two GPUs and no timeout. A job with `--gpus 2` r
 nothing until `train` ends. Both that job and the small ones behind it get a warning.
 """
 
-from __future__ import annotations
-
 from gpulayer.model.reasons.queue import QUEUED
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.scheduling.outlook import Outlook

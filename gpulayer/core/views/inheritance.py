@@ -1,7 +1,5 @@
 """List what a name already has, and so what a person gets who is given that name."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from gpulayer.core.views.account_outlook import AccountFacts, some_names

@@ -10,8 +10,6 @@ off. Its state is `degraded`, and its reason is "2 of 3 replicas ready", followe
 wakes it. A replica's *successor* is the new instance that is to replace its current one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import MappingProxyType
 

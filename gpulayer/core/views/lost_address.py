@@ -3,8 +3,6 @@
 A server keeps its listening socket when the address goes, so nothing else shows that no client can reach it.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.model.jobs.replicas.replica import ReplicaStatus

@@ -1,7 +1,5 @@
 """Hide secret values in output that leaves the cluster. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 MASK = "***"

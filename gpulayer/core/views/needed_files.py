@@ -22,8 +22,6 @@ Only a node knows which of its sandboxes are being read, and which have no recor
 with the causes `transfer` and `unreported`.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence

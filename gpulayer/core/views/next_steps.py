@@ -3,8 +3,6 @@
 Each state has a usual next step. A reason that leads elsewhere declares its own, in model/reasons.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from typing import assert_never

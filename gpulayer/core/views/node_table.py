@@ -9,8 +9,6 @@ Pure, and cheap enough to run for every request because it decodes nothing. The 
 decodes one again (wire/peer/record.py) on RecordChanged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import TypeAlias

@@ -1,7 +1,5 @@
 """Say what the end of a person's access does to their notebook. core/cluster/access/departures.py has the rule."""
 
-from __future__ import annotations
-
 from gpulayer.model.access.logins import NOTICE_SECONDS
 from gpulayer.model.access.standing import record_of
 from gpulayer.model.serving.notebooks import kept_milli, live_notebook, notebook_to_park, parking_hint

@@ -4,8 +4,6 @@ That happens to an open revision (model/access/closed_services.py), during an up
 Each node's record has the addresses on which a replica really listens, and the rules that the filter really has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from ipaddress import ip_address
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Explain why a waiting job's start is known, unknown or never, and what its owner can do. Pure."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, assert_never
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """List everybody who can use the cluster or owns something in it, with their ways in and their belongings. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping

@@ -12,8 +12,6 @@ no substitute, so it is also listed when it is down for any other cause. So is a
 has no ready replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 

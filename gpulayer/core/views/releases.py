@@ -1,7 +1,5 @@
 """Describe a canary and a probation, and choose the target of a plain rollback. Pure."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.services.probation import obstacle_to_rollback

@@ -10,8 +10,6 @@ An *instance* (or *attempt*) is one placement of a replica on a node, and a *run
 whereas its `warning` names a problem that the state does not show.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import TypeAlias
 

@@ -1,7 +1,5 @@
 """Choose the result that a replica or a task shows: the stored one, or a newer one from its node. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec import Struct

@@ -8,8 +8,6 @@ runs. A job is *live* until it has ended. Its *number* is a Slurm-style id, and 
 `dependencies_of_rerun` is here because a rerun also finds jobs by name: it waits for the latest run of each dependency.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Iterable, Mapping, Sequence
 from difflib import get_close_matches

@@ -1,7 +1,5 @@
 """List what a restore has left for people to decide (core/cluster/services/restores.py). Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

@@ -10,8 +10,6 @@ A *candidate* is an ended job whose files the user wants to delete. Another job 
 Such files need not be needed (needed_files.py). But a user who deletes one job's files does not mean the other's.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator
 

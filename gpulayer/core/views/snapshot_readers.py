@@ -1,7 +1,5 @@
 """Find the live jobs, models and schedules that name a path in another job's snapshot. Pure."""
 
-from __future__ import annotations
-
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.run.snapshot_names import tags_in
 from gpulayer.model.state.cluster import ClusterState, Job

@@ -1,7 +1,5 @@
 """Connect the snapshots of jobs: whose outputs a job gets, and which directories are still in use. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container
 

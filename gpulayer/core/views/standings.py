@@ -1,7 +1,5 @@
 """Describe a job for a node that has its sandboxes, so that the node can decide what they are worth. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gpulayer.core.cluster.services.left_files import held_directories

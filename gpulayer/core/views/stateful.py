@@ -1,7 +1,5 @@
 """Explain what a stateful replica waits for, and which files a replica lacks. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from gpulayer.core.cluster.nodes.shutdowns import stateful_wait_seconds

@@ -5,8 +5,6 @@ replica on a node, and a *run* is one execution of its command. A service at zer
 start it, and `parked` if not. A `degraded` job works only in part, as when one of its replicas is not ready.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Literal, TypeAlias
 

@@ -1,7 +1,5 @@
 """What the submitter of a new job should know, although nothing keeps the job from starting. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from gpulayer.core.cluster.scheduling.gpu_budgets import describe, used_hours

@@ -4,8 +4,6 @@ For example, vision gets gpu1, which was the last common host. bob is not a memb
 his queued job is *stranded*: it could start before, and now no host takes it. The admin is told of both.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Count the GPUs of a team's hosts by who holds them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

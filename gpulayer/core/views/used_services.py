@@ -1,7 +1,5 @@
 """Say why a job cannot reach a service that it uses, and which jobs use a service. Pure."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 from gpulayer.core.cluster.services.used_services import means, service_for

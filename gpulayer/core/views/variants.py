@@ -4,8 +4,6 @@ Such a *variant* is another experiment, and not a further run of the same one. I
 own, so that `grid.2` still means the original, and no model or later job takes its results for the original's.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 

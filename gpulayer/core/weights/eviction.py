@@ -1,7 +1,5 @@
 """Decide what a node's sets of weights are worth to the disk budget (core/disk). Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 

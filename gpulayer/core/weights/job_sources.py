@@ -1,7 +1,5 @@
 """Find the jobs that JOB:PATH references name, and decide when their files may be taken. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 Counting the copies would not do: two full nodes would each take their own for the spare one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from gpulayer.core.weights.wants import Want

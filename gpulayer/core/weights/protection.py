@@ -5,8 +5,6 @@ version 5, and version 6 is training. Versions 5 and 4 are protected, because `j
 version 4. The older versions stay until somebody removes them, or the retention period ends (eviction.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from gpulayer.core.cluster.services.rollbacks import with_other_weights

@@ -4,8 +4,6 @@ The nodes that fetch one set form a chain. Each copies from the one before it, e
 so no node sends more than one copy. Only the first asks the hub, and only while no node has the whole set.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass

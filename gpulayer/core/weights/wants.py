@@ -15,8 +15,6 @@ only save a later download. *Room* means free GPUs, CPUs and memory. `closed_nod
 replicas, each with the reason. api/components/weights.py calls `Wants.of`, and node/weight_upkeep.py sends the orders.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple

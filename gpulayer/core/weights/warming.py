@@ -1,7 +1,5 @@
 """Decide which weights are read into the page cache ahead of their engine, and how much of them. Pure."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gpulayer.model.ids import NodeId

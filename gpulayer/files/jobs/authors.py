@@ -3,8 +3,6 @@
 A snapshot has records of its copies and of what it has received. Elsewhere only the times tell, and they name no job.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable, Iterator

@@ -13,8 +13,6 @@ Times and records never show who has written a file, so a refusal needs more tha
 | is linked, and is older than the task or was written while another job ran   | warning |
 """
 
-from __future__ import annotations
-
 import os
 import posixpath
 import shlex

@@ -1,7 +1,5 @@
 """Compare a job's code with its record, when its command is about to start. Blocks."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 

@@ -12,8 +12,6 @@ Such a change is only *doubtful*, and causes a warning, if a job may well have m
 ones, a table has only grown, or data has changed while the job itself or one that it runs after was running.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -5,8 +5,6 @@ only if they look like source code, because the results of earlier jobs are amon
 of the content, so committing a change does not count as a further change.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -4,8 +4,6 @@
 after it. Each file is as it was sent, and yet the copy is corrupt. So every file is checked again at the end.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Find the project around a directory, and read its settings for `gpulayer run` and `submit`. Blocks."""
 
-from __future__ import annotations
-
 import glob
 import os
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ A path must stay inside the job's directory. The one exception is a link that gp
 snapshot: `serve train:saves/lora` reads the project's saves/lora, where the job has saved it.
 """
 
-from __future__ import annotations
-
 import os
 import posixpath
 from typing import NamedTuple

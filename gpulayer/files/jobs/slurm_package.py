@@ -1,7 +1,5 @@
 """Pack runners/slurm_job/ into one line of text, which runners/slurm.py unpacks inside a job."""
 
-from __future__ import annotations
-
 import base64
 import json
 import zlib

@@ -5,8 +5,6 @@ sweep, the first task's own files stay. So a kind of file is suspect once *all* 
 that kind have been replaced.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import suppress
 

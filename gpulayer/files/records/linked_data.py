@@ -4,8 +4,6 @@
 .gpulayer/linked-start.json   as they were when its first task started
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -4,8 +4,6 @@ A tree may have a million images, so most listings are partial. The work goes to
 files first: data/train.txt is listed, however many files data/images/ has. What has not been listed is *unknown*.
 """
 
-from __future__ import annotations
-
 import heapq
 import os
 import posixpath

@@ -6,8 +6,6 @@
 | runs after other jobs         | the files that were written while those jobs ran |
 """
 
-from __future__ import annotations
-
 import os
 import posixpath
 import time

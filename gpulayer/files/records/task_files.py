@@ -1,7 +1,5 @@
 """Record the files of a task that has just ended. Its node keeps the record in the task's sandbox."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

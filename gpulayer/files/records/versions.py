@@ -1,7 +1,5 @@
 """Tell a file that has been replaced from one that has only been appended to, or written again with the same bytes."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat

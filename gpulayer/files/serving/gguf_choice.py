@@ -1,7 +1,5 @@
 """Choose a model's files among the GGUF files of a repository, by their names and sizes. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from itertools import takewhile

@@ -3,8 +3,6 @@
 Raises TypeError or ValueError.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

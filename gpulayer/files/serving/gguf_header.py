@@ -1,7 +1,5 @@
 """Read the metadata at the start of a GGUF file, which may be on a hub. Raises ValueError."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import Any

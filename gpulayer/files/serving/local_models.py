@@ -1,7 +1,5 @@
 """Describe a model on the client's machine. Blocks, and raises InvalidRequest."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Describe a model from its list of files and a few of their bytes, and select the files that an engine needs."""
 
-from __future__ import annotations
-
 import glob
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -4,8 +4,6 @@ Every family spells its layout differently. A layout that is not recognized coun
 which overestimates the memory.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Literal, TypeAlias

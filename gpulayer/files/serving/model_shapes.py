@@ -1,7 +1,5 @@
 """Find a transformer's dimensions in its config.json, or in its GGUF metadata. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 This is only what the files say. The table of families (core/serving/families.toml) has the last word on the task.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ The store has each layer of a model in `blobs/sha256-HEX`, and lists a model's l
 cannot be read is skipped.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

@@ -9,8 +9,6 @@
 A job may change its own copies. The frozen content then comes from the project or the commit, if either still has it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import posixpath

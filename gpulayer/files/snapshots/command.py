@@ -1,7 +1,5 @@
 """Rewrite a command line, so that it means in a snapshot what it has meant in the project."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

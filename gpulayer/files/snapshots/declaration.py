@@ -1,7 +1,5 @@
 """Turn what a project has declared, and what a command names, into paths relative to the project."""
 
-from __future__ import annotations
-
 import glob
 import os
 import re

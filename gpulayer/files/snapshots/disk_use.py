@@ -1,7 +1,5 @@
 """Measure the disk space that the removal of a snapshot frees."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Container
 from contextlib import suppress

@@ -7,8 +7,6 @@ The submit records the environments that the job can reach, because neither the 
 `job prune` has the variables of that shell.
 """
 
-from __future__ import annotations
-
 import glob
 import json
 import os

@@ -1,7 +1,5 @@
 """Tell which copies of a snapshot are its code, identify that code, and compare it with other code. Blocks."""
 
-from __future__ import annotations
-
 import filecmp
 import hashlib
 from collections.abc import Container, Iterable, Sequence

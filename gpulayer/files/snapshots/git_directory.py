@@ -14,8 +14,6 @@ The repository is not told of the snapshot, so it has nothing to clean up. `.git
 cannot merge it into the project's `.git`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

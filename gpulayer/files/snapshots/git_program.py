@@ -1,7 +1,5 @@
 """Run Git for a snapshot. Blocks."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Record which snapshot a rerun with newer code continues, as after --resume --current-code. Raises OSError."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Make a snapshot, repeat an earlier one, and remove one. Each function raises OSError."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

@@ -1,7 +1,5 @@
 """The list of what a snapshot had when it was made."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

@@ -1,7 +1,5 @@
 """Complete a repeated snapshot for a new command, which may name files that the earlier job did not have. Blocks."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterable

@@ -8,8 +8,6 @@ left out, because any choice would pass off one task's file as the sweep's. If i
 task that follows or continues one task gets the outputs of only that task, when its own directory is made.
 """
 
-from __future__ import annotations
-
 import filecmp
 import os
 import re

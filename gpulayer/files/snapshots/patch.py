@@ -4,8 +4,6 @@ code_version.py lists the files of both sides. A file that either side does not 
 never deletes what a snapshot has merely linked or left out.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import tempfile

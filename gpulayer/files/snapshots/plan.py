@@ -1,7 +1,5 @@
 """What a new snapshot copies, links and leaves out. private_plan.py decides that, and making.py carries it out."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection
 from dataclasses import dataclass, field

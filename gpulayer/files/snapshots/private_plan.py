@@ -17,8 +17,6 @@ For example, with the link `data` and the output `runs`, `train.py --resume runs
 writes nothing. undeclared.py refuses a project that needs a declaration.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Sequence
 from contextlib import suppress

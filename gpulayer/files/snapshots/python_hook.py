@@ -5,8 +5,6 @@ PYTHONPATH begins with a `sitecustomize` module. Python runs that after it has r
 works for whichever environment the command activates, and it keeps the order of sys.path.
 """
 
-from __future__ import annotations
-
 # This runs in the job's own Python, which may be much older than gpulayer's.
 _SOURCE = """\
 # Written by gpulayer run --snapshot: import the project's packages from this snapshot.

@@ -4,8 +4,6 @@ The record is passed on with the files, so it still names the training after two
 continues a job is the same work, so that job's files count as its own. Each function raises OSError.
 """
 
-from __future__ import annotations
-
 import glob
 import json
 import os

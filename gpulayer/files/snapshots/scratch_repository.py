@@ -4,8 +4,6 @@ It has the project's settings, so a file is converted as `git add` would convert
 Git's plumbing runs, which settings such as diff.noprefix and color.ui do not affect. Every method raises OSError.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -4,8 +4,6 @@ They are listed as those of an ended task are, and a reader gets the project's f
 takes missing data from the project anyway, and warns if that has changed (making.py).
 """
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

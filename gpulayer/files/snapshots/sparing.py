@@ -4,8 +4,6 @@ For example, MLflow stores the first job's directory as the place for all artifa
 do so through a declared link, that link must outlast the snapshot. Otherwise their files must.
 """
 
-from __future__ import annotations
-
 import filecmp
 import os
 import re

@@ -6,8 +6,6 @@ changed are removed, and listed. A retry gets them back, and so does a reader (t
 Each function raises OSError.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -4,8 +4,6 @@ For example, task 2 has saved model/weights beside the tracked model/config.json
 both, and the second is now only in the frozen snapshot (task_directories.py).
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable, Generator, Iterator, Sequence

@@ -5,8 +5,6 @@ For example, a project has 80 GiB in data/, earlier weights in out/, and Optuna'
 must choose: a job can overwrite a link, and a job that searches an output for its input finds nothing, and may succeed.
 """
 
-from __future__ import annotations
-
 import glob
 import json
 import os

@@ -4,8 +4,6 @@ A script is copied as it is. It may name the project by its absolute path, or re
 that redirects an editable install. That is a guess from its text, so it only ever causes a warning.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

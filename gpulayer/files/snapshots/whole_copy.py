@@ -1,7 +1,5 @@
 """Plan the copy of a file or a directory that is of use only as a whole, such as a checkpoint to resume from."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Container

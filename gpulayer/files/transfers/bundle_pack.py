@@ -1,7 +1,5 @@
 """Cut local files into the chunks of a bundle. Only the manifest is kept in memory; data is read again on demand."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable, Iterator, Sequence

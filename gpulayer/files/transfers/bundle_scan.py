@@ -6,8 +6,6 @@ so that the user learns why it is missing. ignore_rules.py has the patterns. A f
 .gpulayerignore can exclude it.
 """
 
-from __future__ import annotations
-
 import heapq
 import os
 import posixpath

@@ -7,8 +7,6 @@ A task's directory appears when its tree is complete. The journal names it after
 never counts. Only a rerun replaces a tree, and only if that tree has nothing but the earlier copy. Others are merged.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import posixpath

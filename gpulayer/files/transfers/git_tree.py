@@ -1,7 +1,5 @@
 """Ask Git about a directory. Without Git, or outside a repository, nothing is tracked. Blocks."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

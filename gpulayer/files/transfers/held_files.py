@@ -4,8 +4,6 @@ A file is held under a label that derives from its path, size and time at the so
 another label, and so arrives again. The caller keeps one directory for each source, out of the reach of other users.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import suppress

@@ -4,8 +4,6 @@ pathspec also applies a pattern to everything below a matching directory, so `!s
 `data/**` would exclude `data` itself. A marker after both the pattern and the path restricts a match to the whole path.
 """
 
-from __future__ import annotations
-
 import re
 
 from pathspec import GitIgnoreSpec

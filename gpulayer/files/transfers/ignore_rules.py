@@ -1,7 +1,5 @@
 """Apply .gitignore and .gpulayerignore files, for bundles and snapshots. Raises InvalidRequest for a faulty one."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Write and copy files of any size at the speed of the disk. Blocks, and raises OSError."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -4,8 +4,6 @@ The client listens on an abstract socket, and sends the daemon a secret through 
 account can list, is a hash of that secret. The daemon opens no path, and so reads only what the client could read.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import hmac

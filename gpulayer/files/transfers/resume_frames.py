@@ -3,8 +3,6 @@
 Both are compressed, because the entry of a small file can be larger than its content.
 """
 
-from __future__ import annotations
-
 import heapq
 import zlib
 from collections import defaultdict

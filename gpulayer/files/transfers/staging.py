@@ -7,8 +7,6 @@ Nothing is synced, so the files of an earlier boot are dropped. If the name is l
 this user, the copy leaves it alone and takes a random name, which never stays.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Send a file or a directory tree as session frames, for `job cp` and inputs. tree_receiver.py receives it. Blocks."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -5,8 +5,6 @@ followed, not even one that has just replaced a directory: each directory is ope
 parent. Windows has no such descriptors, and is read by path; it only runs clients, which read their user's own files.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

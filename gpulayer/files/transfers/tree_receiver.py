@@ -13,8 +13,6 @@ A *held* file is a large file that an interrupted copy has kept, so that the nex
 A *passed* file has no DATA frames: a sender on the same host passes its descriptor. Begin with `TreeReceiver.take`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -4,8 +4,6 @@ tree_receiver.py renames a complete copy into place. That would replace such a d
 bytes arrive, as `cp` does. An interrupted copy then cannot be undone or continued.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

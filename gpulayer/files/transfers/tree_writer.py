@@ -4,8 +4,6 @@ It checks each entry against model/trees/tree_rules.py as it creates it, and nev
 lists, nothing is written outside the top. The top must be empty at first, and out of the reach of other users.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 

@@ -4,8 +4,6 @@ Windows has no executable bit. Git for Windows also writes a link as a file that
 lines with CRLF. Git's index says what a tracked file is; any other file is judged by its first bytes.
 """
 
-from __future__ import annotations
-
 import os
 
 from gpulayer.files.transfers.git_tree import indexed_files

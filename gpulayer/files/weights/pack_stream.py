@@ -1,7 +1,5 @@
 """Read a pack (model/trees/packs.py) from the directory that has its files. Blocks."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator, Sequence

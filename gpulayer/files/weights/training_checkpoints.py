@@ -4,8 +4,6 @@ Trainer writes trainer_state.json last, so a checkpoint that has one is complete
 directories may be copies without their weights.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

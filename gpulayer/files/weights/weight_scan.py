@@ -1,7 +1,5 @@
 """List and hash the files of a local directory of weights. Blocks, and raises InvalidRequest."""
 
-from __future__ import annotations
-
 import glob
 import os
 import stat

@@ -3,8 +3,6 @@
 The client carries the replica's index, in a cookie or in the session's id, so every gateway agrees without any state.
 """
 
-from __future__ import annotations
-
 import re
 
 from gpulayer.gateway.http.messages import RequestHead, ResponseHead

@@ -1,7 +1,5 @@
 """Apply core/gateway/web_origins.py to requests, and choose the redirect or the page that a browser gets. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """Accept HTTP clients, and read their requests one after another within the limits on slow clients."""
 
-from __future__ import annotations
-
 import math
 import os
 import socket

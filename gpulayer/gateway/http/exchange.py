@@ -23,8 +23,6 @@ Invariants:
   the plan has another target, a response is held back until its first event (held_response.py).
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Keep the beginning of a response from the client while its request can still go to another target. No I/O."""
 
-from __future__ import annotations
-
 from gpulayer.core.gateway.first_event import STREAM_BYTES_MAX, FirstEvent, Verdict
 from gpulayer.core.gateway.provider_errors import cause_in
 from gpulayer.gateway.http.messages import CHUNKED, UNTIL_CLOSE, ChunkedBody, ResponseHead

@@ -11,8 +11,6 @@ Every request takes this path, so the common case of a small body in one read st
 methods of their own.
 """
 
-from __future__ import annotations
-
 import math
 from codecs import BOM_UTF8
 

@@ -4,8 +4,6 @@ llhttp (through httptools) checks the syntax. This module adds the limits and ru
 a chunked body is encoded again, so a replica and a client see only framing that the gateway wrote.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any, ClassVar, TypeAlias

@@ -6,8 +6,6 @@ page has a heading and one sentence that says what a click does. browsers.py dec
 The gateway does not know who the visitor is. A page therefore names the owner, and never says "your notebook".
 """
 
-from __future__ import annotations
-
 from base64 import b64encode
 from hashlib import sha256
 from html import escape

@@ -1,7 +1,5 @@
 """The responses that the gateway makes itself: errors and the model list. pages.py has those for a browser."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from http import HTTPStatus
 

@@ -1,7 +1,5 @@
 """Choose the id that a request's response, its replica and its record share."""
 
-from __future__ import annotations
-
 import re
 from random import getrandbits
 

@@ -1,7 +1,5 @@
 """Write the heads that the gateway sends: a request for a replica, and a response for a client. No I/O."""
 
-from __future__ import annotations
-
 import re
 from http import HTTPStatus
 

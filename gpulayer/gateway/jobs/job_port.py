@@ -1,7 +1,5 @@
 """Listen on loopback for this node's jobs with `--uses`. All workers share the port, also with their successors."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ sock_diag(7) names the account only while the peer's socket is open. For a peer 
 is read from a *stamp* in the connection's SYN, which runtime/process/port_filter.py writes if the daemon is root.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from contextlib import suppress

@@ -5,8 +5,6 @@ first one. A process may take another, as a container does whose image has a use
 *stranger's*, while the daemon looks for that account among the job's processes.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Speak to the HTTP proxy through which a route's URL is reached. No I/O."""
 
-from __future__ import annotations
-
 import base64
 import errno
 import re

@@ -1,7 +1,5 @@
 """Find a server's addresses and load the certificates to trust for it, in a thread, because both block."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

@@ -1,7 +1,5 @@
 """Connections to a server outside the cluster: by name, with TLS, and with a bound on each response."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import ssl

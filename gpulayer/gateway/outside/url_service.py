@@ -5,8 +5,6 @@
 Nothing here is held or queued, and every wait has a limit. The request's plan moves on after each refusal.
 """
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

@@ -4,8 +4,6 @@ For example, `--backlog api:/backlog` makes api the *source*. The catalog names 
 it. One gateway asks a ready replica of the source directly, so a poll neither wakes the source nor counts as its use.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Mapping

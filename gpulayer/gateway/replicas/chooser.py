@@ -4,8 +4,6 @@ Only a node's first worker does this. A peer must have the certificate of a memb
 connection into a tunnel (tunnel_server.py).
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Callable

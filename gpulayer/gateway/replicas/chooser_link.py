@@ -3,8 +3,6 @@
 The chooser is only an optimization. Every question is answered within ANSWER_SECONDS, if need be with "no choice".
 """
 
-from __future__ import annotations
-
 import itertools
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Tell a client why no replica became ready while its request was held, and when to try again. No I/O."""
 
-from __future__ import annotations
-
 from gpulayer.gateway.http.replies import RETRY_AFTER_SECONDS, Refusal
 from gpulayer.model.serving.gateway import Route
 from gpulayer.model.units import format_duration

@@ -18,8 +18,6 @@ The requests for a model that several keys use, and those of background keys, ar
 this worker's share of the slots, and the keys take turns.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import time

@@ -11,8 +11,6 @@ Invariant: a socket resets when it is closed, until the other end's last byte is
 complete after a timeout, a refusal, a bug or the death of this process, and none of those needs code of its own.
 """
 
-from __future__ import annotations
-
 import fcntl
 import socket
 import termios

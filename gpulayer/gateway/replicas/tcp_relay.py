@@ -1,7 +1,5 @@
 """Take a plain TCP connection to a replica of a service, as a call. stream.py then relays it."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 

@@ -7,8 +7,6 @@ A tunnel carries one connection. It counts as open only once the replica has acc
 sent nothing, and the request may go to another replica.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import ssl

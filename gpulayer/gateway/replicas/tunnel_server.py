@@ -3,8 +3,6 @@
 A peer names a run of a replica, and never a port. It has already checked the key, and it records the request.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 from collections.abc import Mapping, Set

@@ -1,7 +1,5 @@
 """Connections to replicas: for requests, idle in a pool, and as probes."""
 
-from __future__ import annotations
-
 import math
 import socket
 import ssl

@@ -4,8 +4,6 @@ A target that is left without having got the request can have it later, if it be
 so a request makes at most two visits to each target.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from gpulayer.gateway.routing.destination import Destination

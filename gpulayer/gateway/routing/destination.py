@@ -1,7 +1,5 @@
 """Where a request goes, and where it goes next if that fails."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """Prepare one request for a model, so that its response has token counts, and charge them. No I/O."""
 
-from __future__ import annotations
-
 import re
 
 from gpulayer.core.gateway.request_body import Fields

@@ -10,8 +10,6 @@ A *management key* may also use an engine's paths other than inference. A *job's
 `--uses`, and opens only those models. A `Keys` holds the cluster's keys in one gateway worker process.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from base64 import b64decode

@@ -1,7 +1,5 @@
 """Admit a request under the limits of its key and the key's owner, and charge a model's tokens when it ends. No I/O."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 

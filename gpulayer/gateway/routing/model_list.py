@@ -1,7 +1,5 @@
 """Describe models for OpenAI's and Anthropic's clients, with their readiness and the context length of each."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

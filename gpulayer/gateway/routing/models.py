@@ -1,7 +1,5 @@
 """Find where a model's name leads with the keys of one request: to a service, or along a route. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from random import random

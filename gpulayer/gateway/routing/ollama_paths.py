@@ -1,7 +1,5 @@
 """Tell a client of Ollama's own API which path of the gateway to use instead."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from gpulayer.gateway.http.replies import Refusal, Reply, json_reply

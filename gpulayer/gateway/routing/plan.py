@@ -13,8 +13,6 @@ remaining targets. A *stored response* is one that an engine keeps for /v1/respo
 means encrypted for their key, and `_open_ids` decrypts it. A key's *outside budget* limits its tokens at URLs.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias

@@ -1,7 +1,5 @@
 """Decide what becomes of a request: which service gets it, or which response the gateway gives itself."""
 
-from __future__ import annotations
-
 import re
 import secrets
 import time

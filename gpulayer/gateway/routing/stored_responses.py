@@ -1,7 +1,5 @@
 """Lead a request about a stored response to the replica that has it, if the request has the key that made it."""
 
-from __future__ import annotations
-
 import re
 
 from msgspec.structs import replace

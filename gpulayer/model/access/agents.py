@@ -9,8 +9,6 @@ GPU-hours are spent can still read until its time is up, so that the agent can w
 revoked, its person can raise the limit that it has reached, and it is then working again.
 """
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """The UTC days and months of token budgets. A day is a number of days since 1970."""
 
-from __future__ import annotations
-
 from gpulayer.model.access.keys import BudgetPeriod
 from gpulayer.model.access.token_counts import Spent
 from gpulayer.model.units import time_of

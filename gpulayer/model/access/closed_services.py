@@ -13,8 +13,6 @@ close a service. Its port is filtered where that is possible, but it keeps its $
 core/views/open_ports.py reports it. port_switches.py has the rules for old logs.
 """
 
-from __future__ import annotations
-
 import re
 from ipaddress import ip_address
 

@@ -5,8 +5,6 @@ and the assignment carries that uid. gpu1 has no account `alice`, so it creates 
 (runtime/process/new_accounts.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Literal, TypeAlias
 

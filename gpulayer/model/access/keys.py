@@ -3,8 +3,6 @@
 worker ── UseReport ──> daemon ──> leader ── UseUpdate ──> every daemon ──> workers
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Literal, TypeAlias
 

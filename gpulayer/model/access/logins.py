@@ -5,8 +5,6 @@ creates a key with it. The key may not outlast the login, so it gets a copy of t
 to the microsecond, also in the data of earlier releases, and that is the record of where the key's expiry came from.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Sequence

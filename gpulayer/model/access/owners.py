@@ -1,7 +1,5 @@
 """The names of the people who own jobs, secrets and quotas."""
 
-from __future__ import annotations
-
 import re
 
 # What shadow-utils and directory services accept as an account name. The first character rules out a numeric uid.

@@ -3,8 +3,6 @@
 See docs/operate/users.md and docs/operate/sign-in.md.
 """
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias, TypedDict
 
 from msgspec import Struct

@@ -4,8 +4,6 @@ Nothing sets the switches any more. Old logs replay with these rules, and an ope
 give it. closed_services.py has today's rules, which close all that these do.
 """
 
-from __future__ import annotations
-
 from gpulayer.model import history
 from gpulayer.model.access import closed_services as today
 from gpulayer.model.state.cluster import ClusterState, Job

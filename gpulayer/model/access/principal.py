@@ -13,8 +13,6 @@ api/http/access.py checks those first. Limits and shares count everything of an 
 `apply` uses both functions, so a change of either needs a feature level.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from msgspec import Struct

@@ -7,8 +7,6 @@
 A name without a record is active. Each credential also has a role and an expiry of its own.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Give `team:NAME` its meaning in a list of people: the members that the team has at that moment."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import TypeAlias
 

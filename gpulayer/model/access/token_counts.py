@@ -5,8 +5,6 @@ See docs/contributing/decisions/0053-token-counts.md.
 Accounts and counts are plain tuples, because a snapshot may hold many thousands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from operator import add
 from typing import TypeAlias

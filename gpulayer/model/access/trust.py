@@ -1,7 +1,5 @@
 """The credentials of a cluster: its certificate authority, gossip keys and join tokens."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Literal, TypeAlias
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """The limits of arrays and gangs, and the validation of their options."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from functools import lru_cache

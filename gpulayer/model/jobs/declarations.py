@@ -3,7 +3,6 @@
 Every surface derives from OPTIONS: see options.py.
 """
 
-# No `from __future__ import annotations`: every submit reads the annotations, and evaluating them as text is slow.
 from collections.abc import Mapping
 from typing import Annotated, Literal
 

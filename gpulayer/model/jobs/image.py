@@ -1,7 +1,5 @@
 """Container images: references, the content that a revision is pinned to, and a node's engine."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from typing import Literal, TypeAlias

@@ -7,8 +7,6 @@ wire/options has one class for each `Kind`. The Python signatures and result typ
 in docs/contributing/development.md.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,6 +1,5 @@
 """The job options that a node must satisfy: GPUs, CPUs, memory, labels, volumes and software."""
 
-# No `from __future__ import annotations`: every submit reads the annotations, and evaluating them as text is slow.
 import math
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """A batch job that is submitted at the times of a cron expression."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from gpulayer.model.ids import JobId

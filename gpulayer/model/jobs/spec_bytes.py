@@ -5,8 +5,6 @@ room again (core/cluster/request_limits.py). An ended job keeps its specificatio
 the oldest large ones are shortened (core/leader/jobs/forgetting.py), which leaves their logs and files alone.
 """
 
-from __future__ import annotations
-
 from itertools import chain
 
 from msgspec.structs import replace

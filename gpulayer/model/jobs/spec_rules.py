@@ -3,8 +3,6 @@
 Stored jobs are validated too, so a rule here must never become stricter. building.py has the rules for new requests.
 """
 
-from __future__ import annotations
-
 import re
 
 from gpulayer.model.errors import InvalidRequest

@@ -1,7 +1,5 @@
 """A warning that stays with a job, because its result may not be what its owner meant."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import Struct

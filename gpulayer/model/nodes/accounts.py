@@ -1,7 +1,5 @@
 """Which jobs a node can run under an unprivileged Unix account."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 ROOT_HINT = "ask an admin to set run_as (gpulayer systemd --run-as), or use an admin's token, as in a rented container"

@@ -3,8 +3,6 @@
 None always means unknown, as for a declared GPU or while the driver does not respond. It never means zero.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """Peer addresses: an IP address and a port. Host names are resolved before an Address is created."""
 
-from __future__ import annotations
-
 import re
 from ipaddress import ip_address
 

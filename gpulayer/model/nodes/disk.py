@@ -1,7 +1,5 @@
 """What uses a node's disk, as the node reports it."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 

@@ -1,7 +1,5 @@
 """One result of `gpulayer doctor`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal, TypeAlias
 

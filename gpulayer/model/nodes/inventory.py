@@ -1,7 +1,5 @@
 """Readings from a GPU driver. The runtime collects them, and core/agent/gpu_health.py evaluates them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec import Struct

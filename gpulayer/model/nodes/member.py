@@ -1,7 +1,5 @@
 """The gossip membership state of a node."""
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """A node's devices and capacity, and its entry in the registry."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Literal, TypeAlias
 

@@ -1,7 +1,5 @@
 """One node's local view of the cluster, built from gossip and node records."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Literal, TypeAlias
 

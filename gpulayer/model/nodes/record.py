@@ -8,8 +8,6 @@ A record is a small map in which each value carries the version at which it was 
     tasks           the epoch and the serial of the TaskStates that these entries include
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from gpulayer.model.ids import AttemptId, JobId, NodeId

@@ -1,7 +1,5 @@
 """The software that a node reports and that a job can require, such as `glibc>=2.34,compiler`. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Declare the reasons that come from dependencies, retries, arrays and gangs."""
 
-from __future__ import annotations
-
 from gpulayer.model.reasons.kind import NO_ACTION, ReasonKind, end_of_backoff, return_to_queue
 from gpulayer.model.reasons.reason import Reason
 

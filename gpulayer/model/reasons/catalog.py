@@ -1,7 +1,5 @@
 """Find the declaration of a reason by its code."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import ModuleType
 

@@ -1,7 +1,5 @@
 """Declare the reasons that concern the saving and the restoring of a checkpoint."""
 
-from __future__ import annotations
-
 from gpulayer.model.reasons.kind import NO_ACTION, ReasonKind
 from gpulayer.model.reasons.reason import Reason
 

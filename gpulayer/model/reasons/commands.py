@@ -1,7 +1,5 @@
 """Declare the reasons that are the direct result of a user's command."""
 
-from __future__ import annotations
-
 from gpulayer.model.jobs.run.start_hold import StartHold
 from gpulayer.model.reasons.kind import NO_ACTION, ReasonKind
 from gpulayer.model.reasons.reason import Reason

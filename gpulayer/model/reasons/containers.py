@@ -1,7 +1,5 @@
 """Declare the reasons that concern an image or a container engine."""
 
-from __future__ import annotations
-
 from gpulayer.model.reasons import files
 from gpulayer.model.reasons.kind import NO_ACTION, ReasonKind, codes_of, end_of_backoff
 

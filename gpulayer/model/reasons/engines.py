@@ -1,7 +1,5 @@
 """Declare the reasons that concern the build of a model's engine."""
 
-from __future__ import annotations
-
 from gpulayer.model.reasons.kind import ReasonKind
 from gpulayer.model.reasons.reason import Reason
 

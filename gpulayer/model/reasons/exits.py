@@ -1,7 +1,5 @@
 """Declare how a run has ended, and what is left of its processes."""
 
-from __future__ import annotations
-
 from gpulayer.model.reasons.kind import NO_ACTION, ReasonKind
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import format_size

@@ -1,7 +1,5 @@
 """Declare the reasons that concern a job's files, and the disk that holds them."""
 
-from __future__ import annotations
-
 from gpulayer.model.reasons.kind import BACK_TO_QUEUE, NO_ACTION, ReasonKind, end_of_backoff
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import format_bytes

@@ -1,7 +1,5 @@
 """Declare the reasons that concern a replica's GPUs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gpulayer.model.nodes.inventory import CONFIRM_SECONDS

@@ -1,7 +1,5 @@
 """Declare why a service that runs is not ready, or is not healthy."""
 
-from __future__ import annotations
-
 from gpulayer.model.jobs.replicas.replica import CRASH_LOOP_RUNS, Endpoint
 from gpulayer.model.reasons.kind import ReasonKind
 from gpulayer.model.reasons.reason import Reason

@@ -4,8 +4,6 @@ To add one, put its code into `WarningCode` (model/jobs/warnings.py), give that 
 here. The manual's table is generated from this module.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from gpulayer.model.jobs.warnings import WarningCode

@@ -1,7 +1,5 @@
 """Define what the declaration of a reason contains."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from typing import Literal, TypeAlias, TypeGuard

@@ -1,7 +1,5 @@
 """Declare the reasons that come from the state of a replica's node."""
 
-from __future__ import annotations
-
 from gpulayer.model.reasons.kind import NO_ACTION, ReasonKind, Situation, codes_of
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.service_files import WHEN_HOST_IS_BACK

@@ -1,7 +1,5 @@
 """Declare why a job waits for a node, or has gone back to the queue."""
 
-from __future__ import annotations
-
 from gpulayer.model.reasons.kind import BACK_TO_QUEUE, NO_ACTION, ReasonKind
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import format_time

@@ -1,7 +1,5 @@
 """Declare the reasons that concern the directory which a service keeps."""
 
-from __future__ import annotations
-
 import math
 
 from gpulayer.model.reasons.kind import ReasonKind

@@ -1,7 +1,5 @@
 """Declare the reasons that come from a service's updates, moves and scaling."""
 
-from __future__ import annotations
-
 from gpulayer.model.reasons.kind import NO_ACTION, ReasonKind, Situation, codes_of
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.units import counted, format_duration

@@ -1,7 +1,5 @@
 """Declare the steps of a command's start, and the ways in which a start fails."""
 
-from __future__ import annotations
-
 from gpulayer.model.reasons import files
 from gpulayer.model.reasons.kind import NO_ACTION, ReasonKind, codes_of
 from gpulayer.model.reasons.reason import Reason

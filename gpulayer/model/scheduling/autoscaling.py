@@ -1,7 +1,5 @@
 """The autoscaler's replicated state for one service, and the defaults of its options."""
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 from msgspec import Struct

@@ -4,8 +4,6 @@ The planner places one specification of each job. For example, web.0 is a canary
 drained. The queue then has web as it was at revision 1, so web.1 gets the GPUs, image and weights of that revision.
 """
 
-from __future__ import annotations
-
 import math
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Choose what to evict from a store that several owners share."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from heapq import heapify, heappop, heappush

@@ -4,8 +4,6 @@
 replicated state. A total changes only when GPUs are taken or released, and is extrapolated in between.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from gpulayer.model.access.calendar import DAY_SECONDS, day_of, month_start, renews_at_utc

@@ -7,8 +7,6 @@ keeps what it held, and never gets more (core/cluster/scheduling/earlier_work.py
 The planner and apply() share these rules. core/placement/cluster/lending.py says when guests get their turn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from enum import IntEnum
 

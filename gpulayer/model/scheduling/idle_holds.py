@@ -1,7 +1,5 @@
 """Say which GPUs were charged while their host was off. The budgets and the usage records both take those back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec import Struct

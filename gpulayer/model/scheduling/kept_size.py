@@ -1,7 +1,5 @@
 """What a service held on a host when that became another team's. guests.py has the rules that follow from it."""
 
-from __future__ import annotations
-
 from operator import add, le
 
 from msgspec import Struct

@@ -5,8 +5,6 @@ each assignment. The node then limits it to a quarter of 90 % of its memory (run
 sets that quarter aside, so the limits of jobs with whole GPUs fit into the host. No quota counts it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from msgspec.structs import replace

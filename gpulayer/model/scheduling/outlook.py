@@ -1,7 +1,5 @@
 """The answer to "when does this job run?". core/placement/explaining/forecast.py computes it."""
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 from msgspec import Struct

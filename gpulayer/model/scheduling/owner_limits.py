@@ -1,7 +1,5 @@
 """The limits that an administrator can set for every owner, or for one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 

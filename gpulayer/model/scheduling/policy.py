@@ -1,7 +1,5 @@
 """The cluster-wide settings of the scheduler, and the fading record of an owner's GPU time."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Literal, TypeAlias

@@ -11,8 +11,6 @@ A model's *pin* keeps one of its replicas for the batch jobs that call it with -
 freed for a job, and a *reservation* is the place that is kept for a waiting job. A *session* is a burst of requests.
 """
 
-from __future__ import annotations
-
 import math
 import re
 

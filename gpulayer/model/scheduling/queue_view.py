@@ -1,7 +1,5 @@
 """What the leader knows beyond the replicated state when it plans: the time, and a summary of the traffic."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Literal, TypeAlias
 
 from msgspec import Struct

@@ -8,8 +8,6 @@ number of GPUs is in `state.quotas`. An owner has either that number or an exemp
 limits through this module, which hides the difference.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Literal, TypeAlias

@@ -1,7 +1,5 @@
 """List the room that is reserved or claimed for waiting jobs. Users see both as "reserved". Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """A team and its hosts, as the replicated state stores them. guests.py has the rules that follow from them."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 TEAM_PREFIX = "team:"

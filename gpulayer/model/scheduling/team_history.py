@@ -1,7 +1,5 @@
 """Record when hosts and people have entered and left teams, so that a report of the past does not change."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.model.access.standing import readmits

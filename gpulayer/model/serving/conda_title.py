@@ -1,7 +1,5 @@
 """The line that names an installed build of llama.cpp from conda-forge (core/serving/llama_conda.py). Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Split an engine's arguments into options, and merge two lists of them by the options' names. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 

@@ -1,7 +1,5 @@
 """Recognize the arguments and variables with which an engine asks its clients for a key of its own. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from itertools import takewhile

@@ -5,8 +5,6 @@ up the portable backend or one of those builds, which bounds their number. A sma
 conda-forge's llama.cpp has the builds for a CPU as its last ones.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 leader ── Catalog ──> daemon ── Routes ──> gateway worker ── ServiceLoad ──> daemon ──> leader (autoscaler)
 """
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 from zlib import crc32
 

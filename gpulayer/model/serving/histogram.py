@@ -1,7 +1,5 @@
 """A histogram of durations with fixed buckets, which can be added across workers and nodes."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from operator import add
 

@@ -1,7 +1,5 @@
 """What a model's files say about it, as far as serving it depends on that."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal, TypeAlias
 

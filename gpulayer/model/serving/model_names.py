@@ -5,8 +5,6 @@ https://huggingface.co/ORG/NAME[/…]    the address of the model's page, of a r
 NAME[:TAG][@REVISION]                  a name in Ollama's library
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Routes, which are model names that stand for other models, and the services and URLs that they lead to."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec import Struct

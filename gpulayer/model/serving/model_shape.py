@@ -1,7 +1,5 @@
 """The dimensions of a model, from which its memory is estimated."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 from msgspec import Meta, Struct

@@ -1,7 +1,5 @@
 """Recognize a person's notebook among the jobs, and count its GPUs. optional/notebooks/rules.py builds and opens it."""
 
-from __future__ import annotations
-
 import re
 from hashlib import sha256
 

@@ -4,8 +4,6 @@ Ollama's own files may need its patches to llama.cpp, so they are not fetched. E
 model's maker or to ggml-org, and public sources name it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The record is a variable in the job's environment. It thus belongs to the revisi
 specification takes (a job file, an export, an update), and needs no feature level.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

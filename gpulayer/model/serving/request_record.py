@@ -1,7 +1,5 @@
 """What a gateway remembers of one request. Of the caller's text, it has only the id, a model's name and an address."""
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 from msgspec import Struct

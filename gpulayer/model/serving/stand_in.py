@@ -3,8 +3,6 @@
 It is a job of its own, so the model keeps its place in the queue. core/leader/serving/stand_ins.py starts and ends it.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from msgspec import Struct

@@ -4,8 +4,6 @@ A request is counted once, when it ends, by the gateway that received it. Its ti
 enough of it to choose a replica, so they include any time for which it was held.
 """
 
-from __future__ import annotations
-
 from operator import add
 
 from msgspec import Struct

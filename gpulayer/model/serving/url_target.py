@@ -1,7 +1,5 @@
 """A server outside the cluster as the target of a route: its address, its model and the secret with its key."""
 
-from __future__ import annotations
-
 import re
 from ipaddress import IPv6Address
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """What `gpulayer apply` remembers about the objects of one set of files."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 SETS_MAX = 100

@@ -8,8 +8,6 @@ replica on a node. A *plan* is a set of placements that the leader computes from
 *owner* is the name under which jobs, secrets and quotas are recorded. A *key* is a token with the role `invoke`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import ClassVar, Literal
 

@@ -1,7 +1,5 @@
 """The entries of the cluster's event feed."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 from msgspec.structs import replace
 

@@ -11,8 +11,6 @@ To add a feature, add a row to _ROWS. A job option needs none, because its decla
 release begins, the rows go, and the questions that old logs still need move to model/history.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct

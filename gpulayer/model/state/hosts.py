@@ -5,8 +5,6 @@ gpu1, so the planner places it on no other node. A user releases it with `job mo
 that exclude gpu1, such as `job update notebook --node gpu2`. Its directory then follows it.
 """
 
-from __future__ import annotations
-
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.files.directories import Directory
 from gpulayer.model.jobs.job import JobSpec

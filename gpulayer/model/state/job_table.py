@@ -3,8 +3,6 @@
 The indexes are derived from the jobs and are not stored.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol

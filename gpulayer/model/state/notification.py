@@ -1,7 +1,5 @@
 """The destinations of notifications, and what waits for delivery to each."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Literal, TypeAlias
 

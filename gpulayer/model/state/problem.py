@@ -1,7 +1,5 @@
 """An entry in the list of current problems (core/views/problems.py). It is derived, and never stored."""
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 from msgspec import Struct

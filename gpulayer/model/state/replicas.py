@@ -5,8 +5,6 @@ also called an *instance*. For example, during an update `web.2` has its old ins
 in `others` until that takes over.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from operator import attrgetter
 

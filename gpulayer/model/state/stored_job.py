@@ -9,8 +9,6 @@ several nodes start together as *ranks*: a *gang* for a batch, and a *group* for
 and memory. A model's *stand-in* is a job that serves it on a CPU while it waits for a GPU.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping
 

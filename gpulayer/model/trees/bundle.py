@@ -6,8 +6,6 @@ The bundle's digest is that of its root. A large file has a group to itself, and
 end at points that depend only on nearby entries, so a change to one file leaves almost all chunks as they were.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import zlib

@@ -1,7 +1,5 @@
 """Weights that a job produces. People write JOB[.N]:PATH, and a specification has job://JOB[.N]/PATH. Pure."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ checksum, so the pack's digest covers only the index, and can be computed from a
 that downloads compute the packs separately, so these rules are part of the wire format.
 """
 
-from __future__ import annotations
-
 import hashlib
 import zlib
 from collections.abc import Iterable, Iterator, Sequence

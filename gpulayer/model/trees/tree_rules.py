@@ -9,8 +9,6 @@ A tree is a sequence of entries with relative paths. It is safe to create in an 
 The third rule needs no file system. A link may lead to another link, but that one stays inside too.
 """
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 Fault: TypeAlias = Literal["path", "parent", "link"]

@@ -3,8 +3,6 @@
 The manual's table is generated from WAYS, and a test sends one tree by each way and compares what arrives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Literal, NamedTuple, TypeAlias
 

@@ -12,8 +12,6 @@
 A pinned reference always means the same bytes, so its hash, the *key*, identifies a set of files on the nodes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Sequence
 from fnmatch import fnmatchcase

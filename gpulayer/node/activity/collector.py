@@ -4,8 +4,6 @@ Once per step, each node that has data gets one request, for the new steps of al
 therefore depends on neither the number of clients nor the length of the history.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Awaitable, Callable, Iterator

@@ -3,8 +3,6 @@
 Samples are taken on the daemon's common tick, and query no driver themselves.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Iterable, Mapping

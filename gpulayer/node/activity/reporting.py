@@ -4,8 +4,6 @@ A link delivers in order or closes, so reports need no acknowledgement: a node s
 and to each new leader. Reports are kept even if this node does not lead, because it may be about to take office.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Implement the API's `Cluster` on this node's Raft server."""
 
-from __future__ import annotations
-
 import trio
 from msgspec.structs import replace
 

@@ -9,8 +9,6 @@ so that the cluster's keys and log get deleted, and then `leave`, which stops th
 absence learns that from a peer (`removal_notice`). A *standby* replicates the Raft log without voting.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Implement the API's `Peers` on this node's mesh. A private node has no mesh, and sees only itself."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 

@@ -4,8 +4,6 @@ The leader asks only when its list is getting long. Neither a job's end nor the 
 The sandbox of a job that is no longer listed is searched too, because it expires only if it has nothing but a log.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Reading the free space is cheap, and happens every second. A survey lists every 
 when core/disk/schedule.py says so, or when a store asks for room.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sys

@@ -5,8 +5,6 @@ repeated. Neither a replica's start nor the disk budget waits for a search: a sa
 searched.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import islice

@@ -3,8 +3,6 @@
 The node has a record of a job that a person has pruned. Of any other, it knows only what the sandbox says.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Ask the leader what this node's items are worth, and record each removal of results before it happens."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 

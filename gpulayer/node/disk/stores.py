@@ -1,7 +1,5 @@
 """List and remove the items of all the node's stores. Blocks; one thread at a time may call the methods."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter, defaultdict

@@ -4,8 +4,6 @@ A node asks again after any broken link, so no node misses a change. The keys ar
 sends only the shards that it affects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from gpulayer.core.cluster.serving.model_access import calling_owners

@@ -1,7 +1,5 @@
 """Keep the leader's latest catalog on disk, so that a restarted node serves and checks keys without a leader."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import structlog

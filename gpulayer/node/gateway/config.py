@@ -1,7 +1,5 @@
 """Validate the `[gateway]` table of the configuration."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from ipaddress import IPv6Address

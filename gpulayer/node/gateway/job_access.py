@@ -4,8 +4,6 @@ Running jobs have both in their variables, so the next daemon must find them in 
 them. One port serves the models of all jobs. Each job has another port for each service that it uses.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence

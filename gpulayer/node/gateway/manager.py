@@ -13,8 +13,6 @@ Worker 0 also has a port for other gateways. On it they ask the *chooser* to pic
 requests.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import socket

@@ -4,8 +4,6 @@ Each line is a record or a removed key, as JSON. New lines are appended. When th
 line, it is replaced with the entries in memory. A failing disk delays no request.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

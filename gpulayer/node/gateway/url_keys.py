@@ -6,8 +6,6 @@ Any node may serve any route, and all get the same catalog. So a value is encryp
 in its trust directory and no other host has: one derived from the gossip key. A value under a key file stays as it is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace

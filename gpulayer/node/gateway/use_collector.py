@@ -1,7 +1,5 @@
 """On the leader: commit the gateways' token counts, and send them the levels of the keys' limits."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import trio

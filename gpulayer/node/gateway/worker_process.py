@@ -3,8 +3,6 @@
 Each worker listens on a control socket in `gateway/` in the data directory. Deleting that socket retires the worker.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import signal

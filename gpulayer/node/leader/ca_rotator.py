@@ -1,7 +1,5 @@
 """Carry each step of the CA's rotation to every node, from the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Set cluster time back once the leader's clock has stayed behind it. core/cluster/nodes/clock.py has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

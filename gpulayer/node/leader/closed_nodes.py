@@ -3,8 +3,6 @@
 Changes are checked as they happen, and expiries once a second.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 
 import trio

@@ -1,7 +1,5 @@
 """While this node leads, announce the disks that stay nearly full, and remind nodes of the files left on them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

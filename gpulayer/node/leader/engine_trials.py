@@ -11,8 +11,6 @@ For example, a build cannot use gpu1's driver, and its probe fails. `_fall_back`
 build. If none is left and the probe stands for all nodes, the model ends as failed instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial

@@ -16,8 +16,6 @@ Only the pending specification is replicated. A new leader starts again, and fin
 node/weight_upkeep.py calls `round` after each change. *Weights* are the read-only files that a node fetches for a job.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

@@ -1,7 +1,5 @@
 """What the leader's duties need from the rest of their node. leadership.py provides it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from ssl import SSLContext
 from typing import TypeAlias

@@ -20,8 +20,6 @@ A new loop starts for each term, as soon as all earlier entries are applied, wit
 through commits, so a deposed leader that has not noticed yet changes nothing.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Mapping
 

@@ -9,8 +9,6 @@ which means that all earlier entries are applied. `_lead` then starts a LeaderLo
 *record* and those requests. From then on, `member_changed` and `record_changed` pass gossip's changes on to the loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import structlog

@@ -5,8 +5,6 @@ later proposes to give up its replicas. The same core grants the *leases* of `--
 move while its node may still hold one.
 """
 
-from __future__ import annotations
-
 from typing import assert_never
 
 import structlog

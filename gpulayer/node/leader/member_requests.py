@@ -1,7 +1,5 @@
 """Answer what members ask of the leader about membership: to admit a joining host, and to renew a certificate."""
 
-from __future__ import annotations
-
 import structlog
 
 from gpulayer.core.membership.joining import renewal_names

@@ -4,8 +4,6 @@ The cluster does not know who reads a destination. So a notice has only what eve
 unless its job names that destination with --notify. Output never enters the replicated state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from urllib.parse import quote

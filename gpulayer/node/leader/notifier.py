@@ -1,7 +1,5 @@
 """Deliver each destination's outbox from the leader. Every destination has its own task, so none waits for another."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -3,8 +3,6 @@
 A proposal that fails goes back to the core as an event, and the core decides again.
 """
 
-from __future__ import annotations
-
 import structlog
 import trio
 

@@ -3,8 +3,6 @@
 The audit is best-effort: it runs after a plan is applied, within a time budget, and skips plans when it is behind.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 

@@ -3,8 +3,6 @@
 core/cluster/services/restores.py applies the reports. A member that is away is asked whenever it returns.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 

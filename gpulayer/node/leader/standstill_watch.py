@@ -1,7 +1,5 @@
 """Read the list of problems while this node leads, and announce the standstills that last."""
 
-from __future__ import annotations
-
 import trio
 
 from gpulayer.api.components.facade import NodeFacade

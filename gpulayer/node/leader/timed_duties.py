@@ -4,8 +4,6 @@ Each is a task with the same loop: wait, ask a pure rule which commands are due,
 to commit is due again in a later round.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Plan a model whose files another job has produced, from the request that its placeholder has recorded."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@ unauthenticated request cannot make the leader connect anywhere or wait. A node 
 with a single-use token that the leader creates for it.
 """
 
-from __future__ import annotations
-
 import errno
 import secrets
 import socket

@@ -11,8 +11,6 @@ A lost address is replaced only by one on the same interface: peers may not reac
 is pulled. A start may choose another interface if the old one no longer exists, or if the node has no peers.
 """
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 from collections.abc import Callable

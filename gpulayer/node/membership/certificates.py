@@ -7,8 +7,6 @@ node with the log has the CA's key, and so renews its own. Any other node sends 
 which needs no valid certificate.
 """
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from datetime import UTC, datetime

@@ -4,8 +4,6 @@ If no peer answers at start-up, the node supervises its replicas and keeps askin
 until it has an answer, so that a clone's higher epoch never spreads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 import structlog

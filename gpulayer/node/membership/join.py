@@ -16,8 +16,6 @@ node of the list creates it, once all the others confirm that they know of none 
 `way_in`, `join` and `keep`.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 from collections.abc import Awaitable, Callable, Iterable, Sequence

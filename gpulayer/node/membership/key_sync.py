@@ -1,7 +1,5 @@
 """Exchange the gossip key ring with peers and store it. core/membership/key_ring.py has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import structlog

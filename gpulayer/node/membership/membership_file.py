@@ -1,7 +1,5 @@
 """Keep cluster.json current: it tells the next start which cluster, leader and log to expect."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import structlog

@@ -4,8 +4,6 @@ This module only does I/O. core/membership decides which peers are admitted; fra
 to the callbacks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from random import Random
 

@@ -10,8 +10,6 @@ at a firewall are dropped. This module also sets gossip flags on its own node, a
 its id. Those flags keep new replicas away.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable
 

@@ -1,7 +1,5 @@
 """Look up peers' names, addresses and records, build the node table, and log membership changes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 

@@ -6,8 +6,6 @@ no confirmation, so a first node that lost its data directory waits for its clus
 The challenge is a datagram to the peer port. Members drop it, like any datagram that they cannot decrypt.
 """
 
-from __future__ import annotations
-
 import secrets
 import socket
 from collections.abc import Collection, Iterable

@@ -3,8 +3,6 @@
 One rename records the departure, which works on a full disk too. After a crash, the next start finishes the deletion.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

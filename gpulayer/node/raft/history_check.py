@@ -3,8 +3,6 @@
 Such a voter sets its log aside. Until a voter's run has checked itself, the other members defer its assignments.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Load, encode and delete the Raft log on disk. core/consensus/startup.py has the start-up rules."""
 
-from __future__ import annotations
-
 import secrets
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Recover a cluster from a stopped daemon's log, or restore a backup into a data directory."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ The log is created when a leader starts replicating to this node, and discarded 
 peer whose disk was rolled back is ignored, and told why.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Track commands on their way into the Raft log, and turn their outcomes into errors."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import trio

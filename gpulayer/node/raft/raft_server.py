@@ -5,8 +5,6 @@ replicating to it. The first failed write stops Raft on this node until a restar
 running and the other voters carry on (P10).
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 from collections.abc import Awaitable, Callable, Sequence

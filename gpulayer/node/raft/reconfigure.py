@@ -1,7 +1,5 @@
 """Apply the voter changes that core/leader/nodes/voter_selection.py chooses, while this node is the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Write Raft snapshots, hold received ones until they are installed, and replay the log from recent ones."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ BulkRequests is the client and pools links. PeerApi is the server and runs the A
 and api/http/application.py define the requests and their permissions.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext

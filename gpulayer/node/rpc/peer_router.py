@@ -1,7 +1,5 @@
 """Route each frame, stream and link change from a peer to the part of the daemon that handles it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import structlog

@@ -1,7 +1,5 @@
 """Drive the agent core, and notify readers of its state after each step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

@@ -5,8 +5,6 @@ time is renewed every minute. A daemon that finds another boot's id knows that n
 the last thing that a shim has written. core/cluster/scheduling/refunds.py has the refund.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping

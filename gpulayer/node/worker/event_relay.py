@@ -4,8 +4,6 @@ Events are durable on their source node. The leader acknowledges a position, and
 over on each new link. A partition or a restart therefore neither loses nor duplicates an event.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import structlog

@@ -1,7 +1,5 @@
 """Tell the leader what a service's instance has written, while it competes with another one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import trio

@@ -1,7 +1,5 @@
 """Gossip the conditions that keep new replicas off this node: stalled supervision and a nearly full disk."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import structlog

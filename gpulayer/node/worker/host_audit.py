@@ -8,8 +8,6 @@ replica) to this node. The attempt's *sandbox* is its directory, and its *shim* 
 example, a process has an attempt's environment but is not below its shim, so it is reported as a `stray_process`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

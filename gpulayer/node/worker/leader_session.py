@@ -3,8 +3,6 @@
 core/orders/leader_discovery.py finds the leader. node/leader/leader_loop.py is the other side.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 core/diagnosis/outage.py has the rules.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 import time

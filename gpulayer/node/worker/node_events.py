@@ -1,7 +1,5 @@
 """Record this node's events in its local feed, from which event_relay.py forwards them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -12,8 +12,6 @@ To *pin* a feature level is to note it in the data directory, so that no older r
 the cluster's level once every record shows the pin.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ Every node runs the subscriber, and the leader also runs the publisher. Neither 
 incoming messages, and `send` takes outgoing ones. The leader subscribes to itself like any other node.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Connect the parts that run replicas on this host: the agent, the supervisor, the devices and the node's record."""
 
-from __future__ import annotations
-
 import operator
 import os
 import time

@@ -1,7 +1,5 @@
 """Stop the attempts whose sandboxes exceed their owner's limit, or are filling the disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 

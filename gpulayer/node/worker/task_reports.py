@@ -3,8 +3,6 @@
 A link delivers in order or closes, so a report needs no acknowledgement. It is repeated on each new link.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Set
 

@@ -4,8 +4,6 @@ Each user has one directory for it, which that process locks. If it is killed, t
 the lock and removes the processes and files that are left.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shlex

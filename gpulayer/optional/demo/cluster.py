@@ -1,7 +1,5 @@
 """Run the demo's three daemons, and remove their processes and files afterwards, also after Ctrl-C."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

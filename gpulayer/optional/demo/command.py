@@ -3,8 +3,6 @@
 Without --keep it leaves no process behind, even after Ctrl-C, and keeps the daemons' logs only after a failure.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """The demo's show: kill a replica, then a node's daemon, then the leader, while a service handles requests."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

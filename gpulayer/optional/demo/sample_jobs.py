@@ -1,7 +1,5 @@
 """The nodes' configuration and the jobs of `gpulayer demo --keep`: one job for each state that is worth seeing."""
 
-from __future__ import annotations
-
 import sys
 
 from gpulayer.client.requests import batch, service

@@ -1,7 +1,5 @@
 """The demo's HTTP service, and a client that keeps it busy."""
 
-from __future__ import annotations
-
 import http.client
 import threading
 from urllib.parse import urlsplit

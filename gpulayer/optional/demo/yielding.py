@@ -1,7 +1,5 @@
 """The demo's second part: two models take turns on one pretend GPU, as requests arrive for them."""
 
-from __future__ import annotations
-
 import sys
 import time
 import urllib.request

@@ -1,7 +1,5 @@
 """Replace the names and addresses of hosts in a text that is meant for a bug report. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 

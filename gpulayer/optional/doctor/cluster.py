@@ -1,7 +1,5 @@
 """The findings of `gpulayer doctor` about the cluster, and about a daemon that is not running."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

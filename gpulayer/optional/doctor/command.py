@@ -5,8 +5,6 @@ instead submits test jobs, so that also works from another machine. Either way t
 has a check's name, a status (such as ok, warning or error), a text and perhaps a hint.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

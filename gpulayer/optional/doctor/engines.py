@@ -1,7 +1,5 @@
 """Judge which inference engines this host can run, from the same facts as `serve`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator, Sequence

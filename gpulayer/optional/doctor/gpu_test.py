@@ -8,8 +8,6 @@ A node is *closed*, and is not tested, if it is not alive or has a restriction (
 busy is skipped. `foreign` means that a process outside gpulayer uses it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

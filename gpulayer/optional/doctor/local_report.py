@@ -1,7 +1,5 @@
 """Write the report of `gpulayer doctor --gpus` on a host without a daemon: what its GPU drivers answer."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

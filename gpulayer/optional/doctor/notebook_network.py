@@ -1,7 +1,5 @@
 """Name the daemon's proxy and CA settings that notebooks under other accounts do not get."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

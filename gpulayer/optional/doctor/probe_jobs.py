@@ -1,7 +1,5 @@
 """Run the programs of probes/ as ordinary jobs, wait a bounded time for them, and remove them afterwards."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Present the results of `gpulayer doctor --gpus`: as findings for a terminal, or as JSON without host names."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Run Python functions on the cluster, as a concurrent.futures.Executor. docs/reference/executor.md describes it."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import concurrent.futures.thread
 import os

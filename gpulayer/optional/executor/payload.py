@@ -1,7 +1,5 @@
 """Pack an executor's calls into a bundle, and unpack their results. runners/call.py is the other side."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import shutil

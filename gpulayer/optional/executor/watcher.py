@@ -11,8 +11,6 @@ A *worker* is not a process, but one of `max_workers` slots for a task. An array
 its `parallelism` is raised as earlier arrays finish. Without `max_workers`, the executor sets no limit.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import threading

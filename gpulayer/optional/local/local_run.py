@@ -8,8 +8,6 @@ The main thread shows the job's output. On the first Ctrl-C, or when --wait expi
 job, which gets its grace period. A second Ctrl-C kills the node and the job at once (private_node.py).
 """
 
-from __future__ import annotations
-
 import select
 import sys
 import threading

@@ -12,8 +12,6 @@ It uses the same daemon, configuration and device locks as `gpulayer up`, but a 
 - Replicas are tethered (shim/shim.py): they end if the node is killed.
 """
 
-from __future__ import annotations
-
 import gpulayer.runtime.observe.lean_structlog  # noqa: F401
 
 # isort: split

@@ -10,8 +10,6 @@ kills the node during the shutdown. A second one always kills the node. After a 
 clean-up.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

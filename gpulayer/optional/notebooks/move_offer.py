@@ -4,8 +4,6 @@ For example, alice has stopped her notebook on gpu1, and other jobs have since t
 gpu1, which has its files, although gpu2 is idle. This only makes an offer: `job move` checks and makes the move.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

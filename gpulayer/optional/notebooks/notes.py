@@ -1,7 +1,5 @@
 """What `gpulayer notebook` says about the notebook's place: where it opens, and where it could move."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import note, note_hint

@@ -9,8 +9,6 @@ Her link has two credentials in its fragment, which a browser sends to no server
 takes the key, and passes the token on to the notebook's entry page, which signs in to Jupyter.
 """
 
-from __future__ import annotations
-
 import hmac
 
 from gpulayer.core.serving.environments import JUPYTERLAB

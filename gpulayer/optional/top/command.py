@@ -1,7 +1,5 @@
 """gpulayer top. optional/top/ has its layout and its terminal handling."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

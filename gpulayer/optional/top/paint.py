@@ -1,7 +1,5 @@
 """Turn a styled line into a terminal's escape sequences. Pure. Every control character in the text is escaped."""
 
-from __future__ import annotations
-
 from gpulayer.cli.layout import Line, Style, char_width
 from gpulayer.model.errors import escaped
 

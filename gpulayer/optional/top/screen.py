@@ -1,7 +1,5 @@
 """Lay out the screen of `gpulayer top`, and apply keys to its state. Pure."""
 
-from __future__ import annotations
-
 import sys
 import textwrap
 from typing import NamedTuple

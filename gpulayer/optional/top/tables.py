@@ -3,8 +3,6 @@
 Every table lists problems first, so that they are visible in a cluster that exceeds the screen.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping

@@ -3,8 +3,6 @@
 The terminal is restored on every exit and while the process is suspended.
 """
 
-from __future__ import annotations
-
 import codecs
 import os
 import re

@@ -12,8 +12,6 @@ driver = "550.54"              # optional; must agree across all entries of a ve
 cuda = "12.4"                  # or rocm; likewise
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from difflib import get_close_matches

@@ -1,7 +1,5 @@
 """Find the GPUs' device files for isolation and for containers, and create NVIDIA's /dev/nvidia-uvm. Blocks briefly."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

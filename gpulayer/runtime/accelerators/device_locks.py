@@ -11,8 +11,6 @@ other, and a shim that receives the descriptor shares the hold until both sides 
 and policy belongs to the callers.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

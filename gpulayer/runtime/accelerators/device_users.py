@@ -1,7 +1,5 @@
 """Classify the processes on a GPU as managed or foreign, by whether a shim has started them."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from collections.abc import Iterable

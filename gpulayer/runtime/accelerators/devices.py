@@ -11,8 +11,6 @@ from the shim, or `relock` takes it again if the shim has died. When the run has
 driver no longer lists its processes, and `release` frees the GPU.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import subprocess

@@ -7,8 +7,6 @@ Each entry is a case-insensitive UUID, PCI bus id or model, and may be a glob (`
 excludes its MIG instances. Indices are rejected, because they can change at a reboot.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Find the directory below which the GPU drivers' files in /sys, /proc and /dev are read."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

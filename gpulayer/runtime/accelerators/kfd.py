@@ -8,8 +8,6 @@ KFD lists each GPU as a *node* of its topology, with a file of properties. The *
 has its name and counters. A card that is split into *partitions* has several nodes, and each becomes a device.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import Counter

@@ -5,8 +5,6 @@ or a ReadingFailed, which core/agent/gpu_health.py interprets. `driver_is_likely
 a host without a driver starts no child.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

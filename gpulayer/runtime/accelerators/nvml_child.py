@@ -12,8 +12,6 @@ Releases of nvidia-ml-py remove names. Only enumeration depends on them: other f
 and the constants and records, which are part of the driver's ABI, are defined here.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -5,8 +5,6 @@ the function. The fields are paths in the output of `nvidia-smi -q -x`. Only the
 so a report has no serial numbers, process ids or commands.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

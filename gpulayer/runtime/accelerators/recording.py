@@ -3,8 +3,6 @@
 A driver may hang or crash, so recorder_child.py asks it, and core/diagnosis/host_recording.py formats the answers.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -3,8 +3,6 @@
 The test is probes/gpu.py in a child of the daemon. It cannot be a job, because the GPU takes no work until it passes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -4,8 +4,6 @@ Uses the same readings, locks and rules as the daemon (devices.py), but has no h
 recovered counts as healthy. Changes nothing and takes no lock.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pwd

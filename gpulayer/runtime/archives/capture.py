@@ -4,8 +4,6 @@ No link is followed. The files of a paused service are first copied to a *spool*
 therefore vanishes with the daemon. Those of a stopped service are read where they are, which needs no disk space.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

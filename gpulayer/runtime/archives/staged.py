@@ -7,8 +7,6 @@ Every path is opened name by name, without following links, and no entry replace
 outside files/. Its links may lead anywhere, as those of a service may.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Iterator

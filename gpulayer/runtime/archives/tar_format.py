@@ -7,8 +7,6 @@ An archive is untrusted. The module `tarfile` would read an extended header of a
 decoding of single blocks is used.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Copy a service's whole working directory from this node or another, in the way that a checkpoint is copied."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Measure what a move would copy of a service's working directory (directories.py). Blocks."""
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tell from a file's own format whether it is complete. Blocks, and reads a bounded part of the file."""
 
-from __future__ import annotations
-
 import io
 import os
 import re

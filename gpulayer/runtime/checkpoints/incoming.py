@@ -3,8 +3,6 @@
 A held file gets its time only when it is whole and verified, so a later transfer need not read it again.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat

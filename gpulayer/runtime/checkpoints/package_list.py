@@ -3,8 +3,6 @@
 The daemon may be root, and the directory is its owner's. So this reads only names, and follows no link.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import closing, suppress
 from itertools import islice

@@ -13,8 +13,6 @@ an *arrival* that the restore then uses. `is_a_guess` marks a mere prefetch, whi
 Each rank of a gang also gets the files of rank 0 that it lacks (core/replica/checkpoint_files.py).
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Sequence

@@ -11,8 +11,6 @@ on a result like any other. It moves back if another job resumes from that check
 A superseded sandbox loses only the files that this daemon has passed on. The others stay among its results.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -9,8 +9,6 @@
 Each message is MessagePack, after its length.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Sequence

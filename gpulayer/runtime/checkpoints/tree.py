@@ -5,8 +5,6 @@ a checkpoint needs: files that the job changes meanwhile are noticed, contents h
 before it is used.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import hashlib

@@ -13,8 +13,6 @@ of the data directory:
 The links are absolute, but only their last parts count, because the data directory may have moved since a crash.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import os

@@ -1,7 +1,5 @@
 """Run the health checks of one run on the schedule of core/replica/health.py, and publish changes of the verdict."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import structlog

@@ -1,7 +1,5 @@
 """Observe the TCP connections to a run's port: count them for a drain, and report their traffic for a health check."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 

@@ -13,8 +13,6 @@ A *run* is one execution of a replica's command, and a *listed* replica gets req
 may be waiting for it, so its port is searched for more often. process/run_tracker.py calls `watch` and `forget`.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import os

@@ -1,7 +1,5 @@
 """Run one health check: an HTTP request or a shell command. Each costs bounded time and memory."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

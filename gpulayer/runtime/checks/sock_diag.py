@@ -1,7 +1,5 @@
 """Dump the kernel's table of TCP sockets, through sock_diag(7) or from /proc."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -3,8 +3,6 @@
 The specifications are only searched as text. The engine itself validates them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Choose between podman and Docker for `engine = "auto"`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Find the host's container engine, and call its command-line client with bounded time and output."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import json

@@ -3,8 +3,6 @@
 A job's variables never appear in an argument, and do not reach the engine's own environment where that can be avoided.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence

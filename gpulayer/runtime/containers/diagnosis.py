@@ -1,7 +1,5 @@
 """Check the container engine for `gpulayer doctor`. Its problems are warnings, because containers are optional."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

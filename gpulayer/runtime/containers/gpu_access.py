@@ -1,7 +1,5 @@
 """Find out why a container engine cannot pass NVIDIA GPUs. Blocks briefly."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator, Sequence

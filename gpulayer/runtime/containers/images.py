@@ -8,8 +8,6 @@ all replicas run the same image. Both pull the image if necessary, and process/s
 run or session owns, as after their shim was killed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, islice

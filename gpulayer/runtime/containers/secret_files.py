@@ -3,8 +3,6 @@
 Each container has a private directory. The random end of its name keeps other accounts from creating it first.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

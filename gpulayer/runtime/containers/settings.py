@@ -1,7 +1,5 @@
 """Validate the [containers] table of a node's configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ After glibc has freed a large block, it serves later ones of that size from its 
 snapshot is such a block, and each thread has its own heap. Fixed thresholds turn that adaptation off (mallopt(3)).
 """
 
-from __future__ import annotations
-
 import ctypes
 
 _M_TRIM_THRESHOLD = -1

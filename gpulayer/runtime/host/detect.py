@@ -4,8 +4,6 @@ The data comes from /proc, /sys and cgroups. Detection never fails: an unreadabl
 `undetected` and imposes no limit.
 """
 
-from __future__ import annotations
-
 import os
 import re
 

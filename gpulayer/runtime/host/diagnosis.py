@@ -4,8 +4,6 @@ A *finding* has the check's name, a status, a sentence and a hint. For example, 
 returns an error that names the peers and the port to open. The checks do not depend on each other.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Iterator, Mapping, Sequence

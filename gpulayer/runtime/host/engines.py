@@ -1,7 +1,5 @@
 """Find the inference engines that jobs can run on this host."""
 
-from __future__ import annotations
-
 import shutil
 
 from gpulayer.core.serving.engines import BUILT_IN, INSTALLED

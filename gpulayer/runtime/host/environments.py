@@ -1,7 +1,5 @@
 """Check for surroundings that limit the daemon: a container without privileges, SELinux, and logind's clean-up."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

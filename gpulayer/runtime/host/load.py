@@ -1,7 +1,5 @@
 """Measure the host's CPU, memory and disk load. See proc(5) and statvfs(3)."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

@@ -5,8 +5,6 @@ deletes the user's files in /dev/shm. It does neither for a user who *lingers*. 
 what is left in each login session, whether the user lingers or not.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

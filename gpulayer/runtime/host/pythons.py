@@ -1,7 +1,5 @@
 """Choose the interpreter from which a node creates Python environments. Blocks briefly."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -1,7 +1,5 @@
 """Detect the software that a node reports (model/nodes/software.py). Blocks briefly."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

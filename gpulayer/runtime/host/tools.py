@@ -4,8 +4,6 @@ The executable unpacks itself into a private directory that changes with each ve
 the data directory, which the shim also shows to accounts.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -9,8 +9,6 @@ A request of the kind `checkpoint` hands the link to runtime/checkpoints/transfe
 api/transfers/result_streams.py.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import struct

@@ -3,8 +3,6 @@
 Concurrent callers share one transfer per bundle. Chunks are stored as they arrive, so an interrupted transfer resumes.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 from collections.abc import Callable

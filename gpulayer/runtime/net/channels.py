@@ -1,7 +1,5 @@
 """Continue a connection in threads, so that bulk data stays out of the event loop."""
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

@@ -3,8 +3,6 @@
 handshake.py authenticates the peer, and peer_links.py manages the set of connections.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import select

@@ -4,8 +4,6 @@ There is one socket per address family, and the IPv6 socket is IPv6-only, so tha
 port-unreachable errors are read from the sockets' error queues (IP_RECVERR in ip(7)).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -4,8 +4,6 @@ The dialing side sends a hello; the accepting side validates it and replies with
 side that rejects a hello sends the reason in a goodbye, so both sides know it.
 """
 
-from __future__ import annotations
-
 import select
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 Each kind has a concurrency limit, above which the caller is told to retry.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import TypeAlias

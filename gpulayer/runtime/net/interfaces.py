@@ -1,7 +1,5 @@
 """Find the network interface that has an address by asking the kernel (rtnetlink(7)), and decide if NCCL gets it."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from contextlib import suppress

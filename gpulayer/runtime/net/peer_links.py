@@ -11,8 +11,6 @@ If both ends dial at once, the link opened by the smaller node id is kept. The o
 lost.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 from collections import Counter, OrderedDict

@@ -3,8 +3,6 @@
 The daemon binds them first, so that a port conflict fails the start before anything else runs.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager

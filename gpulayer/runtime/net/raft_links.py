@@ -5,8 +5,6 @@ has acknowledged is rejected (core/consensus/rollback_guard.py). Messages may be
 is redialed immediately, so a refused connection reveals a dead daemon within milliseconds.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection

@@ -4,8 +4,6 @@ A full gossip lane drops its oldest frames, which newer ones supersede. The reli
 refuses new frames instead. Urgent frames (probes) are sent before both.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

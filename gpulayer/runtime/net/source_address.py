@@ -3,8 +3,6 @@
 Connecting a UDP socket makes the kernel choose its source address (connect(2), udp(7)).
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """Bind a listening TCP socket, with an error that names the owner of a port in use."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """Probe addresses by opening a TCP connection and closing it immediately."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from ssl import SSLContext

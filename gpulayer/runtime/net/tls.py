@@ -4,8 +4,6 @@ trio.SSLStream yields several times per send, which adds to commit latency. Here
 sent when `write` returns. One task may send while another receives.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

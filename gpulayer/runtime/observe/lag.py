@@ -1,7 +1,5 @@
 """Measure how late the event loop wakes its tasks."""
 
-from __future__ import annotations
-
 from collections import deque
 
 import trio

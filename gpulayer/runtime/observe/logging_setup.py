@@ -1,7 +1,5 @@
 """Configure the daemon's structured log on stderr, as `time level event key=value` lines or as JSON."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -10,8 +10,6 @@
 All methods block. They are called at startup, and after a certificate renewal or key rotation.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

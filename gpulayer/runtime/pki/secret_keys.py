@@ -9,8 +9,6 @@
 Plaintext leaves this module only through `SecretKeys.open`, `open_value` and `opened_by_member`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from typing import ClassVar, NamedTuple

@@ -7,8 +7,6 @@ position at which the node was a member (decision 0031). All keys are ECDSA P-25
 Only `fetch_authority` uses the network. Admission is decided elsewhere.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import ssl

@@ -3,8 +3,6 @@
 Such a shim holds its device locks forever, because no daemon knows its sandbox. The functions read /proc and block.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from gpulayer.model.ids import NodeId

@@ -1,7 +1,5 @@
 """The process in which job_account.py calls a function under a job's account. child_server.py calls `serve`."""
 
-from __future__ import annotations
-
 import importlib
 from pathlib import Path
 from typing import Any, get_type_hints

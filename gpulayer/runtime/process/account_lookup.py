@@ -3,8 +3,6 @@
 docs/reference/accounts.md states the rules.
 """
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd

@@ -12,8 +12,6 @@ For example, a sandbox has a marker without an exit note, and its shim is dead. 
 `interrupted` if the host has rebooted since, and otherwise as `supervisor_killed`.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -14,8 +14,6 @@ The core (core/replica/lifecycle.py) expects one of RunStarted, StartFailed and 
 after each RunExited and ShimDied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Hold the state that the parts of one attempt share."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import structlog

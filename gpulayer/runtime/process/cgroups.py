@@ -5,8 +5,6 @@ cgroup's path is stored in attempt.json, so a daemon that restarts in another cg
 still finds it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Container
 from typing import Literal, TypeAlias

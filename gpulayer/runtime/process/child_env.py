@@ -1,7 +1,5 @@
 """Build the environment of gpulayer's own child processes, so that the user's modules cannot affect them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

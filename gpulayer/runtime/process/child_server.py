@@ -4,8 +4,6 @@ Standard input is a socket, over which the daemon passes a connection and a pipe
 request, so this process holds nothing of one user that a later child, under another user's account, would inherit.
 """
 
-from __future__ import annotations
-
 import fcntl
 import importlib
 import json

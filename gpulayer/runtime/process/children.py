@@ -4,8 +4,6 @@ Each task of a private sweep needs six such calls, and starting Python for each 
 server therefore forks the children (child_server.py). It is started by the first call, and ends when it is idle.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -4,8 +4,6 @@ Git runs the filters that a repository names, and a project's links lead anywher
 itself. child_server.py calls `serve`.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

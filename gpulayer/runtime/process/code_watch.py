@@ -1,7 +1,5 @@
 """Compare the code of a job that is still waiting with its record, under the job's account."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from functools import partial

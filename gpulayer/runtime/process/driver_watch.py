@@ -4,8 +4,6 @@
 two polls, or while no daemon runs. Neither changes what happens to the job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 

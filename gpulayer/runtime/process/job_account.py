@@ -4,8 +4,6 @@ A project's links lead anywhere, so a root daemon must not open its files. For a
 in account_child.py. A job without one runs as the daemon, so a thread does the same for less.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import cast, get_type_hints

@@ -9,8 +9,6 @@
 The sandbox keeps other accounts out. A job's own account, or its container, sees sockets/ through a mount.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -4,8 +4,6 @@ With cgroup v1, the groups are below the daemon's own. With v2, they are beside 
 down can hold no process, so systemd could not start the daemon again while a limited replica runs (decision 0047).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Container, Mapping

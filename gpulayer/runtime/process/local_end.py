@@ -1,7 +1,5 @@
 """Add to the end of a job what only the node with its files knows: its own clock, and the record of the task."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -4,8 +4,6 @@ If the kernel kills a run's main process, the exit says so (core/replica/reasons
 as a notebook's kernel. `watch_memory` then warns while the run lasts, and `check_memory` after a batch job's end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from gpulayer.core.replica.messages import Order, RunWarning

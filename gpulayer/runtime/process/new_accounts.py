@@ -4,8 +4,6 @@ Nobody can log in to the account: it has expired, has no password, and has no ho
 It does have a shell, because the sshd of `job ssh-proxy` needs one. That sshd runs inside the job, and reads no expiry.
 """
 
-from __future__ import annotations
-
 import grp
 import hashlib
 import pwd

@@ -1,7 +1,5 @@
 """Resolve the accounts of jobs without blocking the daemon, and keep the list of the users that this node refuses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Find out whether this node has the account, the directory and the program of a shell that calls `gpulayer run`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from functools import partial

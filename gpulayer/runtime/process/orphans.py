@@ -4,8 +4,6 @@ Processes are never matched by name, or by pid alone, because pids are reused. A
 the supervisor calls them in threads.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -10,8 +10,6 @@ The table also *stamps* each SYN to a port for `--uses` with the sender's accoun
 stamp only states a fact, so neither a missing table nor an outdated one lets another account in.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -8,8 +8,6 @@ it; the listener check then names that program, and the next run gets a differen
 If a small range has no such block, the one that the replica used longest ago is reused, even if it is in TIME_WAIT.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections import deque

@@ -9,8 +9,6 @@ again, `take` gives that parent the new attempt's sandbox, and the shim then let
 Nothing else is stored. The parent ends the process when its socket closes, so none outlives the daemon.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Decide once which Unix account an attempt runs as. attempt.json keeps the decision for later daemons."""
 
-from __future__ import annotations
-
 from gpulayer.model.access.created_accounts import CREATE_HINT, AccountOffer
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.reasons.starts import NO_ACCOUNT, SPAWN_FAILED

@@ -1,7 +1,5 @@
 """Tell a shim when the processes that its command has left in the background use their GPU (shim/background.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Write the daemon's own lines into a replica's log: through the shim, or directly once the shim is dead."""
 
-from __future__ import annotations
-
 import os
 
 from gpulayer.runtime.process.attempt_context import AttemptContext

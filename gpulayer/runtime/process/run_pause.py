@@ -1,7 +1,5 @@
 """Ask an attempt's shim to pause its run (shim/pause.py), and tell the health checks which results do not count."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Connect to the terminal of an interactive run, or to the streams of `gpulayer run`. The shim owns both."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Send a changed timeout to an attempt's shim, which enforces it even without the daemon."""
 
-from __future__ import annotations
-
 import trio
 
 from gpulayer.runtime.process.attempt_context import AttemptContext

@@ -11,8 +11,6 @@ processes that a dead shim has left, and to *sweep* is to kill them.
 After a shim's death, TreeGone is emitted only once the run's orphans have been found (orphans.py) and killed.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What all attempts on a node use, in four groups. The supervisor creates them once."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Awaitable, Callable, Container, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Run a command beside a replica, with pipes or a terminal. shim/keeper.py is its parent process."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -15,8 +15,6 @@ stays Connecting, and `_reconnect` keeps trying. Once the shim continues, its he
 needs the shim before that, `living_link` waits for a while, and then kills it.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ peer's credentials are verified before any message is exchanged, because a recor
 program by now.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

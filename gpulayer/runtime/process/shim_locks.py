@@ -1,7 +1,5 @@
 """Share an attempt's device locks with its shim, so that the devices stay locked if either process dies."""
 
-from __future__ import annotations
-
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.shim_link import REPLY_SECONDS_MAX, Json, ShimLink, ShimProcess
 

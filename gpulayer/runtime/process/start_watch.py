@@ -1,7 +1,5 @@
 """Warn about a service whose start has gone silent, or whose engine does not use its GPU or its CPU fully."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

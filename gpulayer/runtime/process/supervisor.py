@@ -4,8 +4,6 @@ Each attempt has its own task (attempt.py). Nothing here decides whether a repli
 moment: all that its successor needs is on disk or in the shims, and `find_attempts` collects it.
 """
 
-from __future__ import annotations
-
 import os
 import zlib
 from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence

@@ -3,8 +3,6 @@
 The snapshot of an agent's trial is thinned out too, of its weights.
 """
 
-from __future__ import annotations
-
 from gpulayer.core.replica.messages import Order, StartDelayed
 from gpulayer.files.snapshots.outputs import NOTHING_TAKEN, Taken
 from gpulayer.files.snapshots.spare_weights import remove_spare_weights

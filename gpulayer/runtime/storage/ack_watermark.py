@@ -6,8 +6,6 @@ and before the reply, without an fsync. It is exact after a daemon crash. After 
 old, which understates but never overstates what was acknowledged.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import zlib

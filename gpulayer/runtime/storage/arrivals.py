@@ -9,8 +9,6 @@ are not used. Each has a source elsewhere, and so can be removed whenever nobody
 A load stays until it is used or replaced, its job ends, or node/prefetch.py finds it too old.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Read a backup of either kind, and restore its bundles and usage records. Every function blocks."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Iterator

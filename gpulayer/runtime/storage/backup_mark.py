@@ -1,7 +1,5 @@
 """Remember that this node has produced a whole backup, for `gpulayer doctor`. No function raises."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

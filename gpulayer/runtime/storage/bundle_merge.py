@@ -14,8 +14,6 @@ The last row needs a record. Otherwise a rollback would take that file for the b
 A merge that was interrupted can be repeated. No process of the service runs meanwhile, and no link is followed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The tree is built beside the working directory and then moved in, so a failure l
 with an account cannot reach the tree until then, and gets its files because it owns the working directory.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import stat

@@ -3,8 +3,6 @@
 A chunk is synced before it gets its name, and verified on every read. Its modification time is that of its last use.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -15,8 +15,6 @@ voters.json   the high-water marks of the other Raft members (node/raft/peers.py
 shared-entries.json  the last committed entry shared with each of them (node/raft/history_check.py)
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import json

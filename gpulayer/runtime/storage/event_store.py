@@ -10,8 +10,6 @@ An offset holds one position per source, such as `log.0.41000_n-8c1f.3.17`, so i
 treat it as opaque.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

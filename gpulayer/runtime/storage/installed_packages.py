@@ -4,8 +4,6 @@ Only directories that an installer fills count, because a job may save its resul
 No symlink is followed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import deque

@@ -14,8 +14,6 @@ Invariants:
 - A cache in use never moves, because compilers record its path.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import secrets

@@ -8,8 +8,6 @@ A subclass decides which directory a run gets, and what losing one costs. The li
 rules.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from abc import ABC, abstractmethod

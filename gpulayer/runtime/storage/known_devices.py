@@ -4,8 +4,6 @@ Only nodes without the Raft log need this file. It is a hint; the driver's list 
 counts as empty.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from pathlib import Path

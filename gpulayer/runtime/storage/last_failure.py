@@ -1,7 +1,5 @@
 """Keep the reason why the daemon last failed, for `gpulayer doctor`. No function raises."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

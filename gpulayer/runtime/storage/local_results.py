@@ -7,8 +7,6 @@
 RUN is the name of the run's private directory. In any doubt, a directory counts as changed, and stays.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

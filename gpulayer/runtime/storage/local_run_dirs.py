@@ -6,8 +6,6 @@ it is gone too, the next local run does. Each of them first moves the job's file
 block.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Notice that the disk of the data directory is not mounted yet."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

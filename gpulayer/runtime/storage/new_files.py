@@ -1,7 +1,5 @@
 """Find where in its sandbox a job has written files, for a hint. Blocks, and in any doubt finds nothing."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import closing, suppress

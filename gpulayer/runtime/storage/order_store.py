@@ -14,8 +14,6 @@ a term has only one leader. Fencing of older leaders (P4) needs only the term, w
 records. The store refuses to open only if all three copies are unreadable.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -4,8 +4,6 @@ Only the daemon can read these files, and no backup has them. A run looks its fi
 an id is of no use to another account.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import threading

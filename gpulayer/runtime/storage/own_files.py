@@ -3,8 +3,6 @@
 Caches, logs, and whatever its bundle, inputs and setup have brought do not count. In any doubt it has files.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -4,8 +4,6 @@ Dead and suspect members are kept too, because after a full outage no member is 
 certificates establish identity. An unreadable file counts as empty.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterable
 from ipaddress import ip_address

@@ -3,8 +3,6 @@
 All functions block. Only the writer thread of raft_store.py uses this module.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

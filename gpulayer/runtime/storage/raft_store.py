@@ -5,8 +5,6 @@ first I/O error fails the store permanently, because the state of the disk is th
 disk fills up. Payloads are opaque. A write that would break the log's invariants is a caller bug and raises ValueError.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import time

@@ -4,8 +4,6 @@ Their owner may be another account that is still changing them, so no symlink is
 twice. `os.fwalk` does not suffice, because it opens links' targets.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections import Counter

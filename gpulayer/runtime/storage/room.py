@@ -1,7 +1,5 @@
 """Read a file system's free space, and declare how a store asks the node's disk budget for room (node/disk)."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path

@@ -8,8 +8,6 @@
 A build never moves, because virtual environments hold its path. A failed one is never continued or reused.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable, Iterable

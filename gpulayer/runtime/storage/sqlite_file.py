@@ -1,7 +1,5 @@
 """Identify the format of a SQLite file, and create its schema if it is empty."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable
 

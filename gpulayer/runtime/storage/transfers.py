@@ -4,8 +4,6 @@ The daemon holds this knowledge itself. A lock of the process that reads the fil
 passes the descriptor of a large file and exits, and the receiver only then asks for disk space.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator

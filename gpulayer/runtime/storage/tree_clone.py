@@ -1,7 +1,5 @@
 """Copy a tree that only the daemon can change. No file is a hard link, so the copy may be written. Blocks."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Triggers delete a day's checksum when its spans change, and each write then adds the missing ones.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import zlib
 

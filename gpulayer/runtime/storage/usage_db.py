@@ -8,8 +8,6 @@ usage_checksums.Damaged until `repair` has been called.
 Invariant: every span lies within a covered period, and no covered period begins before the horizon.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager

@@ -4,8 +4,6 @@ Commits never wait for the file. It is written before each snapshot and once a m
 from the log again. A failed write is retried, and stops nothing else (P10).
 """
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 import time

@@ -7,8 +7,6 @@ build               which build was taken
 The installer, py-rattler, lives in the cache beside that directory, and is removed with it.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

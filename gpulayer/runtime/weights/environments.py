@@ -1,7 +1,5 @@
 """Install a Python environment with uv, once for all jobs of a node. Only wheels are used, so no build runs."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

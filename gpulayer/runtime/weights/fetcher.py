@@ -10,8 +10,6 @@ engine instead of a model: a *release* is a llama.cpp archive to unpack, and a m
 *environment* that each node installs by itself.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence

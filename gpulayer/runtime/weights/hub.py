@@ -1,7 +1,5 @@
 """Ask a Hugging Face hub through hub_child.py, and explain its failures. Every failure is a GpulayerError."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -4,8 +4,6 @@ The request is one line of JSON on stdin, which keeps the token out of the argum
 stdout. The process exits when stdin is closed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

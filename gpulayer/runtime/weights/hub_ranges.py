@@ -1,7 +1,5 @@
 """Read a file over several connections, but in order, so that its download can resume and peers can follow it."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator

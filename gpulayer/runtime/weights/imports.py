@@ -1,7 +1,5 @@
 """Turn a private copy of a job's files into a set of this node's store, and track such work for the leader."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Run a program that installs packages, with the node's proxy and CAs, for as long as it makes progress."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Share listings of the hub among requests. A long listing outlives its request, which the client repeats."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from copy import copy

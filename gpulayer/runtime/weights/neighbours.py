@@ -4,8 +4,6 @@ A daemon has `weights/`, and runs without one have `local-weights/`, because a s
 one disk as a rule, so files are shared as hard links. All functions block.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

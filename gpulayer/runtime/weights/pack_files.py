@@ -3,8 +3,6 @@
 Each loop runs for up to a million files, so it uses descriptors and plain strings.
 """
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 import os

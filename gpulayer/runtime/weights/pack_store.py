@@ -4,8 +4,6 @@ A pack's blob is only its index. Its files are in the directory of each set that
 pack together again. While a set arrives, that directory is sets/KEY.arriving.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterable

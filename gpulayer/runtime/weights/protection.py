@@ -6,8 +6,6 @@ also defeat their owner's `rm -rf`, so a node that exits without running jobs ma
 A set's top directory is protected last and released first. If it is read-only, then so is every directory below it.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import suppress

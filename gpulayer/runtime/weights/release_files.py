@@ -4,8 +4,6 @@ lib/                the programs and libraries of all its archives, which find e
 bin/llama-server    a script that checks the job's GPUs, and then becomes the real server
 """
 
-from __future__ import annotations
-
 import gzip
 import io
 import os

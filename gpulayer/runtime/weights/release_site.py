@@ -1,7 +1,5 @@
 """Download llama.cpp's archives from GitHub or a mirror. The store checks their digests."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager

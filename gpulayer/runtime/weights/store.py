@@ -15,8 +15,6 @@ been made for it. An *environment* is a set of installed packages, which has no 
 directory's other store (neighbours.py). The `check` arguments raise an exception if the caller has been cancelled.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Write one file of an upload, and learn its digest on the way. Blocks, and raises OSError."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time

@@ -1,7 +1,5 @@
 """Receive a client's directory of weights. An upload can be resumed, also after a restart of the daemon."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field

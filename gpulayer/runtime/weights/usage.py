@@ -1,7 +1,5 @@
 """List and remove a node's weights, for its disk budget. Blocks."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections import Counter

@@ -3,8 +3,6 @@
 This is only a head start: an engine reads whatever is missing, so every failure is ignored.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

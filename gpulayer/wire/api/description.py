@@ -1,7 +1,5 @@
 """The JSON of schedules, destinations, routes and limits: in their own requests, and in a cluster's description."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal, TypeAlias

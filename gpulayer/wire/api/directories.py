@@ -1,7 +1,5 @@
 """The JSON of a service's working directories, and of the files that stay on a node which leaves the cluster."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, TypedDict
 
 from gpulayer.core.views.directories import DirectoryView

@@ -1,7 +1,5 @@
 """Find the settings that a plain `serve` would drop, and write the arguments that restore them. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple

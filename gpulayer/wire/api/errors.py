@@ -1,7 +1,5 @@
 """Convert errors to and from their HTTP status and JSON body. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from gpulayer.model.errors import (

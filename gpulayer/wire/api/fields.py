@@ -3,8 +3,6 @@
 Each error names the key, shows the shortened value and says what is accepted. Pure.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """A job specification as JSON, in both directions, derived from the option declarations. Pure."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ read from the job, so they include each `job update`. The plan's record only tel
 Those are left out, and the next plan chooses them again.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ stay the same, so does the plan, whatever has happened on the hub or to the node
 the gateway and of autoscaling, change a service in place, and follow the request (but see access_options.py).
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -3,8 +3,6 @@
 The devices of a node that is not alive count as `away`, never as available.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 

@@ -3,8 +3,6 @@
 msgspec's own decoder is not used, because it accepts duplicate keys, rejects 2.0 as an integer, and suggests no fix.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from functools import cache

@@ -5,8 +5,6 @@ version may add more. A class named `XBody` or `XJson`, or a type with the title
 Other classes are inlined.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Annotated, Any, Literal, TypeAlias

@@ -1,7 +1,5 @@
 """Build the parts of a JSON Schema by hand."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from gpulayer.wire.api.fields import Json

@@ -1,7 +1,5 @@
 """Check the type of a Python argument. The model validates its value."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Protocol, TypeAlias
 

@@ -1,7 +1,5 @@
 """The kind of option whose value is a health check."""
 
-from __future__ import annotations
-
 from gpulayer.model.jobs.services import check
 from gpulayer.model.units import format_exact_duration
 from gpulayer.wire.api.fields import Fields, Json

@@ -1,7 +1,5 @@
 """The base class of the kinds of job options."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gpulayer.model.jobs.options import Option

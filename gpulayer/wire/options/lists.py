@@ -1,7 +1,5 @@
 """The kinds of options whose value is several strings, or pairs of them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

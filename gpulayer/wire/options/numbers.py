@@ -1,7 +1,5 @@
 """The kinds of options whose value is a number or a boolean."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gpulayer.model.units import format_duration, format_exact_duration, parse_cpus, parse_duration, parse_gpus, share

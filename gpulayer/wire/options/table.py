@@ -1,7 +1,5 @@
 """The class of each kind of job option."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from gpulayer.model.jobs.declarations import OPTIONS

@@ -1,7 +1,5 @@
 """The kinds of options whose value is one string."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 from gpulayer.model.ids import NAME_PATTERN, checked_name

@@ -8,8 +8,6 @@ a packet captured on its way to one node is invalid for any other. The body is e
 cluster's gossip key over the run and a purpose string.
 """
 
-from __future__ import annotations
-
 import hmac
 import struct
 from functools import lru_cache

@@ -3,8 +3,6 @@
 The size limit is FIRST_BYTES_MAX until the hello is validated. A frame's length is checked as soon as it arrives.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Any, cast
 

@@ -11,8 +11,6 @@ The format is shared between versions:
 A new message takes the next number in KINDS. A new field needs a default. New fields and Literal values go last.
 """
 
-from __future__ import annotations
-
 import types
 import typing
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ The secret is never sent. Each proof is an HMAC that names its purpose and cover
 check, so that it is useless to another cluster, node or exchange.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 from typing import ClassVar, Literal

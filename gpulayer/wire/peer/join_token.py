@@ -4,8 +4,6 @@ The secret admits a node; the Raft log stores only its digest. The pin is the SH
 which the joining node verifies before it sends the secret.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Define the frames that daemons exchange over peer links. `PeerFrame` is their tagged union."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Literal, TypeAlias
 
 from msgspec import Struct

@@ -5,8 +5,6 @@ is challenged to echo a token, which only the live run can do. A replayed packet
 impersonate a restarted one, and no clocks are compared. A run that has authenticated on a TLS link needs no challenge.
 """
 
-from __future__ import annotations
-
 import hmac
 import struct
 from collections import deque

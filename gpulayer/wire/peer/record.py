@@ -4,8 +4,6 @@ The daemon publishes the `changes` between two results of `entries_of`. It decod
 which costs time only for the values that changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import msgspec

@@ -1,7 +1,5 @@
 """Detect replayed packets of one run with the sliding window of IPsec (RFC 4303 §3.4.3). Pure."""
 
-from __future__ import annotations
-
 # The tolerated reordering, at 128 bytes per run.
 WINDOW_PACKETS = 1024
 _ALL = (1 << WINDOW_PACKETS) - 1

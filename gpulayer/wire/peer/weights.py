@@ -1,7 +1,5 @@
 """The JSON bodies with which the leader directs transfers of weights."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from msgspec import Struct

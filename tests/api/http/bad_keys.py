@@ -1,7 +1,5 @@
 """Request bodies with a wrong key."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:

@@ -1,7 +1,5 @@
 """Who may do what: tokens and roles over TCP, the owner of the socket file, and names in the Host header (P11)."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import socket

@@ -1,7 +1,5 @@
 """Whatever is sent, the answer says what was wrong in JSON, changes nothing, and the next request is served (P12)."""
 
-from __future__ import annotations
-
 import json
 import socket
 import time

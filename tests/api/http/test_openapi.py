@@ -1,7 +1,5 @@
 """The OpenAPI document is the contract: it names every request, and what a daemon takes and says is as it says."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

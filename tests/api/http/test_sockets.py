@@ -1,7 +1,5 @@
 """Where the daemon listens: a port in use is an error before anything starts, a stale or long socket path is none."""
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

@@ -1,7 +1,5 @@
 """The API beyond loopback: TLS with the cluster's certificates and nothing else, and a token for every request."""
 
-from __future__ import annotations
-
 import json
 import socket
 import ssl

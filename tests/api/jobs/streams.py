@@ -1,7 +1,5 @@
 """Open and read the API's streams."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Jobs over HTTP: what is answered, and that asking twice does no harm."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """Streams: complete, in order, to go on from any offset, over when there is no more, and harmless when nobody reads."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """GET /v1/resources: the stock of the cluster; and what /v1/nodes tells of each device."""
 
-from __future__ import annotations
-
 from tests.api.conftest import Daemon
 
 

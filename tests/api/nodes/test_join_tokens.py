@@ -1,7 +1,5 @@
 """Tokens that let hosts join, and the keys of the cluster: made by admins, counted, told by id, shown once."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, Any
 

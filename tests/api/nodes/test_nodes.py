@@ -1,7 +1,5 @@
 """The cluster as any of its nodes tells it: two real daemons, of which one is killed, then the one that leads."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

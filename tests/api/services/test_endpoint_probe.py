@@ -1,7 +1,5 @@
 """Whether somebody still listens on a node that is away: one try a second for everybody, and a refusal is final."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A service that is changed over HTTP: what is asked for, what is refused, and what was before."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

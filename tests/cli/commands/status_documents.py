@@ -1,7 +1,5 @@
 """Build the documents that `gpulayer status` prints."""
 
-from __future__ import annotations
-
 from gpulayer.core.placement.cluster.capacity import NodeUsage, node_capacity
 from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.node import Accelerator, Capabilities, Node

@@ -1,7 +1,5 @@
 """Test the output and exit codes of commands against a real daemon."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

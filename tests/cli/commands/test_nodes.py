@@ -1,7 +1,5 @@
 """Test joining, draining and leaving with two nodes on this host."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Test, on one daemon, what commands point out to their user, and that other users' text cannot control a terminal."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Test `resources detect`, `resources list` and `status` with a fake GPU driver."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

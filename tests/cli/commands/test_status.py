@@ -1,7 +1,5 @@
 """Test that `status` fits 80 columns and one screen, however many nodes there are."""
 
-from __future__ import annotations
-
 import pytest
 
 from gpulayer.cli.commands.nodes import away_sentences, state_of

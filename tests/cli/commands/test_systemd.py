@@ -1,7 +1,5 @@
 """Test that the systemd unit is valid and leaves replicas running."""
 
-from __future__ import annotations
-
 import gc
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Test the output of `job update`, and of `job logs` while two instances of a replica run."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.daemon import Daemon, wait_for

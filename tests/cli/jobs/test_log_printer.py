@@ -1,7 +1,5 @@
 """Output from the shim's writer, through the merge and the client, to the printer."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

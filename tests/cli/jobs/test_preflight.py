@@ -1,7 +1,5 @@
 """Test the notes and hints for common mistakes."""
 
-from __future__ import annotations
-
 import os
 import re
 import venv

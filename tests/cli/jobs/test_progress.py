@@ -1,7 +1,5 @@
 """Test the progress that `submit` reports during a long wait."""
 
-from __future__ import annotations
-
 import subprocess
 from subprocess import PIPE
 

@@ -1,7 +1,5 @@
 """Test how the agent starts, adopts, stops, reports and forgets attempts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

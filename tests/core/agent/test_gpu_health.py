@@ -1,7 +1,5 @@
 """Test the device inventory: no driver reading may crash it or silently hide a GPU."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

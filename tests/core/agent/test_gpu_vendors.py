@@ -1,7 +1,5 @@
 """Test the inventory with two vendors, with declarations of detected GPUs, and with *_VISIBLE_DEVICES masks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A cluster state with an exposed service."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

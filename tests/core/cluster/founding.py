@@ -1,7 +1,5 @@
 """A founded cluster, and nodes that join it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gpulayer.core.cluster.access.credentials import key_id

@@ -1,7 +1,5 @@
 """A cluster state with a service that can be scaled."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gpulayer.model.ids import JobId

@@ -1,7 +1,5 @@
 """Provide builders for cluster states, and random histories of valid and invalid commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Test the effect of each command on the cluster state, and the invariants of all commands."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, get_args
 

@@ -3,8 +3,6 @@
 After the history, no more faults occur, every node follows its orders, and the leader's machines propose what is due.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Add `--rewrite`, which regenerates the transcripts for review."""
 
-from __future__ import annotations
-
 import pytest
 
 

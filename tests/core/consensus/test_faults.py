@@ -1,7 +1,5 @@
 """Faults that have cost other Raft implementations data or availability."""
 
-from __future__ import annotations
-
 import pytest
 
 from gpulayer.core.consensus.configuration import Config

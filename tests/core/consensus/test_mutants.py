@@ -1,7 +1,5 @@
 """Negative controls: remove one rule from Raft, and check that a test catches it."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -5,8 +5,6 @@ D §: Ongaro, "Consensus: Bridging Theory and Practice", 2014.
 Servers are letters, and a log is the terms of its entries: "114" has three, of the terms 1, 1 and 4.
 """
 
-from __future__ import annotations
-
 from itertools import permutations, product
 from random import Random
 

@@ -1,7 +1,5 @@
 """The rollback guard distrusts exactly the disks that hold less than they acknowledged."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gpulayer.core.consensus.messages import Appended, VoteAnswered

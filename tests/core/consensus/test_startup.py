@@ -1,7 +1,5 @@
 """How Raft starts from a stored log."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -20,8 +20,6 @@ A transcript is a file of commands, one a line, with what came of each indented 
     show                        all of them
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import groupby
 from pathlib import Path

@@ -4,8 +4,6 @@ A disk keeps what was synced, and perhaps part of what was pending at a crash. I
 against the disks rather than the nodes' claims.
 """
 
-from __future__ import annotations
-
 import argparse
 import heapq
 import time

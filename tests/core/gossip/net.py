@@ -3,8 +3,6 @@
 This is for tests of single rules. Combinations of faults belong in the simulator.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections import Counter

@@ -1,7 +1,5 @@
 """Test that anti-entropy finds all differences, in any order and at a proportional cost."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Test how often rumours are sent, and which supersede which."""
 
-from __future__ import annotations
-
 from gpulayer.core.gossip.broadcast import RUMOURS_MAX, VOUCH_LIFE, RumourQueue
 from gpulayer.core.gossip.messages import Alive, Dead, Delta, Message, Newer, Suspect, Vouch
 from gpulayer.core.gossip.settings import Profile

@@ -1,7 +1,5 @@
 """Test peer discovery through seeds, former members and the registry, and link upkeep."""
 
-from __future__ import annotations
-
 import pytest
 
 from gpulayer.core.base import Tick

@@ -1,7 +1,5 @@
 """Test failure detection between connected cores: its speed and its false positives."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

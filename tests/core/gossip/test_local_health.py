@@ -1,7 +1,5 @@
 """Test the local health score."""
 
-from __future__ import annotations
-
 from gpulayer.core.gossip.local_health import LocalHealth
 from gpulayer.core.gossip.settings import Profile
 

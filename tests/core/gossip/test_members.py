@@ -1,7 +1,5 @@
 """Test the ordering of rumours about a member."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

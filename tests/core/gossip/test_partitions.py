@@ -1,7 +1,5 @@
 """Test failure detection in network partitions and on isolated members."""
 
-from __future__ import annotations
-
 import pytest
 
 from gpulayer.core.gossip.messages import SetSeeds

@@ -1,7 +1,5 @@
 """Test the order, relays and deadlines of probe rounds."""
 
-from __future__ import annotations
-
 from random import Random
 
 from gpulayer.core.gossip.probe import RELAYED_MAX, RELAYED_PER_ASKER_MAX, ROUNDS_MAX, Probes

@@ -1,7 +1,5 @@
 """Test how record changes reach every member, and at what cost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

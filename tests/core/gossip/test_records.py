@@ -1,7 +1,5 @@
 """Test that record copies stay consistent with their owner under any network faults."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import pytest

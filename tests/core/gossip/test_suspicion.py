@@ -1,7 +1,5 @@
 """Test suspicion timeouts, confirmations and early ends."""
 
-from __future__ import annotations
-
 import math
 
 from gpulayer.core.gossip.messages import Suspect

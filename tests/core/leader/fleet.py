@@ -1,7 +1,5 @@
 """Simulated nodes that run a service through its updates."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """A leader's core together with the state that it leads."""
 
-from __future__ import annotations
-
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.commands import (
     Command,

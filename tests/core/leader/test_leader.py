@@ -1,7 +1,5 @@
 """Test when the leader plans, recalls assignments and collects garbage."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st

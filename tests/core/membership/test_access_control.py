@@ -1,7 +1,5 @@
 """Admission and removal of peers, by registry and certificate position."""
 
-from __future__ import annotations
-
 import pytest
 
 from gpulayer.core.gossip.messages import SetRegistry

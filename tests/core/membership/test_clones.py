@@ -1,7 +1,5 @@
 """Telling a cloned node from a restart."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.membership.clones import CLONE, UNDECIDED, conclusion, has_replied, may_be_clone, verdict

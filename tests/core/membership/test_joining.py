@@ -1,7 +1,5 @@
 """Validation of join requests, and the names in a new certificate."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

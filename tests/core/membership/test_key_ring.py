@@ -1,7 +1,5 @@
 """Precedence between gossip key rings."""
 
-from __future__ import annotations
-
 import pytest
 
 from gpulayer.core.membership.key_ring import may_send, supersedes, trust_in

@@ -1,7 +1,5 @@
 """Test that under any faults a node's orders never regress, and become current as soon as they can."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

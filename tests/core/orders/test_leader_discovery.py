@@ -1,7 +1,5 @@
 """Test which node is asked for orders, with and without a known leader."""
 
-from __future__ import annotations
-
 from gpulayer.core.orders.leader_discovery import ANSWER_SECONDS, PAUSE_SECONDS, LeaderSearch
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import NEVER, Instant

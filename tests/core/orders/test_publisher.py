@@ -1,7 +1,5 @@
 """Test the publisher's full responses, deltas and confirmations."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Test that a node acts only on orders that are durable, current and not older than earlier ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from gpulayer.core.base import Tick

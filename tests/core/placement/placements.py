@@ -1,7 +1,5 @@
 """Read the placements of a plan."""
 
-from __future__ import annotations
-
 from gpulayer.core.placement.plan import Plan
 
 

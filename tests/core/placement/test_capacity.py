@@ -1,7 +1,5 @@
 """Test that capacity is the same whether it comes from the log or from matching node records."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

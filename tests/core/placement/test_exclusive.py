@@ -1,7 +1,5 @@
 """Test exclusive jobs, and jobs with lists of nodes."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import SetQuota

@@ -1,7 +1,5 @@
 """Test the choice of devices for one replica on one node, and the refusals."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

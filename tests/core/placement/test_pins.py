@@ -1,7 +1,5 @@
 """Test jobs that are pinned to a node."""
 
-from __future__ import annotations
-
 from gpulayer.core.cluster.commands import DrainNode, UncordonNode
 from gpulayer.core.placement.explaining.explainer import waiting_reasons
 from gpulayer.core.placement.explaining.refusal import code_of

@@ -1,7 +1,5 @@
 """Test placement, queue order, reservations and waiting reasons."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 

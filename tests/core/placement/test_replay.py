@@ -1,7 +1,5 @@
 """Test that a plan depends only on the state, not on the planner's history."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Test the preference for nodes that have a stopped sandbox with the job's key."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The count of replicas that could start now agrees with the plan that would place them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

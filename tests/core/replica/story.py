@@ -1,7 +1,5 @@
 """Drive one replica's lifecycle, event by event."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gpulayer.core.base import Tick

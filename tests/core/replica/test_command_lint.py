@@ -1,7 +1,5 @@
 """Test that command lint finds common mistakes, and stays silent on correct commands."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from typing import Literal

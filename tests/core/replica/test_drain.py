@@ -1,7 +1,5 @@
 """Test when a withdrawn run gets its stop signal."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """When a GPU index is provable, and which ids a run gets."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -5,8 +5,6 @@ starts, a log that loses proposals and requeues refusals, daemon crashes, and re
 each effect and each commit.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from typing import Any

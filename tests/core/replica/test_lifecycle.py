@@ -1,7 +1,5 @@
 """Test the lifecycle of one attempt: its effects and status after each event."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

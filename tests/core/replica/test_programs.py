@@ -1,7 +1,5 @@
 """Recognising known programs, however they are launched, and the notes that follow from it."""
 
-from __future__ import annotations
-
 import shlex
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Node tables with gossiped replicas."""
 
-from __future__ import annotations
-
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.replicas.replica import ReplicaStatus
 from gpulayer.model.nodes.node_view import NodeState, NodeView, Table

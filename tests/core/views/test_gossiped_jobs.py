@@ -1,7 +1,5 @@
 """Test reconstructing jobs from node records, without the log."""
 
-from __future__ import annotations
-
 import pytest
 
 from gpulayer.core.views.gossiped_jobs import as_cluster_state, known_jobs, resolve_known_job

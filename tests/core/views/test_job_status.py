@@ -1,7 +1,5 @@
 """Test the user-facing states and reasons of jobs and replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test each node's state and reason in the node table."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

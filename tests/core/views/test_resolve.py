@@ -1,7 +1,5 @@
 """Test resolving names, ids and prefixes to jobs, replicas, nodes and GPUs."""
 
-from __future__ import annotations
-
 import pytest
 
 from gpulayer.core.cluster.commands import ScaleJob, StopJob, StopReplica

@@ -1,7 +1,5 @@
 """A node catches up with the changes that the cluster made while it was down."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

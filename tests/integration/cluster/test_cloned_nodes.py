@@ -1,7 +1,5 @@
 """Data directories cloned with their host, so that two daemons claim to be the same node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Raft with several daemons on one host: the next command works whichever daemon dies."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

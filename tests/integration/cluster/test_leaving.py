@@ -1,7 +1,5 @@
 """A node leaves its cluster during an update, a crash or a storage failure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Manual and automatic node blocks, with real daemons."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Recovery from the loss of quorum or of a voter's log: `cluster recover`, backups and restores."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

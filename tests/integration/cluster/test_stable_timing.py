@@ -1,7 +1,5 @@
 """Real daemons with the stable timing tolerate a stall that causes a failover in production."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Upgrading and downgrading the package under running replicas changes no pid, log line or exit code (P8)."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

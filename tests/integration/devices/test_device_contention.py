@@ -4,8 +4,6 @@ The evidence is external: each run records the time during which it holds the GP
 of all processes and the kernel's lock table.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import random

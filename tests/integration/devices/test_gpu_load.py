@@ -1,7 +1,5 @@
 """The GPU utilization of a service's replicas, from the driver to the endpoint list."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Two daemons on one host share a GPU through its lock, whichever processes die."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

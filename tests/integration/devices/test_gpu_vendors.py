@@ -1,7 +1,5 @@
 """Test AMD GPUs, *_VISIBLE_DEVICES masks and Jetson UUIDs through the real daemon and CLI, with fake drivers."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

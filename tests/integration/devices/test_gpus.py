@@ -4,8 +4,6 @@ The driver is a fake libnvidia-ml (tests/fakes/nvml.py), loaded in the same way 
 while the daemon runs.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

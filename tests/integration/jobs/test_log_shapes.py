@@ -1,7 +1,5 @@
 """Output of the worst shapes costs a daemon little, and its end is still shown."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A replica's output is stored in order with its source and time, and logging never blocks the replica."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Every run gets a new port that is not in use, and port conflicts are reported clearly (P5)."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

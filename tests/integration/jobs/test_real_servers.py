@@ -1,7 +1,5 @@
 """Real servers become ready on $PORT, respond, and leave no process behind when cancelled."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import signal

@@ -1,7 +1,5 @@
 """Every state that a user can see has an actionable reason (P9)."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

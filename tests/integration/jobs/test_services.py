@@ -1,7 +1,5 @@
 """Services and batch jobs end to end: submit, serve, restart, cancel and clean up."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

@@ -1,7 +1,5 @@
 """On a signal the daemon exits cleanly, logs why, and leaves its replicas running."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from pathlib import Path

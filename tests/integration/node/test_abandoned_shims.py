@@ -1,7 +1,5 @@
 """Shims that keep running in a data directory that a restore has replaced."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

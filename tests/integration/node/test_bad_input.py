@@ -1,7 +1,5 @@
 """Invalid input is rejected with an explanation and changes nothing (P12)."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Replicas are unaffected by a restart of the daemon (P8)."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Crashes at each step of a commit, and disk failures: acknowledged jobs survive, and retried jobs exist once."""
 
-from __future__ import annotations
-
 import http.client
 
 import pytest

@@ -3,8 +3,6 @@
 The kill times are random, from a printed seed. The guarantee was established with `GPULAYER_KILLS=200`.
 """
 
-from __future__ import annotations
-
 import http.client
 import os
 import signal

@@ -1,7 +1,5 @@
 """Run the shipped unit under a real systemd, and check how restart, crash, stop and leave affect replicas."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """When the log cannot be written, errors are accurate and actionable, and replicas are unaffected (P10)."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

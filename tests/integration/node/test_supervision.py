@@ -1,7 +1,5 @@
 """A replica's restarts, exits and stops. No process outlives its replica (P7)."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

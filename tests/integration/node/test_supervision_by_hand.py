@@ -1,7 +1,5 @@
 """Supervision survives outside interference: removed files, stopped processes and resource limits."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

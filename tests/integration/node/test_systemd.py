@@ -1,7 +1,5 @@
 """The systemd unit file, and the daemon's sd_notify messages."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

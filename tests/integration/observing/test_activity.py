@@ -1,7 +1,5 @@
 """The current GPU use and request rates of every node, as the leader reports them."""
 
-from __future__ import annotations
-
 import sys
 import time
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """`audit` finds stray processes on the host. Its findings are compared with an independent scan of /proc."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The series of jobs and nodes, from the drivers and gateways of real daemons."""
 
-from __future__ import annotations
-
 import time
 from urllib.parse import urlsplit
 

@@ -1,7 +1,5 @@
 """Device assignment, waiting, and the explanations of both (P3, P9)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test the restart backoff."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

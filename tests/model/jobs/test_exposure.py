@@ -1,7 +1,5 @@
 """Test the validation of the gateway and autoscaling options, in Python, JSON and job files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

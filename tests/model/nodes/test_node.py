@@ -1,7 +1,5 @@
 """What a device may say of itself, and which devices exclude one another."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

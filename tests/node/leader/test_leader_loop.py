@@ -1,7 +1,5 @@
 """Limits on the work that other nodes can cause on the leader."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The planner that a node shares between planning, explaining and auditing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import trio

@@ -1,7 +1,5 @@
 """The side of a join that asks to be admitted."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager

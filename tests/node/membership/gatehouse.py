@@ -1,7 +1,5 @@
 """The side of a join that admits a node."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The leader's handling of join requests, with a real log and real sockets."""
 
-from __future__ import annotations
-
 import socket
 import time
 from contextlib import closing

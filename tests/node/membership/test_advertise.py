@@ -1,7 +1,5 @@
 """Choosing the advertised address of a node that binds a wildcard."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Joining a cluster over real links, through any seed of the right cluster, however late it responds."""
 
-from __future__ import annotations
-
 import socket
 import stat
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """A real mesh, with scripted peers on real links."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path

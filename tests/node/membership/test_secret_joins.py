@@ -1,7 +1,5 @@
 """Joining with the join secret, and the roll call before a bootstrap, over real sockets."""
 
-from __future__ import annotations
-
 import socket
 from random import Random
 

@@ -1,7 +1,5 @@
 """Leaving a cluster, being removed from it, and leaving after a removal."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """When a non-voter discards its log."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import NoReturn

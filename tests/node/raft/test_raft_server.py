@@ -1,7 +1,5 @@
 """The Raft server on a real disk: no acknowledged write is lost, and every recovery gives the same state."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Requests that are forwarded to the leader or to a replica's node, over real links, sockets and logs."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Callable

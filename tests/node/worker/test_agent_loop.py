@@ -1,7 +1,5 @@
 """Detection of stalled supervision."""
 
-from __future__ import annotations
-
 import trio.testing
 
 from gpulayer.core.agent.core import Agent

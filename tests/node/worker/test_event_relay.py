@@ -1,7 +1,5 @@
 """Forwarding events to the leader's feed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The membership events that a node reports when it becomes the leader."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

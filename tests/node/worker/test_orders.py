@@ -1,7 +1,5 @@
 """Assignments from a real log to a real file, and reports back, over an in-process link."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Wait for a condition in trio."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

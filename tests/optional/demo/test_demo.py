@@ -1,7 +1,5 @@
 """Test that the demo shows a restart and cleans up, also after Ctrl-C, and that --keep lasts until --stop."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

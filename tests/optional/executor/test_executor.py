@@ -1,7 +1,5 @@
 """Test gl.Executor against a real daemon. The functions are local, so that they are pickled by value."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

@@ -1,7 +1,5 @@
 """Test `submit --target local`, which runs without a daemon and must clean up whichever process is killed."""
 
-from __future__ import annotations
-
 import json
 import os
 import pwd

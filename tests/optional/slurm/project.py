@@ -1,7 +1,5 @@
 """Submit Slurm scripts to a cluster of two nodes."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Slurm's commands inside a job, and on a user's PATH."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

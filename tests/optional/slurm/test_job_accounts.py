@@ -1,7 +1,5 @@
 """Slurm's commands in a job that runs under another Unix account than its daemon."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The socket of a job with `slurm`, as a program in the job uses it."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

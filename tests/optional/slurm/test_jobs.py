@@ -1,7 +1,5 @@
 """Run Slurm scripts on a cluster of two nodes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

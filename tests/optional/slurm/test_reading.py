@@ -1,7 +1,5 @@
 """Test what the submit concludes from a script's commands: refusals, notes and the mode."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """ssh and pdsh in a job. tests/real_slurm has hosts with distinct addresses, and deepspeed."""
 
-from __future__ import annotations
-
 
 def test_ssh_runs_a_step_on_a_node_of_the_job_and_leaves_the_rest_to_the_hosts_ssh(project):
     # The last directory of the PATH stands for the host's, and its ssh shows what it gets.

@@ -1,7 +1,5 @@
 """Steps on two real nodes. tests/real_slurm compares many more scripts with Slurm."""
 
-from __future__ import annotations
-
 import hashlib
 import sys
 

@@ -1,7 +1,5 @@
 """Test the decisions of the submit that need a cluster or a process."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.optional.slurm.project import Project, output

@@ -1,7 +1,5 @@
 """submitit, Hydra's launcher and Lightning, unchanged, with Slurm's commands on the PATH."""
 
-from __future__ import annotations
-
 import sys
 from importlib.util import find_spec
 

@@ -1,7 +1,5 @@
 """Test the translation of #SBATCH lines, without a daemon."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from fnmatch import fnmatchcase
 from typing import Any

@@ -1,7 +1,5 @@
 """Translate a script as `gpulayer sbatch` does, without a daemon."""
 
-from __future__ import annotations
-
 import shlex
 from datetime import datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test the parsing of devices declared in the configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import pytest

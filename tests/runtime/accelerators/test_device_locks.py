@@ -1,7 +1,5 @@
 """Test that device locks are exclusive across holders, with real files, processes and users."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """Test a node's device manager with a real NVML child, a fake driver and real locks."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test `[devices] exclude`."""
 
-from __future__ import annotations
-
 import pytest
 
 from gpulayer.model.errors import InvalidRequest

@@ -1,7 +1,5 @@
 """Test AMD detection against a fake sysfs tree."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test the NVML child against a fake libnvidia-ml whose faults are injected while it runs."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

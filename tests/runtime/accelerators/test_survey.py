@@ -1,7 +1,5 @@
 """Test what `resources detect` reports for unsupported hardware and for cards that the driver omits."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Test the socket table and the listener checks with real sockets and processes."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

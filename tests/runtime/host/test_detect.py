@@ -1,7 +1,5 @@
 """Test host detection with the real kernel files and with invalid ones."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

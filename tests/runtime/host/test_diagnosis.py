@@ -1,7 +1,5 @@
 """The checks of `gpulayer doctor`."""
 
-from __future__ import annotations
-
 import json
 import resource
 import subprocess

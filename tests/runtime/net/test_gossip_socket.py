@@ -1,7 +1,5 @@
 """Test the gossip sockets with real datagrams and ICMP errors."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Test peer links with real sockets and certificates, with several nodes in one process."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Iterator

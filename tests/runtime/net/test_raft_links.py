@@ -1,7 +1,5 @@
 """Test the Raft transport: admission, delivery, and detection of a dead daemon."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field

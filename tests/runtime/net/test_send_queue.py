@@ -1,7 +1,5 @@
 """Test the order, lanes and limits of a peer's send queue."""
 
-from __future__ import annotations
-
 import trio
 import trio.testing
 

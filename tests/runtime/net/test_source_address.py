@@ -1,7 +1,5 @@
 """Test finding the source address from the routing table."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 from gpulayer.model.nodes.address import Address

@@ -1,7 +1,5 @@
 """Users' text cannot control the terminal through the daemon's log."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Test certificates, their files on disk, and TLS over a socket pair."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

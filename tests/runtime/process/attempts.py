@@ -1,7 +1,5 @@
 """Make and remove the sandboxes of attempts."""
 
-from __future__ import annotations
-
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.runtime.process.sandbox.sandbox_usage import SandboxUsage
 from gpulayer.runtime.process.sandbox.sandboxes import attempt_id

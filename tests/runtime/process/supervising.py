@@ -1,7 +1,5 @@
 """A supervisor with real shims."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

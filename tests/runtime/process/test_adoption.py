@@ -1,7 +1,5 @@
 """Test that adoption never raises, whatever a sandbox's files contain."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Test cgroup discovery from kernel files, and real cgroups where the host allows them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Test port allocation against real sockets."""
 
-from __future__ import annotations
-
 import re
 import socket
 from random import Random

@@ -1,7 +1,5 @@
 """Test shim links against misbehaving fake shims. test_supervisor.py uses real ones."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

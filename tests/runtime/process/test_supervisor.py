@@ -1,7 +1,5 @@
 """Test the supervisor with real shims, processes and sockets."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Test that a data directory has one daemon, one identity, and an epoch that only increases."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import json

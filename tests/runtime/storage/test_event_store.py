@@ -3,8 +3,6 @@
 # The files are small: blocking the one task of a test for them is what is meant here.
 # ruff: noqa: ASYNC240
 
-from __future__ import annotations
-
 import os
 import signal
 import sqlite3

@@ -1,7 +1,5 @@
 """Test the stored list of a node's last known devices."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

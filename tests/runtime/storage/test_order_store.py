@@ -1,7 +1,5 @@
 """Test that no damage to the assignment store lets a node accept a stale leader."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

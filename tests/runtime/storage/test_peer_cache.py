@@ -1,7 +1,5 @@
 """Test that peer addresses survive a restart, and that a damaged file counts as empty."""
 
-from __future__ import annotations
-
 import stat
 from pathlib import Path
 

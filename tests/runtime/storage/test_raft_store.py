@@ -3,8 +3,6 @@
 # The files are small and the children short: blocking the one task of a test for them is what is meant here.
 # ruff: noqa: ASYNC110, ASYNC221, ASYNC240
 
-from __future__ import annotations
-
 import os
 import re
 import resource

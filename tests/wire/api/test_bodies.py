@@ -1,7 +1,5 @@
 """Bodies of the HTTP API: specifications survive the way there and back, nonsense is named, errors keep their class."""
 
-from __future__ import annotations
-
 import json
 import string
 import time

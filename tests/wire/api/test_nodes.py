@@ -1,7 +1,5 @@
 """What is idle of a cluster: nothing of what is held, unwell, somebody else's, or a part of what is."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

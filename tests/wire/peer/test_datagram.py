@@ -1,7 +1,5 @@
 """Test the confidentiality and integrity of sealed datagrams."""
 
-from __future__ import annotations
-
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.hazmat.primitives.hashes import SHA256

@@ -1,7 +1,5 @@
 """Test framing with arbitrarily split input, and its size limits."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

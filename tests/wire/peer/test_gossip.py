@@ -1,7 +1,5 @@
 """Test the gossip codec: compatibility between versions, and rejection of invalid input."""
 
-from __future__ import annotations
-
 import types
 import typing
 from ipaddress import IPv4Address, IPv6Address

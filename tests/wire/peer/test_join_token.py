@@ -1,7 +1,5 @@
 """Test that a join token has one encoding, carries its pin, and never appears in an error."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Test that assignments round-trip over a link and fit in a frame."""
 
-from __future__ import annotations
-
 import pytest
 
 from gpulayer.core.cluster.commands import ReplicaAccepted, ReplicaEnded

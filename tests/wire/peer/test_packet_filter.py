@@ -1,7 +1,5 @@
 """Test that the packet filter accepts each authentic datagram once, and rejects replays."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from timeit import timeit

@@ -1,7 +1,5 @@
 """Test encoding a node's record by key, and that an unreadable key does not affect the others."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import Struct

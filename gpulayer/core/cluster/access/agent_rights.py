@@ -1,7 +1,5 @@
 """Decide whether an agent's token may still start work, and what its jobs may have. Pure."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Rejected, error_of

@@ -1,7 +1,5 @@
 """Apply the beginning, the extension and the end of an agent's token. model/access/agents.py has its states."""
 
-from __future__ import annotations
-
 import math
 
 from msgspec.structs import replace

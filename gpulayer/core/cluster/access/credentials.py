@@ -3,8 +3,6 @@
 Events and rejections never contain a secret, only ids, roles and counts.
 """
 
-from __future__ import annotations
-
 import math
 from hashlib import sha256
 

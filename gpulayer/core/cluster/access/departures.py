@@ -4,8 +4,6 @@ Only the entry that ends the access parks anything. An end from before the featu
 an admin can resume the notebook, for example to fetch its results. A suspension or an expired token parks nothing.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd

@@ -4,8 +4,6 @@ For example, an admin gives alice's `train` to bob. The job is bob's from this e
 it. Its nodes then give the sandboxes to bob's account (api/access/given_results.py).
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.access.uids import with_allotted

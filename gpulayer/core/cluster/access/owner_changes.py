@@ -5,8 +5,6 @@ revision 1 keep alice's account and secrets until they are replaced (`Revisions.
 rollback returns the job to alice. Keys and routes follow the job in both directions, within the same log entry.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.access.secrets import obstacle_to_secrets, pinned

@@ -12,8 +12,6 @@ A *person* is the record of an owner's name. For example, anna signs in for the 
 Her keys *lapse* unless she signs in again within `key_seconds`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from itertools import count

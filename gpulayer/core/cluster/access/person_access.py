@@ -9,8 +9,6 @@ an admin suspends bob. His running replicas continue, and his queued batch job i
 until he is restored.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 

@@ -4,8 +4,6 @@ Invariant: every version that a revision of a live job pins is retained, until t
 removed while a revision that may still start a run refers to it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ A person gets a uid when a job of hers is first placed, whether or not that node
 node knows. She keeps the uid after her removal, like everything else that belongs to her name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

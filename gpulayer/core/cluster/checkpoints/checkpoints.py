@@ -12,8 +12,6 @@ to that copy first, and then to gpu1. If gpu3 cannot fetch either, it refuses th
 later or fails the replica.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterator, Mapping
 

@@ -4,8 +4,6 @@ The new job's replicas start with places that name the earlier job. The earlier 
 resumed again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Cut the saves of stopping jobs for a job that cannot wait for them (model/jobs/files/save_time.py)."""
 
-from __future__ import annotations
-
 import math
 
 from gpulayer.core.cluster.instances import with_grace_limit, with_job, with_replica

@@ -1,7 +1,5 @@
 """Keep model names and relayed ports unique among live services, and bound the size of the gateways' catalog."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from gpulayer.core.cluster.applied import Rejected, has_rights_over

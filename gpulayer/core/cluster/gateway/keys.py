@@ -1,7 +1,5 @@
 """The rules for creating a gateway key, and for changing its limits."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected

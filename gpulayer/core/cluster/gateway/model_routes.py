@@ -1,7 +1,5 @@
 """Apply changes of the routes between model names."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected

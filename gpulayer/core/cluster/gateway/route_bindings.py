@@ -11,8 +11,6 @@ Anybody can take a free name for a model or a service, so a name alone must neve
 The leader calls `bound` before it proposes SetRoute, so that an old entry of that command keeps its effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from msgspec.structs import replace

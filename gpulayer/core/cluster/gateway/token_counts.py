@@ -12,8 +12,6 @@ people: for each job, they record the last key that has called it. core/gateway/
 keys share a model.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, groupby

@@ -3,8 +3,6 @@
 A task has a Replica only from its first placement to its last release. Before and after, it is an index in `Tasks`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 
 from msgspec.structs import replace

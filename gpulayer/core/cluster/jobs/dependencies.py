@@ -1,7 +1,5 @@
 """Make a singleton wait for earlier jobs, a task for the same task of another array, and a job for its weights."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ A batch job is one gang. A service has one for each replica, which users know as
 rank that it names, and `regrouped` then makes the others follow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 
 from msgspec.structs import replace

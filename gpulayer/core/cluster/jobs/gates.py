@@ -9,8 +9,6 @@ Before that, a batch with GPUs awaits its inputs and its checkpoint, until Files
 GPU yet: its owner is not charged, and a job with a higher priority takes its room as it would take a reservation.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec.structs import replace

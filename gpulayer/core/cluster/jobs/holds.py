@@ -6,8 +6,6 @@ no failure. It belongs to one instance: whatever withdraws the instance also end
 The hold of a batch job stops nothing. It belongs to the whole job, and only keeps it out of the queue.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected

@@ -4,8 +4,6 @@ The first node that has a revision's image reports its content, and no replica s
 that cannot get the image refuses the replica, which therefore holds no resources while it waits for the next try.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected

@@ -1,7 +1,5 @@
 """Keep the latest interruptions with their job, for its status. A busy cluster displaces their events within hours."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

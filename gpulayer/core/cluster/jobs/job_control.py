@@ -1,7 +1,5 @@
 """Apply the commands that stop, restart and forget jobs."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd

@@ -4,8 +4,6 @@ A sweep may have 100,000 tasks, so equal warnings become one. Beyond the limits,
 than too few.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Decide for how long the nodes keep the variables of a job from `gpulayer run`. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Literal, TypeAlias
 

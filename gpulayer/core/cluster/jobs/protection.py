@@ -10,8 +10,6 @@ It ends earlier only by an entry in the log:
 - She has more than KEPT_JOBS_MAX such services, and it is the oldest.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ A moved replica waits in the queue again, and the planner prefers nodes on which
 is limited, so a broken program does not wander through the cluster.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, event_of, rejected

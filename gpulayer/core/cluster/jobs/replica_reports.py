@@ -11,8 +11,6 @@ is requeued (relocation.py). Otherwise it gets its outcome, and the job's policy
 A node repeats a report until it sees the effect, so any report may be a duplicate or out of date.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd

@@ -4,8 +4,6 @@ A replica may have several attempts. The result of the attempt that ends the rep
 latest attempt's result is kept, so that a job which is preempted and then cancelled still shows how far it came.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, Rejected

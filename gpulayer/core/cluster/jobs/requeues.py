@@ -4,8 +4,6 @@ The attempt is stopped like a preempted one. Its exit code no longer counts, and
 the working directory that it leaves (runtime/process/start/requeue.py).
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, event_of, rejected

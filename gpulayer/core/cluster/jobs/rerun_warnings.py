@@ -5,8 +5,6 @@ have happened since the earlier job: another job has saved there, a job before i
 such a job has been pruned. The rerun still starts, as it would in a shell, but it keeps a warning.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterator
 

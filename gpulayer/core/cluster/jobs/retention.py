@@ -4,8 +4,6 @@ A node removes a result only after RemoveResults has committed. A removal is the
 a KeepResults that was acknowledged. core/disk decides what to remove.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace

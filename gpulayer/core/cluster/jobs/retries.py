@@ -3,8 +3,6 @@
 A backoff ends through a log entry (EndBackoff), never by a reader's clock, so that all nodes plan identically.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected

@@ -5,8 +5,6 @@ the older run stays. That holds only for attempts with directories of their own 
 The rules for a service are in returned_copies.py.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import ReplicaAccepted

@@ -3,8 +3,6 @@
 core/leader/jobs/timetable.py decides when.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd

@@ -10,8 +10,6 @@ For example, attempt 1 writes out.jsonl on gpu1, whose daemon is down. A retry o
 An attempt counts as started unless the log says otherwise. A path that is equal on two hosts counts as one directory.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.instances import node_name, with_instance, with_replica, without_instance

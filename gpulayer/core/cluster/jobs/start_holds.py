@@ -5,8 +5,6 @@ or the node notices it just before the start. The job then stays out of the queu
 goes on. The hold ends when the edit is undone, or with `job release`. It is independent of a hold by `job hold`.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected

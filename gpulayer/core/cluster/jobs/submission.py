@@ -8,8 +8,6 @@ is within her limits. It then gets a number, and is registered as a dependent of
 request is repeated with its Idempotency-Key, the stored *answer* names the same job, and nothing changes.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

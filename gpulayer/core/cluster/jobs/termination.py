@@ -1,7 +1,5 @@
 """Apply the effect of a replica's end on its job, and of a job's end on the jobs that wait for it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ Only the event feed gets these additions. They never enter the replicated state,
 core/views/event_access.py decides who may read them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import sha256
 from typing import TypeAlias

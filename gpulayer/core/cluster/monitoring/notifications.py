@@ -1,7 +1,5 @@
 """Queue notifications in the replicated state, in the entry that causes them, until a leader has delivered them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 

@@ -3,8 +3,6 @@
 An outbox remembers the troubles that its destination was told of. A recovery goes to those destinations alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec import Struct

@@ -7,8 +7,6 @@
 A step ends when every registered node has completed it. All progress is replicated, so a new leader continues.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TypeAlias
 

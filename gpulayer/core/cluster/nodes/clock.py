@@ -4,8 +4,6 @@ When time goes back, whatever had expired stays expired, and every other deadlin
 A clock that is only hours behind may itself be the wrong one, so tokens and drains then keep their announced ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ A `leaving` instance keeps running until its replacement is ready (KeepInstance)
 first. An instance that must not run twice is stopped before it is replaced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from msgspec.structs import replace

@@ -18,8 +18,6 @@ Data from before the previous release opens too, but the cluster is *paused* unt
 what runs, and the log takes only what the raise may need.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from msgspec import Struct

@@ -4,8 +4,6 @@ This is no failure of the replica. But one that writes without end would fill on
 every host. A service therefore waits longer after each move, and a batch replica fails after MOVES_MAX.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from msgspec.structs import replace

@@ -7,8 +7,6 @@ repeat until no key is exposed. All progress is in the replicated state, so a ne
 stopped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace

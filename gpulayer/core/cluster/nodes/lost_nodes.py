@@ -21,8 +21,6 @@ must not start it, unless it already has (rival_attempts.py). The instances of a
 together, are not remembered, because their peers are stopped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

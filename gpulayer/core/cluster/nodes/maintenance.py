@@ -5,8 +5,6 @@ that must not run twice is stopped first. A batch runs to completion or to the d
 checkpoint: then it is stopped at once, so that it has the time to save. None of this counts as a loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from msgspec.structs import replace

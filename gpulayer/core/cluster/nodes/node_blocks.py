@@ -10,8 +10,6 @@ the next time for an hour, and then for a day. `Block.times` counts these automa
 Under an automatic block, a service's instance that has itself failed to start does move away (eviction.py).
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected

@@ -10,8 +10,6 @@ assigned for up to WAIT_SECONDS, for as long as its host answers.
 An awaited replica has no assignment, so it counts against neither a limit nor an array's parallelism.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from msgspec.structs import replace

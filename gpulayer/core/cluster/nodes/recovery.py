@@ -1,7 +1,5 @@
 """Recover a cluster from one copy of its log after quorum is permanently lost."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.model.ids import NodeId

@@ -1,7 +1,5 @@
 """Apply commands that add, update and remove nodes, and describe the changes in events."""
 
-from __future__ import annotations
-
 import hmac
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence

@@ -4,8 +4,6 @@ The node puts the shutdown into its gossip record, which needs no leader. The le
 (core/leader/nodes/shutdown_notes.py), where it outlasts the restarts of all other nodes.
 """
 
-from __future__ import annotations
-
 import math
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Keep a job's claims on room that is being freed for it. core/placement/room/claims.py honours them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -7,8 +7,6 @@ the old instance is withdrawn. If bob stops the service, the record goes, unless
 Invariant: on another team's host, a service's instances that are neither guests nor withdrawn are within its record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

@@ -6,8 +6,6 @@ started once goes on: its retries, and a service's restarts, wakes and updates. 
 A budget also runs out or renews while nothing is committed. The leader then proposes CheckBudgets.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of

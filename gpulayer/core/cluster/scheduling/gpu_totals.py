@@ -3,8 +3,6 @@
 Invariant: an owner's or an agent's `held_milli` is the sum of that of the jobs that count for them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

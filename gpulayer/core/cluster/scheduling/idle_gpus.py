@@ -1,7 +1,5 @@
 """Warn about a job whose GPUs are unused, and end or park it. core/leader/scheduling/idle_gpus.py decides when."""
 
-from __future__ import annotations
-
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import ReportIdleGpus
 from gpulayer.core.cluster.instances import running, withdraw_all

@@ -1,7 +1,5 @@
 """Apply what a plan decides for the jobs that do not fit: stops, moves, claims and reservations."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from msgspec.structs import replace

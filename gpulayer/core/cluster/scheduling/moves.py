@@ -3,8 +3,6 @@
 A service's instance is `leaving` (eviction.py), and so serves until its replacement is ready. A batch is preempted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -7,8 +7,6 @@ move. Once it is parked, it resumes only without GPUs.
 The rule compares the notebook before and after a command, so it holds for every request that leads to one.
 """
 
-from __future__ import annotations
-
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Applied, Rejected
 from gpulayer.core.cluster.scheduling.gpu_budgets import describe

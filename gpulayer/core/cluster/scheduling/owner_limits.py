@@ -1,7 +1,5 @@
 """Change the owners' limits, and hold new specifications to them. The planner enforces those on resources."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -10,8 +10,6 @@ what the plan does for waiting jobs: preemptions, *claims* on the room that thes
 will be free later.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Container, Mapping
 from dataclasses import dataclass, field

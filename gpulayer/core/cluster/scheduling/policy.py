@@ -1,7 +1,5 @@
 """Apply changes of the cluster's policy, and charge owners for the instances that end."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -12,8 +12,6 @@ service's minimum *yields*. It is *spare* if it is only kept warm. For example, 
 one. When llm.1 yields to train, llm is scaled to one replica, and train *claims* the GPU, so that no other job gets it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace

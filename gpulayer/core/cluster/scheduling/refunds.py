@@ -8,8 +8,6 @@ The refund must precede the node's other reports. An instance that has ended no 
 that has returned from being lost was not charged in between.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected

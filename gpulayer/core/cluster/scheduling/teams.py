@@ -1,7 +1,5 @@
 """Apply changes of the teams. None of them stops anything, or changes anybody's access."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Apply the autoscaler's decisions and measurements. core/leader/services/autoscaler.py proposes them."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, Rejected, rejected

@@ -16,8 +16,6 @@ to *move* the replica to another node, to *restore* an earlier directory, or to 
 `to_inherit` for each placement, and apply() calls `recorded` after every entry.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, Rejected, event_of, rejected

@@ -14,8 +14,6 @@ after the next drain or `job stop` may try again. A stateful replica never does,
 just chosen its directory.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected

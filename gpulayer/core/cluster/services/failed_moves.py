@@ -5,8 +5,6 @@ that it had on gpu1, so no queued job takes them. If the disk of gpu2 fills up, 
 then called off, and notebook.0 starts on gpu1 again, with a warning that says why.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, Rejected

@@ -4,8 +4,6 @@ A node never restarts a rank, because a rank cannot rejoin its peers. It reports
 applied here. The group's ranks claim their room (claims.py), so they start again where they were.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, event_of, rejected

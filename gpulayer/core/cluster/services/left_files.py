@@ -12,8 +12,6 @@ For example, a drain moves notebook.0 from gpu1 to gpu2. The entry that releases
 A node also reports a directory that has no record.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected

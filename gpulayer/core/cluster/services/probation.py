@@ -5,8 +5,6 @@ second restores revision 1, as a failed update would. Nobody is watching by then
 left to the owner, who gets a notification instead.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, Rejected, event_of, rejected

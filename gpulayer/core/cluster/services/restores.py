@@ -16,8 +16,6 @@ attempt numbers, so the restored cluster *skips* a range of numbers. An attempt 
 must have run between the backup and the restore.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -5,8 +5,6 @@ load (directories.py). Its node lets it work in that sandbox's directory, which 
 (runtime/process/sandbox/inherited_directories.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -9,8 +9,6 @@ node.
 A stateful service is replaced only after its --lost-after. Nobody is asked then, because its work may be in $HOME.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

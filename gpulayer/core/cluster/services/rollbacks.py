@@ -8,8 +8,6 @@ adds `--public`, the gateways go on asking for a key during its rollout. That is
 `--expose` is wider access too, because it opens the replicas' own ports.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Sequence
 

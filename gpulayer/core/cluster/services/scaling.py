@@ -14,8 +14,6 @@ For example, web is scaled from 3 to 2 while web.1 is not ready. web.1 is retire
 again. `stop_replica` also cancels one task of an array, because both use StopReplica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from msgspec.structs import replace

@@ -21,8 +21,6 @@ an unfinished update has started it, and the end of a proven instance causes no 
 itself a rollback or a postponement, and cannot be rolled back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ A service's names are looked up before the log, so that `apply` can include the 
 Those of a batch job are looked up again as it is committed, because a schedule's run has no request.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType

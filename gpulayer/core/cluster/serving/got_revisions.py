@@ -4,8 +4,6 @@ A revision counts once it has an instance while the job has one. That instance m
 record can name too many revisions, but never too few.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.instances import with_job

@@ -1,7 +1,5 @@
 """Find the models that `--uses` names, among those that the job's owner may call. Pure."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Rejected

@@ -1,7 +1,5 @@
 """Apply the start and the end of a model's stand-in on a CPU. core/leader/serving/stand_ins.py proposes them."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, Rejected, event_of, rejected

@@ -3,8 +3,6 @@
 core/leader/serving/used_models.py decides.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, rejected

@@ -11,8 +11,6 @@ A *user* of a model is a job that names it with `--uses`. If `eval` was submitte
 dropping that revision fails `eval`.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.access.secrets import pinned

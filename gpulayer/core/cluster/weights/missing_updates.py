@@ -8,8 +8,6 @@
 The old revision keeps answering all the while.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

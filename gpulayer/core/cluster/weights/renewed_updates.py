@@ -3,8 +3,6 @@
 Only the record of `job rerun` counts. A new job with the same name may be another experiment.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import event_of

@@ -1,7 +1,5 @@
 """Decide when the job of a JOB:PATH has produced its files, and when it never will."""
 
-from __future__ import annotations
-
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replicas.replica import Outcome
 from gpulayer.model.state.cluster import ClusterState, Job

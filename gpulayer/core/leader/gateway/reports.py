@@ -1,7 +1,5 @@
 """The gateways' reports to the leader, and how long they count. The autoscaler and the planner's view share these."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from gpulayer.model.ids import NodeId

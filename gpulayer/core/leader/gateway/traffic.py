@@ -17,8 +17,6 @@ example, a request for model a is held, while model b has had none for a minute.
 b's replica as unused. planning.py owns the `Traffic`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Once every node has confirmed, the instance need not wait out the settling time 
 A missing confirmation costs only that time, so nothing is repeated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from gpulayer.model.ids import AttemptId, NodeId

@@ -1,7 +1,5 @@
 """Time the phases of a wake, from the request for a service at zero until its replica is ready. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gpulayer.model.jobs.replicas.replica import ReplicaStatus

@@ -4,8 +4,6 @@ Cluster time advances only with commits, so the remaining time is measured on th
 therefore wait up to one backoff longer. core/cluster/jobs/retries.py applies the command.
 """
 
-from __future__ import annotations
-
 from gpulayer.core.cluster.checkpoints.checkpoints import is_stranded
 from gpulayer.core.cluster.commands import EndBackoff
 from gpulayer.model.ids import JobId

@@ -4,8 +4,6 @@ A replica has several instances during a drain or update, and after a lost node 
 chosen one is ready, so that service is not interrupted. After a return, only the one that has the work is a candidate.
 """
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from gpulayer.core.cluster.commands import KeepInstance

@@ -4,8 +4,6 @@ A program that fails everywhere says nothing about a host. The host is at fault 
 or if the same revision is ready elsewhere. core/cluster/nodes/node_blocks.py applies the result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from gpulayer.core.cluster.commands import CountFailedStart

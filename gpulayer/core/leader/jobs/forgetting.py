@@ -1,7 +1,5 @@
 """Remove what has expired from the replicated state. Pure; runs on the leader."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from itertools import islice

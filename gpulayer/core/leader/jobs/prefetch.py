@@ -4,8 +4,6 @@ It is only a guess at where the job will run. It restricts no placement, and the
 that is placed elsewhere fetches its files there (core/cluster/jobs/gates.py).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from heapq import nsmallest

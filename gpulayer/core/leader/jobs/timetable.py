@@ -4,8 +4,6 @@ Cluster time may keep the error of a clock that was wrong once. The wall clock m
 to the due times that it has not served.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 Nodes restart replicas without the log, so only their records show this. A new leader announces a service again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from gpulayer.core.cluster.commands import Announce

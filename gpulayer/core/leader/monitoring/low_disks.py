@@ -3,8 +3,6 @@
 The outboxes remember what was announced, so a new leader repeats nothing and still sends the recovery.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from gpulayer.core.cluster.commands import AnnounceDisk

@@ -4,8 +4,6 @@ Works from the devices in the replicated state, and ignores brief faults. core/c
 result.
 """
 
-from __future__ import annotations
-
 from gpulayer.core.cluster.commands import DeviceFailed
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.replicas.replica import Assignment

@@ -4,8 +4,6 @@ Plans use only committed capabilities. A node's first change is committed at onc
 that a flapping device does not fill the log.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import AdmitNode

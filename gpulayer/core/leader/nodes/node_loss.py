@@ -23,8 +23,6 @@ Safeguards against false failovers:
 - A leader that was stalled has missed messages, so it pauses and probes each suspect afresh.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TypeAlias, assert_never

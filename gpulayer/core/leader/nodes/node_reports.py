@@ -1,7 +1,5 @@
 """What the leader learns from a node's gossip record."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """Copy the shutdown in a node's record into the log, and remove it after the boot. Pure; runs on the leader."""
 
-from __future__ import annotations
-
 from gpulayer.core.cluster.commands import NoteShutdown
 from gpulayer.core.leader.nodes.node_reports import NodeReported
 from gpulayer.model.ids import NodeId

@@ -6,8 +6,6 @@ Standbys are learners: they replicate the log but do not vote. A caught-up stand
 change never needs more nodes than are available (Ongaro's dissertation, §4.2.1 and §4.3).
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Commit what the mere passing of time does to budgets and agents' tokens. Pure; runs on the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from gpulayer.core.cluster.access.agent_rights import end_of

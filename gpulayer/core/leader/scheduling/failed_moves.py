@@ -1,7 +1,5 @@
 """Call off the moves for a waiting job if a replacement fails or takes too long. Pure; runs on the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from gpulayer.core.cluster.commands import EndMoves

@@ -4,8 +4,6 @@ A GPU without a current reading from its driver counts as used. A job is idle on
 except that an array's tasks are judged one by one. A new leader warns again before it ends anything.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from gpulayer.core.cluster.commands import ReportIdleGpus

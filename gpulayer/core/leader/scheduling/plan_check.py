@@ -4,8 +4,6 @@ A mismatch is harmless in itself, because apply() validates every placement. It 
 that one is faulty, so it is reported, but nothing is stopped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import zip_longest
 

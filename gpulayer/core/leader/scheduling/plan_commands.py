@@ -1,7 +1,5 @@
 """Turn a plan into the command that commits it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec.structs import replace

@@ -13,8 +13,6 @@ For example, a plan places train.0 on gpu1, which refuses it. The replica waits 
 before. `_tried` remembers them, and delays the same plan until REFUSED_DELAY has passed.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Collection, Mapping

@@ -24,8 +24,6 @@ take its GPUs. A *session* is a series of requests without a pause of over two m
 replica, because a job with `--uses` needs it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

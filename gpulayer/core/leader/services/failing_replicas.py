@@ -5,8 +5,6 @@ the leader's permit, so a fault that all replicas share cannot restart them all 
 directory_trials.py apply the commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import TypeAlias
 

@@ -4,8 +4,6 @@ Like any replica, a group normally serves until its replacement is ready. That t
 With less, it stops first, but only while another group of its service is ready. rollout.py does the same for updates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from gpulayer.core.cluster.commands import StopGroup

@@ -3,8 +3,6 @@
 A node does not learn by itself that a replica has moved on elsewhere, or that an owner has discarded a directory.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container
 from typing import NamedTuple

@@ -11,8 +11,6 @@ The result never exceeds one replica per `target` requests in flight. That rule 
 is unknown or nothing completes, as with WebSockets, and to concurrency that lasts without shrinking.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

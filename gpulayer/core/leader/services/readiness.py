@@ -1,7 +1,5 @@
 """The leader's table of ready instances, which its duties share."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from gpulayer.model.ids import AttemptId, NodeId

@@ -9,8 +9,6 @@ because it cannot connect. A crash counts only if every used service has been re
 a little longer, since the news of a dead host arrives after the crash that it has caused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias

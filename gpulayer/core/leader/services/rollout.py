@@ -25,8 +25,6 @@ nor busy for UNREADY_SECONDS. For example, web has three replicas at revision 1.
 instance, and web.1 follows when that has been ready for 10 seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import MappingProxyType

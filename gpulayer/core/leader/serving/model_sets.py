@@ -12,8 +12,6 @@ For example, the cluster has two GPUs. The jobs a and b each need one GPU, and e
 one too. With both models loaded, neither job could run. So a is admitted, and b waits until a has released its model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from functools import cached_property
 

@@ -15,8 +15,6 @@ For example, a training has the only GPU when a request for llm arrives. After H
 CPU job, and the gateways send llm's requests there. EndStandIn stops it once llm is ready on a GPU.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import sha256
 from typing import TypeAlias

@@ -11,8 +11,6 @@ of the queue while llm is pinned and starts, and enters it when llm is ready. Th
 proposes the KeepModels that `due` returns, which has only the changes.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator
 from functools import cache

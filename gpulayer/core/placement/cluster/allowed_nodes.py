@@ -6,8 +6,6 @@ limit, an exclusive job therefore runs only on nodes that have no more than that
 A team's host takes other people's jobs only if they are preemptible. lending.py says when those get their turn.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable
 

@@ -3,8 +3,6 @@
 The replicated state knows of an assignment before its node does. A record may be as old as the node's outage.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 

@@ -4,8 +4,6 @@ The sample comes from the live and ended jobs in the replicated state, so all no
 refreshed rarely, because every refresh rescores every node.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Mapping

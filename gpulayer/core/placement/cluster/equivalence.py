@@ -4,8 +4,6 @@ A key is the whole description, less the parts that are cleared here. A new fiel
 someone clears it. That can make a plan slower, but never wrong.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ This happens once, before the job is stored. Placement still matches whole names
 the job alike, and no stored job changes its meaning. A model that joins the cluster later is not added.
 """
 
-from __future__ import annotations
-
 import glob
 from collections.abc import Sequence
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Name the nodes to which a replica should return, because they have the files of its previous attempt."""
 
-from __future__ import annotations
-
 from gpulayer.model.ids import NodeId
 from gpulayer.model.reasons.exits import EXIT_NONZERO, OUT_OF_MEMORY, SIGNAL
 from gpulayer.model.reasons.kind import codes_of

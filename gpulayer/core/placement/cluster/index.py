@@ -10,8 +10,6 @@ A plan (draft.py) uses the index as its scratch space. It calls `put` to deduct 
 node out of `best`, and undoes both when it ends. Amounts in *milli* are thousandths of a GPU or a CPU.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Iterable, Sequence

@@ -9,8 +9,6 @@ so she gets the GPU in the first round. Had her job needed two GPUs and reserved
 idle one in the second. model/scheduling/guests.py defines the terms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 from msgspec.structs import replace

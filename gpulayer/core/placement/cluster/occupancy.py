@@ -1,7 +1,5 @@
 """Summarize how soon a node's GPUs could be had by any need, so that a search visits only the promising nodes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import NamedTuple

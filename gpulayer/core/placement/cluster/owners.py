@@ -10,8 +10,6 @@ For example, alice has a quota of 4 GPUs and holds 3. For her job with three rep
 the smallest share first.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from functools import cached_property

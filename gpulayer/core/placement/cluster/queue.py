@@ -13,8 +13,6 @@ plan may stop (its *victims*), and the models that a request can wake. Equal dig
 same queue.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Hashable, Iterable

@@ -1,7 +1,5 @@
 """Bundle what a search needs to know about the cluster, as one plan has left it so far."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

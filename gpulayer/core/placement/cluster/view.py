@@ -1,7 +1,5 @@
 """Give a plan the leader's view, and record the part that it reads, so that other nodes can repeat the plan."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from types import MappingProxyType
 

@@ -1,7 +1,5 @@
 """Tell users why a job waits, when it starts, and where it would fit, by making a plan that is never proposed."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Iterator, Mapping
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """Answer "when does this job run?" with the plan itself, so that the answer cannot differ from what happens."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

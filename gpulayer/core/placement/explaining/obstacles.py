@@ -1,7 +1,5 @@
 """Say why a new job could never start: no node suits it, a limit is too low, or permanent work is in its way."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace

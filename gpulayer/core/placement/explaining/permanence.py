@@ -4,8 +4,6 @@ The answer is generous, because "never" must be true. Everything counts as gone 
 its service's minimum, or could move elsewhere once the other work has ended. Closed nodes count as open.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from itertools import chain, combinations, islice, product
 

@@ -3,8 +3,6 @@
 Refusals are values, not exceptions: any node can recompute them from the same state (P6, P9).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import cache
 from typing import Literal, TypeAlias, assert_never

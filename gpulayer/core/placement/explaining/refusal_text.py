@@ -7,8 +7,6 @@ node. `summary` joins the nodes whose sentences are equal: "0 of 1 GPU free on n
 `_sentence` is the table of all sentences. Amounts of GPUs and CPUs are in thousandths (*milli*).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import cache

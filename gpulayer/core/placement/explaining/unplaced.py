@@ -1,7 +1,5 @@
 """Say why a replica that a plan does not place has to wait: one refusal for each node."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 from functools import partial
 

@@ -9,8 +9,6 @@ reason is no_capacity, and the hint says to wait. Without gpu2, the reason is ne
 the request.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 import shlex

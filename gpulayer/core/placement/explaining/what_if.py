@@ -1,7 +1,5 @@
 """Tell the leader whether an instance would fit, before it stops or moves the one that runs. The queue is ignored."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from msgspec.structs import replace

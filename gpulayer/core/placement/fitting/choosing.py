@@ -10,8 +10,6 @@ directory, then one that the owner's team owns, and then one with the image. For
 to gpu1, which has its checkpoint, although gpu2 has a better score.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property, partial

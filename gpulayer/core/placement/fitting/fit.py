@@ -7,8 +7,6 @@ device, and of its CPUs, memory and disk. `fit` filters the devices step by step
 the fullest GPU that still has room. If none is left, it returns a *refusal* (refusal.py) that says which step failed.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

@@ -8,8 +8,6 @@ With `--same`, all nodes have one value of that label. Among the possible sets o
 4. they have the best scores.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 

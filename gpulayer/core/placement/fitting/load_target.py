@@ -7,8 +7,6 @@ A replica that has no directory on the chosen node is bound to it only by the st
 chooses again, which lets the replica use GPUs that have become free on another node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from gpulayer.core.placement.cluster.allowed_nodes import refusal_by_options

@@ -1,7 +1,5 @@
 """Rank the nodes that already have something that a job needs, such as its image, during one plan."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator, Sequence
 

@@ -4,8 +4,6 @@ A score is a tuple of integers, so every node makes the same choice from the sam
 what decided it. Ties are broken by node name. See docs/reference/placement.md, and decision 0022 for the alternatives.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Find out whether jobs can run beside the models that they use, once all other batch work has ended."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace

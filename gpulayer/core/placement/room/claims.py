@@ -5,8 +5,6 @@ starts. A plan subtracts the claimed resources from the node, so the rest of the
 while the job could not use it: its node is closed, its GPU has failed, or its quota has shrunk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Estimate how long batch work without a time limit runs. An estimate chooses where to wait, and promises nothing."""
 
-from __future__ import annotations
-
 from gpulayer.model.jobs.replicas.replica import Assignment
 from gpulayer.model.state.cluster import Job
 

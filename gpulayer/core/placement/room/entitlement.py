@@ -5,8 +5,6 @@ If every waiting job had one, a newcomer would wait behind a whole backlog, and 
 each GPU that another owner's short jobs leave.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gpulayer.core.placement.cluster.allowed_nodes import is_allowed, restriction_of

@@ -13,8 +13,6 @@ job's *promise* is its reservation's expected start. A `Place` without spots wai
 keeps no node. making_room.py is the main caller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice, takewhile

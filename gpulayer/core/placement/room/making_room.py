@@ -27,8 +27,6 @@ Invariants:
 - Plans over an unchanged cluster settle, and then write nothing to the log.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import takewhile

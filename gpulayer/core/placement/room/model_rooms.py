@@ -14,8 +14,6 @@ its other tasks wait, because `binding` returns llm's room on the other GPU. Wit
 reservations.py deducts the rooms from what a job may use.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property

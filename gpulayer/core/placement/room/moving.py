@@ -1,7 +1,5 @@
 """Find room on other nodes for the instances that move out of a need's way, and limit how often any do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from functools import cached_property
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Describe a need: the next replica, task, gang or group of a waiting job, whatever made it wait."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from enum import Enum
 from typing import NamedTuple

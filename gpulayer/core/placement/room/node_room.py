@@ -1,7 +1,5 @@
 """Test whether one rank fits on one node after some releases, and choose few enough of them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
 

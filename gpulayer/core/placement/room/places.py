@@ -1,7 +1,5 @@
 """Define a place: room for every rank of a need, with the instances that must go first."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 

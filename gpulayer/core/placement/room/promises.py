@@ -3,8 +3,6 @@
 A promised start moves later only after something that the plan does not control.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -26,8 +26,6 @@ for its maximum wait if requests are held for it (`Need.patient_until_utc`). Unt
 unless that replica has borrowed its room. Afterwards it is *overdue*.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple

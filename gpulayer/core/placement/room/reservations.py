@@ -12,8 +12,6 @@ A plan goes through the priorities from the highest, and learns each one's reser
 reservation that is known therefore has at least the priority of the job whose turn it is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 

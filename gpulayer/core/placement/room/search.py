@@ -16,8 +16,6 @@ A spot's *cost* is the loss of its releases plus the need's wait, in seconds of 
 would be free later than the start that the job's reservation has announced.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Rebuild an attempt's state from what a previous daemon has left."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.replica import drain, reasons

@@ -9,8 +9,6 @@ The next run starts when the delay has passed and the old run is gone. The same 
 failed, and any retry is a new attempt that the leader places.
 """
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """Enter a phase, with the effects that this always has. The other transitions decide which phase comes next."""
 
-from __future__ import annotations
-
 from typing import Literal, assert_never
 
 from msgspec.structs import replace

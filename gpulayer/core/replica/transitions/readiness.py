@@ -1,7 +1,5 @@
 """List and unlist a run according to its listener and its health check."""
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from msgspec.structs import replace

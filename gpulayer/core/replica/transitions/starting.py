@@ -1,7 +1,5 @@
 """Handle a run's start, and the pull of its image."""
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from msgspec.structs import replace

@@ -10,8 +10,6 @@ request, and its stop is deferred until `stop_at` (drain.py). StopRun then sends
 `kill_at`, which a forced stop or a node drain's deadline may bring forward (`cut_at`).
 """
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from msgspec.structs import replace

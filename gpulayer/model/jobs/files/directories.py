@@ -1,7 +1,5 @@
 """Name the working directories of a service's replicas. core/cluster/services/directories.py has their rules."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The Git state of a bundle's directory: a commit id, followed by `-dirty` if the files differ from it."""
 
-from __future__ import annotations
-
 import re
 
 # A header, unlike a key of the body, is no part of a request's identity.

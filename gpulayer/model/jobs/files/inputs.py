@@ -1,7 +1,5 @@
 """The files that a job takes from the jobs that it runs after, as in `--after train:model.pt`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import NamedTuple

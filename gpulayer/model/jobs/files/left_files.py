@@ -1,7 +1,5 @@
 """Describe a directory that a service's replica no longer uses. core/cluster/services/left_files.py has the rules."""
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 from msgspec import Struct

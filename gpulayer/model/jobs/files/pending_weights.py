@@ -1,7 +1,5 @@
 """A specification that waits for the files of other jobs (core/cluster/weights/job_weights.py)."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from gpulayer.model.ids import JobId

@@ -3,8 +3,6 @@
 core/cluster/services/restores.py has the rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """Whether a job's results are kept, and the record of those that had to go."""
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 from msgspec import Struct

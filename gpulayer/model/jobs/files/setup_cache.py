@@ -1,7 +1,5 @@
 """Which setup commands are cached, and the files that they may read."""
 
-from __future__ import annotations
-
 import re
 
 CACHE_VARIABLE = "GPULAYER_SETUP_CACHE"

@@ -4,8 +4,6 @@ For example, `serve train:out` stores the directory as an upload, and the model'
 WeightSource ties the upload to the training, also after the training has been pruned.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Match the short names that people give GPUs, such as a100, with the names that drivers report. Pure."""
 
-from __future__ import annotations
-
 import re
 from itertools import pairwise
 

@@ -4,8 +4,6 @@ Every job has a block of consecutive numbers: one for each index of an array, or
 job's number. No two jobs in the state have the same number.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Patterns for the names of jobs, such as `lr-*`, `seed-?` or `fold-[0-4]`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 

@@ -1,7 +1,5 @@
 """Name a job that repeats another one with a change (core/views/variants.py)."""
 
-from __future__ import annotations
-
 import re
 
 from gpulayer.model.ids import NAME_LENGTH_MAX

@@ -3,8 +3,6 @@
 `failures` counts consecutive short runs. It is stored in each run's marker, so a daemon restart does not reset it.
 """
 
-from __future__ import annotations
-
 from gpulayer.model.units import Duration
 
 # One crash costs a second, a crash loop starts twice a minute, and a fixed cause is noticed within 30 s.

@@ -9,8 +9,6 @@ The leader commits an `Assignment` to say what should run, and the node gossips 
 run ends with an `Exit`, and the replica with an `Outcome`. *Room* means free GPUs, CPUs and memory.
 """
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 import msgspec

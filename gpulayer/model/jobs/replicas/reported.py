@@ -3,8 +3,6 @@
 Elsewhere in the code, a job's *results* are its files. This is its *reported* result.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from bisect import bisect_left

@@ -1,7 +1,5 @@
 """What the attempts of a batch job have used, as their nodes have sampled it."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 

@@ -7,8 +7,6 @@ The client may have WINDOW_BYTES of frames unacknowledged. A node can therefore 
 disconnect or a resize even if the command does not read.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """The signals of Linux. A client's own `signal` module has other numbers on macOS, and few signals on Windows."""
 
-from __future__ import annotations
-
 _IN_ORDER = (
     *("HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2", "PIPE", "ALRM"),
     *("TERM", "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "XCPU", "XFSZ", "VTALRM", "PROF"),

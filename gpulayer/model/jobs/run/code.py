@@ -3,8 +3,6 @@
 The replicated state has only these types. The fingerprints of single files are on the nodes, beside the variables.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import Struct

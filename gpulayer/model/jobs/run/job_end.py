@@ -1,7 +1,5 @@
 """When a job with a working directory has ended, and which other jobs and tasks may have written its files."""
 
-from __future__ import annotations
-
 import posixpath
 from bisect import bisect_left, bisect_right
 

@@ -4,8 +4,6 @@ The replicated state has only the types of this module. The variables are in pri
 origin's id (runtime/storage/origin_store.py).
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import Struct

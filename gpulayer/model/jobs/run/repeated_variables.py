@@ -1,7 +1,5 @@
 """Choose which variables of a `gpulayer run` are recorded for its rerun, and compare two shells. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Choose which of a shell's variables a job from `gpulayer run` gets. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from gpulayer.model.jobs.variables import RESERVED_WITH_PORT, is_controlled

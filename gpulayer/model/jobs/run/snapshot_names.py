@@ -4,8 +4,6 @@ In `.gpulayer/runs/train-20270301-091500-7f3a/out`, the *tag* is `20270301-09150
 path, in a relative one, and through any link to the project.
 """
 
-from __future__ import annotations
-
 import re
 
 TAG_PATTERN = "[0-9]{8}-[0-9]{6}-[0-9a-f]{4}"

@@ -9,8 +9,6 @@
 .gpulayer/runs/grid-20270301-091500-7f3a/task-2/     the copy in which its task 2 works
 """
 
-from __future__ import annotations
-
 import posixpath
 
 from msgspec.structs import replace

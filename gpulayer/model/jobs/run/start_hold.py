@@ -1,7 +1,5 @@
 """The hold of a job from `gpulayer run` whose next start would give a wrong result."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import Struct

@@ -4,8 +4,6 @@ An option is *declared* if a complete specification has turned it on. Where a se
 somebody has changed that option alone, with `job update` or on the page.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from gpulayer.model.jobs.declarations import OPTIONS

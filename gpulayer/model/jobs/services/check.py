@@ -1,7 +1,5 @@
 """A service's health check: its definition, its JSON form, and the result of running it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from typing import Any, Literal

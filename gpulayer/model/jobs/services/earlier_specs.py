@@ -1,7 +1,5 @@
 """Adapt the specification of an earlier revision, so that a service can run it again."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.model.jobs.declarations import OPTIONS

@@ -3,8 +3,6 @@
 Conflicts between services are checked in core/cluster/gateway/exposure.py.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

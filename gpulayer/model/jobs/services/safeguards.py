@@ -9,8 +9,6 @@ Until the last replica is replaced, one crash rolls the update back. The `Probat
 two. core/leader/services/release_watch.py observes the stages, and core/cluster/services/probation.py records them.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from gpulayer.model.jobs.job import JobSpec

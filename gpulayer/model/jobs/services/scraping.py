@@ -1,7 +1,5 @@
 """Read where a service serves its own Prometheus metrics, which it declares with two environment variables."""
 
-from __future__ import annotations
-
 import re
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """The models that a batch job names with `--uses`, and how they stay loaded (core/leader/serving/used_models.py)."""
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 from msgspec import Struct

@@ -5,8 +5,6 @@ core/cluster/services/used_services.py looks the name up, and core/gateway/used_
 The models of a batch job are not among these, because it waits for them and keeps them loaded (used_models.py).
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import Struct

@@ -5,8 +5,6 @@ by its owner's budget. Then it is in the queue, where it may collect room: a `re
 *claim* keeps the GPUs of the replicas that are being stopped for it.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Literal, TypeAlias
 

@@ -3,8 +3,6 @@
 For example, `job keep train` marks the job in `retention`, and the cluster then forgets neither it nor its files.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from gpulayer.model.state.stored_job import StoredJob

@@ -5,8 +5,6 @@ both may run, and the job returns to revision 2 if the new instances fail. An up
 weights is `pending`, and the update of a service without replicas is a `paused_rollout`.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 from msgspec.structs import replace
 

@@ -4,8 +4,6 @@ A service at zero is either *parked* or *idle*. For example, after `job scale we
 starts it again. If the autoscaler has stopped its last replica, it is idle, and the next request *wakes* it.
 """
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 from msgspec import Struct

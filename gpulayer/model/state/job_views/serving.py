@@ -4,8 +4,6 @@ For example, the job `eval` has `--uses chat`. It goes through its `use_stage` w
 and `chat` has a `pin`, which keeps it loaded. While a model waits for a GPU, its *stand-in* may answer on a CPU.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from gpulayer.model.ids import JobId

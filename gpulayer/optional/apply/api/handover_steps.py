@@ -1,7 +1,5 @@
 """Decide which step of each handover an apply can make now. optional/apply/core/handovers.py has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from itertools import groupby

@@ -11,8 +11,6 @@ that user's Unix account. A model's *declaration* is a digest of its table. Whil
 the options that planning has chosen for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 

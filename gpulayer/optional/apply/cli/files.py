@@ -1,7 +1,5 @@
 """Find the TOML files of a description, merge their objects, and point errors to a file, line and key."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping

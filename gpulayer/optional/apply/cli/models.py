@@ -1,7 +1,5 @@
 """Ask the cluster for the jobs that serve the models of a description."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator, Mapping, Sequence

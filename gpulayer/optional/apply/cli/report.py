@@ -1,7 +1,5 @@
 """Print what an apply changes, and what it leaves alone."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

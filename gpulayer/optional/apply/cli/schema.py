@@ -1,7 +1,5 @@
 """The JSON Schema of the files that `gpulayer apply` reads, for editors."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from gpulayer.cli.jobs.job_file import TYPES

@@ -1,7 +1,5 @@
 """Send the description of some files to the cluster."""
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING
 

@@ -8,8 +8,6 @@ sender.py first calls `convert`, which only computes the digests of local weight
 shipped with a job). After a dry run, it calls `upload` for the jobs that change.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

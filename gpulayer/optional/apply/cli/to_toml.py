@@ -1,7 +1,5 @@
 """Write the API's description as a file that `gpulayer apply` reads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """Wait until the services that an apply has changed are ready, and until its handovers are due."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

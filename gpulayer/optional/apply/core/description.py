@@ -11,8 +11,6 @@ For example, the files have a new service llm, and a route chat that targets it.
 and then SetRoute on the resulting *trial state*. An object that already matches yields no change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter

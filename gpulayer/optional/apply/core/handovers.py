@@ -11,8 +11,6 @@ gateways. Either step keeps the room that it frees for the new service's waiting
 queue would take it. Nothing records a handover, so an interrupted one is found again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
 

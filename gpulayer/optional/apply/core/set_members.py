@@ -11,8 +11,6 @@ A set with a chosen name *holds* what it has created or adopted, or was the firs
 copy of production's files with `set = "staging"` cannot change production's services.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, cast

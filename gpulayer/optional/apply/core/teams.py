@@ -1,7 +1,5 @@
 """Turn the teams' tables of a description into the commands that set them, one after the other. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from gpulayer.core.cluster.commands import SetTeam

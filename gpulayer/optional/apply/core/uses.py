@@ -1,7 +1,5 @@
 """Look up what a description's services use, in the cluster as it will be once the description is applied. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Parse the times of --begin. Pure."""
 
-from __future__ import annotations
-
 import re
 from datetime import date, datetime, time, timedelta
 

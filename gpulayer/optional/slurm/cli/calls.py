@@ -4,8 +4,6 @@ The walk visits each branch and loop once, in order. It follows variables, funct
 shell scripts that are run or sourced. It is an estimate: `Setting.is_certain` says what a refusal may rely on.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 Such a line is refused if every successful run depends on it. Otherwise the script may well work, and it gets a note.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -9,8 +9,6 @@ optional/slurm/cli/slurm_commands.py also calls `submit`, with another `Manner`.
 the script on a node.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import sys

@@ -5,8 +5,6 @@ probably reads, and never one that looks like a credential. An explicit ALL pass
 on a PATH, because the tools that call it show no note.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Iterator, Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Recognize the programs that start processes on several nodes without srun. Pure."""
 
-from __future__ import annotations
-
 import re
 from typing import Literal
 

@@ -9,8 +9,6 @@ A script with signs of both 2 and 3 was written for Slurm, where the sign of 3 i
 directory is shared. A script for every node has no reason to show a sign of 2.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Translate the options that select nodes: --nodelist, --exclude, --constraint and --exclusive. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Parse the options of sbatch, from a command line or from a script's #SBATCH lines. Pure."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Container, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Point out the files that a script uses and its job will not have. Pure."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterator, Sequence
 from typing import Protocol

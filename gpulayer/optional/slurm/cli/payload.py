@@ -4,8 +4,6 @@ runners/slurm.py is the job's command. It unpacks runners/slurm_job/, which does
 package to a job with `slurm`. The oldest stored jobs have it in a variable instead.
 """
 
-from __future__ import annotations
-
 from importlib.resources import files
 
 RUNNER_VARIABLE = "GL_SBATCH_RUNNER"

@@ -1,7 +1,5 @@
 """Derive the number of nodes, and what each of them needs, from the options of sbatch. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple

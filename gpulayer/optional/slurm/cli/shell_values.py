@@ -3,8 +3,6 @@
 A value is a string. What only the running job knows is a marker in it, which starts with NUL; no script contains that.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping
 

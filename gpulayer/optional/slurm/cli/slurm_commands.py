@@ -4,8 +4,6 @@ The scripts of slurm_path.py call `gpulayer --slurm-command NAME`. All but sbatc
 (runners/slurm_job/).
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -3,8 +3,6 @@
 They are small scripts of their own, because console scripts would hide a real Slurm.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

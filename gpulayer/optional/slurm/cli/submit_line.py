@@ -1,7 +1,5 @@
 """Write a translated job as a `gpulayer submit` line, for --dry-run. Pure."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from typing import Any

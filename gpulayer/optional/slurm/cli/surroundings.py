@@ -1,7 +1,5 @@
 """Read what a translation needs from outside: the files of the job's directory, and the cluster's nodes."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from datetime import datetime

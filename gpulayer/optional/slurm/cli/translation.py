@@ -3,8 +3,6 @@
 The job's command is runners/slurm.py, which gets its own source and its settings in GL_SBATCH_ variables.
 """
 
-from __future__ import annotations
-
 import glob
 import posixpath
 import re

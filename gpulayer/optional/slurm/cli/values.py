@@ -1,7 +1,5 @@
 """Parse Slurm's notations for counts, sizes, times, GPUs, arrays, dependencies and signals. Pure."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

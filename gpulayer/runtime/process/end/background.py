@@ -4,8 +4,6 @@ The shim can only guess whether they had work left (shim/background.py). A judge
 an upload loop, and the host's load changes what is measured. So the warning does not depend on that guess.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gpulayer.model.errors import escaped

@@ -1,7 +1,5 @@
 """Describe an ended attempt to the steps that follow it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

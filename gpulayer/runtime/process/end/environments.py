@@ -1,7 +1,5 @@
 """Warn if an attempt has installed its snapshot into an environment that others use."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gpulayer.files.snapshots.environments import redirected_environments

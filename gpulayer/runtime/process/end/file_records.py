@@ -1,7 +1,5 @@
 """Record an ended task's files in its sandbox, and warn if it has run while shared files were overwritten."""
 
-from __future__ import annotations
-
 import posixpath
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ The agent reports an end in the same way whether the run has just exited, was ad
 So this one place covers all three.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ A step cannot change the outcome. It must be safe to repeat, because a daemon th
 takes all steps again.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Sequence
 

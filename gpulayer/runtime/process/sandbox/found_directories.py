@@ -1,7 +1,5 @@
 """List the directories in which services have worked on this node, for a cluster that has been restored. Blocks."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Container
 from pathlib import Path

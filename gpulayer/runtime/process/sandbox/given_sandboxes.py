@@ -9,8 +9,6 @@ If work/ was her `$HOME`, its personal entries first move to held-back/. No job 
 is removed with the sandbox.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

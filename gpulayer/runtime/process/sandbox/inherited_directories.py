@@ -14,8 +14,6 @@ is the holder, until another job resumes the service:
     sandboxes/JOB.0.1/owner    a link to NEW.0.1. The holder is now a part of that sandbox, and goes only with it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

@@ -6,8 +6,6 @@ run yet. Its files are therefore written again then, which spares every task a s
 The markers describe the working directory, so they are in the sandbox that holds it (inherited_directories.py).
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress

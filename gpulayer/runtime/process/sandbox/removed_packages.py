@@ -5,8 +5,6 @@ owner restores that directory, `.venv` is renamed, and the setup runs. Installer
 refuse an environment that exists. It is not deleted, because a job may have saved other files in it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ repeatedly. A slow reader never blocks the writer: it skips rotated segments and
 raises no error: reading stops at the damage and resumes with the next segment.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -4,8 +4,6 @@ It has a directory to itself, so that a job can replace it by a rename, also in 
 outside the working directory, which a retry, a checkpoint or --reuse may pass on: no attempt finds another's result.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -7,8 +7,6 @@ The link is the only record of ownership, and one rename passes it on. A directo
 after a crash, and a previous owner no longer leads to it. A directory without a link is garbage. All functions block.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """Give a sandbox to its job's account, and later find and enter that account. Blocks."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Measure and remove the sandboxes of ended attempts, for the node's disk budget. Blocks."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Container, Iterable

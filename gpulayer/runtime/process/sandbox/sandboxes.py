@@ -17,8 +17,6 @@
 All functions block, so the supervisor calls them in threads. Directories with other names are left alone.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -3,8 +3,6 @@
 The file is only a cache. It is not synced, and a sandbox is always measured again before anything in it is removed.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress

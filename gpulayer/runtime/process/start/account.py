@@ -1,7 +1,5 @@
 """Decide under which Unix account an attempt runs, and which volumes its container may mount."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import trio

@@ -1,7 +1,5 @@
 """Fetch an attempt's inputs and checkpoint before it takes its GPUs (core/cluster/jobs/gates.py)."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio

@@ -1,7 +1,5 @@
 """Get an attempt's bundle to this node and into its working directory before the first run."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Give a run with `--cache` its directory, and point the usual compilers at it."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio

@@ -1,7 +1,5 @@
 """Before the command of a job from `gpulayer run` starts, fill its snapshot, and compare its code with the record."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 Health checks and `job exec` use the same description, so that they see what the job sees.
 """
 
-from __future__ import annotations
-
 from gpulayer.core.agent.shared_memory import sharing_variables
 from gpulayer.core.replica.messages import Order
 from gpulayer.core.serving.notebook_network import runs_notebook_server, with_daemon_settings

@@ -5,8 +5,6 @@ A container needs neither, because its engine provides both. An account whose jo
 is made to linger instead.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

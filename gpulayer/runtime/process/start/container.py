@@ -1,7 +1,5 @@
 """Describe the container of a run or a session, as the fields of a request to the shim or the keeper."""
 
-from __future__ import annotations
-
 import os
 import resource
 import secrets

@@ -1,7 +1,5 @@
 """Before the command of a job from `gpulayer run` starts, compare its data with the records, and list it again."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Lock the GPUs of a run, and find the names by which its program addresses them."""
 
-from __future__ import annotations
-
 from gpulayer.core.replica.gpu_ids import GpuNames, gpu_names, gpu_names_in_container, gpu_names_when_isolated
 from gpulayer.core.replica.messages import Order, StartRefused
 from gpulayer.model.nodes.inventory import DeviceReading

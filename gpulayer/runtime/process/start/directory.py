@@ -6,8 +6,6 @@ The copy follows the setup, which thus runs in a new directory as usual. Only it
 An instance that depends on those files never starts without them: it waits for their node, or fails.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from functools import partial

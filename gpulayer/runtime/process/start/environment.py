@@ -3,8 +3,6 @@
 Pure, except that `with_user` reads the user database. docs/reference/environment.md lists the variables.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import pwd

@@ -8,8 +8,6 @@ A step returns the reason why the run cannot start, or None. It adds what the us
 the replica's log.
 """
 
-from __future__ import annotations
-
 import os
 
 import trio

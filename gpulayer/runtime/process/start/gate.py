@@ -1,7 +1,5 @@
 """Restore an attempt's checkpoint, and hold its command back until its gate is open (core/cluster/jobs/gates.py)."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from pathlib import Path

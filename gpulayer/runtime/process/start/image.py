@@ -3,8 +3,6 @@
 No run starts until the leader has committed which content the reference stands for (core/cluster/jobs/images.py).
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio

@@ -1,7 +1,5 @@
 """Put the results of the jobs that an attempt runs after into its sandbox, before its first run."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

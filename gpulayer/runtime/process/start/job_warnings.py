@@ -1,7 +1,5 @@
 """Record a warning about an attempt in the cluster's log, before its command starts."""
 
-from __future__ import annotations
-
 import trio
 
 from gpulayer.core.cluster.commands import WarnJob

@@ -1,7 +1,5 @@
 """Decide which runs share a kept directory (storage/kept_directories.py), and let a run write to it."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path

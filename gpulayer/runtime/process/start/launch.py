@@ -1,7 +1,5 @@
 """Send the start request to the shim, and abort a start that hangs."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio

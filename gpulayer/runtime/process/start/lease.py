@@ -1,7 +1,5 @@
 """Tell the shim when to stop a run whose node has lost contact with the leader (core/orders/lease.py)."""
 
-from __future__ import annotations
-
 from gpulayer.core.orders.lease import lease_until
 from gpulayer.core.replica.messages import Order, StartRun
 from gpulayer.runtime.process.adoption import boottime

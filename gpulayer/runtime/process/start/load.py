@@ -3,8 +3,6 @@
 As in a move, the setup has run in a new directory by now, and only its environments are kept.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

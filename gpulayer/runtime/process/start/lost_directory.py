@@ -4,8 +4,6 @@ For example, a host reboots, and the disk with its `sandboxes` is not mounted. T
 directory is back. A load or `job move --empty` ends the wait too, because it replaces the instance.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

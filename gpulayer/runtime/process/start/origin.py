@@ -1,7 +1,5 @@
 """Give the runs of a job from `gpulayer run` what they inherit from its shell."""
 
-from __future__ import annotations
-
 import os
 
 from msgspec.structs import asdict

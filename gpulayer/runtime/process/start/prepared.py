@@ -1,7 +1,5 @@
 """Start a vLLM model with a single round of imports, or in the process that its last sleep has prepared."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import trio

@@ -4,8 +4,6 @@ The earlier sandbox is copied and stays as it is, so a start that fails or is pr
 files the attempt fails, because it would otherwise silently begin its work again.
 """
 
-from __future__ import annotations
-
 import os
 from functools import partial
 

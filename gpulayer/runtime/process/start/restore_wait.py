@@ -1,7 +1,5 @@
 """Hold a stateful replica's run back after a restore of its cluster (core/cluster/services/restores.py)."""
 
-from __future__ import annotations
-
 import trio
 
 from gpulayer.core.replica.messages import Order, StartDelayed

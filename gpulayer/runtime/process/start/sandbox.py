@@ -1,7 +1,5 @@
 """Create an attempt's sandbox and its attempt.json, from which the shim and any later daemon read their settings."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Container, Sequence
 from typing import Any

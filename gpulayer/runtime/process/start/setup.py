@@ -4,8 +4,6 @@ Such a setup starts in a directory that has only the lock files, and without the
 more than its key covers therefore fails at once, instead of giving another job a stale result.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Give an attempt a living shim. The first run spawns it, and a restart reuses it unless its sandbox was deleted."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 

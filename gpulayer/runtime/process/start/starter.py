@@ -4,8 +4,6 @@ A step returns None to go on, a Reason if the run has failed, or StartRefused if
 start yet. For example, a secret that cannot be opened fails the run, but a GPU that is still busy only refuses it.
 """
 
-from __future__ import annotations
-
 import errno
 
 import trio

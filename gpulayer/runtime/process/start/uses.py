@@ -1,7 +1,5 @@
 """Give a job with `--uses` the addresses of its services on its node's gateway, and the key for its models."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

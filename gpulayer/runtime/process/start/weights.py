@@ -1,7 +1,5 @@
 """Check that the weights for which a replica was placed here are still on this node's disk."""
 
-from __future__ import annotations
-
 from gpulayer.core.replica.messages import Order
 from gpulayer.core.serving.environments import JUPYTERLAB
 from gpulayer.model.errors import GpulayerError

@@ -1,7 +1,5 @@
 """Choose and prepare the path at which a job with a checkpoint runs (runtime/checkpoints/work_path.py). Blocks."""
 
-from __future__ import annotations
-
 import os
 import zlib
 from collections.abc import Container

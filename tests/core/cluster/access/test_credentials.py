@@ -1,7 +1,5 @@
 """Test that at every step of a key rotation, all nodes can decrypt each other's packets."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.access.credentials import key_id

@@ -1,7 +1,5 @@
 """Test the cluster's rules for exposed services: unique models and ports, limits, and the end of a drain."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Test singletons, and dependencies between the tasks of arrays."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Test that an unacknowledged assignment is recalled, unless its node has started it."""
 
-from __future__ import annotations
-
 from gpulayer.core.cluster.apply import Rejected
 from gpulayer.core.cluster.commands import CreateCluster, ReplicaAccepted, StopJob, WithdrawUnaccepted
 from gpulayer.core.views.job_status import job_view

@@ -1,7 +1,5 @@
 """Test which replicas move, end or stay when their GPU fails."""
 
-from __future__ import annotations
-
 from gpulayer.core.cluster.commands import DeviceFailed, DrainNode, KeepInstance, ReplicaReleased, UncordonNode
 from gpulayer.core.leader.nodes.device_faults import GRACE_SECONDS, DeviceFaults
 from gpulayer.model.ids import JobId, NodeId

@@ -1,7 +1,5 @@
 """The feature level rises only when no member can be an older version, and nothing newer enters the log before."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, Literal
 
 import msgspec

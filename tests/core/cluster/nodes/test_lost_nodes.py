@@ -1,7 +1,5 @@
 """Test what happens to replicas when their node is lost, and when it returns."""
 
-from __future__ import annotations
-
 import pytest
 
 from gpulayer.core.cluster.apply import Accepted, Rejected

@@ -1,7 +1,5 @@
 """Test cordon, drain and uncordon."""
 
-from __future__ import annotations
-
 from gpulayer.core.cluster.apply import Rejected
 from gpulayer.core.cluster.commands import (
     AdmitNode,

@@ -1,7 +1,5 @@
 """Test manual and automatic blocks of nodes and GPUs."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Test joining, naming, join token limits and node removal."""
 
-from __future__ import annotations
-
 import cbor2
 import pytest
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Test scaling a service and stopping one replica, without disturbing the others."""
 
-from __future__ import annotations
-
 import pytest
 
 from gpulayer.core.cluster.apply import Accepted, Rejected

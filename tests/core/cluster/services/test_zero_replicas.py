@@ -1,7 +1,5 @@
 """Test the commands for a live service without replicas, and those of the autoscaler."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

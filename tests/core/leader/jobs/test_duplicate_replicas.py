@@ -1,7 +1,5 @@
 """Test which of a replica's instances is kept, and when."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import DrainNode, KeepInstance, MarkLost, Reconcile

@@ -1,7 +1,5 @@
 """Test which failed starts count against their node."""
 
-from __future__ import annotations
-
 from gpulayer.core.cluster.commands import CountFailedStart
 from gpulayer.core.leader.jobs.failed_starts import POLL_SECONDS, FailedStarts
 from gpulayer.core.leader.services.readiness import Readiness

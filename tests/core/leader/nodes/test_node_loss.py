@@ -1,7 +1,5 @@
 """Test when nodes and their replicas are declared lost, and the safeguards against it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Test the selection of voters and standbys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from random import Random

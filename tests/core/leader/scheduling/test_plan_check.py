@@ -1,7 +1,5 @@
 """Test that any node with the log can reproduce its plans, and reports a mismatch."""
 
-from __future__ import annotations
-
 from functools import partial, reduce
 
 import pytest

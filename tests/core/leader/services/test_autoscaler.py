@@ -1,7 +1,5 @@
 """Test the autoscaler's decisions against a real cluster state, one simulated second at a time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Test the estimate of needed replicas with simulated servers, and the benchmark's arithmetic."""
 
-from __future__ import annotations
-
 import pytest
 
 from gpulayer.core.leader.services.load_estimate import LoadEstimate, Sample

@@ -1,7 +1,5 @@
 """Test rolling updates: their order, stop-first replacement and rollback."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

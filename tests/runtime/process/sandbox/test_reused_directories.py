@@ -1,7 +1,5 @@
 """Test passing working directories between sandboxes on a real disk."""
 
-from __future__ import annotations
-
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor

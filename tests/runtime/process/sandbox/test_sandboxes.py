@@ -1,7 +1,5 @@
 """Test creating, listing, measuring and removing sandboxes on a real disk."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat
