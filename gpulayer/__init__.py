@@ -10,7 +10,13 @@
 first use, to keep start-up fast.
 """
 
+import sys
+
 __version__ = "0.10.0"
+
+# An environment can outlive an update of the clone that it links to. This file therefore keeps an older syntax.
+if sys.version_info < (3, 15):  # noqa: UP036
+    raise ImportError(f"gpulayer needs Python 3.15 or newer, but {sys.executable} is {sys.version.split()[0]}")
 
 # Type checkers recognize this name, so typing need not be imported.
 TYPE_CHECKING = False
@@ -99,7 +105,6 @@ __all__ = [
 
 
 if not TYPE_CHECKING:
-    import sys
 
     class _ModelPackage(type(sys)):
         """`gl.model(…)` has the name of a subpackage, so calling that package calls the function."""

@@ -6,8 +6,8 @@
         return status["ready"] > 0
 
 They are the TypedDicts from which the daemon builds its responses, so results are plain dicts at run time. A daemon of
-the previous release omits the keys that were added since. This module loads much of the model, so import it under
-`TYPE_CHECKING` where start-up time matters.
+the previous release omits the keys that were added since. This module loads much of the model, so use
+`lazy import` where start-up time matters.
 """
 
 from gpulayer.model.access.people import Departure

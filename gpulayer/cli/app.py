@@ -8,16 +8,20 @@ import os
 import sys
 from collections.abc import Sequence
 from itertools import takewhile
-from typing import TYPE_CHECKING
+
+lazy from cyclopts import App, Parameter
 
 from gpulayer import __version__
 from gpulayer.cli import errors
 from gpulayer.cli.argv import misplaced_gpus_note, with_command_marked, with_globals_last, with_wait_limit
 from gpulayer.cli.command_tree import COMMANDS, GROUPS, SLURM_COMMAND, function_at, import_path
 from gpulayer.system.host import needs_linux
-
-if TYPE_CHECKING:
-    from cyclopts import App
+lazy from gpulayer.cli.connection import Connection
+lazy from gpulayer.cli.help import command_lists
+lazy from gpulayer.cli.help.command_page import full_page, short_page
+lazy from gpulayer.cli.render import note
+lazy from gpulayer.cli.run.revival import check_own_daemon
+lazy from gpulayer.system.windows_console import prepare_streams
 
 _HELP_FLAGS = ("--help", "-h")
 # These report on a daemon, or work on a stopped one, so they never start the user's own.
@@ -29,8 +33,6 @@ def make_app(first: str = "") -> App:
 
     If `first` names a command or a group, such as `status` or `job`, the others are left out, which saves time.
     """
-    from cyclopts import App, Parameter
-
     app = App(
         name="gpulayer",
         version=__version__,
@@ -60,8 +62,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """
     _occupy_standard_descriptors()
     if sys.platform == "win32":
-        from gpulayer.system.windows_console import prepare_streams
-
         prepare_streams()
     given = _as_options(list(sys.argv[1:] if arguments is None else arguments))
     code = errors.guarded(given, lambda: _run(given))
@@ -103,8 +103,6 @@ def _run(arguments: list[str]) -> int:
         return 0
     # Only here is it known whether the user has typed the `--`.
     if misplaced := misplaced_gpus_note(typed):
-        from gpulayer.cli.render import note
-
         note(misplaced)
     _check_own_daemon_at_first_use(may_start=_may_start_daemon(tokens))
     code = make_app(tokens[0])(tokens, exit_on_error=False, print_error=False)
@@ -112,11 +110,7 @@ def _run(arguments: list[str]) -> int:
 
 
 def _check_own_daemon_at_first_use(*, may_start: bool) -> None:
-    from gpulayer.cli.connection import Connection
-
     def check(connection: Connection) -> None:
-        from gpulayer.cli.run.revival import check_own_daemon
-
         check_own_daemon(connection, may_start=may_start)
 
     if sys.platform == "linux":
@@ -144,8 +138,6 @@ def help_page(tokens: Sequence[str]) -> str | None:
     is_only_a_noun = len(tokens) == 1 and first in GROUPS
     if tokens and not is_only_a_noun and not any(flag in own for flag in _HELP_FLAGS):
         return None
-    from gpulayer.cli.help import command_lists
-
     if first in COMMANDS:
         command = first
     elif first not in GROUPS:
@@ -154,6 +146,4 @@ def help_page(tokens: Sequence[str]) -> str | None:
         command = f"{first} {second}"
     else:
         return command_lists.noun_page(first)
-    from gpulayer.cli.help.command_page import full_page, short_page
-
     return full_page(make_app(), command) if "--help" in own else short_page(make_app(), command)

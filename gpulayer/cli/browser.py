@@ -3,6 +3,7 @@
 import os
 import sys
 import threading
+lazy import webbrowser
 
 
 def has_desktop() -> bool:
@@ -11,7 +12,5 @@ def has_desktop() -> bool:
 
 
 def open_browser(url: str) -> None:
-    import webbrowser
-
     # Some browsers return only when they are closed.
     threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()

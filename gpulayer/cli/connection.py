@@ -5,12 +5,16 @@ import os
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, ClassVar
+from typing import Annotated, ClassVar
 
 from cyclopts import Group, Parameter
 
-if TYPE_CHECKING:
-    from gpulayer.client.sync import Client
+lazy from gpulayer.cli.render import note
+lazy from gpulayer.client.connecting.address import UnixSocket
+lazy from gpulayer.client.connecting.credential_notices import NOTICES
+lazy from gpulayer.client.connecting.discovery import find_address
+lazy from gpulayer.client.connecting.stream import OutageReporter
+lazy from gpulayer.client.sync import Client, connect
 
 # A daemon creates its socket about 0.1 s after its data directory, or later if it has a large log to read.
 _START_SECONDS_MAX = 15.0
@@ -51,9 +55,6 @@ class Connection:
 
         Inside a job it is true, so that a submit never falls back to a local run on the job's own resources.
         """
-        from gpulayer.client.connecting.address import UnixSocket
-        from gpulayer.client.connecting.discovery import find_address
-
         address = find_address(self.url, self.data_dir, os.environ)
         if not isinstance(address, UnixSocket) or self.url or (os.environ.get("GPULAYER_URL") and not self.data_dir):
             return True
@@ -67,9 +68,6 @@ class Connection:
 
     def starting_daemon(self) -> int | None:
         """Return the pid of a daemon that has locked the data directory, and may not have created its socket yet."""
-        from gpulayer.client.connecting.address import UnixSocket
-        from gpulayer.client.connecting.discovery import find_address
-
         address = find_address(self.url, self.data_dir, os.environ)
         if not isinstance(address, UnixSocket) or self.url:
             return None
@@ -85,8 +83,6 @@ class Connection:
 
     def wait_for_start(self) -> bool:
         """Wait for the socket of a daemon that is starting. Returns False if there is none."""
-        from gpulayer.cli.render import note
-
         pid = self.starting_daemon()
         if pid is None:
             return False
@@ -100,10 +96,6 @@ class Connection:
 
     def client(self, *, meanwhile: str = "the job keeps running; Ctrl-C stops waiting") -> Client:
         """Connect to the daemon. `meanwhile` is added to the note that reports an outage."""
-        from gpulayer.cli.render import note
-        from gpulayer.client.connecting.credential_notices import NOTICES
-        from gpulayer.client.connecting.stream import OutageReporter
-        from gpulayer.client.sync import connect
 
         def report_outage(is_away: bool) -> None:
             if is_away:

@@ -12,7 +12,12 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Literal, TextIO, get_args, get_origin
+from typing import Literal, TextIO, get_args, get_origin
+lazy import difflib
+lazy import json
+
+lazy import cyclopts
+lazy from cyclopts import CycloptsError, UnknownOptionError
 
 from gpulayer.cli.argv import TAKE_A_COMMAND, asks_for_json, command_place, is_attached_batch, with_globals_last
 from gpulayer.cli.command_tree import command_meant, command_names, instead_of_command
@@ -27,9 +32,11 @@ from gpulayer.model.errors import (
     escaped,
 )
 from gpulayer.system.host import is_closed_pipe
-
-if TYPE_CHECKING:
-    from cyclopts import CycloptsError, UnknownOptionError
+lazy from gpulayer.cli.connection import Connection
+lazy from gpulayer.cli.run.options import ONLY_FOR_SUBMIT, only_for_submit
+lazy from gpulayer.cli.serving.engine_options import unknown_option
+lazy from gpulayer.client.connecting.http_common import older_daemon_hint
+lazy from gpulayer.wire.api.errors import error_to_json
 
 FAILED = 1
 USAGE_ERROR = 2
@@ -130,12 +137,7 @@ def guarded(arguments: Sequence[str], command: Callable[[], int]) -> int:
             raise
         _discard(sys.stdout)
         return report(GpulayerError(f"cannot write the output: {error.strerror}"), is_attached_batch(arguments))
-    except Exception as error:
-        # Imported here, because that takes longer than some whole commands.
-        from cyclopts import CycloptsError
-
-        if not isinstance(error, CycloptsError):
-            raise
+    except CycloptsError as error:
         return report(_as_invalid(error, arguments), is_attached_batch(arguments))
 
 
@@ -143,9 +145,6 @@ def _from_older_daemon(error: BaseException | None) -> GpulayerError | None:
     """Explain a KeyError by the daemon's version, if that is older. Only a refusal carries the version, so ask."""
     if not isinstance(error, KeyError):
         return None
-    from gpulayer.cli.connection import Connection
-    from gpulayer.client.connecting.http_common import older_daemon_hint
-
     with suppress(GpulayerError, KeyError, TypeError):
         if Connection.ask_version is not None and (hint := older_daemon_hint(Connection.ask_version())):
             message = f"the daemon's response has no key {error}; the request may still have taken effect"
@@ -176,10 +175,6 @@ def _report(error: GpulayerError, attached: bool, *, as_json: bool) -> int:
         if error.hint:
             print(f"hint: {escaped(error.hint)}", file=sys.stderr)
         if as_json:
-            import json
-
-            from gpulayer.wire.api.errors import error_to_json
-
             print(json.dumps(error_to_json(error)), file=sys.stderr)
     except OSError:
         _discard(sys.stderr)  # the exit code still reports the error
@@ -191,8 +186,6 @@ def _report(error: GpulayerError, attached: bool, *, as_json: bool) -> int:
 
 def _as_invalid(error: CycloptsError, arguments: Sequence[str]) -> InvalidRequest:
     """Convert a parser error to a message and a hint."""
-    import cyclopts
-
     name = " ".join(error.command_chain or ())
     see_help = f"see {f'gpulayer {name}'.strip()} --help"
     if name == "secret set" and not isinstance(error, cyclopts.MissingArgumentError):
@@ -246,14 +239,9 @@ def _unknown_option(error: UnknownOptionError, arguments: Sequence[str], *, name
     known = [each[2:] for argument in error.argument_collection for each in argument.names if each[:2] == "--"]
     meant = closest(option.lstrip("-"), known)
     if name == "serve":
-        from gpulayer.cli.serving.engine_options import unknown_option
-
         return unknown_option(option, with_globals_last(arguments), known)
-    if name == "run":
-        from gpulayer.cli.run.options import ONLY_FOR_SUBMIT, only_for_submit
-
-        if (key := option.lstrip("-").replace("-", "_")) in ONLY_FOR_SUBMIT:
-            return only_for_submit(key)
+    if name == "run" and (key := option.lstrip("-").replace("-", "_")) in ONLY_FOR_SUBMIT:
+        return only_for_submit(key)
     hint = _OPTIONS_ELSEWHERE.get(option, "") if name in TAKE_A_COMMAND else ""
     hint = hint or (f"did you mean --{meant}?" if meant else see_help)
     return InvalidRequest(f"unknown option {option}", hint=hint, field=option.lstrip("-"))
@@ -268,6 +256,4 @@ def value_as_argument() -> InvalidRequest:
 
 def closest(argument: str, known: Sequence[str]) -> str:
     """Return the known name that resembles the argument most, or an empty string."""
-    import difflib
-
     return next(iter(difflib.get_close_matches(argument, known, n=1, cutoff=_NEAR)), "")

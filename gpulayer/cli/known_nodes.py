@@ -3,15 +3,17 @@
 import os
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING
+
+lazy from msgspec.structs import replace
 
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.locations import API_PORT
 from gpulayer.model.nodes.address import split_host_port
-
-if TYPE_CHECKING:
-    from gpulayer.cli.connection import Connection
-    from gpulayer.wire.api.node_types import NodeJson
+lazy from gpulayer.cli.connection import Connection
+lazy from gpulayer.client.connecting.address import Secure
+lazy from gpulayer.client.connecting.discovery import find_address
+lazy from gpulayer.client.connecting.logins import read_logins, save
+lazy from gpulayer.wire.api.node_types import NodeJson
 
 
 def endpoints_of(nodes: Iterable[NodeJson]) -> list[tuple[str, int]]:
@@ -24,12 +26,6 @@ def refresh(connection: Connection, nodes: Iterable[NodeJson]) -> None:
 
     The original endpoint stays first, because it may be a DNS name that no node knows.
     """
-    from msgspec.structs import replace
-
-    from gpulayer.client.connecting.address import Secure
-    from gpulayer.client.connecting.discovery import find_address
-    from gpulayer.client.connecting.logins import read_logins, save
-
     address = find_address(connection.url, connection.data_dir, os.environ)
     if not isinstance(address, Secure) or len(address.trusts) != 1 or not address.trusts[0].cluster:
         return

@@ -5,6 +5,8 @@ All text is escaped before it is measured, so a line's width is what a terminal 
 
 from collections.abc import Sequence
 from typing import Literal, NamedTuple, TypeAlias
+lazy import textwrap
+lazy import unicodedata
 
 from gpulayer.model.errors import escaped
 
@@ -38,8 +40,6 @@ def width_of(text: str) -> int:
 
 
 def char_width(char: str) -> int:
-    import unicodedata  # most output is ASCII
-
     if unicodedata.category(char) in ("Mn", "Me"):
         return 0
     return 2 if unicodedata.east_asian_width(char) in "WF" else 1
@@ -155,8 +155,6 @@ class Table:
             or width_of(text := escaped(plain(row[last]))) <= widths[last]
         ):
             return [row]
-        import textwrap
-
         text = " ".join(shortened(word, widths[last]) for word in text.split())
         first, *more = textwrap.wrap(text, widths[last], break_on_hyphens=False) or [""]
         return [[*row[:last], first], *([*[""] * last, each] for each in more)]

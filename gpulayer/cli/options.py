@@ -13,6 +13,7 @@ from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.jobs.names.job_numbers import TASK_NUMBER, parse_number
 from gpulayer.model.units import parse_duration
+lazy from gpulayer.client.internal import request_json
 
 JobName = Annotated[str, Parameter(help="A job's name, id, number or unique prefix.")]
 JobOrReplica = Annotated[str, Parameter(help="A job's name, id, number or unique prefix; JOB.N for one replica.")]
@@ -64,8 +65,6 @@ def _with_dot(text: str) -> str:
 
 def _task_numbered(text: str, connection: Connection) -> tuple[str, int | None]:
     """Only the cluster knows whether a number is that of a task, as `%j` in an array's file names is."""
-    from gpulayer.client.internal import request_json
-
     client = connection.client()
     try:
         client.job(text)

@@ -13,17 +13,18 @@ import stat
 import sys
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy import shutil
+lazy import textwrap
 
 from gpulayer.model.errors import StorageFailed, escaped
 from gpulayer.model.reasons.containers import PULLING
 from gpulayer.model.reasons.files import FETCHING
 from gpulayer.model.units import format_duration
 from gpulayer.system.files import set_mode
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import ExitJson, JobFields, JobJson, ReasonJson
-    from gpulayer.wire.api.responses.explain import NodeRefusal
+lazy from gpulayer.cli.layout import Column, Table, aligned, plain
+lazy from gpulayer.wire.api.jobs import ExitJson, JobFields, JobJson, ReasonJson
+lazy from gpulayer.wire.api.responses.explain import NodeRefusal
 
 # No column is narrowed below this. The line wraps instead.
 _COLUMN_WIDTH_MIN = 12
@@ -122,8 +123,6 @@ def print_table(
     To make room, the `optional` columns are hidden in order, and those in `names` are shortened in the middle, because
     similar names differ at their ends. The last column wraps, or is cut with `cuts_last`.
     """
-    from gpulayer.cli.layout import Column, Table, plain
-
     if is_whole_elsewhere and not sys.stdout.isatty():
         _print_whole_table(headers, rows)
         return
@@ -150,8 +149,6 @@ def print_table(
 
 
 def _print_whole_table(headers: Sequence[str], rows: Sequence[Row]) -> None:
-    from gpulayer.cli.layout import aligned
-
     heading, *lines = aligned([headers, *(row.cells for row in rows)])
     print_line(heading)
     for row, line in zip(rows, lines, strict=True):
@@ -170,8 +167,6 @@ def wrapped(text: str, width: int) -> list[str]:
     """Wrap text at word boundaries into at least one line."""
     if len(text) <= width:
         return [text]
-    import textwrap
-
     # A command in backticks is there to be copied, so it stays on one line if it fits.
     joined = re.sub(r"`[^`]*`", lambda each: each[0].replace(" ", "\0" if len(each[0]) < width else " "), text)
     return [line.replace("\0", " ") for line in textwrap.wrap(joined, width, break_on_hyphens=False)] or [""]
@@ -183,8 +178,6 @@ def screen_width() -> int:
 
 
 def terminal_width() -> int:
-    import shutil
-
     return shutil.get_terminal_size().columns
 
 

@@ -3,14 +3,11 @@
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 from gpulayer.model.jobs.replicas.session import PAYLOAD_BYTES_MAX, Frame, Kind
 from gpulayer.system import console
 from gpulayer.system.console import Wakeups
-
-if TYPE_CHECKING:
-    from gpulayer.client.connecting.session import Session
+lazy from gpulayer.client.connecting.session import Session
 
 
 def relay(session: Session, resized: Wakeups) -> int:

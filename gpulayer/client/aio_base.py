@@ -7,7 +7,7 @@ is cancelled. For example, a cancelled `job.copy_from(...)` interrupts its sessi
 import threading
 from collections.abc import AsyncGenerator, Callable, Mapping
 from types import AsyncGeneratorType
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import Any, Self, cast
 from weakref import WeakSet
 
 import anyio.from_thread
@@ -19,9 +19,7 @@ from gpulayer.client.connecting.stream import OutageReporter
 from gpulayer.client.connecting.transport import Transport
 from gpulayer.client.methods.calls import Call, Feed, job_path
 from gpulayer.client.transfers.transfer import Opener
-
-if TYPE_CHECKING:
-    from gpulayer.client.transfers.bundle_source import UploadProgress
+lazy from gpulayer.client.transfers.bundle_source import UploadProgress
 
 
 class ClientBase:

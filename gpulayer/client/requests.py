@@ -5,7 +5,8 @@ The only I/O is resolving a relative `workdir` or `bundle` against the current d
 
 import os
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
+lazy from signal import Signals
 
 from msgspec import Struct
 
@@ -20,9 +21,6 @@ from gpulayer.model.jobs.options import InvalidOption, Option, Surface, blaming
 from gpulayer.wire.api.job_spec import request_json, spec_to_json
 from gpulayer.wire.options.arguments import JobName, Retry
 from gpulayer.wire.options.table import kind_of
-
-if TYPE_CHECKING:
-    from signal import Signals
 
 _Path: TypeAlias = str | os.PathLike[str]
 

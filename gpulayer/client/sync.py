@@ -14,7 +14,8 @@ import time
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import closing
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, overload
+from typing import Any, Concatenate, Literal, overload
+lazy from datetime import datetime
 
 from msgspec.structs import replace
 
@@ -41,19 +42,25 @@ from gpulayer.client.methods.waits import UntilEnded, UntilReady, forgotten, sec
 from gpulayer.client.sync_base import ClientBase
 from gpulayer.model.errors import Refused, Unreachable, WaitTimeout
 from gpulayer.model.jobs.run.origin import NEEDS_ORIGIN
-
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from gpulayer.client.requests import JobRequest
-    from gpulayer.client.transfers.saved_directories import Service
-    from gpulayer.client.transfers.transfer import Opener
-    from gpulayer.model.jobs.replicas.session import Collected, Copied, CopyProgress, LoadedDirectory, SavedDirectory
-    from gpulayer.wire.api.jobs import JobJson, JobStatusJson
-    from gpulayer.wire.api.responses.code_diff import CodeDiffJson
-    from gpulayer.wire.api.responses.job_actions import CancelledJson, HeldJson, RerunJobJson, SubmittedJson
-    from gpulayer.wire.api.responses.reported_results import ResultRowJson
-    from gpulayer.wire.api.responses.specification import Specification
+lazy from gpulayer.client.connecting.session import Session
+lazy from gpulayer.client.methods.hands_on import collect, copy_from, copy_to, execute
+lazy from gpulayer.client.requests import JobRequest
+lazy from gpulayer.client.run.code_diff import code_diff
+lazy from gpulayer.client.run.origin import require_run, run_here
+lazy from gpulayer.client.run.release_as_submitted import release_as_submitted
+lazy from gpulayer.client.run.run_again import Choices, rerun_with_warnings
+lazy from gpulayer.client.transfers.bundle_upload import with_bundle
+lazy from gpulayer.client.transfers.loaded_directories import load
+lazy from gpulayer.client.transfers.saved_directories import Service, save
+lazy from gpulayer.client.transfers.stored_spec import stored_spec
+lazy from gpulayer.client.transfers.transfer import Opener
+lazy from gpulayer.client.transfers.weight_upload import with_weights
+lazy from gpulayer.model.jobs.replicas.session import Collected, Copied, CopyProgress, LoadedDirectory, SavedDirectory
+lazy from gpulayer.wire.api.jobs import JobJson, JobStatusJson
+lazy from gpulayer.wire.api.responses.code_diff import CodeDiffJson
+lazy from gpulayer.wire.api.responses.job_actions import CancelledJson, HeldJson, RerunJobJson, SubmittedJson
+lazy from gpulayer.wire.api.responses.reported_results import ResultRowJson
+lazy from gpulayer.wire.api.responses.specification import Specification
 
 __all__ = ["Client", "Job", "connect"]
 
@@ -273,8 +280,6 @@ class Client(ClientBase):
         Without a snapshot, an edit of its code holds the job, unless you give `current_code`. With `resume`, it may
         continue from the saves that another experiment has left in its `checkpoint`.
         """
-        from gpulayer.client.run.origin import run_here
-
         response = run_here(
             self._transport,
             request,
@@ -294,8 +299,6 @@ class Client(ClientBase):
 
     def spec_of(self, request: JobRequest, *, upload: bool = True) -> Specification:
         """Return a job's `spec` for `apply`, with the digests of its local files. `upload` also stores them."""
-        from gpulayer.client.transfers.stored_spec import stored_spec
-
         return self._run_upload(
             lambda transport, check: stored_spec(request, transport, self.on_upload, check, sends=upload)
         )
@@ -410,13 +413,9 @@ class Client(ClientBase):
     def _uploaded[T](self, call: Call[T]) -> Call[T]:
         """Upload the local weights and the bundle of a call, and return the call that refers to the uploads."""
         if call.local_weights:
-            from gpulayer.client.transfers.weight_upload import with_weights
-
             call = self._run_upload(lambda transport, check: with_weights(call, transport, self.on_upload, check))
         if call.bundle is None:
             return call
-        from gpulayer.client.transfers.bundle_upload import with_bundle
-
         return self._run_upload(lambda transport, check: with_bundle(call, transport, self.on_upload, check))
 
 
@@ -549,24 +548,18 @@ class Job:
             self, failed, bundle=bundle, resume=resume, command=command, task=task, **resources
         )
         if recorded_variables or current_code:
-            from gpulayer.client.run.origin import require_run
-
             require_run(self.status())
         try:
             return self._call(call)
         except Refused as error:
             if error.code != NEEDS_ORIGIN:
                 raise
-        from gpulayer.client.run.run_again import Choices, rerun_with_warnings
-
         choices = Choices(recorded_variables, current_code)
         transport = self._client._transport
         return rerun_with_warnings(transport, call, self.id, choices)
 
     def release_as_submitted(self) -> HeldJson:
         """Run the submitted code of a job that is held for an edit, in a snapshot. Its followers move too."""
-        from gpulayer.client.run.release_as_submitted import release_as_submitted
-
         return release_as_submitted(self._client._transport, self.id)
 
     def diff(self, other: Job | str | None = None) -> CodeDiffJson:
@@ -574,8 +567,6 @@ class Job:
 
         Raises Refused if the job has no snapshot on this machine. `not_included` and `lost` name what the patch lacks.
         """
-        from gpulayer.client.run.code_diff import code_diff
-
         name = other.id if isinstance(other, Job) else other
         return code_diff(self._client._transport, self.id, name)
 
@@ -592,8 +583,6 @@ class Job:
         `replica` defaults to the lowest index. Raises Refused if the command cannot be executed or the replica ends
         first, and WaitTimeout after `timeout` seconds, which also stops the command.
         """
-        from gpulayer.client.methods.hands_on import execute
-
         return self._run_sessions(lambda opener: execute(opener, command, replica, input, timeout))
 
     def copy_from(
@@ -614,8 +603,6 @@ class Job:
 
         An interrupted copy continues, also in a later call. `on_transfer` gets the progress several times a second.
         """
-        from gpulayer.client.methods.hands_on import copy_from
-
         return self._run_sessions(
             lambda opener: copy_from(opener, path, destination, replica, attempt, exclude, overwrite, on_transfer)
         )
@@ -635,8 +622,6 @@ class Job:
         Earlier runs of an array count too. Tasks that an earlier call has copied are skipped. Check `missing` in the
         result: it lists the tasks that could not be copied. `on_progress` gets the numbers of done and of all tasks.
         """
-        from gpulayer.client.methods.hands_on import collect
-
         return self._run_sessions(
             lambda opener: collect(opener, path, destination, exclude, overwrite, on_progress, on_transfer)
         )
@@ -651,8 +636,6 @@ class Job:
         on_transfer: Callable[[CopyProgress], None] | None = None,
     ) -> Copied:
         """Copy a local file or directory to a replica's working directory. The result is that of `copy_from`."""
-        from gpulayer.client.methods.hands_on import copy_to
-
         return self._run_sessions(lambda opener: copy_to(opener, source, path, replica, exclude, on_transfer))
 
     def save_directory(
@@ -668,8 +651,6 @@ class Job:
         A running replica is paused while its node copies the files. Raises Refused if that is not possible. With
         `stop`, the replica is stopped instead, until the archive is complete.
         """
-        from gpulayer.client.transfers.saved_directories import save
-
         return self._run_sessions(lambda opener: save(self._service(opener), file, replica, stop, on_transfer))
 
     def load_directory(
@@ -686,9 +667,6 @@ class Job:
         The files are copied and verified before the replica is stopped. This returns once its restart is requested.
         Its present directory is left behind, and the source stays as it is.
         """
-        from gpulayer.client.connecting.session import Session
-        from gpulayer.client.transfers.loaded_directories import load
-
         open_path = partial(Session, self._client._transport)
         return self._run_sessions(
             lambda opener: load(self._service(opener), open_path, file, from_job, from_replica, replica, on_transfer)
@@ -696,8 +674,6 @@ class Job:
 
     def _service(self, opener: Opener) -> Service:
         """Return the blocking ways to this job, for use in `_run_sessions`."""
-        from gpulayer.client.transfers.saved_directories import Service
-
         transport = self._client._transport
 
         def call[T](request: Call[T]) -> T:

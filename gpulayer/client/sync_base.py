@@ -5,16 +5,14 @@ Uploads and sessions run in the caller's thread, so Ctrl-C ends them and nothing
 
 from collections.abc import Callable, Generator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from gpulayer.client.connecting.stream import OutageReporter
 from gpulayer.client.connecting.transport import Transport
 from gpulayer.client.methods.calls import Call, Feed, job_path
-
-if TYPE_CHECKING:
-    from gpulayer.client.connecting.session import Session
-    from gpulayer.client.transfers.bundle_source import UploadProgress
-    from gpulayer.client.transfers.transfer import Opener
+lazy from gpulayer.client.connecting.session import Session
+lazy from gpulayer.client.transfers.bundle_source import UploadProgress
+lazy from gpulayer.client.transfers.transfer import Opener
 
 
 class ClientBase:
@@ -50,6 +48,4 @@ class ClientBase:
 
 def open_session(client: ClientBase, job: str, kind: str, body: Mapping[str, object], resume_key: str = "") -> Session:
     """Open a session with a replica of a job, given by its name or id."""
-    from gpulayer.client.connecting.session import Session  # most commands open no session
-
     return Session(client._transport, f"{job_path(job)}/{kind}", body, resume_key)

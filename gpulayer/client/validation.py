@@ -14,6 +14,8 @@ from gpulayer.system.files import is_rooted, with_slashes
 from gpulayer.system.host import IS_WINDOWS
 from gpulayer.wire.options.arguments import quoting_hint, wrong
 from gpulayer.wire.options.table import kind_of
+lazy from gpulayer.files.weights.weight_scan import means_job_path, reference_of
+lazy from gpulayer.model.trees.job_paths import parse_job_path
 
 
 def arguments_of(command: Any) -> tuple[str, ...]:
@@ -43,9 +45,6 @@ def _weights(key: str, value: Any) -> tuple[str, ...]:
 
 
 def _weight_reference(key: str, value: Any) -> str:
-    from gpulayer.files.weights.weight_scan import means_job_path, reference_of
-    from gpulayer.model.trees.job_paths import parse_job_path
-
     text = path(key, value)
     return parse_job_path(text).reference if isinstance(value, str) and means_job_path(text) else reference_of(text)
 

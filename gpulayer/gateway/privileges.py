@@ -12,7 +12,6 @@ import socket
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from importlib import import_module
 from typing import Literal, NoReturn
 
 import msgspec
@@ -20,13 +19,12 @@ import msgspec
 from gpulayer.gateway.host import DirectHost, Host
 from gpulayer.model.errors import Refused
 from gpulayer.system.gateway_account import gateway_uid
+from gpulayer.system.imports import finish_imports
 from gpulayer.system.outbound import host_authorities
 
 _CALL_BYTES_MAX = 64 * 1024
 _LENGTH_BYTES = 4
 _PR_SET_NO_NEW_PRIVS = 38
-# Python imports these on first use. By then its files may be unreadable, as in root's home, or gone with an upgrade.
-_LAZY_MODULES = ("_colorize", "array", "encodings.ascii", "encodings.idna", "encodings.latin_1", "glob", "unicodedata")
 
 
 class _Call(msgspec.Struct, frozen=True):
@@ -47,8 +45,7 @@ class _Result(msgspec.Struct, frozen=True, kw_only=True):
 @contextmanager
 def without_root(host: DirectHost, sockets: Sequence[socket.socket]) -> Iterator[Host]:
     """Give up root for good, and provide what replaces `host`. The monitor must not keep the worker's `sockets`."""
-    for name in _LAZY_MODULES:
-        import_module(name)
+    finish_imports()
     if os.geteuid() != 0 or (uid := gateway_uid()) is None:
         yield host
         return

@@ -10,6 +10,10 @@ without peers. In a `Membership`, `is_voter` means that the Raft log is stored h
 that have it.
 """
 
+import gpulayer.runtime.observe.without_rich  # noqa: F401
+
+# isort: split
+import gc
 import logging
 import os
 import resource
@@ -55,6 +59,7 @@ from gpulayer.node.terminal_summary import summarize
 from gpulayer.runtime.accelerators.declared import declared_accelerators, declared_drivers
 from gpulayer.runtime.accelerators.device_files import ISOLATION_HINT, isolation_error
 from gpulayer.runtime.accelerators.survey import DriverQuery, survey
+from gpulayer.runtime.host.allocator import return_large_blocks
 from gpulayer.runtime.host.detect import detect_host
 from gpulayer.runtime.host.load import ReservableSpace
 from gpulayer.runtime.net.handshake import ask_to_join
@@ -79,6 +84,7 @@ from gpulayer.runtime.storage.raft_store import LogDamaged
 from gpulayer.runtime.storage.usage_ledger import UsageLedger
 from gpulayer.runtime.timing import consensus_profile
 from gpulayer.runtime.weights.protection import release_sets
+from gpulayer.system.imports import finish_imports
 from gpulayer.wire.peer.join_secret import parse_join_secret
 
 log = structlog.get_logger()
@@ -87,10 +93,18 @@ MOUNT_POLL_SECONDS = 1.0
 # In place of an exit code: the host has a new address.
 _START_AGAIN = -1
 _STARTED_AGAIN = "GPULAYER_STARTED_AGAIN"
+# The GIL switch interval. The event loop competes with log reader threads several times per request: with 100 readers,
+# a status takes 60 ms at Python's default of 5 ms, and 9 ms at this value.
+SWITCH_SECONDS = 0.0005
+# New objects per garbage collection. At Python's default of 700, loading a large state walks it many times over.
+OBJECTS_PER_COLLECTION = 20_000
+# Libraries import these inside functions.
+_AT_FIRST_USE = ("cryptography.hazmat.backends.openssl", "httpcore")
 
 
 def run(options: UpOptions) -> int:
     """Run the daemon and return its exit code. Raise a GpulayerError if it cannot start."""
+    _prepare_interpreter()
     # A signal that the parent blocked could never stop the daemon.
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
     if os.environ.pop(_STARTED_AGAIN, ""):
@@ -114,6 +128,15 @@ def run(options: UpOptions) -> int:
         resource.setrlimit(resource.RLIMIT_NOFILE, open_files)
         _start_again(environment)
     return code
+
+
+def _prepare_interpreter() -> None:
+    finish_imports(*_AT_FIRST_USE)
+    return_large_blocks()
+    gc.freeze()  # the modules
+    gc.set_threshold(OBJECTS_PER_COLLECTION)
+    gc.enable()
+    sys.setswitchinterval(SWITCH_SECONDS)
 
 
 def _start_again(environment: dict[str, str]) -> NoReturn:

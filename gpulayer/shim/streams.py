@@ -8,6 +8,7 @@ import os
 import select
 import signal
 import struct
+import termios
 import time
 from contextlib import suppress
 from typing import NamedTuple
@@ -81,8 +82,6 @@ class Streams:
         return stdin, stdout, stderr
 
     def _open_terminal(self) -> None:
-        import termios  # it would enlarge every shim
-
         self._master, self._terminal = os.openpty()
         os.set_blocking(self._master, False)
         self._outputs[self._master] = TERMINAL
@@ -242,8 +241,6 @@ class Streams:
             self.link.send(stream_messages.ECHO, b"1" if echoes else b"")
 
     def _has_mode(self, name: str) -> bool:
-        import termios
-
         try:
             return bool(termios.tcgetattr(self._master)[_LOCAL_FLAGS] & getattr(termios, name))
         except termios.error:

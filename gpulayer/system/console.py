@@ -11,8 +11,15 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Literal
+lazy import _thread
+lazy import fcntl
+lazy import termios
+lazy import tty
+lazy from getpass import getpass
 
 if sys.platform == "win32":
+    import msvcrt
+
     from gpulayer.system import windows_console
 
     # Windows has neither signal, so these are only numbers: the first for `Wakeups`, the second for an exit code.
@@ -46,8 +53,6 @@ def is_terminal(fd: int) -> bool:
 def has_input(seconds: float) -> bool:
     """Return whether the terminal has unread input within this time. In its usual mode, only a whole line counts."""
     if sys.platform == "win32":
-        import msvcrt
-
         time.sleep(seconds)
         return bool(msvcrt.kbhit())
     readable, _, _ = select.select([0], [], [], seconds)
@@ -66,9 +71,6 @@ def take_keys(mode: Literal["raw", "cbreak"]) -> Callable[[], None]:
     """Deliver each key at once and without echo, and return the function that undoes this. raw includes Ctrl-C."""
     if sys.platform == "win32":
         return windows_console.take_keys(is_raw=mode == "raw")
-    import termios
-    import tty
-
     before = termios.tcgetattr(0)
     when = termios.TCSADRAIN if mode == "raw" else termios.TCSANOW
     (tty.setraw if mode == "raw" else tty.setcbreak)(0, when)
@@ -101,8 +103,6 @@ def discard_input() -> None:
     if sys.platform == "win32":
         windows_console.discard_keys()
         return
-    import termios
-
     with suppress(termios.error):
         termios.tcflush(0, termios.TCIFLUSH)
 
@@ -111,17 +111,12 @@ def has_piped_input() -> bool:
     """Return whether standard input is a pipe with data. Consumes nothing, and raises OSError."""
     if sys.platform == "win32":
         return windows_console.has_piped_input()
-    import fcntl
-    import termios
-
     return stat.S_ISFIFO(os.fstat(0).st_mode) and any(fcntl.ioctl(0, termios.FIONREAD, bytes(4)))
 
 
 def read_hidden_line(prompt: str, size_max: int) -> str:
     """Read a line from the terminal without echo. On macOS, getpass would cut it at 1,024 bytes."""
     if sys.platform == "win32":
-        from getpass import getpass
-
         return getpass(prompt)[:size_max]
     line = bytearray()
     restore = take_keys("cbreak")
@@ -152,8 +147,6 @@ def write_all(fd: int, data: bytes) -> None:
 def nudge_main_thread() -> None:
     """Make the main thread run its handler of NUDGE, also if it is waiting for a socket."""
     if sys.platform == "win32":
-        import _thread
-
         _thread.interrupt_main(NUDGE)
     else:
         signal.pthread_kill(threading.main_thread().ident or 0, NUDGE)

@@ -6,14 +6,16 @@ import re
 import stat
 import sys
 from contextlib import suppress
+lazy import unicodedata
 
 from gpulayer.system.host import IS_WINDOWS
 
 if sys.platform == "win32":
+    import msvcrt
+
     O_NOFOLLOW = O_NONBLOCK = 0
     O_BINARY = os.O_BINARY
 else:
-    # Not imported in `lock`, because a process that has become a job's account may be unable to read Python's files.
     import fcntl
 
     O_NOFOLLOW = os.O_NOFOLLOW
@@ -37,8 +39,6 @@ def with_slashes(path: str) -> str:
 def as_in_git(directory: str, name: str) -> str:
     """Return a name as Git records it. macOS may list é as e and an accent, and open the file by either spelling."""
     if sys.platform == "darwin" and not name.isascii():
-        import unicodedata
-
         composed = unicodedata.normalize("NFC", name)
         with suppress(OSError):
             if os.lstat(os.path.join(directory, composed)).st_ino == os.lstat(os.path.join(directory, name)).st_ino:
@@ -111,8 +111,6 @@ def set_mode(fd: int, mode: int) -> None:
 def lock(fd: int) -> None:
     """Lock a file until it is closed. Raises BlockingIOError if it is locked already. This may move the offset."""
     if sys.platform == "win32":
-        import msvcrt
-
         os.lseek(fd, 0, os.SEEK_SET)
         try:
             msvcrt.locking(fd, msvcrt.LK_NBLCK, 1)

@@ -4,6 +4,7 @@ import errno
 import os
 import sys
 from collections.abc import Mapping
+lazy import ctypes
 
 from gpulayer.model.errors import InvalidRequest, Unreachable
 from gpulayer.model.locations import API_PORT
@@ -41,8 +42,6 @@ def reason_of(error: OSError) -> str:
     if not error.errno or error.errno < 0:  # the resolver's errors are negative
         return error.strerror or str(error)
     if sys.platform == "win32":
-        import ctypes
-
         if error.errno >= errno.WSABASEERR:  # the C library has no text for the errors of sockets
             return ctypes.FormatError(error.errno).rstrip(".")
     return os.strerror(error.errno)

@@ -18,6 +18,10 @@ from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
+lazy import tempfile
+
+lazy import certifi
+lazy import httpx
 
 from gpulayer.model.errors import Refused
 
@@ -41,8 +45,6 @@ class Outbound:
     """For an https:// proxy."""
 
     def httpx_options(self) -> dict[str, Any]:
-        import httpx
-
         if self.proxy.startswith("socks") and find_spec("socksio") is None:
             hint = "set HTTPS_PROXY to an HTTP proxy, or add the server to NO_PROXY"
             raise Refused("a SOCKS proxy needs the Python package socksio", hint=hint)
@@ -200,14 +202,10 @@ def _host_bundle() -> str:
     for path in (os.environ.get("SSL_CERT_FILE"), *_SYSTEM_BUNDLES, ssl.get_default_verify_paths().cafile):
         if path and os.path.isfile(path):
             return path
-    import certifi
-
     return certifi.where()
 
 
 def _joined(bundles: Iterable[str], cleanup: ExitStack) -> str:
-    import tempfile
-
     joined = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="gpulayer-ca-"))) / "bundle.pem"
     joined.write_bytes(b"\n".join(Path(each).read_bytes() for each in bundles))
     return str(joined)

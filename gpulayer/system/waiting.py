@@ -10,6 +10,8 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
+lazy import queue
+lazy import threading
 
 from gpulayer.system.host import IS_WINDOWS
 
@@ -71,9 +73,6 @@ def items_of[T](source: Generator[T]) -> Generator[T]:
     if not IS_WINDOWS:
         yield from source
         return
-    import queue
-    import threading
-
     # An item in a list, an empty list at the end, or the error.
     results: queue.SimpleQueue[list[T] | Exception] = queue.SimpleQueue()
     may_continue = threading.Semaphore(0)

@@ -17,6 +17,9 @@ from ctypes import wintypes
 from functools import cache
 from typing import Any
 
+if sys.platform == "win32":
+    import msvcrt
+
 # The modes of SetConsoleMode, for input and for output.
 _PROCESSED_INPUT, _LINE_INPUT, _ECHO_INPUT, _VIRTUAL_TERMINAL_INPUT = 0x1, 0x2, 0x4, 0x200
 _PROCESSED_OUTPUT = 0x1
@@ -50,8 +53,6 @@ class _InputRecord(ctypes.Structure):
 def _call(function: str, fd: int, *arguments: Any) -> bool:
     """Call a function of kernel32 with the handle of a descriptor, and return whether it has succeeded."""
     if sys.platform == "win32":
-        import msvcrt
-
         return bool(getattr(ctypes.windll.kernel32, function)(wintypes.HANDLE(msvcrt.get_osfhandle(fd)), *arguments))
     return False
 

@@ -27,7 +27,7 @@ import structlog
 import trio
 
 from gpulayer.api.http.application import openapi_document
-from gpulayer.cli.commands.up import OBJECTS_PER_COLLECTION
+from gpulayer.node.startup import OBJECTS_PER_COLLECTION
 from gpulayer.wire.api.fields import BODY_BYTES_MAX
 from tests.api import lab as lab_module
 from tests.api.lab import Lab

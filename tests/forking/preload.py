@@ -6,7 +6,7 @@ import ssl
 from contextlib import suppress
 
 MODULES = (
-    "gpulayer.runtime.observe.lean_structlog",
+    "gpulayer.runtime.observe.without_rich",
     "gpulayer.node.startup",
     "gpulayer.gateway.worker",
     "gpulayer.client.internal",

@@ -2,8 +2,8 @@
 
 import logging
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
 
+import httpx
 import msgspec
 import trio
 from starlette.requests import Request
@@ -13,9 +13,6 @@ from gpulayer.api.http.ndjson import KEEPALIVE, KEEPALIVE_SECONDS, Item, Stream
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.responses.playground import ChatPart
 from gpulayer.wire.chat_events import empty_part, failed_part, part_of_line
-
-if TYPE_CHECKING:
-    import httpx
 
 LINE_BYTES_MAX = 2**20
 SEND_SECONDS_MAX = 10.0
@@ -53,8 +50,6 @@ async def relay(
 ) -> None:
     """Send the parts of the answer into a channel, and close it. A failure is the last part."""
     client = await trio.to_thread.run_sync(_new_client)  # importing httpx would stall the event loop
-    import httpx
-
     url = f"{gateway}/v1/chat/completions"
     content = msgspec.json.encode(completion)
     async with parts, client:
@@ -78,8 +73,6 @@ async def _send_answer(response: httpx.Response, answer: Answer, parts: trio.Mem
 
 
 def _new_client() -> httpx.AsyncClient:
-    import httpx
-
     logging.getLogger("httpx").setLevel(logging.WARNING)  # it would log every request
     return httpx.AsyncClient(
         headers={"Content-Type": "application/json", "Accept-Encoding": "identity"},

@@ -1,7 +1,8 @@
 """Relay the Prometheus metrics of a closed replica on this node, whose own port no scraper can reach."""
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
+import httpx
 import trio
 from msgspec import Meta, Struct
 from starlette.requests import Request
@@ -14,9 +15,6 @@ from gpulayer.model.errors import NotFound, Unreachable
 from gpulayer.model.jobs.replicas.replica import Endpoint
 from gpulayer.model.jobs.services.scraping import PATH_VARIABLE
 from gpulayer.wire.api.schema import doc
-
-if TYPE_CHECKING:
-    import httpx
 
 PATH = "/v1/replica-metrics"
 SECONDS_MAX = 8.0
@@ -42,8 +40,6 @@ async def replica_metrics(request: Request, query: _Query) -> Response:
 
 
 async def _fetch(url: str, name: str) -> bytes:
-    import httpx  # a daemon without closed replicas may never need it
-
     problem = f"did not send them within {SECONDS_MAX:g} s"
     # The URL is plain HTTP, and loading the CAs would block the event loop.
     client = httpx.AsyncClient(trust_env=False, verify=False, timeout=None, headers={"Accept-Encoding": "identity"})

@@ -13,10 +13,13 @@ import ssl
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote_plus, urlsplit
 
+import httpx
 import trio
+from joserfc import jwk, jws
+from joserfc.errors import JoseError
 
 from gpulayer import __version__
 from gpulayer.core.id_claims import Claims, invalid_token
@@ -24,9 +27,6 @@ from gpulayer.model.access.people import Provider, SignInSettings
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied, Unreachable
 from gpulayer.system.outbound import outbound
 from gpulayer.wire.api.fields import Json
-
-if TYPE_CHECKING:
-    import httpx
 
 # For all requests of one sign-in together.
 SECONDS_MAX = 10.0
@@ -98,8 +98,6 @@ class ProviderClient:
         self, what: str, url: str, headers: Mapping[str, str], form: Mapping[str, str] | None = None
     ) -> tuple[int, Json | None]:
         """Return the status, and the body if it is a JSON object."""
-        import httpx
-
         content = bytearray()
         try:
             # The endpoints may be on several hosts, of which only some are behind the proxy.
@@ -128,8 +126,6 @@ async def connect(issuer: str, ca_pem: str, env: Mapping[str, str]) -> AsyncIter
 
 
 def _new_client(url: str, ca_pem: str, env: Mapping[str, str]) -> httpx.AsyncClient:
-    import httpx
-
     logging.getLogger("httpx").setLevel(logging.WARNING)  # it would log every stranger's attempt
     headers = {"User-Agent": f"gpulayer/{__version__}", "Accept": "application/json", "Accept-Encoding": "identity"}
     try:
@@ -244,9 +240,6 @@ def _unusable(problem: str, hint: str) -> InvalidRequest:
 
 def verified_claims(id_token: str, keys: list[Json]) -> Claims:
     """Return a token's claims. Raises PermissionDenied unless one of `keys`, which are JWKs, has signed it."""
-    from joserfc import jwk, jws
-    from joserfc.errors import JoseError
-
     malformed = (JoseError, ValueError, TypeError, LookupError, AttributeError, RecursionError)
     registry = jws.JWSRegistry(algorithms=ALGORITHMS, strict_check_header=False)
     registry.max_header_length = 16 * 1024  # some providers put their certificate there

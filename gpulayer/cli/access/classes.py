@@ -1,7 +1,6 @@
 """Run an admin's command for several people. Every name is checked before the first change."""
 
 from collections.abc import Callable, Container, Sequence
-from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
 from gpulayer.cli.access.people_report import note_all
@@ -12,9 +11,7 @@ from gpulayer.files.people_list import SAME, Listed, is_class, nothing_changed, 
 from gpulayer.model.access.owners import USER_PATTERN
 from gpulayer.model.access.team_names import Members, is_team, notes_on_teams, people_meant_by, some
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.people import PeopleJson
+lazy from gpulayer.wire.api.responses.people import PeopleJson
 
 # So many of the longest names fit into the query.
 _NAMES_PER_REQUEST = 30

@@ -2,21 +2,19 @@
 
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from gpulayer.cli.render import Row, ago, note, print_line, print_table
 from gpulayer.model.units import counted, format_bytes
-
-if TYPE_CHECKING:
-    from gpulayer.model.access.people import Departure
-    from gpulayer.wire.api.responses.people import (
-        BelongingsJson,
-        ExtendedPersonJson,
-        LeftNotebookJson,
-        PeopleJson,
-        PersonStatusJson,
-        RemovedPersonJson,
-    )
+lazy from gpulayer.model.access.people import Departure
+lazy from gpulayer.wire.api.responses.people import (
+    BelongingsJson,
+    ExtendedPersonJson,
+    LeftNotebookJson,
+    PeopleJson,
+    PersonStatusJson,
+    RemovedPersonJson,
+)
 
 _NAMES_SHOWN_MAX = 8
 _HEADERS = ("NAME", "EMAIL", "ROLE", "STATE", "ENDS", "LAST ACTIVE", "JOBS", "KEYS", "KEYS LAPSE")

@@ -1,7 +1,6 @@
 """gpulayer cluster status and rotate-keys."""
 
 import time
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
@@ -9,10 +8,8 @@ from gpulayer.cli.options import Json
 from gpulayer.cli.render import Row, note, pairs, print_json, print_line, print_table, print_wrapped, utc
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.units import format_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.node_types import VersionGroup
-    from gpulayer.wire.api.responses.cluster import CaRotationJson, GossipKey, LogMemberState, LogState
+lazy from gpulayer.wire.api.node_types import VersionGroup
+lazy from gpulayer.wire.api.responses.cluster import CaRotationJson, GossipKey, LogMemberState, LogState
 
 # All but seven nodes have no log, so only a few are explained.
 _QUIET_SECONDS = 8.0

@@ -2,9 +2,12 @@
 
 from typing import Literal
 
+lazy from cyclopts.completion.detect import ShellDetectionError, detect_shell
+
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.render import note
 from gpulayer.model.errors import GpulayerError, InvalidRequest
+lazy from gpulayer.cli.app import make_app
 
 Shell = Literal["bash", "zsh", "fish"]
 
@@ -26,10 +29,6 @@ def completion(shell: Shell | None = None, /, *, install: bool = False) -> None:
     install
         Write the script where the shell finds it.
     """
-    from cyclopts.completion.detect import ShellDetectionError, detect_shell
-
-    from gpulayer.cli.app import make_app
-
     if shell is None:
         try:
             found = detect_shell()

@@ -11,7 +11,7 @@ command deletes snapshots itself (client/run/pruned_runs.py), and a `Removal` is
 import time
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 from cyclopts import Parameter
 
@@ -36,10 +36,11 @@ from gpulayer.model.jobs.names.name_patterns import is_pattern
 from gpulayer.model.jobs.run.code import changed_text
 from gpulayer.model.jobs.run.snapshot_paths import run_directory
 from gpulayer.model.units import counted, format_bytes, parse_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.job_actions import PrunedJobJson, RerunJobJson, StayingJobJson
-    from gpulayer.wire.api.responses.specification import Specification
+lazy from gpulayer.cli.jobs.follow import until_ended, until_ready
+lazy from gpulayer.cli.jobs.terminal_job import TerminalJob
+lazy from gpulayer.cli.run.follow import follow
+lazy from gpulayer.wire.api.responses.job_actions import PrunedJobJson, RerunJobJson, StayingJobJson
+lazy from gpulayer.wire.api.responses.specification import Specification
 
 STAYING_SHOWN_MAX = 10
 STOPPING_SECONDS_MAX = 60.0
@@ -135,8 +136,6 @@ def job_rerun(
         return 0
     again = Job(client, response["id"], response["name"])
     if run is not None:
-        from gpulayer.cli.run.follow import follow
-
         return follow(client, again, run, wait_seconds, tasks=response["tasks"])
     spec = again.spec()
     if spec.get("checkpoint") and not resume and not is_variant:
@@ -164,11 +163,7 @@ def _follow_submitted(
     client: Client, job: Job, spec: Specification, wait_seconds: float | None, *, tasks: int | None
 ) -> int:
     """Follow the new job as `submit` would have, and return the command's exit code."""
-    from gpulayer.cli.jobs.follow import until_ended, until_ready
-
     if spec.get("interactive"):
-        from gpulayer.cli.jobs.terminal_job import TerminalJob
-
         return TerminalJob(client, job, is_new=True).follow(wait_seconds)
     if spec["kind"] == "batch":
         return until_ended(job, wait_seconds, replicas=spec["replicas"], tasks=tasks)

@@ -6,6 +6,7 @@ from gpulayer.cli.jobs.terminal_job import TerminalJob
 from gpulayer.cli.options import JobOrReplica, job_and_replica
 from gpulayer.model.errors import Refused
 from gpulayer.system.host import IS_LINUX, needs_linux
+lazy from gpulayer.cli.run.follow import attach
 
 
 @Help(examples={"Return to a terminal.": "gpulayer job attach dev"})
@@ -25,8 +26,6 @@ def job_attach(job: JobOrReplica, /, *, connection: Connection = LOCAL) -> int:
             raise Refused(message, hint=f"follow it with gpulayer job logs -f {job}")
         if not IS_LINUX:
             raise needs_linux("attaching to a command from gpulayer run")
-        from gpulayer.cli.run.follow import attach
-
         return attach(client, found, origin["streams"])
     if not found.spec().get("interactive"):
         hint = f"use gpulayer job shell {job}, or follow its output with gpulayer job logs -f {job}"

@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from itertools import batched
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.access.classes import existing_owners
 from gpulayer.cli.commands.jobs import check_replica, replica_count
@@ -40,10 +39,9 @@ from gpulayer.model.errors import (
 from gpulayer.model.jobs.names.name_patterns import is_pattern
 from gpulayer.model.reasons.nodes import NODE_AWAY_REASONS
 from gpulayer.model.units import counted, format_duration, parse_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson, Named
-    from gpulayer.wire.api.responses.job_actions import CancelledJson
+lazy from gpulayer.cli.jobs.follow import left_running, until_ready
+lazy from gpulayer.wire.api.jobs import JobStatusJson, Named
+lazy from gpulayer.wire.api.responses.job_actions import CancelledJson
 
 _NUMBER = re.compile(r"[+-]?[0-9]{1,9}")
 # Above this many jobs, `job cancel --owner` reports progress and counts, instead of a line for each job.
@@ -228,15 +226,11 @@ def follow_change(
     try:
         note(summary)
         if not detach:
-            from gpulayer.cli.jobs.follow import until_ready
-
             until_ready(
                 job, wait_seconds, restarts_forever=False, json=json, before=before, revision=revision, more=more
             )
     except KeyboardInterrupt:
         # The change was accepted, but following it had not begun.
-        from gpulayer.cli.jobs.follow import left_running
-
         raise left_running(job, before, revision) from None
 
 

@@ -5,7 +5,6 @@ import re
 import shlex
 import sys
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
@@ -14,9 +13,8 @@ from gpulayer.cli.render import note, print_json
 from gpulayer.client.internal import transport_of
 from gpulayer.model.errors import InvalidRequest, Refused, escaped
 from gpulayer.model.jobs.run.code import changed_text
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.code_diff import CodeDiffJson
+lazy from gpulayer.client.run.code_diff import code_diff
+lazy from gpulayer.wire.api.responses.code_diff import CodeDiffJson
 
 
 @Help(
@@ -41,8 +39,6 @@ def job_diff(
         Compare with the code of this job instead. The patch then turns that code into the first job's. With `.`,
         compare with the project as it is now. A patch that would overwrite uncommitted work goes only to a terminal.
     """
-    from gpulayer.client.run.code_diff import code_diff
-
     other_name = other if other is None or other == "." else _with_dot(other, connection)
     diff = code_diff(transport_of(connection.client()), _with_dot(job, connection), other_name)
     if other == "." and not f"{os.getcwd()}/".startswith(f"{diff['project']}/"):

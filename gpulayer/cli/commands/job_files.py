@@ -1,7 +1,7 @@
 """gpulayer job files."""
 
 import os
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from cyclopts import Parameter
 
@@ -17,10 +17,8 @@ from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.reasons.queue import DEFERRED
 from gpulayer.model.units import counted, format_bytes
-
-if TYPE_CHECKING:
-    from gpulayer.model.jobs.replicas.session import LeftOut
-    from gpulayer.wire.api.directories import DirectoryJson
+lazy from gpulayer.model.jobs.replicas.session import LeftOut
+lazy from gpulayer.wire.api.directories import DirectoryJson
 
 
 @Help(

@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
@@ -14,9 +13,8 @@ from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Re
 from gpulayer.model.jobs.names.name_patterns import is_pattern
 from gpulayer.model.reasons.commands import HELD
 from gpulayer.model.units import format_duration, parse_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.job_actions import HeldJson
+lazy from gpulayer.client.run.release_as_submitted import release_as_submitted
+lazy from gpulayer.wire.api.responses.job_actions import HeldJson
 
 POLL_SECONDS = 0.1
 
@@ -129,8 +127,6 @@ def job_release(
             return {"id": handle.id, "name": handle.name, "replicas": [0], "whole_job": True}
         if not as_submitted:
             return _released(handle.release(index), json=json)
-        from gpulayer.client.run.release_as_submitted import release_as_submitted
-
         response = release_as_submitted(transport_of(connection.client()), handle.id, note)
         released.update(response.get("followers", ()))
         return _released(response, json=json)

@@ -1,7 +1,6 @@
 """gpulayer job keep, and the lines about a job's results."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
@@ -9,9 +8,7 @@ from gpulayer.cli.jobs.handles import job_handle
 from gpulayer.cli.options import JobOrReplica, Json, job_and_replica
 from gpulayer.cli.render import ago, note, print_json, utc
 from gpulayer.model.units import counted
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import ResultsJson
+lazy from gpulayer.wire.api.jobs import ResultsJson
 
 
 @Help(

@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Iterable
 from contextlib import closing
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 from cyclopts import Parameter
 from msgspec.structs import asdict, replace
@@ -19,9 +19,7 @@ from gpulayer.client.methods.logs import LogLine
 from gpulayer.client.methods.waits import ENDED_STATES
 from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import InvalidRequest, NotFound, Unreachable
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.jobs import JobStatusJson
 
 
 @Help(

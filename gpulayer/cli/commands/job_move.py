@@ -1,7 +1,6 @@
 """gpulayer job move."""
 
 import time
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.commands.job_control import follow_change
 from gpulayer.cli.connection import LOCAL, Connection
@@ -13,10 +12,8 @@ from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest, JobEnded, WaitTimeout
 from gpulayer.model.reasons.service_files import MOVE_FAILED
 from gpulayer.model.units import format_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
-    from gpulayer.wire.api.responses.job_actions import MovedJson
+lazy from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.responses.job_actions import MovedJson
 
 
 @Help(

@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from cyclopts import Parameter
 
@@ -30,9 +30,7 @@ from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import InvalidRequest, JobEnded, NotFound, WaitTimeout
 from gpulayer.model.jobs.names.name_patterns import is_pattern
 from gpulayer.model.units import parse_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobFields, JobStatusJson
+lazy from gpulayer.wire.api.jobs import JobFields, JobStatusJson
 
 # A failure from this long before the call is named, although the call does not wait for that job.
 _RECENT_SECONDS = 3600.0

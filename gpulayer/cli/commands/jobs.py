@@ -11,7 +11,8 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
+lazy import shutil
 
 from cyclopts import Parameter
 
@@ -43,15 +44,12 @@ from gpulayer.client.methods.waits import ENDED_STATES, is_paused
 from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused
 from gpulayer.model.units import format_duration, parse_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import (
-        JobStatusJson,
-        ReasonJson,
-        ResultsJson,
-    )
-    from gpulayer.wire.api.responses.endpoints import ReadyEndpoint
-    from gpulayer.wire.api.responses.explain import ExplainedReplica
+lazy from gpulayer.cli.commands.routes import print_routes
+lazy from gpulayer.cli.jobs.ranking import note_mixed_projects, print_csv, print_ranking, require_complete
+lazy from gpulayer.client.methods.ranking import ranked
+lazy from gpulayer.wire.api.jobs import JobStatusJson, ReasonJson, ResultsJson
+lazy from gpulayer.wire.api.responses.endpoints import ReadyEndpoint
+lazy from gpulayer.wire.api.responses.explain import ExplainedReplica
 
 # An endpoint that has disappeared again meanwhile would never be listed.
 GOSSIP_SECONDS_MAX = 3.0
@@ -166,9 +164,6 @@ def _is_kept(results: ResultsJson) -> bool:
 def _list_results(
     client: Client, which: dict[str, Any], key: str | None, *, descending: bool, kept: bool, csv: bool, json: bool
 ) -> None:
-    from gpulayer.cli.jobs.ranking import note_mixed_projects, print_csv, print_ranking, require_complete
-    from gpulayer.client.methods.ranking import ranked
-
     if which["state"] == "live":
         note("note: this has only the live jobs; --all adds those that have ended")
     rows = client.results(**which)
@@ -188,8 +183,6 @@ def _list_results(
 
 
 def _jobs_per_screen() -> int:
-    import shutil
-
     around = 4  # the command, the heading, the note and the next prompt
     return min(_SCREEN_JOBS_MAX, max(_SCREEN_JOBS_MIN, shutil.get_terminal_size().lines - around))
 
@@ -227,8 +220,6 @@ def job_status(job: JobOrReplica, /, *, json: Json = False, connection: Connecti
     if is_served and (gateway := found["gateway"]) and gateway["models"]:
         with suppress(GpulayerError):  # the status is worth showing without them
             if routes := connection.client().routes(found["id"]):
-                from gpulayer.cli.commands.routes import print_routes  # a slow import, and few jobs have routes
-
                 print_line()
                 print_routes(routes)
 

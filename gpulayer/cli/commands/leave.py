@@ -19,6 +19,8 @@ from gpulayer.client.sync import Client
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.locations import LEFT_NAME
 from gpulayer.model.units import counted
+lazy from gpulayer.runtime.storage.removal import make_removable
+lazy from gpulayer.shim import linux
 
 # The daemon has responded by then, and only has to close its files and release the directories of its weights.
 GONE_SECONDS_MAX = 60.0
@@ -89,8 +91,6 @@ def _check_nothing_is_kept(address: Address) -> None:
 def _make_data_removable(address: Address) -> None:
     """Let `rm -rf` remove the data directory. Jobs leave read-only directories there, such as Go's cache."""
     if sys.platform == "linux" and isinstance(address, UnixSocket):
-        from gpulayer.runtime.storage.removal import make_removable
-
         directory = Path(address.path).parent.resolve()
         if os.path.isfile(directory / "node.json"):  # a forwarded socket can be anywhere
             make_removable(directory)
@@ -155,8 +155,6 @@ def _daemon_process(pid: int | None) -> int | None:
     """Return a pidfd for the daemon, or None if it is remote."""
     if pid is None:
         return None
-    from gpulayer.shim import linux
-
     try:
         return linux.pidfd_open(pid)
     except OSError:

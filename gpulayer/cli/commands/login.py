@@ -5,6 +5,7 @@ import re
 import ssl
 import sys
 from contextlib import suppress
+lazy from getpass import getpass
 
 from msgspec.structs import replace
 
@@ -235,8 +236,6 @@ def _token(path: str | None, known: Login | None, trust: Trust, address: Secure)
             return saved
         return sign_in(anonymous, https_url(*address.endpoints[0]), saved)
     if sys.stdin.isatty():
-        from getpass import getpass
-
         return (
             getpass("Token (not shown; empty keeps the saved one): " if saved else "Token (not shown): ").strip()
             or saved

@@ -3,7 +3,6 @@
 import os
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.errors import Interrupted
@@ -18,9 +17,7 @@ from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.trees.weights import parse_reference
 from gpulayer.model.units import counted, format_bytes, format_duration
 from gpulayer.system.files import is_rooted
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.models import WeightsJson, WeightTransfer
+lazy from gpulayer.wire.api.responses.models import WeightsJson, WeightTransfer
 
 _POLL_SECONDS = 0.25
 _LINE_SECONDS = 10.0

@@ -9,7 +9,7 @@ replicas that remain on the node, each with what it `waits_for`.
 """
 
 import time
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from cyclopts import Parameter
 
@@ -28,10 +28,8 @@ from gpulayer.model.reasons.checkpoints import CHECKPOINT_UNAVAILABLE, SAVING
 from gpulayer.model.reasons.queue import QUEUED
 from gpulayer.model.reasons.services import DRAINING
 from gpulayer.model.units import counted, format_duration, format_time, parse_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.node_types import Block
-    from gpulayer.wire.api.responses.cluster import NodeCareJson, RemainingReplica
+lazy from gpulayer.wire.api.node_types import Block
+lazy from gpulayer.wire.api.responses.cluster import NodeCareJson, RemainingReplica
 
 POLL_SECONDS = 0.5
 

@@ -11,7 +11,7 @@ outside gpulayer uses it, and has a `parent` if it is a MIG partition.
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, TypedDict
+from typing import TypedDict
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
@@ -28,17 +28,16 @@ from gpulayer.cli.render import (
 )
 from gpulayer.cli.transfers.disk_use import disk_summary
 from gpulayer.model.units import counted, format_duration, format_size
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.node_types import (
-        AwayNodeJson,
-        NodeDevice,
-        NodeFacts,
-        NodeFields,
-        NodeLiveness,
-        NodeReplica,
-        NodeStatusJson,
-    )
+lazy from gpulayer.cli.known_nodes import refresh
+lazy from gpulayer.wire.api.node_types import (
+    AwayNodeJson,
+    NodeDevice,
+    NodeFacts,
+    NodeFields,
+    NodeLiveness,
+    NodeReplica,
+    NodeStatusJson,
+)
 
 NODE_HEADERS = ("NODE", "STATE", "ADDRESS", "CPUS FREE", "MEMORY FREE", "GPUS FREE")
 
@@ -59,8 +58,6 @@ def node_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
     Any node responds from its own view, even without a leader. A node that accepts no new replicas shows - as its free
     capacity. VERSION is the gpulayer version and, after the slash, the feature level that it supports.
     """
-    from gpulayer.cli.known_nodes import refresh
-
     found = connection.client().nodes()
     refresh(connection, found)
     if json:

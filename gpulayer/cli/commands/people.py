@@ -9,7 +9,7 @@ A *class* is several names in one argument, as in alice,bob or @FILE. `_change` 
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Annotated, TypeAlias
+from typing import Annotated, TypeAlias
 
 from cyclopts import Parameter
 
@@ -34,9 +34,7 @@ from gpulayer.client.sync import Client
 from gpulayer.files.people_list import is_class
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound
 from gpulayer.model.units import parse_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.people import PersonStatusJson, RemovedPersonJson
+lazy from gpulayer.wire.api.responses.people import PersonStatusJson, RemovedPersonJson
 
 _Name: TypeAlias = Annotated[str, Parameter(help="The person's name, as gpulayer cluster people shows it.")]
 _Names: TypeAlias = Annotated[

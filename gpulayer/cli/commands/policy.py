@@ -8,7 +8,7 @@ alice,bob or @FILE.
 
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from cyclopts import Parameter
 
@@ -24,9 +24,7 @@ from gpulayer.model.access.people import NAME_SUFFIX
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.scheduling.owner_limits import LIMITS
 from gpulayer.model.units import format_duration, parse_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.access import PolicyJson
+lazy from gpulayer.wire.api.responses.access import PolicyJson
 
 
 @Help(examples={"Show the policy.": "gpulayer policy show"})

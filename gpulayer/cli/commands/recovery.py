@@ -8,7 +8,7 @@ import sys
 from base64 import b64decode
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, BinaryIO
+from typing import Annotated, BinaryIO
 
 from cyclopts import Parameter
 
@@ -20,10 +20,16 @@ from gpulayer.model import history
 from gpulayer.model.errors import InvalidRequest, StorageFailed, Unreachable
 from gpulayer.model.units import counted, format_exact_duration
 from gpulayer.system.host import needs_linux
-
-if TYPE_CHECKING:
-    from gpulayer.client.sync import Client
-    from gpulayer.wire.api.responses.cluster import RecoveredJson
+lazy from gpulayer.client.connecting.address import UnixSocket
+lazy from gpulayer.client.connecting.discovery import find_address
+lazy from gpulayer.client.sync import Client
+lazy from gpulayer.files.atomic import NewFile
+lazy from gpulayer.node.config import UpOptions
+lazy from gpulayer.node.config_loader import load_config
+lazy from gpulayer.node.raft.offline_recovery import inspect_stopped, recover_stopped, restore
+lazy from gpulayer.runtime.observe.logging_setup import configure_logs
+lazy from gpulayer.runtime.storage.backup_file import read_file
+lazy from gpulayer.wire.api.responses.cluster import RecoveredJson
 
 
 @Help(examples={"Continue from this node, after a confirmation.": "gpulayer cluster recover"})
@@ -77,9 +83,6 @@ def confirm(what: str) -> None:
 
 def _stopped(connection: Connection, error: Unreachable) -> Path:
     """Return the data directory of the local daemon if it is stopped. Otherwise raise `error`."""
-    from gpulayer.client.connecting.address import UnixSocket
-    from gpulayer.client.connecting.discovery import find_address
-
     address = find_address(connection.url, connection.data_dir, os.environ)
     if error.code not in ("unreachable", "no_daemon") or not isinstance(address, UnixSocket) or connection.url:
         raise error
@@ -90,9 +93,6 @@ def _stopped(connection: Connection, error: Unreachable) -> Path:
 
 
 def _recover_stopped(path: Path, *, is_confirmed: bool, as_json: bool) -> None:
-    from gpulayer.node.raft.offline_recovery import inspect_stopped, recover_stopped
-    from gpulayer.runtime.observe.logging_setup import configure_logs
-
     configure_logs("auto", least=logging.ERROR)  # this command reports the progress itself
     if not is_confirmed:
         found = inspect_stopped(path)
@@ -144,8 +144,6 @@ def cluster_backup(
         write(sys.stdout.buffer)
         sys.stdout.buffer.flush()
         return
-    from gpulayer.files.atomic import NewFile
-
     file = os.path.expanduser(file)
     if os.path.lexists(file):
         raise InvalidRequest(f"{file} already exists", hint="choose another name; backups are never overwritten")
@@ -204,11 +202,6 @@ def cluster_restore(
     """
     if sys.platform != "linux":
         raise needs_linux("gpulayer cluster restore")
-    from gpulayer.node.config import UpOptions
-    from gpulayer.node.config_loader import load_config
-    from gpulayer.node.raft.offline_recovery import restore
-    from gpulayer.runtime.storage.backup_file import read_file
-
     given = load_config(UpOptions(config=config, data_dir=data_dir, name=name), os.environ, uid=os.getuid())
     found, is_whole = read_file(file)
     os.umask(0o077)

@@ -5,7 +5,7 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from gpulayer.cli.commands.nodes import accepts_replicas, away_sentences, free_of, short_names
 from gpulayer.cli.connection import LOCAL, Connection
@@ -15,16 +15,18 @@ from gpulayer.cli.options import Json
 from gpulayer.cli.render import Row, note, print_json, print_line, print_table, print_wrapped, refusal_lines
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.limits import REPLICAS_MAX
-from gpulayer.model.units import MILLI, counted, format_size
+from gpulayer.model.units import MILLI, counted, format_size, share
 from gpulayer.system.host import needs_linux
-
-if TYPE_CHECKING:
-    from gpulayer.client.sync import Client
-    from gpulayer.node.config import Config
-    from gpulayer.runtime.accelerators.survey import Survey, SurveyedDevice, User
-    from gpulayer.runtime.host.detect import Host
-    from gpulayer.wire.api.node_types import ModelCapacity, NodeCapacity
-    from gpulayer.wire.api.responses.explain import NodeRoom
+lazy from gpulayer.cli.jobs.job_file import with_file
+lazy from gpulayer.client.sync import Client
+lazy from gpulayer.node.config import Config, UpOptions
+lazy from gpulayer.node.config_loader import load_config
+lazy from gpulayer.runtime.accelerators.declared import declared_drivers
+lazy from gpulayer.runtime.accelerators.survey import DriverQuery, Survey, SurveyedDevice, User, survey
+lazy from gpulayer.runtime.host.detect import Host, detect_host
+lazy from gpulayer.wire.api.node_types import ModelCapacity, NodeCapacity
+lazy from gpulayer.wire.api.nodes import accelerator_to_json
+lazy from gpulayer.wire.api.responses.explain import NodeRoom
 
 USERS_SHOWN_MAX = 8
 _LABEL_WIDTH = 9
@@ -58,13 +60,7 @@ def resources_detect(*, json: Json = False, config: str | None = None, data_dir:
     if sys.platform != "linux":
         raise needs_linux("gpulayer resources detect")
     gc.enable()
-    from gpulayer.runtime.accelerators.survey import DriverQuery, survey
-
     query = DriverQuery()  # start early, because it takes as long as everything below
-    from gpulayer.node.config import UpOptions
-    from gpulayer.node.config_loader import load_config
-    from gpulayer.runtime.host.detect import detect_host
-
     given = load_config(UpOptions(config=config, data_dir=data_dir), os.environ, uid=os.getuid())
     host = detect_host(given.data_dir)
     found = survey(
@@ -88,15 +84,11 @@ def resources_detect(*, json: Json = False, config: str | None = None, data_dir:
 
 
 def _drivers(host: Host, found: Survey, given: Config) -> dict[str, str]:
-    from gpulayer.runtime.accelerators.declared import declared_drivers
-
     # The driver's own report overrides the kernel module's, which exists even when the driver fails.
     return dict(sorted({**declared_drivers(given.accelerators), **dict(host.drivers), **dict(found.drivers)}.items()))
 
 
 def _document(host: Host, found: Survey, given: Config) -> dict[str, object]:
-    from gpulayer.model.units import share
-
     return {
         "hostname": host.hostname,
         "kernel": host.kernel,
@@ -120,9 +112,6 @@ def _document(host: Host, found: Survey, given: Config) -> dict[str, object]:
 
 
 def _device_document(found: SurveyedDevice) -> dict[str, object]:
-    from gpulayer.model.units import share
-    from gpulayer.wire.api.nodes import accelerator_to_json
-
     return {
         **accelerator_to_json(found.device),
         "state": found.state,
@@ -377,8 +366,6 @@ add_job_options(resources_list, only=_FIT_KEYS)
 
 def _print_fits(keys: Mapping[str, Any], file: str | None, connection: Connection, *, json: bool) -> None:
     if file is not None:
-        from gpulayer.cli.jobs.job_file import with_file
-
         keys = {key: value for key, value in with_file(file, keys, takes_times=True).items() if key in _FIT_KEYS}
     request = request_from_keys({**keys, "command": ["true"]})
     client = connection.client()

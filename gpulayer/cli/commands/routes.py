@@ -8,7 +8,7 @@ has a `share` of 0, and is tried only if the targets fail. A target that no long
 import re
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 from cyclopts import Parameter
 
@@ -20,9 +20,7 @@ from gpulayer.cli.render import Row, note, print_json, print_table
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.serving.url_target import is_url, parsed_url
 from gpulayer.model.units import format_latency, parse_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.inference import RecentTraffic, RouteJson
+lazy from gpulayer.wire.api.responses.inference import RecentTraffic, RouteJson
 
 # The default of a flag for which --FLAG=false differs from no flag.
 _OMITTED: Any = None

@@ -16,6 +16,7 @@ from gpulayer.client.run.origin import Run
 from gpulayer.client.run.programs import NOT_EXECUTABLE, NOT_FOUND
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.jobs.options import GROUP_TITLES
+lazy from gpulayer.cli.jobs.job_file import with_file
 
 # As in a shell.
 _EXIT_CODES = {NOT_EXECUTABLE: 126, NOT_FOUND: 127}
@@ -104,8 +105,6 @@ def run(
     typed = given_keys({**options, "command": command, "begin": begin, "timezone": timezone})
     keys = typed
     if file is not None:
-        from gpulayer.cli.jobs.job_file import with_file
-
         keys = with_file(file, typed, takes_times=True)
     _check(keys)
     if "begin" in keys and wait is not None:

@@ -1,6 +1,6 @@
 """gpulayer schedule list, pause, resume, run and remove. `submit --cron` creates a schedule."""
 
-from typing import TYPE_CHECKING, Annotated, TypeAlias
+from typing import Annotated, TypeAlias
 
 from cyclopts import Parameter
 
@@ -9,9 +9,7 @@ from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.jobs.later import shown_time
 from gpulayer.cli.options import Json
 from gpulayer.cli.render import Row, note, print_json, print_line, print_table
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.administration import ScheduleJson
+lazy from gpulayer.wire.api.responses.administration import ScheduleJson
 
 _Name: TypeAlias = Annotated[str, Parameter(help="A name from `gpulayer schedule list`.")]
 _Owner: TypeAlias = Annotated[str | None, Parameter(help="Needed if several other owners use that name.")]

@@ -4,7 +4,6 @@ import getpass
 import os
 import re
 import sys
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.errors import value_as_argument
@@ -14,9 +13,7 @@ from gpulayer.cli.render import Row, ago, note, print_json, print_table
 from gpulayer.files.text import TEXT_BYTES_MAX, decode_text, read_bytes
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.secret import checked_secret_name, checked_value
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.access import SecretJson
+lazy from gpulayer.wire.api.responses.access import SecretJson
 
 _JOBS_SHOWN_MAX = 5
 

@@ -1,10 +1,11 @@
 """gpulayer serve: plan the job for a model, submit it, and show how to call it."""
 
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 from cyclopts import Parameter
 from msgspec.structs import replace
+lazy import tomlkit
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
@@ -20,9 +21,9 @@ from gpulayer.client.methods.model_calls import ModelRequest, model_request
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.jobs.options import GROUP_TITLES
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.models import ModelPlanJson
+lazy from gpulayer.cli.jobs.job_file import job_file_of, with_file
+lazy from gpulayer.cli.optional_calls import local_client
+lazy from gpulayer.wire.api.responses.models import ModelPlanJson
 
 _FILE = Parameter(metavar="FILE")
 # The parser accepts these options, but the help omits them. Those of batches are refused with the reason. A model
@@ -137,8 +138,6 @@ def serve(
     keys = given_keys(options) | flags_turned_off(options)
     wait_seconds = wait_seconds_of(wait, detach=detach)
     if file is not None:
-        from gpulayer.cli.jobs.job_file import with_file
-
         keys = with_file(file, keys)
     given = python_arguments(keys) | ({"check": check} if (check := check_keys(keys)) else {})
     adapters = [(name or None, adapter) for name, _, adapter in (each.rpartition("=") for each in lora)]
@@ -182,8 +181,6 @@ add_job_options(serve, unlisted=UNLISTED, default_texts=DEFAULTS)
 def _serve_locally(
     request: ModelRequest, connection: Connection, wait_seconds: float | None, *, dry_run: bool, json: bool
 ) -> int:
-    from gpulayer.cli.optional_calls import local_client
-
     if (nodes := request.body["options"].get("nodes") or 1) > 1:
         hint = "start a daemon with `gpulayer up`, or remove the option"
         raise InvalidRequest(f"--nodes {nodes} needs a cluster, but this model would run locally", hint=hint)
@@ -245,10 +242,6 @@ def _print_plan(plan: ModelPlanJson, *, json: bool) -> int:
     if json:
         print_json({**plan, **lacks_json(plan)})
         return 0
-    import tomlkit
-
-    from gpulayer.cli.jobs.job_file import job_file_of
-
     for line in (
         *(f"# {each}" for each in plan["explanation"]),
         *tomlkit.dumps({"service": True} | job_file_of(plan["spec"], bundle=".")).splitlines(),

@@ -2,7 +2,8 @@
 
 import os
 import sys
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
+lazy from getpass import getpass
 
 from cyclopts import Parameter
 
@@ -13,9 +14,7 @@ from gpulayer.cli.render import note, print_json, print_line
 from gpulayer.files.text import TEXT_BYTES_MAX, decode_text, read_text
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.units import format_duration, parse_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.people import SignInSettingsJson
+lazy from gpulayer.wire.api.responses.people import SignInSettingsJson
 
 
 @Help(
@@ -155,8 +154,6 @@ def _secret(path: str) -> str:
         except InvalidRequest:  # its message has the path, which may be the secret itself
             raise InvalidRequest("client-secret-file: cannot read it as text", hint="check the path") from None
     elif os.isatty(0):
-        from getpass import getpass
-
         text = getpass("Client secret (not shown): ")
     else:
         text = decode_text(sys.stdin.buffer.read(TEXT_BYTES_MAX), "client-secret-file: standard input")

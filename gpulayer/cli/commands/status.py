@@ -4,7 +4,7 @@ An upgrade needs `status` to work with every older daemon. So its keys are read 
 """
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from gpulayer.cli.commands.nodes import NODE_HEADERS, is_troubled, node_cells, print_devices, troubles
 from gpulayer.cli.connection import LOCAL, Connection
@@ -25,10 +25,8 @@ from gpulayer.cli.render import (
 )
 from gpulayer.cli.scheduling.outlook import start_by_text
 from gpulayer.model.units import format_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.node_types import GpuCount
-    from gpulayer.wire.api.responses.cluster import EventJson, StatusJson
+lazy from gpulayer.wire.api.node_types import GpuCount
+lazy from gpulayer.wire.api.responses.cluster import EventJson, StatusJson
 
 # Larger clusters list only the nodes that have a problem.
 NODES_EACH_MAX = 12

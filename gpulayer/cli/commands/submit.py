@@ -17,6 +17,8 @@ from gpulayer.client.requests import JobRequest
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.jobs.options import GROUP_TITLES
 from gpulayer.system import console
+lazy from gpulayer.cli.jobs.job_file import with_file
+lazy from gpulayer.cli.jobs.later import submit_later
 
 
 @Help(
@@ -89,12 +91,8 @@ def submit(
     keys = given_keys({**options, "command": command, "service": service})
     keys |= given_keys({"begin": begin, "cron": cron, "timezone": timezone})
     if file is not None:
-        from gpulayer.cli.jobs.job_file import with_file
-
         keys = with_file(file, keys, takes_times=True)
     if keys.keys() & {"begin", "cron", "timezone"}:
-        from gpulayer.cli.jobs.later import submit_later
-
         if target == "local" or wait is not None:
             hint = "remove it; gpulayer job wait waits for a job"
             raise InvalidRequest(f"--{'wait' if wait else 'target local'} cannot be used with a later start", hint=hint)

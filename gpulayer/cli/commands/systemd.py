@@ -7,9 +7,12 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypeAlias
+from typing import Annotated, Any, NamedTuple, TypeAlias
+lazy import grp
+lazy import pwd
 
 from cyclopts import Parameter
+lazy import tomlkit
 
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.render import note, print_line
@@ -19,9 +22,13 @@ from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenie
 from gpulayer.model.locations import CONFIG_PATH, UNIT_PATH, config_home, default_data_dir, user_config_path
 from gpulayer.model.units import format_duration, parse_duration
 from gpulayer.system.host import needs_linux
-
-if TYPE_CHECKING:
-    from gpulayer.node.config import Config
+lazy from gpulayer.cli.run.own_daemon import stop_own_daemon
+lazy from gpulayer.node.config import Config, UpOptions
+lazy from gpulayer.node.config_loader import load_config
+lazy from gpulayer.node.config_sources import read_sources
+lazy from gpulayer.node.startup import set_state_aside
+lazy from gpulayer.runtime.host.environments import check_selinux, is_wsl
+lazy from gpulayer.runtime.process.account_lookup import AccountSettings, NoAccount, account_of
 
 # Longer than the unit's TimeoutStopSec and TimeoutStartSec together.
 SYSTEMCTL_SECONDS_MAX = 180
@@ -180,9 +187,6 @@ class _Setup(NamedTuple):
 
 def _validate(setup: _Setup, *, config_file: str, token_file: str | None) -> Config:
     """Load the configuration as the daemon will, because systemd would restart a misconfigured daemon forever."""
-    from gpulayer.node.config import UpOptions
-    from gpulayer.node.config_loader import load_config
-
     options = UpOptions(
         config=config_file,
         bind=setup.bind,
@@ -253,9 +257,6 @@ def _install(setup: _Setup, *, starts_now: bool, abandons_state: bool) -> None:
 
 def _directory_to_abandon(setup: _Setup, config_file: str) -> Path:
     """Return the unit's data directory, unless the user may have another one in mind."""
-    from gpulayer.node.config import UpOptions
-    from gpulayer.node.config_sources import read_sources
-
     # The unit's daemon has none of this shell's other variables.
     environ = {"HOME": os.path.expanduser("~")}
     settings = read_sources(UpOptions(config=config_file, data_dir=setup.data_dir), environ, uid=os.geteuid()).merged
@@ -286,8 +287,6 @@ def _write_files(setup: _Setup, checked: Config, unit: str) -> dict[Path, _Saved
 
 def _switch_to_unit(setup: _Setup, previous: Mapping[Path, _Saved | None], abandoned: Path | None) -> None:
     """Start the unit's daemon, in place of one that `gpulayer run` has started."""
-    from gpulayer.cli.run.own_daemon import stop_own_daemon
-
     stop_own_daemon(str(_absolute(setup.data_dir or default_data_dir(os.environ, os.geteuid()))))
     if abandoned:
         _set_state_aside(abandoned, setup.scope)
@@ -305,8 +304,6 @@ def _switch_to_unit(setup: _Setup, previous: Mapping[Path, _Saved | None], aband
 
 def _set_state_aside(data_dir: Path, scope: list[str]) -> None:
     """Abandon the state once. In the unit, the option would act again at every boot."""
-    from gpulayer.node.startup import set_state_aside
-
     _run("systemctl", *scope, "stop", "gpulayer")
     for text in set_state_aside(data_dir):
         note(text)
@@ -314,8 +311,6 @@ def _set_state_aside(data_dir: Path, scope: list[str]) -> None:
 
 def _warn_about_the_program(*, is_user: bool) -> None:
     assert sys.platform == "linux"
-    from gpulayer.runtime.host.environments import check_selinux
-
     program = own_command()[0]
     if program.startswith(("/tmp/", "/var/tmp/", "/dev/shm/")):
         # mv would keep the SELinux label of a temporary file, which systemd may not execute.
@@ -327,8 +322,6 @@ def _warn_about_the_program(*, is_user: bool) -> None:
 
 def _warn_about_wsl() -> None:
     assert sys.platform == "linux"
-    from gpulayer.runtime.host.environments import is_wsl
-
     if is_wsl():
         note("warning: WSL stops this unit and its jobs soon after its last terminal has closed; keep one open")
 
@@ -378,11 +371,6 @@ def _with_installed_paths(setup: _Setup) -> _Setup:
 
 def _provide_account(name: str) -> None:
     """Create the account for run_as unless it exists, and check that the daemon will accept it."""
-    import grp
-    import pwd
-
-    from gpulayer.runtime.process.account_lookup import AccountSettings, NoAccount, account_of
-
     if name not in _known(pwd.getpwnam, name):
         groups = ",".join(_known(grp.getgrnam, "video", "render"))
         options = [
@@ -414,8 +402,6 @@ def _known(find: Callable[[str], object], *names: str) -> list[str]:
 
 def _save_settings(path: Path, settings: Mapping[str, Any]) -> None:
     """Set keys of the configuration file, and keep its comments and the other keys of each table."""
-    import tomlkit
-
     text, mode = _read(path) or ("", 0o644)
     document = tomlkit.parse(text)
     for key, value in settings.items():

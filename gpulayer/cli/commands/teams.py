@@ -1,6 +1,6 @@
 """gpulayer team list, set and remove."""
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from cyclopts import Parameter
 
@@ -12,9 +12,7 @@ from gpulayer.cli.render import Row, note, print_json, print_line, print_table
 from gpulayer.files.people_list import people_in
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import counted
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.teams import TeamChangeJson, TeamJson
+lazy from gpulayer.wire.api.responses.teams import TeamChangeJson, TeamJson
 
 # An empty file or an unset variable must not empty a list, so that takes a word.
 _NONE = "none"

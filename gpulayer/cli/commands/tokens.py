@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Literal, TypeAlias
+from typing import Annotated, Literal, TypeAlias
 
 from cyclopts import Parameter
 
@@ -36,9 +36,10 @@ from gpulayer.model.access.owners import USER_PATTERN
 from gpulayer.model.access.token_cache import APPROVED_SECONDS, APPROVED_SECONDS_ALONE
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, PermissionDenied, Unreachable
 from gpulayer.model.units import counted, format_duration, parse_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.access import ListedToken, NewJoinTokenJson, NewTokenJson
+lazy from gpulayer.cli.run.own_daemon import start_own_daemon
+lazy from gpulayer.cli.serving.model_access import ModelAccess
+lazy from gpulayer.files.jobs.project import project_of, settings_of
+lazy from gpulayer.wire.api.responses.access import ListedToken, NewJoinTokenJson, NewTokenJson
 
 _NAMES_SHOWN_MAX = 8
 _PRIVATE_PROJECT_EXAMPLE = (
@@ -236,8 +237,6 @@ def _start_daemon_if_needed(client: Client, connection: Connection) -> None:
     except Unreachable as error:
         if sys.platform != "linux":
             raise
-        from gpulayer.cli.run.own_daemon import start_own_daemon
-
         start_own_daemon(client, connection, error)
 
 
@@ -257,8 +256,6 @@ def _print_agent_token(made: NewTokenJson, gpu_hours: float | None) -> None:
 
 
 def _is_in_private_project() -> bool:
-    from gpulayer.files.jobs.project import project_of, settings_of
-
     with suppress(GpulayerError, OSError):  # the token exists, so the command has succeeded
         directory = os.getcwd()
         return settings_of(project_of(directory), directory).snapshot
@@ -508,8 +505,6 @@ def whoami(*, json: Json = False, connection: Connection = LOCAL) -> None:
 
 
 def _saved_authority(client: Client) -> str:
-    from gpulayer.cli.serving.model_access import ModelAccess  # it loads ssl, which most commands do not need
-
     return ModelAccess("", authority=client.ca_pem()).save_authority()
 
 

@@ -1,6 +1,5 @@
 """gpulayer up. node/config_loader.py validates the options, and node/startup.py runs the daemon."""
 
-import gc
 import sys
 from typing import Annotated, Literal
 
@@ -10,12 +9,9 @@ from gpulayer.cli.help.declaration import Help
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.system.host import needs_linux
 from gpulayer.wire.options.arguments import key_value
-
-# The GIL switch interval. The event loop competes with log reader threads several times per request: with 100 readers,
-# a status takes 60 ms at Python's default of 5 ms, and 9 ms at this value.
-SWITCH_SECONDS = 0.0005
-# New objects per garbage collection. At Python's default of 700, loading a large state walks it many times over.
-OBJECTS_PER_COLLECTION = 20_000
+lazy from gpulayer.cli.run.own_daemon import restart_own_daemon
+lazy from gpulayer.node.config import UpOptions
+lazy from gpulayer.node.startup import run
 
 
 @Help(
@@ -111,11 +107,6 @@ def up(
     """
     if sys.platform != "linux":
         raise needs_linux("gpulayer up")
-    import gpulayer.runtime.observe.lean_structlog  # noqa: F401  (must be imported first)
-    from gpulayer.node.config import UpOptions
-    from gpulayer.node.startup import run
-    from gpulayer.runtime.host.allocator import return_large_blocks
-
     options = UpOptions(
         data_dir=data_dir,
         bind=bind,
@@ -139,16 +130,9 @@ def up(
         stop_replicas=stop_replicas,
     )
     if restart:
-        from gpulayer.cli.run.own_daemon import restart_own_daemon
-
         if options != UpOptions(data_dir=data_dir):
             hint = "put the settings in the configuration file"
             raise InvalidRequest("--restart takes no option but --data-dir", hint=hint, field="restart")
         restart_own_daemon(data_dir)
         return 0
-    return_large_blocks()
-    gc.freeze()  # the modules
-    gc.set_threshold(OBJECTS_PER_COLLECTION)
-    gc.enable()
-    sys.setswitchinterval(SWITCH_SECONDS)
     return run(options)

@@ -12,7 +12,7 @@ import os
 import shlex
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext, redirect_stdout, suppress
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 from cyclopts import Parameter
 
@@ -46,11 +46,12 @@ from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.options import InvalidOption
 from gpulayer.model.jobs.secret import merged_references
 from gpulayer.model.units import parse_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
-    from gpulayer.wire.api.responses.job_actions import GivenFilesJson, ListedRevision, UpdatedJson
-    from gpulayer.wire.api.responses.specification import Specification
+lazy from gpulayer.model.serving.notebooks import copy_command
+lazy from gpulayer.wire.api.fields import merged, nearest
+lazy from gpulayer.wire.api.job_spec import SPEC_KEYS, read_submit
+lazy from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.responses.job_actions import GivenFilesJson, ListedRevision, UpdatedJson
+lazy from gpulayer.wire.api.responses.specification import Specification
 
 _OPTIONS = tuple(key for key, flag in FLAGS.items() if flag.option.updatable and key != "env_file")
 _ONE_SECRET = "secret."
@@ -277,9 +278,6 @@ def _secrets_after(spec: Specification, dropped: list[str], added: list[str] | N
 
 def _error_with_flag_names(job: Job, changes: dict[str, Any]) -> InvalidOption | None:
     """Repeat the daemon's validation of the combined options, so that the error names flags instead of JSON keys."""
-    from gpulayer.wire.api.fields import merged
-    from gpulayer.wire.api.job_spec import SPEC_KEYS, read_submit
-
     try:
         read_submit(merged({key: value for key, value in job.spec().items() if key in SPEC_KEYS}, changes_of(changes)))
     except InvalidRequest as error:
@@ -306,8 +304,6 @@ def _changes(given: dict[str, Any], unset: tuple[str, ...]) -> dict[str, Any]:
         if key == "check_path":
             raise InvalidRequest(f"unset: {item!r} is not a service option", hint="--unset check removes the check")
         if key not in _OPTIONS and not (name and key in ("env", "label")):
-            from gpulayer.wire.api.fields import nearest
-
             known = [each.replace("_", "-") for each in _OPTIONS]
             raise InvalidRequest(f"unset: {item!r} is not a service option", hint=nearest(kind, known))
         python = FLAGS[key].option.python
@@ -542,8 +538,6 @@ def _note_given_results(before: JobStatusJson, after: JobStatusJson, given: Upda
     if warning := given["warning"]:
         raise Refused(warning["text"], hint=warning["hint"])
     if after["kind"] == "service" and name.startswith("notebook-"):
-        from gpulayer.model.serving.notebooks import copy_command
-
         note(f"{owner} can copy the files into a folder of their own notebook, on the job's page or with:")
         note(f"  {copy_command(id, name, str(owner))}")
         return

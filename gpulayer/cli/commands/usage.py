@@ -3,7 +3,7 @@
 import sys
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated, cast
+from typing import Annotated, cast
 
 from cyclopts import Parameter
 
@@ -16,9 +16,7 @@ from gpulayer.cli.render import Row, note, print_json, print_line, print_table, 
 from gpulayer.cli.spreadsheet import csv_line
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import counted, format_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.usage import UsageJson, UsageRow
+lazy from gpulayer.wire.api.responses.usage import UsageJson, UsageRow
 
 _EMPTY_CELLS = {"job": "(merged jobs)", "team": "(no team)"}
 _HEADERS = {"gpu_hours": "GPU-HOURS", "lent_gpu_hours": "LENT", "borrowed_gpu_hours": "BORROWED"}

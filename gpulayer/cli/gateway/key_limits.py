@@ -2,18 +2,16 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Literal, TypedDict
+from typing import Annotated, Literal, TypedDict
 
 from cyclopts import Parameter
 
 from gpulayer.cli.render import utc
 from gpulayer.cli.scheduling.limit_options import parse_amount
 from gpulayer.model.errors import InvalidRequest
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.limits import LimitsJson
-    from gpulayer.wire.api.responses.access import AgentJson, ListedToken
-    from gpulayer.wire.api.responses.allowance import AllowanceJson
+lazy from gpulayer.wire.api.limits import LimitsJson
+lazy from gpulayer.wire.api.responses.access import AgentJson, ListedToken
+lazy from gpulayer.wire.api.responses.allowance import AllowanceJson
 
 
 class GivenLimits(TypedDict, total=False):

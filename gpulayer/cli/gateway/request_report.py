@@ -1,12 +1,8 @@
 """Print the gateways' recent requests."""
 
-from typing import TYPE_CHECKING
-
 from gpulayer.cli.render import Row, ago, note, print_json, print_line, print_table
 from gpulayer.model.units import format_latency
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.inference import RecentRequest, RecentRequestsJson
+lazy from gpulayer.wire.api.responses.inference import RecentRequest, RecentRequestsJson
 
 _HEADERS = ("ID", "ENDED", "OWNER", "KEY", "FROM", "MODEL", "TARGET", "HELD", "FIRST TOKEN", "TOKENS", "STATUS")
 _CUT_OFF = ("length", "max_tokens", "max_output_tokens", "content_filter")

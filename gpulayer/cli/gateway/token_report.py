@@ -1,15 +1,12 @@
 """Print the report of `gpulayer usage --tokens`."""
 
 import sys
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import Row, note, print_line, print_table, print_wrapped, utc
 from gpulayer.cli.spreadsheet import csv_line
 from gpulayer.model.access.token_counts import COUNTS
 from gpulayer.model.units import counted
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.inference import TokenCounts, TokenRow, TokenUsageJson
+lazy from gpulayer.wire.api.responses.inference import TokenCounts, TokenRow, TokenUsageJson
 
 _NUMBERS = (*COUNTS, "gpu_hours", "gpu_hours_per_million_tokens")
 _HEADERS = ("REQUESTS", "INPUT", "CACHED", "OUTPUT", "GPU-HOURS", "PER MILLION")

@@ -1,14 +1,11 @@
 """Describe how to call an exposed service."""
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING
 
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import GpulayerError
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
-    from gpulayer.wire.api.responses.endpoints import UrlJson
+lazy from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.responses.endpoints import UrlJson
 
 # Other accounts of a replica's host may still reach its own port, so nothing is promised about all requests.
 KEY_RULE = "requests to the gateway need a key"

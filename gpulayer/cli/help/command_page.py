@@ -4,15 +4,14 @@ cyclopts supplies the usage, the description and the options. Its own formatters
 """
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+
+lazy from cyclopts import App
+lazy from cyclopts.help import HelpEntry, HelpPanel
 
 from gpulayer.cli.help.declaration import help_of
 from gpulayer.cli.help.layout import columns, page, paragraphs
 from gpulayer.cli.help.placeholders import placeholder_of
-
-if TYPE_CHECKING:
-    from cyclopts import App
-    from cyclopts.help import HelpEntry, HelpPanel
 
 # The titles that cyclopts gives to positional arguments and to options without a group, and that of connection.py.
 _ARGUMENTS, _UNGROUPED, _CONNECTION = "Arguments", "Parameters", "Connection"

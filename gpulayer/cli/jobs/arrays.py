@@ -3,7 +3,7 @@
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from gpulayer.cli.render import note, reason_sentence, terminal_width
 from gpulayer.cli.scheduling.outlook import OutlookNews
@@ -14,9 +14,7 @@ from gpulayer.model.reasons.kind import codes_of
 from gpulayer.model.reasons.queue import QUEUED
 from gpulayer.model.reasons.starts import SETTING_UP, STARTING
 from gpulayer.model.units import format_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, TasksJson
+lazy from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, TasksJson
 
 _BAR_WIDTH = 24
 # Without a terminal, a changed progress line is printed at most this often.

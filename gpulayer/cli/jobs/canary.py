@@ -1,14 +1,10 @@
 """Describe a service's canary: its URLs, and its requests beside those of the other replicas."""
 
-from typing import TYPE_CHECKING
-
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.units import counted
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
-    from gpulayer.wire.api.responses.job_actions import ReplicaGroupJson
+lazy from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.responses.job_actions import ReplicaGroupJson
 
 _URLS_MAX = 5
 

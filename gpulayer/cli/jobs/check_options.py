@@ -7,6 +7,7 @@ from gpulayer.client.check import Check, json_keys, patch_of
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.services.check import HTTP_KEYS, OPTIONS, check_from_json
 from gpulayer.model.units import parse_duration
+lazy from gpulayer.wire.api.fields import nearest
 
 # Option, with underscores -> JSON key.
 CHECK_OPTIONS: Mapping[str, str] = {option.replace("-", "_"): key for key, option in OPTIONS.items()}
@@ -81,8 +82,6 @@ def options_of_table(table: Mapping[str, Any], path: str) -> dict[str, Any]:
         option = _TABLE_KEYS.get(written.replace("-", "_"))
         field = f"check.{written}"
         if option is None:
-            from gpulayer.wire.api.fields import nearest
-
             hint = f"{nearest(written, _TABLE_KEYS)}; keys of the job itself belong above [check]"
             raise InvalidRequest(
                 f"{path}: unknown key {written!r} in [check]", hint=hint.replace("?;", "?"), field=field

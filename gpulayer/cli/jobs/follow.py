@@ -14,7 +14,6 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.errors import NO_JOB_EXIT_CODE, Interrupted
 from gpulayer.cli.jobs.arrays import ArrayProgress
@@ -33,9 +32,7 @@ from gpulayer.model.reasons.gpus import GPU_UUID_REJECTED
 from gpulayer.model.reasons.health import CHECK_REJECTED
 from gpulayer.model.units import format_duration
 from gpulayer.system import console
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, RolledBack
+lazy from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, RolledBack
 
 FollowStart = Callable[[Client, Job], None]
 """Takes the place of `until_ready` and of the log, for a command that reports a service's start in its own way."""

@@ -7,6 +7,7 @@ from gpulayer.client.internal import transport_of
 from gpulayer.client.methods.calls import is_model_name
 from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import GpulayerError
+lazy from gpulayer.client.run.earlier_code import status_of_run
 
 
 def job_handle(client: Client, name: str) -> Job:
@@ -27,8 +28,6 @@ def job_with_its_owner_noted(client: Client, name: str) -> Job:
 
 def run_with_task(client: Client, job: Job, task: int) -> Job:
     """After `job rerun --failed`, a task that had succeeded belongs to an earlier run of the sweep."""
-    from gpulayer.client.run.earlier_code import status_of_run
-
     with suppress(GpulayerError):  # the command reports its own errors
         found = status_of_run(transport_of(client), job.id, task)
         if found["id"] != job.id:

@@ -17,6 +17,7 @@ from gpulayer.system.host import IS_WINDOWS
 from gpulayer.wire.api.fields import nearest
 from gpulayer.wire.options.lists import REPEATED
 from gpulayer.wire.options.table import kind_of
+lazy from gpulayer.files.toml import read_toml, scalar_text
 
 _NOT_OF_THE_JOB = (
     *("target", "wait", "detach", "dry_run", "json", "file", "url", "token", "data_dir"),
@@ -71,8 +72,6 @@ def _directory_of(path: str) -> str:
 
 
 def _read(path: str) -> dict[str, Any]:
-    from gpulayer.files.toml import read_toml
-
     file = read_toml(path, "file")
     for found in file.misplaced("env", TYPES):
         raise InvalidRequest(f"{path}: {found.problem}", hint=found.hint)
@@ -142,8 +141,6 @@ def _as_options(keys: dict[str, Any], path: str) -> dict[str, Any]:
 
 def _as_list(value: Any, key: str, path: str) -> list[str]:
     """Convert the value of a repeatable option. A file may give one text, a list, or a table for NAME=VALUE."""
-    from gpulayer.files.toml import scalar_text
-
     if isinstance(value, dict):
         fields = ((name, each, f"{key}.{name}") for name, each in value.items())
         value = [f"{name}={scalar_text(each, f'{path}: {field}', field)}" for name, each, field in fields]

@@ -21,6 +21,7 @@ from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.options import GROUP_TITLES, Option
 from gpulayer.wire.options.lists import REPEATED
 from gpulayer.wire.options.table import kind_of
+lazy from gpulayer.files.env import read_env_file
 
 
 class Flag(Struct, frozen=True, kw_only=True):
@@ -168,8 +169,6 @@ def _environment(keys: Mapping[str, Any]) -> dict[str, str]:
     """Merge the variables. Later sources win: `inherited` (a job file's keys), the env files, and then `env`."""
     made = _environment(keys["inherited"]) if "inherited" in keys else {}
     for path in keys.get("env_file", ()):
-        from gpulayer.files.env import read_env_file
-
         made = read_env_file(path, made, os.environ)
     return made | dict(map(_variable, keys.get("env", ())))
 

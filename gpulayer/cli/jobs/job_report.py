@@ -13,7 +13,7 @@ import json
 import math
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from gpulayer.cli.commands.job_keep import results_lines, unprotected_line
 from gpulayer.cli.jobs.arrays import progress_text
@@ -26,22 +26,21 @@ from gpulayer.cli.weights.weight_sources import source_lines, used_model_lines
 from gpulayer.client.methods.waits import ENDED_STATES
 from gpulayer.client.run.earlier_code import snapshot_in
 from gpulayer.model.units import counted, format_bytes, format_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import (
-        AutoscalingJson,
-        CheckResult,
-        JobCode,
-        JobGateway,
-        JobStatusJson,
-        ReasonJson,
-        ReplicaJson,
-        TaskIndicesJson,
-        TasksJson,
-        UseJson,
-        WakeJson,
-    )
-    from gpulayer.wire.api.outlook import OutlookJson
+lazy from gpulayer.model.jobs.run.snapshot_paths import workdir_of_task
+lazy from gpulayer.wire.api.jobs import (
+    AutoscalingJson,
+    CheckResult,
+    JobCode,
+    JobGateway,
+    JobStatusJson,
+    ReasonJson,
+    ReplicaJson,
+    TaskIndicesJson,
+    TasksJson,
+    UseJson,
+    WakeJson,
+)
+lazy from gpulayer.wire.api.outlook import OutlookJson
 
 _RANGES_SHOWN_MAX = 40
 _TASKS_SHOWN_MAX = 8
@@ -123,8 +122,6 @@ def _code_text(code: JobCode) -> str:
 def _directory_text(workdir: str, code: JobCode | None, task: int | None) -> str:
     if code is None or not code["task_directories"]:
         return workdir
-    from gpulayer.model.jobs.run.snapshot_paths import workdir_of_task  # a slow import, which `job list` would pay for
-
     if task is not None:
         return f"{workdir_of_task(workdir, code['snapshot'], task)} for task {task}"
     return f"{workdir_of_task(workdir, code['snapshot'], 0)} for task 0, and so on"

@@ -4,15 +4,12 @@ import os
 import sys
 import time
 from collections.abc import Callable, Container, Sequence
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.jobs.arrays import progress_text
 from gpulayer.cli.render import Row, ago, job_state, location, print_table, reason_sentence, reason_text
 from gpulayer.client.methods.waits import ENDED_STATES
 from gpulayer.model.units import format_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobJson
+lazy from gpulayer.wire.api.jobs import JobJson
 
 # A shortened endpoint is useless, so WHERE is shortened only if it is wider than an IPv4 endpoint with a count.
 _ENDPOINT_WIDTH = 25

@@ -1,10 +1,8 @@
 """Print the warnings that stay with a job, because its result may not be what its owner meant."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.jobs import JobStatusJson
 
 
 def warning_lines(status: JobStatusJson) -> Iterator[str]:

@@ -2,13 +2,10 @@
 
 import os
 import shlex
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import note
 from gpulayer.model.reasons.service_files import FILES_LOST
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.jobs import JobStatusJson
 
 
 def has_lost_files(status: JobStatusJson, index: int) -> bool:

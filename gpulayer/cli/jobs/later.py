@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
+lazy from zoneinfo import ZoneInfo
 
 from gpulayer.cli.connection import Connection
 from gpulayer.cli.jobs.job_options import request_from_keys
@@ -17,12 +18,11 @@ from gpulayer.client.sync import Client
 from gpulayer.client.times import utc_of
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.reasons.queue import NEVER_FITS
+lazy from gpulayer.runtime.cron import first_after
 
 
 def shown_time(at_utc: float, timezone: str | None) -> str:
     """Format a time in a time zone, or in this machine's."""
-    from zoneinfo import ZoneInfo
-
     return (
         f"{datetime.fromtimestamp(at_utc, UTC).astimezone(ZoneInfo(timezone) if timezone else None):%Y-%m-%d %H:%M %Z}"
     )
@@ -49,8 +49,6 @@ def submit_later(
         return code
     zone = zone or "UTC"
     if dry_run:
-        from gpulayer.runtime.cron import first_after
-
         first_utc = first_after(cron, zone, max(datetime.now(UTC).timestamp(), utc_of(begin, zone) - 1 if begin else 0))
         note(f"the first run would be at {shown_time(first_utc, zone)}" if first_utc else "it would never run")
         return submit_request(request, connection, client, None, detach=True, dry_run=True, json=json)

@@ -1,17 +1,14 @@
 """Say where a service's earlier files are, in its status and in the commands that leave them behind."""
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import ago, note, note_hint
 from gpulayer.client.internal import new_files
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.units import counted, format_bytes
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.directories import DirectoryJson, JobDirectoryJson, StayingFilesJson
-    from gpulayer.wire.api.jobs import JobStatusJson, Named
+lazy from gpulayer.wire.api.directories import DirectoryJson, JobDirectoryJson, StayingFilesJson
+lazy from gpulayer.wire.api.jobs import JobStatusJson, Named
 
 # Each replica takes a request to its node.
 SEARCHED_MAX = 5

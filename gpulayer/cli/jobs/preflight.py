@@ -32,6 +32,11 @@ from gpulayer.model.jobs.services.scraping import metrics_path_of
 from gpulayer.model.jobs.variables import is_controlled
 from gpulayer.system import console
 from gpulayer.system.host import IS_LINUX, IS_WINDOWS
+lazy from gpulayer.cli.run.own_daemon import variables_advice
+lazy from gpulayer.client.transfers.bundle_notes import editable_warnings
+lazy from gpulayer.files.transfers.bundle_scan import excluded_part
+lazy from gpulayer.files.transfers.environments import is_environment
+lazy from gpulayer.files.transfers.git_tree import indexed_files
 
 _SCRIPT_HEAD_BYTES = 4096
 _SCRIPT_BYTES_MAX = 256 * 1024
@@ -163,8 +168,6 @@ def _slurm_directives(spec: JobSpec) -> Iterator[str]:
 
 
 def _habits_of_windows(spec: JobSpec, shipped: BundleSource | None) -> Iterator[str]:
-    from gpulayer.files.transfers.git_tree import indexed_files
-
     for path in islice((each for each in spec.argv if "\\" in each and os.path.exists(each)), 1):
         yield f"{path} is a path of Windows, but the job runs on Linux; use a relative path with forward slashes"
     if shipped is not None and spec.argv and script_in(spec.argv) == (program := spec.argv[0]):
@@ -214,9 +217,6 @@ def _files_not_shipped(spec: JobSpec, shipped: BundleSource | None) -> Iterator[
 
 
 def _exclusion(directory: str, path: str, *, is_bundle: bool) -> str | None:
-    from gpulayer.files.transfers.bundle_scan import excluded_part
-    from gpulayer.files.transfers.environments import is_environment
-
     if is_environment(os.path.join(directory, os.path.dirname(os.path.dirname(path)))) and path.count("/") > 1:
         return f"{path} is in a virtual environment, which is not shipped; create it with --setup, such as 'uv sync'"
     if is_bundle and (part := excluded_part(directory, posixpath.normpath(path))):
@@ -264,8 +264,6 @@ def _variables_of_own_daemon(client: Client) -> Iterator[str]:
     """After a reboot, the daemon that `run` has started gets the variables of its first start again."""
     if sys.platform != "linux":
         return
-    from gpulayer.cli.run.own_daemon import variables_advice
-
     address = transport_of(client).address
     if isinstance(address, UnixSocket) and (advice := variables_advice(Path(address.path).parent)):
         yield advice
@@ -303,8 +301,6 @@ def _editable_for_daemon(request: JobRequest, client: Client) -> Iterator[str]:
     argv = request.spec.argv
     env = dict(request.spec.env)
     if request.bundle is not None and "PATH" not in env and "/" not in "".join(argv[:1]):
-        from gpulayer.client.transfers.bundle_notes import editable_warnings
-
         yield from editable_warnings(request.bundle.directory, argv, {**env, "PATH": _path_of_daemon(client)})
 
 

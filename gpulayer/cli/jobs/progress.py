@@ -12,7 +12,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from gpulayer.cli.progress_bar import ProgressBar
 from gpulayer.cli.render import note, reason_code, reason_sentence
@@ -35,9 +35,7 @@ from gpulayer.model.reasons.kind import codes_of
 from gpulayer.model.reasons.queue import DEFERRED, NEVER_FITS, QUEUED
 from gpulayer.model.reasons.service_files import FILES_KEPT, NEW_DIRECTORY
 from gpulayer.model.reasons.starts import STARTING
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, SuccessorInstance
+lazy from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, SuccessorInstance
 
 # Reasons that every healthy start passes through. They are reported only if they persist.
 _NORMAL_START_REASONS = codes_of(STARTING, NOT_LISTENING, QUEUED)

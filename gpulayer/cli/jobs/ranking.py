@@ -4,16 +4,14 @@ import json
 import sys
 from collections import Counter
 from collections.abc import Container, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from gpulayer.cli.render import Row, note, print_table, utc
 from gpulayer.cli.spreadsheet import csv_line
 from gpulayer.client.methods.ranking import flattened, score_of
 from gpulayer.model.errors import Unreachable, escaped
 from gpulayer.model.units import counted
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.reported_results import EarlierJobJson, ResultRowJson
+lazy from gpulayer.wire.api.responses.reported_results import EarlierJobJson, ResultRowJson
 
 # Every job may report keys of its own, and each would become a column.
 _CSV_KEYS_MAX = 1000

@@ -1,10 +1,8 @@
 """Name the saves that a job's restores have left out. One of them may have been a result."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.jobs import JobStatusJson
 
 
 def set_aside_lines(status: JobStatusJson) -> Iterator[str]:

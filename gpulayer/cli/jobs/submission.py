@@ -6,7 +6,8 @@ service until it is ready. If no daemon is found, the job runs *locally*, in the
 
 import os
 from itertools import groupby
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
+lazy from datetime import datetime
 
 from msgspec.structs import replace
 
@@ -32,14 +33,19 @@ from gpulayer.model.reasons.batches import DEPENDENCY_FAILED
 from gpulayer.model.reasons.queue import BLOCKED, NEVER_FITS, NO_CAPACITY, PREEMPTING, QUEUED
 from gpulayer.model.units import counted, format_bytes
 from gpulayer.system.host import IS_LINUX, needs_linux
-
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from gpulayer.cli.jobs.follow import FollowStart
-    from gpulayer.wire.api.jobs import ReasonJson
-    from gpulayer.wire.api.responses.explain import DryRunJson
-    from gpulayer.wire.api.responses.job_actions import SubmittedJson
+lazy from gpulayer.cli.jobs.follow import FollowStart, left_running, until_ended, until_ready
+lazy from gpulayer.cli.jobs.terminal_job import TerminalJob
+lazy from gpulayer.cli.optional_calls import local_client, run_locally, wait_for_exit
+lazy from gpulayer.cli.scheduling.outlook import outlook_lines
+lazy from gpulayer.client.connecting.address import UnixSocket
+lazy from gpulayer.client.connecting.discovery import find_address
+lazy from gpulayer.client.connecting.http_common import login_hint
+lazy from gpulayer.client.connecting.system_daemon import no_access
+lazy from gpulayer.files.transfers.bundle_pack import PackedBundle
+lazy from gpulayer.files.transfers.bundle_scan import largest_files, scan
+lazy from gpulayer.wire.api.jobs import ReasonJson
+lazy from gpulayer.wire.api.responses.explain import DryRunJson
+lazy from gpulayer.wire.api.responses.job_actions import SubmittedJson
 
 
 def submit_request(
@@ -74,8 +80,6 @@ def submit_request(
         if request.spec.interactive:
             note(f"note: attach within 15m of its start, or it is stopped: gpulayer job attach {job.name}")
     elif is_on_job_socket(client):
-        from gpulayer.cli.optional_calls import wait_for_exit
-
         _print_warning(response.get("warning"))
         return wait_for_exit(job, wait_seconds)
     else:
@@ -123,11 +127,6 @@ def is_local(target: Literal["remote", "local"] | None, connection: Connection, 
         return True
     if connection.finds_a_daemon() or target == "remote" or detach or is_agent:
         return False
-    from gpulayer.client.connecting.address import UnixSocket
-    from gpulayer.client.connecting.discovery import find_address
-    from gpulayer.client.connecting.http_common import login_hint
-    from gpulayer.client.connecting.system_daemon import no_access
-
     address = find_address(connection.url, connection.data_dir, os.environ)
     if isinstance(address, UnixSocket) and (refusal := no_access(address.path)):
         refusal.hint += "; --target local runs the job here without a daemon"
@@ -145,8 +144,6 @@ def _submit_locally(
     json: bool,
     follow_start: FollowStart | None,
 ) -> int:
-    from gpulayer.cli.optional_calls import local_client, run_locally
-
     if request.spec.secrets:
         variable = variable_of(request.spec.secrets[0])
         raise InvalidRequest(
@@ -214,8 +211,6 @@ def print_notes(response: SubmittedJson) -> None:
 
 def _follow(job: Job, request: JobRequest, wait_seconds: float | None, *, json: bool) -> int:
     try:
-        from gpulayer.cli.jobs.follow import until_ended, until_ready
-
         if request.spec.kind == "batch":
             tasks = ranges.count(request.spec.task_indices) or None
             return until_ended(job, wait_seconds, replicas=request.spec.replicas, tasks=tasks)
@@ -223,18 +218,16 @@ def _follow(job: Job, request: JobRequest, wait_seconds: float | None, *, json: 
         return 0
     except KeyboardInterrupt:
         # The job was accepted, but following it had not begun.
-        from gpulayer.cli.jobs.follow import left_running
-
         raise left_running(job) from None
 
 
 def _follow_in_terminal(client: Client, job: Job, wait_seconds: float | None) -> int:
     try:
-        from gpulayer.cli.jobs.terminal_job import TerminalJob  # while the job starts
+        terminal = TerminalJob(client, job, is_new=True)  # its import takes a moment
     except KeyboardInterrupt:
         job.cancel()
         raise
-    return TerminalJob(client, job, is_new=True).follow(wait_seconds)
+    return terminal.follow(wait_seconds)
 
 
 def _restarts_forever(request: JobRequest) -> bool:
@@ -265,9 +258,6 @@ def _check_bundle(request: JobRequest) -> None:
     """Read the files as a submit would, and describe them. Raises InvalidRequest if a submit would refuse them."""
     if (source := files_of(request)) is None or source.script is not None:
         return
-    from gpulayer.files.transfers.bundle_pack import PackedBundle
-    from gpulayer.files.transfers.bundle_scan import largest_files, scan
-
     entries = scan(source.directory)
     PackedBundle(source.directory, entries)
     files = sum(entry.kind != "directory" for entry in entries)
@@ -294,8 +284,6 @@ def print_dry_run(found: DryRunJson, *, json: bool) -> int:
     print_line(found["summary"])
     outlook = found["outlook"]
     if outlook is not None and outlook["start"] != "now":
-        from gpulayer.cli.scheduling.outlook import outlook_lines
-
         for line in outlook_lines(outlook):
             print_line(line)
     if (warning := found.get("warning")) and not (outlook and outlook["hint"]):

@@ -1,13 +1,10 @@
 """Ask the cluster which hosts belong to other teams, for the commands that size a job or give advice themselves."""
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from gpulayer.client.requests import batch
 from gpulayer.model.errors import GpulayerError
-
-if TYPE_CHECKING:
-    from gpulayer.client.sync import Client
+lazy from gpulayer.client.sync import Client
 
 
 def other_teams_hosts(client: Client) -> set[str]:

@@ -10,7 +10,6 @@ import signal
 import sys
 import time
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING
 
 from gpulayer.cli import terminal
 from gpulayer.cli.argv import is_prompt
@@ -30,9 +29,8 @@ from gpulayer.model.jobs.run.code import changed_text
 from gpulayer.model.reasons.starts import SETTING_UP
 from gpulayer.model.units import format_duration
 from gpulayer.system import console
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson
+lazy from gpulayer.files.snapshots.sparing import edited_sources
+lazy from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson
 
 # As in shim/terminal.py, which enforces it.
 UNATTENDED_SECONDS_MAX = 15 * 60.0
@@ -242,8 +240,6 @@ class TerminalJob:
     def _note_edits(self, status: JobStatusJson) -> None:
         if (snapshot := snapshot_in(status)) is None or sys.platform != "linux":
             return
-        from gpulayer.files.snapshots.sparing import edited_sources
-
         with suppress(OSError):  # the snapshot is on another machine
             if edited := edited_sources(snapshot):
                 self._note(f"edited in the snapshot, and not in the project: {changed_text(edited)}")

@@ -1,12 +1,8 @@
 """Say once why a job does not run yet, in a command that otherwise waits in silence."""
 
-from typing import TYPE_CHECKING
-
 from gpulayer.cli.render import note, reason_sentence
 from gpulayer.model.reasons.queue import QUEUED
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobFields
+lazy from gpulayer.wire.api.jobs import JobFields
 
 
 class WaitingNews:

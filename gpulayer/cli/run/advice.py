@@ -3,7 +3,9 @@
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import shlex
+lazy from getpass import getuser
 
 from gpulayer.cli.render import note, note_hint
 from gpulayer.client.requests import JobRequest
@@ -12,9 +14,7 @@ from gpulayer.client.sync import Client
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.locations import CONFIG_PATH, USER_SOCKET
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.origins import SurveyedNode
+lazy from gpulayer.wire.api.origins import SurveyedNode
 
 _SHIP_IT = "gpulayer submit --bundle . ships this directory to any node"
 
@@ -28,8 +28,6 @@ def advise(error: GpulayerError, typed: Mapping[str, Any], *, has_gpus_key: bool
 
 
 def account_setup() -> str:
-    from getpass import getuser
-
     user = "USER"
     with suppress(KeyError, OSError):
         user = os.environ.get("SUDO_USER") or getuser()
@@ -47,8 +45,6 @@ def account_setup() -> str:
 
 
 def _submit_line(typed: Mapping[str, Any], has_gpus_key: bool) -> str:
-    import shlex
-
     options = dict(typed)
     command = options.pop("command", [])
     words = ["gpulayer", "submit", "--bundle", options.pop("workdir", ".")]

@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from gpulayer.cli.jobs.team_hosts import other_teams_hosts
 from gpulayer.cli.render import note, note_hint
@@ -24,10 +24,8 @@ from gpulayer.client.sync import Client
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.units import MILLI
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
-    from gpulayer.wire.api.origins import SurveyedNode
+lazy from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.origins import SurveyedNode
 
 # Any other option, such as --timeout, needs a job of its own.
 _BORROWER_OPTIONS = ("command", "gpus", "name", "env", "env_file", "workdir", "priority", "cpus", "memory")

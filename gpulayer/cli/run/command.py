@@ -11,7 +11,8 @@ a command that could never start beside that job *borrows* its GPU instead of qu
 
 import os
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
@@ -30,11 +31,14 @@ from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import Unreachable
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.spec_rules import has_one_command
-
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from gpulayer.wire.api.origins import SurveyedNode
+lazy from gpulayer.cli.run.borrowing import find_lender, run_borrowing
+lazy from gpulayer.cli.run.default_gpu import models_need_the_gpu
+lazy from gpulayer.cli.run.follow import follow
+lazy from gpulayer.cli.run.logout import protect_job
+lazy from gpulayer.cli.run.own_daemon import start_own_daemon
+lazy from gpulayer.cli.run.streams import own_streams
+lazy from gpulayer.client.times import utc_of
+lazy from gpulayer.wire.api.origins import SurveyedNode
 
 
 def launch(
@@ -48,9 +52,6 @@ def launch(
     json: bool,
 ) -> int:
     origin.require_linux()
-    from gpulayer.cli.run.follow import follow
-    from gpulayer.cli.run.logout import protect_job
-
     # 1. Validate everything before a daemon is started.
     begin = _begin_of(keys)
     wants_any_gpu = "gpus" not in keys and keys.get("accelerator") != "cpu"
@@ -75,8 +76,6 @@ def launch(
         return print_dry_run(origin.dry_run(transport_of(client), wanted, nodes), json=json)
 
     if is_attached and "GPULAYER_JOB_ID" in os.environ:
-        from gpulayer.cli.run.borrowing import find_lender, run_borrowing
-
         others_given = given_keys({"snapshot": snapshot, "wait": wait_seconds})
         if lender := find_lender(client, spec, nodes, [*keys, *others_given]):
             return run_borrowing(lender, spec)
@@ -105,15 +104,11 @@ def launch(
 def _models_need_the_gpu(client: Client, with_gpu: Run, keys: Mapping[str, Any], nodes: list[SurveyedNode]) -> bool:
     if not with_gpu.request.spec.uses:
         return False
-    from gpulayer.cli.run.default_gpu import models_need_the_gpu
-
     return models_need_the_gpu(client, with_gpu, _run_from(keys), nodes)
 
 
 def _with_input(run: Run, *, is_attached: bool) -> Run:
     """Give the job this command's standard streams, or say that waiting input is not read."""
-    from gpulayer.cli.run.streams import own_streams
-
     spec = run.request.spec
     if is_attached and has_one_command(spec):
         return run._replace(streams=own_streams())
@@ -140,10 +135,6 @@ def _with_forced_gpus(wanted: Run) -> JobSpec:
 def _begin_of(keys: Mapping[str, Any]) -> datetime | None:
     if "begin" not in keys:
         return None
-    from datetime import UTC, datetime
-
-    from gpulayer.client.times import utc_of
-
     return datetime.fromtimestamp(utc_of(keys["begin"], keys.get("timezone")), UTC)
 
 
@@ -154,7 +145,5 @@ def _find_nodes(client: Client, connection: Connection, wanted: Run, *, may_star
     except Unreachable as error:
         if not may_start_daemon:
             raise
-        from gpulayer.cli.run.own_daemon import start_own_daemon
-
         start_own_daemon(client, connection, error)
     return origin.find_nodes(transport, wanted.request.spec)

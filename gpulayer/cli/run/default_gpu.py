@@ -2,17 +2,14 @@
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from gpulayer.client.internal import transport_of
 from gpulayer.client.run import origin
 from gpulayer.client.run.origin import Run
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
-    from gpulayer.wire.api.origins import SurveyedNode
+lazy from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.origins import SurveyedNode
 
 
 def models_need_the_gpu(client: Client, with_gpu: Run, without_gpu: Run, nodes: Sequence[SurveyedNode]) -> bool:

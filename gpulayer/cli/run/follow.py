@@ -15,7 +15,7 @@ import signal
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from gpulayer.cli.errors import NO_JOB_EXIT_CODE, Interrupted
 from gpulayer.cli.jobs.job_warnings import warning_lines
@@ -34,9 +34,9 @@ from gpulayer.model.reasons.exits import EXIT_NONZERO
 from gpulayer.model.reasons.starts import BAD_COMMAND, BAD_WORKDIR, SETTING_UP
 from gpulayer.shim.stream_messages import OUTAGE_SECONDS_MAX
 from gpulayer.system.console import Wakeups
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.cli.jobs.follow import exit_code_of, until_ended
+lazy from gpulayer.cli.jobs.terminal_job import TerminalJob
+lazy from gpulayer.wire.api.jobs import JobStatusJson
 
 NOT_EXECUTED_EXIT_CODE = 126
 RETRY_SECONDS = 0.25
@@ -63,14 +63,10 @@ def follow(
     """Follow a job that this process has just submitted, and return its exit code. `tasks` is for a partial rerun."""
     spec = run.request.spec
     if spec.interactive:
-        from gpulayer.cli.jobs.terminal_job import TerminalJob
-
         return TerminalJob(client, job, is_new=True).follow(wait_seconds)
     try:
         if run.streams is not None:
             return attach(client, job, run.streams, wait_seconds, is_new=True, while_queued=while_queued)
-        from gpulayer.cli.jobs.follow import until_ended
-
         tasks = tasks or ranges.count(spec.task_indices) or None
         shows_output = tasks is None or tasks <= _MERGED_TASKS_MAX
         with handling({} if os.isatty(1) else {signal.SIGHUP: OutputWriter(lambda: None).hang_up}):
@@ -285,8 +281,6 @@ def _exit_code(job: Job, status: JobStatusJson, relay: Relay) -> int:
     if reason and reason["code"] in (BAD_COMMAND.code, BAD_WORKDIR.code):  # their hints are about sandboxes
         note(f"gpulayer: {reason['text']}")
         return NOT_EXECUTED_EXIT_CODE if reason["code"] == BAD_COMMAND.code else NO_JOB_EXIT_CODE
-    from gpulayer.cli.jobs.follow import exit_code_of
-
     relay.output.end_line()
     for line in () if relay.received else replica["last_lines"]:  # of a setup command
         note(f"  {line}")

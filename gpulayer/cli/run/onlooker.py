@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from gpulayer.cli.jobs.progress import BatchProgress
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import GpulayerError
+lazy from gpulayer.cli.run.pipelines import explain_pipe
 
 # A short job costs no request, and a long one few.
 FIRST_POLL_SECONDS = 1.0
@@ -31,7 +32,5 @@ def _look_on(job: Job, progress: BatchProgress, has_left: threading.Event) -> No
         with suppress(GpulayerError, OSError):  # the relay reports an outage, and the terminal may have closed
             status = job.status()
             if status["state"] == "waiting" and not is_pipe_explained:
-                from gpulayer.cli.run.pipelines import explain_pipe
-
                 is_pipe_explained = explain_pipe()
             progress.report_warnings(status)

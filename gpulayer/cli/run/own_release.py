@@ -13,12 +13,11 @@ from gpulayer.client.connecting.http_common import older_daemon_hint
 from gpulayer.client.internal import connect_as_account
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.locations import OWN_LOG_NAME, SOCKET_NAME, default_data_dir
+lazy from gpulayer.files.own_daemon_record import is_own_daemon
 
 
 def upgrade_advice(connection: Connection) -> str:
     """Return how to upgrade the user's own daemon if it runs an earlier release, or else an empty string."""
-    from gpulayer.files.own_daemon_record import is_own_daemon
-
     data_dir = own_directory(connection)
     pid = connection.starting_daemon()
     if data_dir is None or pid is None or not is_own_daemon(pid, data_dir):

@@ -5,6 +5,7 @@ import socket
 import stat
 from collections import deque
 from contextlib import suppress
+lazy import ctypes
 
 from gpulayer.shim.stream_messages import FIRST_INPUT_BYTES, INPUT, PAYLOAD_BYTES_MAX, WINDOW_BYTES, Message
 
@@ -86,8 +87,6 @@ class PipedInput:
 
 def _copy_of_pipe() -> bytes | None:
     """Return the first bytes in standard input through tee(2), or None if it is not a pipe with data."""
-    import ctypes
-
     read_fd, write_fd = os.pipe()
     try:
         size = ctypes.CDLL(None).tee(0, write_fd, ctypes.c_size_t(FIRST_INPUT_BYTES), _SPLICE_F_NONBLOCK)

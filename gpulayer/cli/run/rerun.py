@@ -1,7 +1,5 @@
 """Send a rerun, and add this shell's variables and streams if the job is from `gpulayer run`."""
 
-from typing import TYPE_CHECKING
-
 from gpulayer.cli.render import note
 from gpulayer.client.internal import send, transport_of
 from gpulayer.client.methods.calls import Call
@@ -11,9 +9,9 @@ from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import Refused
 from gpulayer.model.jobs.run.origin import NEEDS_ORIGIN
 from gpulayer.model.jobs.spec_rules import has_one_command
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.job_actions import RerunJobJson
+lazy from gpulayer.cli.run.streams import own_streams
+lazy from gpulayer.client.run.run_again import Choices, earlier_run, rerun
+lazy from gpulayer.wire.api.responses.job_actions import RerunJobJson
 
 
 def rerun_from_here(
@@ -34,9 +32,6 @@ def rerun_from_here(
         if error.code != NEEDS_ORIGIN:
             raise
     origin.require_linux()
-    from gpulayer.cli.run.streams import own_streams
-    from gpulayer.client.run.run_again import Choices, earlier_run, rerun
-
     earlier = earlier_run(transport_of(client), job.id, call)
     streams = own_streams() if is_attached and has_one_command(earlier.spec) else None
     response = rerun(transport_of(client), call, earlier, Choices(recorded_variables, current_code), streams, note)

@@ -5,12 +5,15 @@ Every command of that daemon's user passes here, so the code that starts a daemo
 
 import sys
 from pathlib import Path
+lazy import fcntl
 
 from gpulayer import __version__
 from gpulayer.cli.connection import Connection
 from gpulayer.cli.render import note
 from gpulayer.cli.run.own_release import own_directory, restart_command, upgrade_advice
 from gpulayer.model.locations import OWN_LOG_NAME
+lazy from gpulayer.cli.run.own_daemon import revive_own_daemon
+lazy from gpulayer.files.own_daemon_record import recorded_version
 
 
 def check_own_daemon(connection: Connection, *, may_start: bool) -> None:
@@ -18,8 +21,6 @@ def check_own_daemon(connection: Connection, *, may_start: bool) -> None:
     data_dir = own_directory(connection)
     if data_dir is None:
         return
-    from gpulayer.files.own_daemon_record import recorded_version
-
     recorded = recorded_version(data_dir)
     if connection.starting_daemon() is not None:
         if may_start and _is_being_started(data_dir):
@@ -39,8 +40,6 @@ def _is_being_started(data_dir: Path) -> bool:
     """Return whether another command has locked the log, as it does until the daemon that it starts is ready."""
     if sys.platform != "linux":
         return False
-    import fcntl
-
     try:
         with open(data_dir / OWN_LOG_NAME, "rb") as log:
             fcntl.flock(log, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -50,6 +49,4 @@ def _is_being_started(data_dir: Path) -> bool:
 
 
 def _revive(connection: Connection, data_dir: Path) -> None:
-    from gpulayer.cli.run.own_daemon import revive_own_daemon
-
     revive_own_daemon(connection, data_dir)

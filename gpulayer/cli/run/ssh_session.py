@@ -3,10 +3,9 @@
 import os
 import select
 import time
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from gpulayer.shim.tree import ProcessStat
+lazy from gpulayer.shim import tree
+lazy from gpulayer.shim.tree import ProcessStat
 
 # sshd closes the session's pipes a moment before it exits.
 EXIT_SECONDS_MAX = 0.5
@@ -40,8 +39,6 @@ class SshSession:
 
 
 def _process_stat(pid: int) -> ProcessStat | None:
-    from gpulayer.shim import tree  # it imports ctypes, which a local run does not need
-
     return tree.process_stat(pid)
 
 

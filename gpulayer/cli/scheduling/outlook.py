@@ -3,15 +3,13 @@
 import math
 import time
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import ago, utc
 from gpulayer.model.reasons.files import FETCHING
 from gpulayer.model.units import format_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
-    from gpulayer.wire.api.outlook import InTheWayJson, OtherJob, OutlookJson
+lazy from gpulayer.model.serving.notebooks import notebook_name
+lazy from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.outlook import InTheWayJson, OtherJob, OutlookJson
 
 _NAMED_MAX = 5
 # A change of the expected start by less than this is not news.
@@ -88,8 +86,6 @@ def _own_jobs_in_the_way(status: JobStatusJson, outlook: OutlookJson) -> list[st
 
 def _hint_about_own_jobs(names: list[str], owner: str) -> str:
     """A cancel would end a notebook, and its owner's next one would start empty."""
-    from gpulayer.model.serving.notebooks import notebook_name
-
     others = [name for name in names if name != notebook_name(owner)]
     ways = [f"if you no longer need that: gpulayer job cancel {' '.join(others)}"] if others else []
     if others != names:

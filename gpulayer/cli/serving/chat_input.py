@@ -5,6 +5,7 @@ import stat
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+lazy import readline
 
 from gpulayer.cli.render import note
 from gpulayer.model.errors import InvalidRequest
@@ -84,8 +85,6 @@ def _typed_messages() -> Iterator[str]:
 def _enable_editing() -> None:
     if sys.platform != "win32":
         with suppress(ImportError):
-            import readline
-
             # Python turns bracketed pastes off. libedit has none.
             if "libedit" not in (readline.__doc__ or "") and console.term() not in ("", "dumb"):
                 readline.parse_and_bind("set enable-bracketed-paste on")

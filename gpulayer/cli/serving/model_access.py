@@ -5,8 +5,10 @@ import socket
 import ssl
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 from urllib.parse import urlsplit
+
+lazy import httpx
 
 from gpulayer.cli.gateway.urls import KEY_RULE
 from gpulayer.client.connecting.logins import fingerprint, logins_directory
@@ -14,9 +16,7 @@ from gpulayer.client.sync import Client
 from gpulayer.model.errors import GpulayerError, StorageFailed
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.system.outbound import Outbound, outbound
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.endpoints import UrlJson
+lazy from gpulayer.wire.api.responses.endpoints import UrlJson
 
 _HANDSHAKE_SECONDS_MAX = 5.0
 _KEY_SECONDS_MAX = 3.0
@@ -126,8 +126,6 @@ def way_to(access: ModelAccess) -> Outbound:
 
 def _wait_for_key(access: ModelAccess) -> None:
     """Wait until the gateway accepts a new key, which reaches it shortly after the commit."""
-    import httpx
-
     deadline = time.monotonic() + _KEY_SECONDS_MAX
     with (
         suppress(httpx.HTTPError),

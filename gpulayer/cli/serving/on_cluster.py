@@ -11,7 +11,7 @@ weights that another job has yet to write.
 
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from gpulayer.cli.errors import Interrupted
 from gpulayer.cli.gateway.urls import open_port_lines, url_lines
@@ -32,12 +32,10 @@ from gpulayer.model.serving.stand_in import cpu_sizes_of
 from gpulayer.model.trees.job_paths import is_job_path
 from gpulayer.system import console
 from gpulayer.wire.api.job_spec import spec_from_json
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
-    from gpulayer.wire.api.responses.access import ListedToken
-    from gpulayer.wire.api.responses.job_actions import UpdatedJson
-    from gpulayer.wire.api.responses.models import ModelPlanJson, ServedModelJson
+lazy from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.responses.access import ListedToken
+lazy from gpulayer.wire.api.responses.job_actions import UpdatedJson
+lazy from gpulayer.wire.api.responses.models import ModelPlanJson, ServedModelJson
 
 _KEY_LABEL = "gpulayer serve"
 _READY = "is ready"

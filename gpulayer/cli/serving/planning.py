@@ -2,7 +2,6 @@
 
 import math
 import time
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -10,9 +9,7 @@ from gpulayer.cli.serving.steps import Step, Steps
 from gpulayer.client.methods.model_calls import ModelRequest
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import Refused
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.models import ModelPlanJson
+lazy from gpulayer.wire.api.responses.models import ModelPlanJson
 
 # The hub's rate limits have windows of five minutes, and a replica drains for as long.
 _WAIT_SECONDS_MAX = 330.0

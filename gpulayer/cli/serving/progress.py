@@ -4,7 +4,6 @@ import re
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import reason_code, reason_sentence
 from gpulayer.cli.serving.steps import Step
@@ -15,10 +14,8 @@ from gpulayer.model.errors import GpulayerError
 from gpulayer.model.reasons.containers import PULLING
 from gpulayer.model.reasons.starts import SETTING_UP
 from gpulayer.model.units import format_bytes, format_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, SuccessorInstance
-    from gpulayer.wire.api.responses.models import WeightsJson, WeightTransfer
+lazy from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, SuccessorInstance
+lazy from gpulayer.wire.api.responses.models import WeightsJson, WeightTransfer
 
 # An engine prints dozens of lines within one stage.
 _TAIL_LINES = 100

@@ -3,16 +3,13 @@
 import json as jsonlib
 import shlex
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import make_stdout_private, note, print_json, print_line
 from gpulayer.cli.serving.model_access import ModelAccess
 from gpulayer.core.serving.engine_features import lacks_of
 from gpulayer.model.serving.plan_record import record_in
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
-    from gpulayer.wire.api.responses.models import ModelPlanJson
+lazy from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.responses.models import ModelPlanJson
 
 _EXAMPLES: Mapping[str, tuple[str, Mapping[str, object]]] = {
     # A model that thinks first would use up a limit before it answers.

@@ -12,7 +12,6 @@ has a *fallback*, which is another build or backend, it commits that as a new re
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import reason_code, reason_sentence
 from gpulayer.cli.scheduling.outlook import OutlookNews
@@ -41,9 +40,7 @@ from gpulayer.model.serving.fallback import BuildFault, fallback_for, install_fa
 from gpulayer.model.serving.plan_record import record_in
 from gpulayer.model.units import format_duration
 from gpulayer.wire.api.job_spec import spec_from_json
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson, ReasonJson, ReplicaJson, RolledBack
+lazy from gpulayer.wire.api.jobs import JobStatusJson, ReasonJson, ReplicaJson, RolledBack
 
 # vLLM prints the tracebacks of all its processes after the cause.
 _OUTPUT_LINES_MAX = 1000

@@ -6,7 +6,7 @@ import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from gpulayer.cli.connection import Connection
 from gpulayer.cli.render import note
@@ -20,10 +20,8 @@ from gpulayer.model.locations import SOCKET_NAME, default_data_dir
 from gpulayer.model.serving.plan_record import PlanRecord, record_in
 from gpulayer.system.files import O_NOFOLLOW
 from gpulayer.system.host import needs_linux
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
-    from gpulayer.wire.api.responses.models import ModelPlanJson
+lazy from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.responses.models import ModelPlanJson
 
 # The run's own directory, with its log, ends with the command.
 _FAILURE_LOG = "serve-failure.log"

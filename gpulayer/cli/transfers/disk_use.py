@@ -1,11 +1,7 @@
 """Describe what uses a node's disk, for node status and doctor."""
 
-from typing import TYPE_CHECKING
-
 from gpulayer.model.units import format_size
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.node_types import DiskJson
+lazy from gpulayer.wire.api.node_types import DiskJson
 
 
 def disk_summary(disk: DiskJson) -> str:

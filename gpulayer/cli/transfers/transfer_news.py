@@ -2,13 +2,10 @@
 
 import time
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import reason_sentence
 from gpulayer.model.meter import transfer_in
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.jobs import JobStatusJson
 
 PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 2.0, 30.0
 

@@ -1,10 +1,8 @@
 """Say where a job's weights have come from, and which weights a job with `--uses` has got."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import GotRevisionJson, JobStatusJson
+lazy from gpulayer.wire.api.jobs import GotRevisionJson, JobStatusJson
 
 
 def source_lines(status: JobStatusJson) -> Iterator[str]:

@@ -8,7 +8,7 @@ import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, get_args
+from typing import Any, Final, TypeAlias, get_args
 
 import msgspec
 
@@ -30,11 +30,9 @@ from gpulayer.model.errors import (
 from gpulayer.model.jobs.replicas.replica import Endpoint
 from gpulayer.model.serving.gateway import Policy, Target
 from gpulayer.model.units import format_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
-    from gpulayer.wire.api.responses.endpoints import ReadyEndpoint
-    from gpulayer.wire.api.responses.specification import Specification
+lazy from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.responses.endpoints import ReadyEndpoint
+lazy from gpulayer.wire.api.responses.specification import Specification
 
 Body: TypeAlias = bytes | str | Mapping[str, Any] | None
 

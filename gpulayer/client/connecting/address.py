@@ -1,6 +1,7 @@
 """The addresses of a daemon: a Unix socket, plain HTTP on loopback, or HTTPS with the CAs to trust."""
 
 from typing import ClassVar, TypeAlias
+lazy import ipaddress
 
 from msgspec import Struct
 
@@ -142,8 +143,6 @@ def _host_and_port(rest: str, url: str, what: str) -> tuple[str, int]:
 def is_loopback(host: str) -> bool:
     if host == "localhost":
         return True
-    import ipaddress  # a Unix socket needs none
-
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:

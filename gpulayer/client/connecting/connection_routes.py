@@ -5,15 +5,13 @@ Pure. The transports try the routes in order, starting with the one that worked 
 
 from collections.abc import Iterator
 from functools import cached_property
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
+lazy import ssl
 
 from gpulayer.client.connecting.address import Address, Secure, Trust, not_logged_in
 from gpulayer.client.connecting.http_common import CONNECT_SECONDS_MAX, request_headers
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied
 from gpulayer.model.redaction import WithSecrets
-
-if TYPE_CHECKING:
-    import ssl
 
 # A host that is off never refuses a connection. A second allows for three round trips around the world.
 FIRST_TRY_SECONDS = 1.0
@@ -42,8 +40,6 @@ class Route(WithSecrets, frozen=True, dict=True):
     @cached_property
     def context(self) -> ssl.SSLContext:
         """A TLS context that trusts only this CA, for any host name. A proxy is verified as a browser would."""
-        import ssl  # takes almost as long as Python takes to start
-
         if self.is_proxy:
             return ssl.create_default_context()
         assert self.trust is not None
@@ -101,8 +97,6 @@ class Routes:
 
 def node_context() -> ssl.SSLContext:
     """Return a TLS context for a node, under any host name. It trusts no CA until the caller loads one."""
-    import ssl
-
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False

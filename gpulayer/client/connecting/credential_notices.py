@@ -1,6 +1,7 @@
 """Tell the user, once, what a daemon's responses say about their credential."""
 
 from collections.abc import Callable, Mapping
+lazy import logging
 
 from gpulayer.model.access.headers import ACCESS_ENDS_HEADER, END_DATE_HEADER, IGNORED, TOKEN_HEADER
 from gpulayer.model.units import format_time
@@ -10,8 +11,6 @@ _IGNORED_TOKEN = "this cluster does not accept $GPULAYER_TOKEN, so the rights of
 
 def _log(text: str) -> None:
     """A Python warning could be set to raise, and would then hide that the request has succeeded."""
-    import logging  # most commands do not need it
-
     logging.getLogger("gpulayer").warning("gpulayer: %s", text)
 
 

@@ -10,6 +10,8 @@ from gpulayer.client.connecting.address import Address, Secure, Trust, UnixSocke
 from gpulayer.model.errors import InvalidRequest, Unreachable
 from gpulayer.model.locations import API_PORT, SOCKET_NAME, USER_SOCKET, default_data_dir
 from gpulayer.system.host import needs_linux, no_cluster
+lazy from gpulayer.client.connecting.logins import as_logged_in, read_logins
+lazy from gpulayer.files.text import read_text
 
 
 def find_address(url: str | None, data_dir: str | os.PathLike[str] | None, environ: Mapping[str, str]) -> Address:
@@ -72,8 +74,6 @@ def _is_absent(path: str) -> bool:
 
 
 def _only_login(environ: Mapping[str, str]) -> Address | None:
-    from gpulayer.client.connecting.logins import read_logins
-
     logins = read_logins(environ)
     if len(logins) > 1:
         raise InvalidRequest(
@@ -86,8 +86,6 @@ def _only_login(environ: Mapping[str, str]) -> Address | None:
 def _trusted(url: str, what: str, environ: Mapping[str, str]) -> Address:
     """Parse a URL and attach the CAs to trust. A cluster id stands for all known nodes of that cluster."""
     if isinstance(url, str) and "://" not in url:
-        from gpulayer.client.connecting.logins import read_logins
-
         named = next((login for login in read_logins(environ) if login.cluster == url), None)
         if named is not None:
             return named.address
@@ -96,8 +94,6 @@ def _trusted(url: str, what: str, environ: Mapping[str, str]) -> Address:
         return address
     if environ.get("GPULAYER_CA_FILE"):
         return replace(address, trusts=(Trust(cluster="", ca_pem=_ca_in(environ["GPULAYER_CA_FILE"])),))
-    from gpulayer.client.connecting.logins import as_logged_in, read_logins
-
     logins = read_logins(environ)
     address = as_logged_in(url, address, logins)
     # For an unknown node, try every login: its certificate shows which cluster it belongs to.
@@ -108,7 +104,5 @@ def _trusted(url: str, what: str, environ: Mapping[str, str]) -> Address:
 
 
 def _ca_in(path: str) -> str:
-    from gpulayer.files.text import read_text
-
     # Comments in a bundle may have accents, but the ssl module accepts only ASCII.
     return read_text(path, "$GPULAYER_CA_FILE").encode("ascii", "replace").decode()

@@ -15,6 +15,9 @@ from gpulayer.model.access.headers import REQUIRED, TOKEN_HEADER
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied, Unreachable
 from gpulayer.model.locations import API_PORT, HAD_OPTIONS_NAME, OWN_LOG_NAME, PEER_PORT, SOCKET_NAME
 from gpulayer.system.host import IS_LINUX, reason_of
+lazy from gpulayer.client.connecting.logins import read_logins
+lazy from gpulayer.client.connecting.system_daemon import no_access
+lazy from gpulayer.wire.api.errors import error_from_json
 
 CONNECT_SECONDS_MAX = 5.0
 # A write commits within milliseconds. Half a minute allows for a stalled disk.
@@ -91,9 +94,6 @@ def _no_daemon(address: Address, why: str) -> GpulayerError:
 
 def error_in(content: bytes, status: int, daemon_version: str) -> GpulayerError:
     """Return the error in a response with a status of 400 or more. `daemon_version` is its Gpulayer-Version header."""
-    # Imported here, so that successful requests do not pay for it.
-    from gpulayer.wire.api.errors import error_from_json
-
     try:
         document = json.loads(content)
     except ValueError:
@@ -141,12 +141,9 @@ def not_connected(address: Address, error: OSError) -> GpulayerError:
             f"the daemon's socket {address} belongs to another user",
             hint="run this as that user (sudo), or use --url http://127.0.0.1:7450 with --token",
         )
-    if isinstance(address, UnixSocket):
-        from gpulayer.client.connecting.system_daemon import no_access
-
-        if refusal := no_access(address.path):
-            refusal.hint += login_hint()
-            return refusal
+    if isinstance(address, UnixSocket) and (refusal := no_access(address.path)):
+        refusal.hint += login_hint()
+        return refusal
     return Unreachable(f"no daemon responds at {address} ({reason_of(error)})", hint=start_hint(address))
 
 
@@ -195,8 +192,6 @@ def start_hint(address: Address) -> str:
 
 def login_hint() -> str:
     """Return an addition to a hint that names the user's saved logins, or an empty string."""
-    from gpulayer.client.connecting.logins import read_logins
-
     try:
         clusters = [login.cluster for login in read_logins(os.environ)]
     except GpulayerError:

@@ -11,12 +11,14 @@ import re
 import ssl
 from collections.abc import Mapping, Sequence
 from typing import ClassVar
+lazy from pathlib import Path
 
 from gpulayer.client.connecting.address import Secure, Trust, behind_proxy
 from gpulayer.model.errors import InvalidRequest, PermissionDenied, StorageFailed
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.system.files import O_NOFOLLOW, is_private
 from gpulayer.system.host import home
+lazy from gpulayer.files.atomic import NewFile
 
 LOGIN_BYTES_MAX = 256 * 1024
 URLS_MAX = 64
@@ -109,11 +111,6 @@ def save(login: Login, environ: Mapping[str, str]) -> str:
     """Replace the cluster's login atomically and return its path. The file is never readable by others."""
     directory = logins_directory(environ)
     path = _path_of(login.cluster, environ)
-    # Only `login` needs these, and every command imports this module.
-    from pathlib import Path
-
-    from gpulayer.files.atomic import NewFile
-
     document = {
         "cluster": login.cluster,
         "endpoints": login.endpoints[:URLS_MAX],

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
+lazy import ssl
 
 from gpulayer.client.connecting.http_common import RESPONSE_SECONDS_MAX, encoded, error_in
 from gpulayer.client.connecting.http_connection import ResponseReader, request_head
@@ -41,8 +42,6 @@ class Session:
         self._socket.setblocking(False)
         self._would_block: tuple[type[OSError], ...] = (BlockingIOError,)
         if type(self._socket) is not socket.socket:
-            import ssl  # slow to import, and a local daemon needs none
-
             self._would_block += (ssl.SSLWantReadError, ssl.SSLWantWriteError)
         self._response = ResponseReader(_HEAD_BYTES_MAX)
         self._reader = FrameReader()

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import closing
 from typing import Any, TypeAlias, assert_never
+lazy import ssl
 
 from msgspec.structs import replace
 
@@ -228,8 +229,6 @@ def _connect_tcp(host: str, port: int, seconds: float) -> socket.socket:
 
 
 def _connect_tls(route: Route, seconds: float) -> socket.socket:
-    import ssl
-
     context = route.context  # report an invalid CA before connecting
     connected = _connect_tcp(*route.endpoint, seconds)
     try:

@@ -1,27 +1,23 @@
 """The requests about schedules, notifications and descriptions of the cluster."""
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
+lazy from datetime import datetime
 
 from gpulayer.client.methods import calls
 from gpulayer.client.methods.calls import Call, array, document, get, path_of, post, segment
 from gpulayer.client.methods.inference_calls import names_of
-
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from gpulayer.client.requests import JobRequest
-    from gpulayer.wire.api.responses.administration import AppliedJson, DescriptionJson, DestinationJson, ScheduleJson
-    from gpulayer.wire.api.responses.job_actions import SubmittedJson
+lazy from gpulayer.client.requests import JobRequest
+lazy from gpulayer.client.times import utc_of
+lazy from gpulayer.wire.api.responses.administration import AppliedJson, DescriptionJson, DestinationJson, ScheduleJson
+lazy from gpulayer.wire.api.responses.job_actions import SubmittedJson
+lazy from gpulayer.wire.options.arguments import text
 
 
 def schedule(
     self: object, request: JobRequest, cron: str, *, timezone: str = "UTC", begin: datetime | str | None = None
 ) -> Call[ScheduleJson]:
     """Submit a batch at the times of a cron expression, from `begin` on. The schedule has the job's name."""
-    from gpulayer.client.times import utc_of
-    from gpulayer.wire.options.arguments import text
-
     spec = calls.body_of(request) | {"name": request.spec.name}
     zone = text("timezone", timezone)
     body = {"spec": spec, "cron": cron, "timezone": zone, "begin_utc": None if begin is None else utc_of(begin, zone)}

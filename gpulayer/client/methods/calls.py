@@ -14,7 +14,9 @@ import os
 import warnings
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
+lazy from datetime import datetime
+lazy from urllib.parse import quote, urlencode
 
 from msgspec import Struct
 
@@ -24,17 +26,13 @@ from gpulayer.model.errors import InvalidRequest, NotFound, Unreachable
 from gpulayer.model.ids import RETRY_KEY_PREFIX
 from gpulayer.model.reasons.batches import DEPENDENCY_FAILED
 from gpulayer.model.redaction import WithSecrets
-
-if TYPE_CHECKING:
-    # Importing the model takes a tenth of a CLI command's time, and most commands do not need it.
-    from datetime import datetime
-
-    from gpulayer.client.requests import JobRequest
-    from gpulayer.client.transfers.bundle_source import BundleSource
-    from gpulayer.wire.api.jobs import JobStatusJson
-    from gpulayer.wire.api.responses.cluster import EventJson
-    from gpulayer.wire.api.responses.job_actions import SubmittedJson
-
+lazy from gpulayer.client.requests import JobRequest
+lazy from gpulayer.client.times import utc_of
+lazy from gpulayer.client.transfers.bundle_source import BundleSource, script_source
+lazy from gpulayer.wire.api.job_spec import checked_idempotency_key
+lazy from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.responses.cluster import EventJson
+lazy from gpulayer.wire.api.responses.job_actions import SubmittedJson
 
 # 6.3 s in total: longer than a daemon restart, shorter than a user's patience.
 _SUBMIT_RETRY_DELAYS_SECONDS = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
@@ -127,8 +125,6 @@ def submit(
 ) -> Call[SubmittedJson]:
     begin_utc = None
     if begin is not None:
-        from gpulayer.client.times import utc_of
-
         begin_utc = utc_of(begin)
     headers = {"Idempotency-Key": _key(idempotency_key)}
     return Call(
@@ -148,8 +144,6 @@ def local_among(references: Iterable[str]) -> tuple[str, ...]:
 
 def files_of(request: JobRequest) -> BundleSource | None:
     """Return the files that a request ships: its bundle, or without a working directory the command's script."""
-    from gpulayer.client.transfers.bundle_source import script_source
-
     if request.bundle is None and request.spec.bundle is None and request.spec.workdir is None:
         return script_source(request.spec.argv)
     return request.bundle
@@ -185,14 +179,10 @@ class SubmitRetries:
 def _key(given: str | None) -> str:
     if given is None:
         return RETRY_KEY_PREFIX + os.urandom(16).hex()
-    from gpulayer.wire.api.job_spec import checked_idempotency_key
-
     return checked_idempotency_key(_text(given, "idempotency_key"))
 
 
 def body_of(request: JobRequest) -> dict[str, object]:
-    from gpulayer.client.requests import JobRequest
-
     if not isinstance(request, JobRequest):
         raise InvalidRequest(
             f"request: {request!r:.80} is not a job request",
@@ -213,8 +203,6 @@ def path_of(path: str, **query: object) -> str:
     given = {key: value for key, value in query.items() if value is not None}
     if not given:
         return path
-    from urllib.parse import urlencode  # slow to import, and `gpulayer status` needs neither this nor `quote`
-
     return f"{path}?{urlencode(given, errors=_RAW_BYTES)}"
 
 
@@ -223,8 +211,6 @@ def segment(name: str, what: str) -> str:
     if not _text(name, what):
         # An empty segment would turn the path of one object into that of the list.
         raise NotFound(f"the {what} name is empty", hint=f"give its name or id; gpulayer {what} list shows them")
-    from urllib.parse import quote
-
     return quote(name, safe="", errors=_RAW_BYTES)
 
 

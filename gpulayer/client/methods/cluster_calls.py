@@ -6,48 +6,46 @@ Pure. sync.py and aio.py turn them into blocking and async methods, so their fir
 import os
 import sys
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import Any, Literal, cast
 
 from gpulayer.client.methods.calls import Call, Feed, array, body_of, document, event_feed, get, path_of, post, segment
 from gpulayer.client.methods.inference_calls import names_of
 from gpulayer.model.jobs.names.name_patterns import joined_patterns
 from gpulayer.model.jobs.secret import checked_secret_name, checked_value
-
-if TYPE_CHECKING:
-    from gpulayer.client.requests import JobRequest
-    from gpulayer.wire.api.jobs import JobJson
-    from gpulayer.wire.api.node_types import NodeJson, NodeStatusJson, ResourcesJson
-    from gpulayer.wire.api.overview import Overview, OverviewJson
-    from gpulayer.wire.api.responses.access import (
-        CallerJson,
-        ListedToken,
-        NewJoinTokenJson,
-        NewTokenJson,
-        PolicyJson,
-        QuotaJson,
-        SecretJson,
-    )
-    from gpulayer.wire.api.responses.cluster import (
-        CaRotationJson,
-        ClusterJson,
-        EventJson,
-        KeysJson,
-        LeaveProgress,
-        NodeCareJson,
-        RecoveredJson,
-        RemovedJson,
-        StartedServicesJson,
-        StatusJson,
-    )
-    from gpulayer.wire.api.responses.diagnosis import AuditJson, ConnectivityJson
-    from gpulayer.wire.api.responses.endpoints import TargetGroup
-    from gpulayer.wire.api.responses.explain import DryRunJson, FitsJson
-    from gpulayer.wire.api.responses.job_actions import CancelledJobsJson, JobsJson, PrunedJobJson
-    from gpulayer.wire.api.responses.usage import NodeSeriesJson, UsageJson
-    from gpulayer.wire.backup import BackupJson
-    from gpulayer.wire.backup_archive import BackupPiece
-    from gpulayer.wire.options.arguments import JobName
-
+lazy from gpulayer.client.requests import JobRequest
+lazy from gpulayer.client.run.pruned_runs import prune_call
+lazy from gpulayer.wire.api.jobs import JobJson
+lazy from gpulayer.wire.api.node_types import NodeJson, NodeStatusJson, ResourcesJson
+lazy from gpulayer.wire.api.overview import Overview, OverviewJson
+lazy from gpulayer.wire.api.responses.access import (
+    CallerJson,
+    ListedToken,
+    NewJoinTokenJson,
+    NewTokenJson,
+    PolicyJson,
+    QuotaJson,
+    SecretJson,
+)
+lazy from gpulayer.wire.api.responses.cluster import (
+    CaRotationJson,
+    ClusterJson,
+    EventJson,
+    KeysJson,
+    LeaveProgress,
+    NodeCareJson,
+    RecoveredJson,
+    RemovedJson,
+    StartedServicesJson,
+    StatusJson,
+)
+lazy from gpulayer.wire.api.responses.diagnosis import AuditJson, ConnectivityJson
+lazy from gpulayer.wire.api.responses.endpoints import TargetGroup
+lazy from gpulayer.wire.api.responses.explain import DryRunJson, FitsJson
+lazy from gpulayer.wire.api.responses.job_actions import CancelledJobsJson, JobsJson, PrunedJobJson
+lazy from gpulayer.wire.api.responses.usage import NodeSeriesJson, UsageJson
+lazy from gpulayer.wire.backup import BackupJson
+lazy from gpulayer.wire.backup_archive import BackupPiece
+lazy from gpulayer.wire.options.arguments import JobName, job_names
 
 _PAGE_JOBS = 1000
 # Longer than a node waits for an election before it responds by itself.
@@ -134,8 +132,6 @@ def prune(
     A job whose snapshot has edited source files, later files or a live model's code stays, unless you give its id.
     With `node`, only their sandboxes on that node are deleted. The jobs stay listed, and snapshots stay.
     """
-    from gpulayer.client.run.pruned_runs import prune_call
-
     body = prune_body(jobs, state=state, older_than=older_than, owner=owner, dry_run=dry_run, free=free, node=node)
     return prune_call(body, lambda report: report.removed)
 
@@ -150,8 +146,6 @@ def prune_body(
     free: bool,
     node: str | None = None,
 ) -> dict[str, object]:
-    from gpulayer.wire.options.arguments import job_names
-
     names = None if jobs is None else list(job_names("jobs", jobs))
     body: dict[str, object] = {"jobs": names, "state": state, "older_than_seconds": older_than, "dry_run": dry_run}
     body |= {} if owner is None else {"owner": owner}

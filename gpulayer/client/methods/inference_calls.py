@@ -1,14 +1,12 @@
 """The methods of `Client` for keys, their limits and token counts. cluster_calls.py has the rules."""
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from gpulayer.client.methods.calls import Call, get, path_of, post, segment
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.access import ListedToken
-    from gpulayer.wire.api.responses.allowance import AllowanceJson
-    from gpulayer.wire.api.responses.inference import RecentRequestsJson, TokenUsageJson
+lazy from gpulayer.wire.api.responses.access import ListedToken
+lazy from gpulayer.wire.api.responses.allowance import AllowanceJson
+lazy from gpulayer.wire.api.responses.inference import RecentRequestsJson, TokenUsageJson
 
 
 def names_of(given: str | Iterable[str]) -> list[str]:

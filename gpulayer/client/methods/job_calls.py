@@ -5,7 +5,7 @@ Pure. sync.py and aio.py turn them into blocking and async methods, so their fir
 
 import os
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from gpulayer.client.methods.calls import (
     Call,
@@ -24,33 +24,31 @@ from gpulayer.client.methods.calls import (
 )
 from gpulayer.client.methods.waits import ENDED_STATES, seconds_at_most
 from gpulayer.model.errors import InvalidRequest
-
-if TYPE_CHECKING:
-    # Importing the model takes a tenth of a CLI command's time, and most commands do not need it.
-    from gpulayer.client.methods.logs import LogLine
-    from gpulayer.client.requests import JobRequest
-    from gpulayer.wire.api.directories import DirectoryJson, DiscardedJson, RestoredJson
-    from gpulayer.wire.api.jobs import JobStatusJson
-    from gpulayer.wire.api.responses.cluster import EventJson
-    from gpulayer.wire.api.responses.endpoints import ReadyEndpoint, UrlJson
-    from gpulayer.wire.api.responses.explain import ExplanationJson
-    from gpulayer.wire.api.responses.job_actions import (
-        AcceptedWeightsJson,
-        CanaryJson,
-        CancelledJson,
-        HeldJson,
-        KeptJson,
-        ListedRevision,
-        MovedJson,
-        RerunJobJson,
-        RestartedJson,
-        ScaledJson,
-        StoppedJson,
-        UpdatedJson,
-    )
-    from gpulayer.wire.api.responses.reported_results import FirstEndJson
-    from gpulayer.wire.api.responses.specification import Specification
-    from gpulayer.wire.api.responses.usage import JobSeriesJson
+lazy from gpulayer.client.methods.logs import LogLine, log_line
+lazy from gpulayer.client.requests import JobRequest, changes_of
+lazy from gpulayer.client.validation import arguments_of, bundle_source
+lazy from gpulayer.wire.api.directories import DirectoryJson, DiscardedJson, RestoredJson
+lazy from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.responses.cluster import EventJson
+lazy from gpulayer.wire.api.responses.endpoints import ReadyEndpoint, UrlJson
+lazy from gpulayer.wire.api.responses.explain import ExplanationJson
+lazy from gpulayer.wire.api.responses.job_actions import (
+    AcceptedWeightsJson,
+    CanaryJson,
+    CancelledJson,
+    HeldJson,
+    KeptJson,
+    ListedRevision,
+    MovedJson,
+    RerunJobJson,
+    RestartedJson,
+    ScaledJson,
+    StoppedJson,
+    UpdatedJson,
+)
+lazy from gpulayer.wire.api.responses.reported_results import FirstEndJson
+lazy from gpulayer.wire.api.responses.specification import Specification
+lazy from gpulayer.wire.api.responses.usage import JobSeriesJson
 
 
 class Handle(Protocol):
@@ -188,7 +186,6 @@ def logs(
     `unfinished` then adds previews of lines that have no newline yet, such as progress bars. `as_shown` reduces each
     bar in the `tail` to its last state.
     """
-    from gpulayer.client.methods.logs import log_line
 
     def path_after(last: Mapping[str, object] | None) -> str:
         return path_of(
@@ -229,9 +226,6 @@ def rerun_document(
     **resources: Any,
 ) -> Call[RerunJobJson]:
     """Rerun as `rerun` does, and return the API's response: `id`, `name`, `rerun_of`, `tasks`, `warning`."""
-    from gpulayer.client.requests import changes_of
-    from gpulayer.client.validation import arguments_of, bundle_source
-
     source = None if bundle is None else bundle_source(bundle)
     body: dict[str, Any] = {"failed": failed}
     if resume:
@@ -349,9 +343,6 @@ def update(
 
     Raises Refused if the job is no longer at `revision`, or has ended.
     """
-    from gpulayer.client.requests import changes_of
-    from gpulayer.client.validation import bundle_source
-
     changed = changes_of(changes) if changes or request is None else {}
     if request is None and not changed and not renew:
         raise InvalidRequest(

@@ -6,24 +6,31 @@ Every client imports this module, so it loads the job model only when that is ne
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Struct, to_builtins
 
 from gpulayer.client.methods.calls import Call, document, local_among, post
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused
 from gpulayer.system.files import is_rooted
-
-if TYPE_CHECKING:
-    from gpulayer.client.requests import JobRequest
-    from gpulayer.model.jobs.options import Surface
-    from gpulayer.wire.api.responses.models import (
-        ModelPlanJson,
-        PulledJson,
-        RemovedWeightsJson,
-        ServedModelJson,
-        WeightsJson,
-    )
+lazy from gpulayer.client.requests import JobRequest, changes_of
+lazy from gpulayer.client.validation import bundle_source, path
+lazy from gpulayer.files.serving.local_models import describe_local
+lazy from gpulayer.files.toml import read_toml
+lazy from gpulayer.files.weights.weight_scan import reference_of
+lazy from gpulayer.model.jobs.declarations import OPTIONS
+lazy from gpulayer.model.jobs.options import Surface
+lazy from gpulayer.model.serving.model_names import parse_model_name, served_name
+lazy from gpulayer.model.trees.job_paths import WILL_SUBMIT_HEADER, has_short_form, is_job_path
+lazy from gpulayer.wire.api.job_spec import spec_from_json
+lazy from gpulayer.wire.api.responses.models import (
+    ModelPlanJson,
+    PulledJson,
+    RemovedWeightsJson,
+    ServedModelJson,
+    WeightsJson,
+)
+lazy from gpulayer.wire.options.arguments import text, texts
 
 _Path = str | os.PathLike[str]
 
@@ -46,10 +53,6 @@ class ModelRequest(Struct, frozen=True, kw_only=True):
 
     def job(self, plan: ModelPlanJson) -> JobRequest:
         """Return the job that `client.plan_model` has planned for this request."""
-        from gpulayer.client.requests import JobRequest
-        from gpulayer.client.validation import bundle_source
-        from gpulayer.wire.api.job_spec import spec_from_json
-
         bundle = None if self.bundle is None else bundle_source(self.bundle)
         return JobRequest(spec=spec_from_json(plan["spec"]), is_named=True, bundle=bundle)
 
@@ -102,8 +105,6 @@ def model(
       removes settings, such as "min-replicas", "env.DEBUG" or "engine.temp".
     - Any argument of `service(…)` overrides the plan.
     """
-    from gpulayer.model.jobs.declarations import OPTIONS
-
     known = {each.python for each in OPTIONS.values()}
     for key in options.keys() - known:
         raise TypeError(f"model() got an unexpected keyword argument {key!r}")
@@ -137,10 +138,6 @@ def model_request(
     unset: Sequence[str] = (),
     owner: str | None = None,
 ) -> ModelRequest:
-    from gpulayer.client.requests import changes_of
-    from gpulayer.client.validation import bundle_source, path
-    from gpulayer.wire.options.arguments import texts
-
     notes: list[str] = []
     body = {
         **_source("model", source, notes),
@@ -176,13 +173,8 @@ def _adapter(name: str | None, source: _Path, notes: list[str]) -> dict[str, Any
 
 def _source(key: str, source: _Path, notes: list[str]) -> dict[str, Any]:
     """Describe a local model here, because the cluster cannot read it. Append to `notes`."""
-    from gpulayer.client.validation import path
-    from gpulayer.wire.options.arguments import text
-
     if not _is_path(source):
         return {"model": _remote_model(key, text(key, source))}
-    from gpulayer.files.serving.local_models import describe_local
-
     given = path(key, source)
     try:
         found = describe_local(given)
@@ -196,9 +188,6 @@ def _source(key: str, source: _Path, notes: list[str]) -> dict[str, Any]:
 
 
 def _remote_model(key: str, text: str) -> str:
-    from gpulayer.model.serving.model_names import parse_model_name
-    from gpulayer.model.trees.job_paths import has_short_form, is_job_path
-
     try:
         return str(parse_model_name(text, key))
     except InvalidRequest:
@@ -210,14 +199,10 @@ def _remote_model(key: str, text: str) -> str:
 def _engine(name: str) -> dict[str, Any]:
     if not name.lower().endswith(".toml"):
         return {"engine": name}
-    from gpulayer.files.toml import read_toml
-
     return {"declaration": {"name": "custom", **to_builtins(dict(read_toml(name, "engine").table), enc_hook=float)}}
 
 
 def _families(name: str) -> list[Any]:
-    from gpulayer.files.toml import read_toml
-
     table = read_toml(name, "families").table
     found = table.get("family", [])
     is_array_of_tables = isinstance(found, list) and all(isinstance(each, dict) for each in found)
@@ -229,7 +214,6 @@ def _families(name: str) -> list[Any]:
 
 def plan_model(self: object, request: ModelRequest) -> Call[ModelPlanJson]:
     """Return the `spec` of the job that would serve a model, with an `explanation` and `notes`. Nothing is changed."""
-    from gpulayer.model.trees.job_paths import WILL_SUBMIT_HEADER
 
     def read(response: Any) -> Any:
         # A daemon of the previous release sends some keys apart.
@@ -242,8 +226,6 @@ def plan_model(self: object, request: ModelRequest) -> Call[ModelPlanJson]:
 
 def job_of_model(text: str) -> Call[str]:
     """Return the id of the job that serves a model, or else of the one that served it last. Raises NotFound."""
-    from gpulayer.model.serving.model_names import served_name
-
     name = served_name(text)
 
     def read(overview: Any) -> str:
@@ -263,10 +245,6 @@ def weights(self: object) -> Call[list[WeightsJson]]:
 
 def pull_weights(self: object, source: _Path, nodes: str | Iterable[str] = ()) -> Call[PulledJson]:
     """Begin to fetch "hf://ORG/NAME" or a local directory to these nodes, or to all. `weights()` shows the progress."""
-    from gpulayer.client.validation import path
-    from gpulayer.files.weights.weight_scan import reference_of
-    from gpulayer.wire.options.arguments import texts
-
     reference = reference_of(path("source", source))
     body = {"reference": reference, "nodes": texts("nodes", nodes, "a name", '"gpu1"')}
     return Call(

@@ -1,12 +1,9 @@
 """The requests about the caller's notebook."""
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from gpulayer.client.methods.calls import Call, get, post
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.notebooks import NotebookJson, NotebookLinkJson
+lazy from gpulayer.wire.api.responses.notebooks import NotebookJson, NotebookLinkJson
 
 
 def notebook(self: object) -> Call[NotebookJson]:

@@ -1,26 +1,23 @@
 """The requests about single sign-on and people."""
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+lazy from datetime import datetime
 
 from gpulayer.client.methods.calls import Call, array, document, get, post, segment
-
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from gpulayer.wire.api.responses.access import ListedToken
-    from gpulayer.wire.api.responses.people import (
-        ExtendedPersonJson,
-        ListedOwner,
-        PersonJson,
-        PersonStatusJson,
-        RemovedPersonJson,
-        SignedInJson,
-        SignInOfferJson,
-        SignInSettingsJson,
-        SignInStartJson,
-    )
-    from gpulayer.wire.api.responses.teams import TeamChangeJson, TeamsJson
+lazy from gpulayer.client.times import end_utc_of
+lazy from gpulayer.wire.api.responses.access import ListedToken
+lazy from gpulayer.wire.api.responses.people import (
+    ExtendedPersonJson,
+    ListedOwner,
+    PersonJson,
+    PersonStatusJson,
+    RemovedPersonJson,
+    SignedInJson,
+    SignInOfferJson,
+    SignInSettingsJson,
+    SignInStartJson,
+)
+lazy from gpulayer.wire.api.responses.teams import TeamChangeJson, TeamsJson
 
 _SETTINGS_PATH = "/v1/cluster/sign-in"
 
@@ -90,15 +87,11 @@ def extend_person(
 
     `logins` are the ids of the tokens to extend. The default is their last one with the role user or consumer.
     """
-    from gpulayer.client.times import end_utc_of
-
     return post(f"{_person_path(name)}/extend", {"until_utc": end_utc_of(until, "until"), "logins": _listed(logins)})
 
 
 def set_end_date(self: object, name: str, end: datetime | str | None) -> Call[PersonStatusJson]:
     """End all of a person's access at a time such as "2027-06-30". None removes the end date."""
-    from gpulayer.client.times import end_utc_of
-
     return post(f"{_person_path(name)}/end-date", {"end_date_utc": None if end is None else end_utc_of(end, "date")})
 
 

@@ -1,13 +1,11 @@
 """Request the results that batch jobs have reported, and rank them by one of their values. Pure."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from gpulayer.client.methods.calls import Call, array, path_of
 from gpulayer.model.errors import NotFound
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.reported_results import ResultRowJson
+lazy from gpulayer.wire.api.responses.reported_results import ResultRowJson
 
 _KEYS_NAMED_MAX = 20
 

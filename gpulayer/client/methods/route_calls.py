@@ -1,13 +1,11 @@
 """The methods of `Client` for routes. cluster_calls.py has the rules."""
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING
 
 from gpulayer.client.methods.calls import Call, array, path_of, post
 from gpulayer.model.errors import InvalidRequest
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.inference import RouteJson
+lazy from gpulayer.model.serving.url_target import is_url
+lazy from gpulayer.wire.api.responses.inference import RouteJson
 
 
 def routes(self: object, job: str | None = None) -> Call[list[RouteJson]]:
@@ -37,8 +35,6 @@ def set_route(
 
     Raises NotFound for an unknown target or secret, and Refused for a cycle or a name that two owners have.
     """
-    from gpulayer.model.serving.url_target import is_url
-
     weights = {targets: 1} if isinstance(targets, str) else targets
     others = [fallbacks] if isinstance(fallbacks, str) else list(fallbacks)
     weighted = [{"name": target, "weight": weight} for target, weight in weights.items()]

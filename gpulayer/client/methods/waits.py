@@ -2,13 +2,10 @@
 
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from gpulayer.model.errors import InvalidRequest, JobEnded, NotFound, WaitTimeout
 from gpulayer.model.units import format_duration
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, SuccessorInstance
+lazy from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, SuccessorInstance
 
 ENDED_STATES = frozenset(("succeeded", "failed", "cancelled", "lost"))
 _ENDED_AS = {"succeeded": "has ended", "failed": "failed", "cancelled": "was cancelled", "lost": "was lost"}

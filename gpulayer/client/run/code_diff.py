@@ -4,7 +4,7 @@ The files are read on this machine. The daemon only says where they are.
 """
 
 import os
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from gpulayer.client.connecting.transport import Transport
 from gpulayer.client.run.earlier_code import code_in, require_snapshot_here, status_of_run
@@ -13,9 +13,7 @@ from gpulayer.files.snapshots.patch import has_moved_on, patch_of
 from gpulayer.files.snapshots.scratch_repository import CommitMissing
 from gpulayer.model.errors import Refused, escaped
 from gpulayer.model.jobs.files.inputs import job_and_task
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.code_diff import CodeDiffJson
+lazy from gpulayer.wire.api.responses.code_diff import CodeDiffJson
 
 
 def code_diff(transport: Transport, job: str, other: str | None) -> CodeDiffJson:

@@ -4,7 +4,7 @@ import os
 import warnings
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -13,10 +13,10 @@ from gpulayer.client.methods import calls
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused, escaped
 from gpulayer.model.jobs.files.inputs import job_and_task
 from gpulayer.model.jobs.run.code import Code, changed_text
-
-if TYPE_CHECKING:
-    from gpulayer.model.jobs.job import JobSpec
-    from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.files.snapshots.frozen_code import differing_code
+lazy from gpulayer.files.snapshots.manifest import read_manifest
+lazy from gpulayer.model.jobs.job import JobSpec
+lazy from gpulayer.wire.api.jobs import JobStatusJson
 
 OTHER_CODE_WARNING = "warning: its code differs from that of"
 
@@ -95,9 +95,6 @@ def awaited_snapshots(transport: Transport, spec: JobSpec, project: str) -> Iter
 
 def awaited_code_notes(transport: Transport, spec: JobSpec, own: Code, *, has_same_code: bool) -> Iterator[str]:
     """Warn if awaited outputs may not reach the job, fit its code, or be those of the task that it names."""
-    from gpulayer.files.snapshots.frozen_code import differing_code
-    from gpulayer.files.snapshots.manifest import read_manifest
-
     for text, name, snapshot in awaited_snapshots(transport, spec, own.project):
         if own.snapshot is None:
             yield f"warning: the outputs of {name} are in its snapshot, but this job works in the project"

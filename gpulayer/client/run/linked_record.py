@@ -3,6 +3,7 @@
 from gpulayer.client.run.run_code import Prepared
 from gpulayer.files.jobs.code_record import named_files
 from gpulayer.model.errors import escaped
+lazy from gpulayer.files.records.linked_data import record_at_submit
 
 
 def with_linked_record(prepared: Prepared, repeated: str | None = None) -> Prepared:
@@ -10,8 +11,6 @@ def with_linked_record(prepared: Prepared, repeated: str | None = None) -> Prepa
     code = prepared.record.code
     if code.snapshot is None:
         return prepared
-    from gpulayer.files.records.linked_data import record_at_submit
-
     named = named_files(prepared.spec.argv, prepared.spec.workdir or "", code.snapshot.directory)
     try:
         notes = record_at_submit(code.project, code.snapshot.directory, named, repeated)

@@ -12,7 +12,9 @@ import time
 from binascii import b2a_base64
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
+lazy import resource
+lazy from datetime import datetime
 
 from msgspec import to_builtins
 from msgspec.structs import replace
@@ -29,16 +31,19 @@ from gpulayer.model.jobs.run.code import Code
 from gpulayer.model.jobs.run.origin import MARKER_PREFIX, VARIABLES_BYTES_MAX
 from gpulayer.model.jobs.run.shell_variables import passed_on
 from gpulayer.system.host import NAME
-
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from gpulayer.client.run.run_code import Prepared
-    from gpulayer.client.transfers.bundle_source import UploadProgress
-    from gpulayer.wire.api.jobs import JobStatusJson
-    from gpulayer.wire.api.origins import StoredOriginJson, SurveyedJson, SurveyedNode
-    from gpulayer.wire.api.responses.explain import DryRunJson
-    from gpulayer.wire.api.responses.job_actions import SubmittedJson
+lazy from gpulayer.client.run import recorded_variables, run_code
+lazy from gpulayer.client.run.earlier_code import awaited_code, awaited_code_notes, warn_of_other_code
+lazy from gpulayer.client.run.environment_check import require_environment
+lazy from gpulayer.client.run.linked_record import with_linked_record
+lazy from gpulayer.client.run.run_code import Prepared
+lazy from gpulayer.client.run.submitted_code import with_guard
+lazy from gpulayer.client.transfers.bundle_source import UploadProgress
+lazy from gpulayer.client.transfers.weight_upload import with_weights
+lazy from gpulayer.files.snapshots.making import record_job, remove_snapshot
+lazy from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.origins import StoredOriginJson, SurveyedJson, SurveyedNode
+lazy from gpulayer.wire.api.responses.explain import DryRunJson
+lazy from gpulayer.wire.api.responses.job_actions import SubmittedJson
 
 # The codes of the two refusals.
 OTHER_ACCOUNT = "other_account"
@@ -245,8 +250,6 @@ def store_shell(transport: Transport, prepared: Prepared, nodes: Iterable[Survey
     """Give the variables and the fingerprints of the code to the usable nodes."""
     if sys.platform != "linux":
         raise _not_linux()
-    import resource
-
     variables = {**prepared.variables, "PWD": _shown_directory(prepared.spec.workdir or "")}
     content = os.fsencode("\0".join(f"{name}={value}" for name, value in variables.items()))
     if len(content) > VARIABLES_BYTES_MAX:
@@ -273,13 +276,8 @@ def submit(
     on_upload: Callable[[UploadProgress], None] | None,
     on_note: Callable[[str], None] = lambda _: None,
 ) -> SubmittedJson:
-    from gpulayer.client.run.earlier_code import awaited_code_notes
-    from gpulayer.client.run.linked_record import with_linked_record
-
     call = calls.submit(run.request, None, begin, path="/v1/runs")
     if call.local_weights:  # first, because the nodes keep variables without a job only briefly
-        from gpulayer.client.transfers.weight_upload import with_weights
-
         call = with_weights(call, transport, on_upload)
     variables = shell_variables(run.forced_variables) | variables_of_agent(transport)
     prepared = with_linked_record(_prepared(transport, run, variables))
@@ -309,21 +307,15 @@ def submit(
 
 
 def _prepared(transport: Transport, run: Run, variables: dict[str, str]) -> Prepared:
-    from gpulayer.client.run import run_code
-
     spec = run.request.spec
     cause = run_code.wants_snapshot(transport, spec) if run.snapshot is None else None
     if not (run.snapshot or cause):
         return run_code.in_place(spec, variables)
-    from gpulayer.client.run.environment_check import require_environment
-
     # A setup may install what the command needs.
     of_environment = (
         [] if spec.setup else require_environment(spec.argv, spec.workdir or "", variables | dict(spec.env))
     )
     if run.same_code:
-        from gpulayer.client.run.earlier_code import awaited_code
-
         name, code, earlier = awaited_code(transport, spec)
         prepared = run_code.in_earlier_code(spec, variables, code, earlier, gets_its_outputs=True)
         return prepared._replace(notes=[f"it has the code of {name}", *prepared.notes, *of_environment])
@@ -345,9 +337,6 @@ def send_job[Submitted: "SubmittedJson"](
     is_new_snapshot: bool,
 ) -> Submitted:
     """Store the shell, call `send` with the `origin` of a submit or a rerun, and record `variables` for a rerun."""
-    from gpulayer.client.run import recorded_variables
-    from gpulayer.client.run.submitted_code import with_guard
-
     if _holds_on_changes(nodes):
         prepared = with_guard(transport, prepared, current_code=run.current_code)
     code = prepared.record.code
@@ -361,14 +350,10 @@ def send_job[Submitted: "SubmittedJson"](
         response = send(origin)
     except InvalidRequest, NotFound, PermissionDenied, Refused:  # after any other error, the job may exist
         if is_new_snapshot and code.snapshot is not None:
-            from gpulayer.files.snapshots.making import remove_snapshot
-
             with suppress(OSError):
                 remove_snapshot(code.snapshot.directory)
         raise
     if code.snapshot is not None:
-        from gpulayer.files.snapshots.making import record_job
-
         with suppress(OSError):  # `job prune --free` then keeps the snapshot, and says so
             record_job(code.snapshot.directory, response["id"])
     for text in prepared.notes:
@@ -424,8 +409,6 @@ def run_here(
     resume: bool = False,
 ) -> SubmittedJson:
     """Take all steps."""
-    from gpulayer.client.run.earlier_code import warn_of_other_code
-
     links = [links] if isinstance(links, str) else links
     outputs = [outputs] if isinstance(outputs, str) else outputs
     copy_outputs = [copy_outputs] if isinstance(copy_outputs, str) else copy_outputs

@@ -12,14 +12,19 @@ from collections import defaultdict
 from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 from gpulayer.client.methods.calls import Call, array
 from gpulayer.model.errors import escaped
 from gpulayer.model.jobs.run.snapshot_paths import run_directory, task_directory
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.job_actions import PrunedJobJson, StayingJobJson
+lazy from gpulayer.client.run import recorded_variables
+lazy from gpulayer.files.snapshots import sparing
+lazy from gpulayer.files.snapshots.disk_use import disk_use
+lazy from gpulayer.files.snapshots.environments import redirected_environments
+lazy from gpulayer.files.snapshots.making import is_snapshot, recorded_jobs
+lazy from gpulayer.files.snapshots.received import received_links
+lazy from gpulayer.files.snapshots.sparing import edited_sources, own_files, remove_other_tasks, written_after
+lazy from gpulayer.wire.api.responses.job_actions import PrunedJobJson, StayingJobJson
 
 
 class Removal(NamedTuple):
@@ -95,8 +100,6 @@ def clean_up(
 ) -> dict[str, Removal]:
     """Return what has become of each snapshot that should be deleted, or what would. Add their sizes to `jobs`."""
     if sys.platform == "linux" and not dry_run:
-        from gpulayer.client.run import recorded_variables
-
         recorded_variables.forget(job["id"] for job in jobs)
     untouched = {snapshot: Removal() for snapshot, each in spared.items() if each.is_interactive}
     inner_first = [each for each in snapshots_of([*jobs, *listed])[::-1] if free and each not in untouched]
@@ -118,8 +121,6 @@ def _spared_in(jobs: Sequence[PrunedJobJson], named: Container[str]) -> dict[str
     """Return the snapshots that have something to spare."""
     if sys.platform != "linux":
         return {}
-    from gpulayer.files.snapshots.sparing import edited_sources, own_files, written_after
-
     users = defaultdict[str, list["PrunedJobJson"]](list)  # a job that resumes another works in the same snapshot
     for job in jobs:
         if "ended_at_utc" in job:
@@ -144,9 +145,6 @@ def _remove(snapshot: str, pruned_ids: set[str], spared: Spared | None, *, dry_r
     runs = os.path.dirname(run_directory(snapshot))
     if sys.platform != "linux" or not os.path.isdir(runs):
         return Removal("it is not on this machine")
-    from gpulayer.files.snapshots import sparing
-    from gpulayer.files.snapshots.disk_use import disk_use
-
     try:
         if not os.path.lexists(run_directory(snapshot)) or sparing.has_only_links(snapshot):
             return Removal()
@@ -171,8 +169,6 @@ def _thin(job: StayingJobJson, dry_run: bool) -> Removal:
         return linked[snapshot]
     try:
         if (obstacle := _obstacle(snapshot, {job["id"]})) is None and not dry_run:
-            from gpulayer.files.snapshots.sparing import remove_other_tasks
-
             remove_other_tasks(snapshot, job["kept_tasks"], job["ended_at_utc"])
     except OSError as error:
         obstacle = f"{error.strerror}: {error.filename}"
@@ -183,8 +179,6 @@ def _linked_from_others(snapshots: Sequence[str], kept: Sequence[str] = ()) -> d
     """Return those into which another snapshot links, outside of `kept`. The leader knows only the direct heirs."""
     if sys.platform != "linux":
         return {}
-    from gpulayer.files.snapshots.received import received_links
-
     by_run = {run_directory(each): each for each in snapshots}
     # A link such as ../datasets moves the snapshots deeper into their runs, and so does a sweep.
     depth_max = 2 + max((each.removeprefix(run).count("/") for run, each in by_run.items()), default=0)
@@ -203,9 +197,6 @@ def _obstacle(snapshot: str, pruned_ids: set[str]) -> str | None:
     """Return why a snapshot must stay. Raises OSError."""
     if sys.platform != "linux":
         return "it is not on this machine"
-    from gpulayer.files.snapshots.environments import redirected_environments
-    from gpulayer.files.snapshots.making import is_snapshot, recorded_jobs
-
     if not is_snapshot(snapshot):
         return "it is no longer a snapshot"
     # A job's owner has named this path, and may be somebody else.

@@ -10,6 +10,7 @@ from binascii import crc32
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
+lazy from hashlib import blake2b
 
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.run.repeated_variables import is_noise, of_experiment
@@ -59,8 +60,6 @@ def credential_checksums(variables: Mapping[str, str]) -> dict[str, str]:
 
 def keyed_digest(variables: Mapping[str, str]) -> str:
     """Identify the variables of a sweep. Without the key, nobody can test a guess of a value against the digest."""
-    from hashlib import blake2b
-
     compared = sorted(each for each in variables.items() if not is_noise(each[0]))
     return blake2b(json.dumps(compared).encode(), key=_key(), digest_size=16).hexdigest()
 

@@ -5,7 +5,7 @@ import os
 import stat
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -29,9 +29,7 @@ from gpulayer.model.errors import NotFound, Refused, escaped
 from gpulayer.model.jobs.run.code import Code, changed_text, is_source
 from gpulayer.model.jobs.run.job_end import NOT_YET_UTC
 from gpulayer.model.jobs.run.repeated_variables import repeated
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.job_actions import HeldJson
+lazy from gpulayer.wire.api.responses.job_actions import HeldJson
 
 
 def release_as_submitted(transport: Transport, job: str, on_note: Callable[[str], None] = lambda _: None) -> HeldJson:

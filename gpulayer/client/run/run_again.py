@@ -5,7 +5,7 @@ import shlex
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 from msgspec.structs import replace
 
@@ -25,10 +25,10 @@ from gpulayer.model.jobs.names.variant_names import variant_name
 from gpulayer.model.jobs.run.code import Code, changed_text
 from gpulayer.model.jobs.run.repeated_variables import differences, repeated
 from gpulayer.model.jobs.run.snapshot_paths import moved
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
-    from gpulayer.wire.api.responses.job_actions import RerunJobJson
+lazy from gpulayer.files.snapshots.received import PROJECT, givers_to
+lazy from gpulayer.wire.api.job_spec import SPEC_KEYS, spec_from_json
+lazy from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.responses.job_actions import RerunJobJson
 
 _NAMES_SHOWN_MAX = 12
 _WARNING = "warning: "
@@ -60,8 +60,6 @@ def earlier_of(transport: Transport, status: JobStatusJson) -> Earlier:
 
 
 def _spec_of(transport: Transport, job_id: str) -> JobSpec:
-    from gpulayer.wire.api.job_spec import SPEC_KEYS, spec_from_json
-
     document: dict[str, Any] = transport.call(calls.get(f"{calls.job_path(job_id)}/spec"))
     return spec_from_json({key: value for key, value in document.items() if key in SPEC_KEYS})
 
@@ -136,8 +134,6 @@ def _continues(body: Mapping[str, Any]) -> bool:
 
 def _require_givers(transport: Transport, job: str, spec: JobSpec, snapshot: str) -> None:
     """Raise Refused if a job that has given files to this one has been pruned."""
-    from gpulayer.files.snapshots.received import PROJECT, givers_to
-
     givers = givers_to(snapshot)
     snapshots = {}
     for id in spec.dependencies if givers else ():

@@ -3,7 +3,7 @@
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -16,9 +16,18 @@ from gpulayer.model.errors import InvalidRequest, Refused, StorageFailed, escape
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.run.code import LEFT_OUT_CHARS_MAX, LEFT_OUT_NAMES_MAX, Code, Snapshot, changed_text
 from gpulayer.model.jobs.run.snapshot_paths import PRUNED_PATH, TASK_PREFIX, has_independent_tasks, moved, run_directory
-
-if TYPE_CHECKING:
-    from gpulayer.files.snapshots.manifest import Manifest
+lazy from gpulayer.client.run.environment_tools import with_tool_variables
+lazy from gpulayer.client.run.run_sharing import options_of, planned, refuse_redirected_data, resume_notes
+lazy from gpulayer.client.run.snapshot_notes import plan_notes
+lazy from gpulayer.files.records.linked_data import TABLE_SUFFIXES
+lazy from gpulayer.files.snapshots.command import moved_command
+lazy from gpulayer.files.snapshots.environments import record_environments
+lazy from gpulayer.files.snapshots.frozen_code import differing_code, with_further_files, with_untracked_copies
+lazy from gpulayer.files.snapshots.lineage import record_continuation
+lazy from gpulayer.files.snapshots.making import make_snapshot, repeat_snapshot, without_guesses
+lazy from gpulayer.files.snapshots.manifest import Manifest, edited_files, read_manifest, write_manifest
+lazy from gpulayer.files.snapshots.named_files import add_named_files
+lazy from gpulayer.files.snapshots.ways_back import environments_of, way_back
 
 
 class Prepared(NamedTuple):
@@ -43,8 +52,6 @@ def wants_snapshot(transport: Transport, spec: JobSpec) -> str | None:
 
 def with_awaited_options(transport: Transport, spec: JobSpec, own: Sharing) -> Sharing:
     """Add what was declared by options for the job that this one runs after, so that both see the same files."""
-    from gpulayer.client.run.run_sharing import options_of
-
     root = project_of(os.path.realpath(spec.workdir or "")).root
     earlier = options_of(next((each.snapshot for each in awaited_snapshots(transport, spec, root)), None))
     links = tuple(dict.fromkeys(earlier.links + own.links))
@@ -70,12 +77,6 @@ def in_snapshot(
 
     `continues` is the snapshot of the job that it resumes. A release gets no advice on the options of `run`.
     """
-    from gpulayer.client.run.run_sharing import planned, refuse_redirected_data, resume_notes
-    from gpulayer.client.run.snapshot_notes import plan_notes
-    from gpulayer.files.snapshots.frozen_code import with_untracked_copies
-    from gpulayer.files.snapshots.lineage import record_continuation
-    from gpulayer.files.snapshots.making import make_snapshot
-
     directory = os.path.realpath(spec.workdir or "")
     is_new = continues is None and not is_release
     try:
@@ -109,10 +110,6 @@ def in_earlier_code(
     spec: JobSpec, variables: Mapping[str, str], code: Code, earlier: str, *, gets_its_outputs: bool
 ) -> Prepared:
     """Prepare a new command in a copy of the `earlier` snapshot. `spec` is in the project. Raises GpulayerError."""
-    from gpulayer.files.snapshots.frozen_code import differing_code, with_further_files
-    from gpulayer.files.snapshots.manifest import edited_files, read_manifest
-    from gpulayer.files.snapshots.named_files import add_named_files
-
     root = code.project
     directory = os.path.realpath(spec.workdir or "")
     inside = os.path.relpath(directory, root)
@@ -157,9 +154,6 @@ def _moved_into(
 def _record_way_back(
     spec: JobSpec, variables: Mapping[str, str], root: str, snapshot: str, manifest: Manifest
 ) -> str | None:
-    from gpulayer.files.snapshots.manifest import write_manifest
-    from gpulayer.files.snapshots.ways_back import environments_of, way_back
-
     named = named_files(spec.argv, spec.workdir or "", root)
     cause = way_back(root, manifest, spec.argv, named, environments_of(root, variables))
     if cause is not None:
@@ -169,8 +163,6 @@ def _record_way_back(
 
 def in_same_code(spec: JobSpec, variables: Mapping[str, str], code: Code, earlier: str, *, continues: bool) -> Prepared:
     """Prepare the rerun of a snapshot. Unless it `continues` the earlier job's work, it gets a new directory."""
-    from gpulayer.files.snapshots.manifest import edited_files, read_manifest
-
     if continues and os.path.exists(f"{run_directory(earlier)}/{PRUNED_PATH}"):
         message = f"job prune --free has deleted the outputs of {spec.name}"
         raise Refused(message, hint="rerun it from the start, without --resume and --failed")
@@ -189,11 +181,6 @@ def in_same_code(spec: JobSpec, variables: Mapping[str, str], code: Code, earlie
 
 def _repeated(spec: JobSpec, variables: Mapping[str, str], code: Code, earlier: str) -> str:
     """Return a private snapshot with the code of an `earlier` one. `spec` is in the project."""
-    from gpulayer.client.run.run_sharing import planned
-    from gpulayer.files.snapshots.making import repeat_snapshot, without_guesses
-    from gpulayer.files.snapshots.manifest import read_manifest
-    from gpulayer.files.snapshots.named_files import add_named_files
-
     manifest = read_manifest(earlier)._replace(role="sweep" if has_independent_tasks(spec) else "job")
     manifest = manifest._replace(foreign_utc=())  # a rerun may follow later runs of the earlier jobs
     copies: list[str] = []
@@ -224,8 +211,6 @@ def _program_of(spec: JobSpec, variables: Mapping[str, str]) -> str | None:
 
 def _frozen(spec: JobSpec, variables: Mapping[str, str], code: Code, snapshot: str, manifest: Manifest) -> Prepared:
     """`spec` is in the snapshot already. Its manifest covers the copies, and the record covers any other script."""
-    from gpulayer.files.records.linked_data import TABLE_SUFFIXES
-
     variables = _with_environments(spec, variables, code, snapshot, manifest)
     if manifest.is_private:  # a job that continues in an older snapshot must find its files where it wrote them
         variables = _moved_variables(variables, code, snapshot, manifest)
@@ -256,9 +241,6 @@ def _frozen(spec: JobSpec, variables: Mapping[str, str], code: Code, snapshot: s
 def _with_environments(
     spec: JobSpec, variables: Mapping[str, str], code: Code, snapshot: str, manifest: Manifest
 ) -> dict[str, str]:
-    from gpulayer.client.run.environment_tools import with_tool_variables
-    from gpulayer.files.snapshots.environments import record_environments
-
     inside = os.path.relpath(spec.workdir or snapshot, snapshot)
     variables = with_tool_variables(variables, spec.argv, code.project, snapshot, inside, manifest)
     with suppress(OSError):  # the job can run without it, and its linked environments are still checked
@@ -273,8 +255,6 @@ def _moved_variables(variables: Mapping[str, str], code: Code, snapshot: str, ma
 
 
 def _moved(words: Sequence[str], directory: str, code: Code, snapshot: str, manifest: Manifest) -> tuple[str, ...]:
-    from gpulayer.files.snapshots.command import moved_command
-
     return moved_command(words, directory, code.project, snapshot, manifest)
 
 

@@ -9,7 +9,6 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -23,9 +22,7 @@ from gpulayer.model.jobs.files.inputs import job_and_task
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.run.start_hold import is_code
 from gpulayer.system.files import PRIVATE_DIRECTORY_MODE
-
-if TYPE_CHECKING:
-    from gpulayer.client.run.run_code import Prepared
+lazy from gpulayer.client.run.run_code import Prepared
 
 KEPT_DAYS = 30
 STORED_BYTES_MAX = 256 * 2**20

@@ -4,7 +4,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -20,10 +20,7 @@ from gpulayer.model.errors import GpulayerError, Refused, Unreachable
 from gpulayer.model.jobs.files.git import GIT_HEADER
 from gpulayer.model.trees.bundle import UPLOAD_NODE_LOST
 from gpulayer.model.trees.ways import BUNDLE, left_out_text
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.bundles import BundleJson
-
+lazy from gpulayer.wire.api.responses.bundles import BundleJson
 
 _CONNECTIONS = 4
 # A node that keeps asking for the same chunk has a faulty disk.

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -30,10 +30,8 @@ from gpulayer.model.trees.weights import (
     fits_a_manifest,
     parse_reference,
 )
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.models import WeightUploadJson
-
+lazy from gpulayer.files.transfers.passed_files import offered
+lazy from gpulayer.wire.api.responses.models import WeightUploadJson
 
 _FILES_AT_ONCE = 4
 _REQUEST_BYTES = 2**20
@@ -164,8 +162,6 @@ class _Upload:
     def _pass(self, key: str, file: File, offset: int) -> int:
         """Have a node on this host copy a file by itself, and return how far that has got."""
         if sys.platform == "linux":
-            from gpulayer.files.transfers.passed_files import offered  # other commands start faster without it
-
             known = self._cache.files.get(file.path)
             path = f"/v1/weight-uploads/{key}/{file.digest}/copy"
             with (

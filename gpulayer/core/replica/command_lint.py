@@ -11,7 +11,7 @@ Nothing is rejected. Rules fire only when there is little doubt, because false a
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import zip_longest
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from gpulayer.core.replica.entry_point import starts_with_model
 from gpulayer.core.replica.programs import recognise
@@ -19,10 +19,7 @@ from gpulayer.core.replica.shell_line import SHELLS, Line, Step, base_name, read
 from gpulayer.model.ids import program_name
 from gpulayer.model.jobs.image import has_program
 from gpulayer.model.jobs.job import JobSpec
-
-if TYPE_CHECKING:
-    # Not imported at run time, to keep the CLI's startup fast.
-    from gpulayer.model.jobs.replicas.replica import Exit
+from gpulayer.model.jobs.replicas.replica import Exit
 
 
 # NamedTuples, as in shell_line.py: defining a dataclass would add half a millisecond to every submit.

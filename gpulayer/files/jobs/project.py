@@ -8,6 +8,7 @@ from typing import NamedTuple, get_args
 
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.declarations import TorchrunVariables
+lazy from gpulayer.files.toml import parse_toml
 
 OUTPUTS = ("out*", "runs", "logs", "checkpoints", "multirun", "wandb", "results")
 # The jobs of a study, as in Optuna or MLflow, are meant to share these.
@@ -150,8 +151,6 @@ def _read_settings(path: str) -> Settings | None:
     # Most projects have no settings. They must neither pay for the parser, nor fail while the file is being edited.
     if b"tool.gpulayer" not in content:
         return None
-    from gpulayer.files.toml import parse_toml
-
     tools = parse_toml(path, content.decode("utf-8-sig", "replace")).table.get("tool")
     table = tools.get("gpulayer") if isinstance(tools, dict) else None
     if table is None:

@@ -7,6 +7,7 @@ another label, and so arrives again. The caller keeps one directory for each sou
 import os
 import stat
 from contextlib import suppress
+lazy import hashlib
 
 from gpulayer.system.files import O_BINARY, O_NOFOLLOW, PRIVATE_DIRECTORY_MODE
 
@@ -16,8 +17,6 @@ STAGING_PREFIX = ".gpulayer-copy-"
 
 def label_of(path: str, size: int, mtime_ns: int) -> str:
     """`path` is below the top of the tree, and empty for a tree that is one file."""
-    import hashlib  # every submit imports this module, and starts faster without it
-
     described = f"{size} {mtime_ns // 100} {path}".encode(errors="surrogatepass")  # Windows stores no finer time
     return hashlib.blake2s(described, digest_size=12).hexdigest()
 

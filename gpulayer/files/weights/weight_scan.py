@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import BinaryIO, NamedTuple
 from urllib.parse import quote, unquote
+lazy import hashlib
 
 from gpulayer.files.transfers.held_files import STAGING_PREFIX
 from gpulayer.model.errors import InvalidRequest
@@ -114,8 +115,6 @@ def hashed(
     reference: Reference, paths: Iterable[str], known: dict[str, Hashed], on_read: Callable[[int], None]
 ) -> list[File]:
     """Read the files that have changed since they became `known`, and update that."""
-    import hashlib  # a submit without local weights starts faster without it
-
     root = directory_of(reference)
     buffer = memoryview(bytearray(_READ_BYTES))
     files = []

@@ -3,6 +3,7 @@
 import re
 from ipaddress import IPv6Address
 from typing import NamedTuple
+lazy from hashlib import blake2b
 
 from msgspec import Struct
 
@@ -51,8 +52,6 @@ class UrlTarget(Struct, frozen=True, kw_only=True):
     @property
     def id(self) -> JobId:
         """What stands for it wherever a service has its job's id. A new value of the secret does not change it."""
-        from hashlib import blake2b  # it loads OpenSSL, and every submit imports this module
-
         identity = self.url, self.model, self.secret, self.secret_owner, self.ca_pem, float(self.timeout_seconds)
         return JobId(f"{URL_ID_PREFIX}{blake2b(ascii(identity).encode(), digest_size=8).hexdigest()}")
 

@@ -17,6 +17,7 @@ from collections.abc import Collection, Iterable, Sequence
 from fnmatch import fnmatchcase
 from functools import lru_cache
 from typing import Literal, NamedTuple, cast
+lazy import hashlib
 
 import msgspec
 from msgspec import Struct
@@ -152,8 +153,6 @@ def checked_weights(references: Sequence[str]) -> tuple[str, ...]:
 
 @lru_cache(maxsize=4096)
 def key_of(reference: str) -> str:
-    import hashlib  # most commands do not need it, and start faster without it
-
     return hashlib.sha256(reference.encode(errors="surrogatepass")).hexdigest()[:32]
 
 
@@ -202,8 +201,6 @@ class Manifest(Struct, frozen=True, kw_only=True):
 
 
 def digest_of_upload(files: Iterable[File], packs: Iterable[Pack] = ()) -> str:
-    import hashlib
-
     return hashlib.sha256(msgspec.json.encode([*sorted(files, key=lambda file: file.path), *packs])).hexdigest()
 
 

@@ -4,8 +4,9 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
+import httpx
 import structlog
 import trio
 
@@ -17,9 +18,6 @@ from gpulayer.model.state.notification import Destination, Details, Notice, Outb
 from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.system.outbound import outbound
 from gpulayer.wire.webhook import request_of
-
-if TYPE_CHECKING:
-    import httpx
 
 log = structlog.get_logger()
 
@@ -143,8 +141,6 @@ def _has_news(state: ClusterState, name: str) -> bool:
 
 
 def _client(url: str, env: Mapping[str, str]) -> httpx.AsyncClient:
-    import httpx
-
     logging.getLogger("httpx").setLevel(logging.WARNING)  # it would log the URL
     options = outbound(url, env).httpx_options()
     return httpx.AsyncClient(timeout=None, headers={"User-Agent": f"gpulayer/{__version__}"}, **options)

@@ -14,6 +14,10 @@ from gpulayer.cli.render import print_now
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import format_duration
 from gpulayer.system.host import needs_linux
+lazy from gpulayer.optional.demo import background
+lazy from gpulayer.optional.demo.cluster import Cluster, removed_afterwards, sigterm_as_interrupt
+lazy from gpulayer.optional.demo.failures import show_failures
+lazy from gpulayer.optional.demo.yielding import ONE_GPU
 
 
 @Help(
@@ -39,11 +43,6 @@ def demo(*, keep: bool = False, stop: bool = False) -> int:
     """
     if sys.platform != "linux":
         raise needs_linux("gpulayer demo")
-    from gpulayer.optional.demo import background
-    from gpulayer.optional.demo.cluster import Cluster, removed_afterwards, sigterm_as_interrupt
-    from gpulayer.optional.demo.failures import show_failures
-    from gpulayer.optional.demo.yielding import ONE_GPU
-
     gc.enable()
     if keep and stop:
         raise InvalidRequest("--keep and --stop cannot be combined", hint="run gpulayer demo --stop, and then --keep")

@@ -4,7 +4,6 @@ import os
 import signal
 import sys
 import time
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import print_now
 from gpulayer.client.methods.waits import is_all_ready
@@ -14,10 +13,8 @@ from gpulayer.model.errors import GpulayerError, WaitTimeout
 from gpulayer.optional.demo.cluster import LEAVE_SECONDS_MAX, NODES, READY_SECONDS_MAX, Cluster, Node, wait_for
 from gpulayer.optional.demo.service import SERVER, Traffic
 from gpulayer.optional.demo.yielding import show_yielding
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import ReplicaJson
-    from gpulayer.wire.api.node_types import NodeJson
+lazy from gpulayer.wire.api.jobs import ReplicaJson
+lazy from gpulayer.wire.api.node_types import NodeJson
 
 RESTART_SECONDS_MAX = 60.0
 CANCEL_SECONDS_MAX = 60.0

@@ -10,9 +10,10 @@ import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 from cyclopts import Parameter
+lazy from msgspec.structs import asdict, replace
 
 from gpulayer import __version__
 from gpulayer.cli.connection import LOCAL, Connection
@@ -23,16 +24,37 @@ from gpulayer.model.errors import GpulayerError, InvalidRequest, Unreachable
 from gpulayer.model.locations import SOCKET_NAME
 from gpulayer.model.units import counted, parse_duration
 from gpulayer.system.host import needs_linux
-
-if TYPE_CHECKING:
-    from gpulayer.model.nodes.finding import Finding
-    from gpulayer.node.config import Config
-    from gpulayer.runtime.accelerators.survey import DriverQuery, Survey
-    from gpulayer.runtime.process.account_lookup import AccountSettings
-    from gpulayer.wire.api.node_types import DiskJson, NodeJson
-    from gpulayer.wire.api.responses.access import PolicyJson
-    from gpulayer.wire.api.responses.cluster import StatusJson
-    from gpulayer.wire.api.responses.diagnosis import ConnectivityJson
+lazy from gpulayer.cli.run.own_daemon import variables_advice
+lazy from gpulayer.cli.systemd_unit import own_command
+lazy from gpulayer.cli.transfers.disk_use import disk_parts, disk_summary
+lazy from gpulayer.client.connecting.address import UnixSocket
+lazy from gpulayer.client.connecting.discovery import find_address
+lazy from gpulayer.client.internal import connect_as_account
+lazy from gpulayer.client.requests import batch
+lazy from gpulayer.model.nodes.finding import Finding
+lazy from gpulayer.node.config import Config, UpOptions
+lazy from gpulayer.node.config_loader import load_config
+lazy from gpulayer.optional.doctor.cluster import check_access, check_cluster, why_not_running
+lazy from gpulayer.optional.doctor.engines import cpu_build, inference_engines
+lazy from gpulayer.optional.doctor.gpu_test import test_nodes
+lazy from gpulayer.optional.doctor.local_report import write_local_report
+lazy from gpulayer.optional.doctor.notebook_network import check_notebook_network
+lazy from gpulayer.optional.doctor.report import bug_report, labelled
+lazy from gpulayer.runtime.accelerators.device_files import isolation_error
+lazy from gpulayer.runtime.accelerators.host_root import host_root
+lazy from gpulayer.runtime.accelerators.survey import DriverQuery, Survey, survey
+lazy from gpulayer.runtime.containers.client import find_engine
+lazy from gpulayer.runtime.containers.diagnosis import check_engine
+lazy from gpulayer.runtime.host import diagnosis, environments
+lazy from gpulayer.runtime.host.detect import detect_host
+lazy from gpulayer.runtime.host.diagnosis import check_accounts
+lazy from gpulayer.runtime.process import account_lookup, limit_groups
+lazy from gpulayer.runtime.process.account_lookup import AccountSettings
+lazy from gpulayer.runtime.storage.last_failure import last_failure
+lazy from gpulayer.wire.api.node_types import DiskJson, NodeJson
+lazy from gpulayer.wire.api.responses.access import PolicyJson
+lazy from gpulayer.wire.api.responses.cluster import StatusJson
+lazy from gpulayer.wire.api.responses.diagnosis import ConnectivityJson
 
 IMAGE = "python:3.14-slim"
 _INDENT = " " * 18
@@ -91,13 +113,6 @@ def doctor(
         raise InvalidRequest(f"--{flag} applies only to the test of the GPUs", hint="add --gpus")
     if sys.platform != "linux":
         raise needs_linux("gpulayer doctor without --gpus")
-    from msgspec.structs import asdict
-
-    from gpulayer.node.config import UpOptions
-    from gpulayer.node.config_loader import load_config
-    from gpulayer.optional.doctor.notebook_network import check_notebook_network
-    from gpulayer.runtime.accelerators.survey import DriverQuery
-
     options = UpOptions(config=config, data_dir=connection.data_dir)
     loaded = load_config(options, os.environ, uid=os.getuid())
     # The drivers answer in background threads while the daemon is asked.
@@ -121,10 +136,6 @@ def doctor(
 
 
 def _test_gpus(connection: Connection, is_all: bool, image: str | None, timeout: str, *, json: bool) -> int:
-    from gpulayer.client.requests import batch
-    from gpulayer.optional.doctor.gpu_test import test_nodes
-    from gpulayer.optional.doctor.report import bug_report, labelled
-
     if not 1 <= (seconds := parse_duration(timeout, "--timeout")) <= 3600:
         raise InvalidRequest(f"--timeout: {timeout} is not between 1s and 1h", hint="use a duration such as 60s")
     batch(["true"], image=image)  # rejects a malformed image before any job runs
@@ -133,8 +144,6 @@ def _test_gpus(connection: Connection, is_all: bool, image: str | None, timeout:
         everyone = [node for node in client.nodes() if node["state"] != "left"]
     except Unreachable:
         if _is_local(connection):
-            from gpulayer.optional.doctor.local_report import write_local_report
-
             write_local_report(seconds)
         raise  # no GPU was tested
     nodes = [node for node in everyone if is_all or node["is_self"]]
@@ -145,9 +154,6 @@ def _test_gpus(connection: Connection, is_all: bool, image: str | None, timeout:
 
 def _is_local(connection: Connection) -> bool:
     """Return whether the command is about this host, and not about a cluster that a URL or a login names."""
-    from gpulayer.client.connecting.address import UnixSocket
-    from gpulayer.client.connecting.discovery import find_address
-
     address = find_address(connection.url, connection.data_dir, os.environ)
     return sys.platform == "linux" and isinstance(address, UnixSocket)
 
@@ -180,11 +186,6 @@ class _Daemon:
 
 def _findings(config: Config, query: DriverQuery, daemon: _Daemon) -> Iterator[Finding]:
     """Yield the findings of all checks, in the order in which they are shown."""
-    from gpulayer.cli.run.own_daemon import variables_advice
-    from gpulayer.model.nodes.finding import Finding
-    from gpulayer.optional.doctor.cluster import check_access, check_cluster
-    from gpulayer.runtime.accelerators.survey import survey
-
     if daemon.connectivity and daemon.status:
         yield from check_cluster(daemon.connectivity, daemon.status)
     accounts = _accounts_in_effect(config, daemon.connectivity)
@@ -212,8 +213,6 @@ def _findings(config: Config, query: DriverQuery, daemon: _Daemon) -> Iterator[F
 
 def _accounts_in_effect(config: Config, connectivity: ConnectivityJson | None) -> AccountSettings:
     """The daemon may have got --run-as, or have started before its configuration was edited."""
-    from gpulayer.runtime.process.account_lookup import AccountSettings
-
     if connectivity is None:
         return config.accounts
     return AccountSettings(run_as=connectivity["run_as"] or "", fallback_account=connectivity["fallback_account"] or "")
@@ -221,10 +220,6 @@ def _accounts_in_effect(config: Config, connectivity: ConnectivityJson | None) -
 
 def _account_findings(in_effect: AccountSettings, configured: AccountSettings) -> Iterator[Finding]:
     """Check the daemon's accounts, and add the faults that a restart with an edited configuration would bring."""
-    from msgspec.structs import replace
-
-    from gpulayer.runtime.host.diagnosis import check_accounts
-
     present = list(check_accounts(in_effect))
     yield from present
     for finding in check_accounts(configured):
@@ -234,11 +229,6 @@ def _account_findings(in_effect: AccountSettings, configured: AccountSettings) -
 
 def _ask_daemon(config: Config) -> tuple[_Daemon, Finding]:
     """Return the daemon's answers, and the finding that says whether it is running."""
-    from gpulayer.client.internal import connect_as_account
-    from gpulayer.model.nodes.finding import Finding
-    from gpulayer.optional.doctor.cluster import why_not_running
-    from gpulayer.runtime.storage.last_failure import last_failure
-
     daemon = _Daemon()
     if os.path.isdir(config.data_dir) and not os.access(config.data_dir, os.X_OK):
         text = f"no permission to enter {config.data_dir}"
@@ -267,11 +257,6 @@ def _ask_daemon(config: Config) -> tuple[_Daemon, Finding]:
 
 def _gpu_findings(config: Config, found: Survey, own_node: NodeJson | None) -> Iterator[Finding]:
     """Check the drivers, and then the container engine and the inference engines with the GPUs that work."""
-    from gpulayer.optional.doctor.engines import cpu_build, inference_engines
-    from gpulayer.runtime.accelerators.host_root import host_root
-    from gpulayer.runtime.containers.diagnosis import check_engine
-    from gpulayer.runtime.host import diagnosis
-
     yield from diagnosis.check_driver(found)
     yield from diagnosis.check_fabric_manager()
     yield from diagnosis.check_uvm(host_root())
@@ -287,11 +272,6 @@ def _gpu_findings(config: Config, found: Survey, own_node: NodeJson | None) -> I
 
 def _process_findings(config: Config, pid: int, *, may_use_nccl: bool) -> Iterator[Finding]:
     """Check what jobs inherit from the process `pid` and its host: cgroups, limits, isolation and shared memory."""
-    from msgspec.structs import replace
-
-    from gpulayer.cli.systemd_unit import own_command
-    from gpulayer.runtime.host import diagnosis, environments
-
     inherited = [*diagnosis.check_cgroups(pid, config.cgroups), *diagnosis.check_limits(pid)]
     if environments.is_plain_container():
         # The usual fixes need systemd.
@@ -310,9 +290,6 @@ def _process_findings(config: Config, pid: int, *, may_use_nccl: bool) -> Iterat
 
 
 def _disk_findings(config: Config, daemon: _Daemon) -> Iterator[Finding]:
-    from gpulayer.runtime.host import diagnosis
-    from gpulayer.runtime.host.detect import detect_host
-
     yield from diagnosis.check_disk(detect_host(config.data_dir), config.disk_free_min_mib)
     for disk in daemon.disks:
         yield _disk_use(disk, daemon.own_node)
@@ -320,9 +297,6 @@ def _disk_findings(config: Config, daemon: _Daemon) -> Iterator[Finding]:
 
 def _network_findings(daemon: _Daemon) -> Iterator[Finding]:
     """Check the clock and the ports. Both use what the other nodes have measured."""
-    from gpulayer.model.nodes.finding import Finding
-    from gpulayer.runtime.host import diagnosis
-
     if daemon.connectivity:
         if diagnosis.is_alone_on_loopback(daemon.connectivity):
             yield Finding("clock", "skipped", "no other host has to agree with it")
@@ -335,9 +309,6 @@ def _network_findings(daemon: _Daemon) -> Iterator[Finding]:
 
 
 def _disk_use(disk: DiskJson, node: NodeJson | None) -> Finding:
-    from gpulayer.cli.transfers.disk_use import disk_parts, disk_summary
-    from gpulayer.model.nodes.finding import Finding
-
     text = f"{disk_summary(disk)}; used by {disk_parts(disk)}"
     is_closed = node is not None and "disk_low" in node["conditions"]
     if is_closed and any(part["name"] in ("kept", "results", "uploads") for part in disk["parts"]):
@@ -348,10 +319,6 @@ def _disk_use(disk: DiskJson, node: NodeJson | None) -> Finding:
 
 def _unavailable(config: Config) -> list[str]:
     """Name the features that need privileges which this process lacks."""
-    from gpulayer.runtime.accelerators.device_files import isolation_error
-    from gpulayer.runtime.containers.client import find_engine
-    from gpulayer.runtime.process import account_lookup, limit_groups
-
     lacks = {
         "job accounts (run_as and the role user)": account_lookup.switch_error(),
         "memory, CPU and process limits": limit_groups.detect("gpulayer-doctor", mode=config.cgroups).unenforced,

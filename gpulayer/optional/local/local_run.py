@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from gpulayer.cli.connection import Connection
 from gpulayer.cli.jobs.follow import FollowStart, until_ended, until_ready
@@ -35,9 +35,7 @@ from gpulayer.model.reasons.queue import NEVER_FITS
 from gpulayer.model.reasons.starts import BAD_COMMAND
 from gpulayer.model.units import format_duration
 from gpulayer.optional.local.private_node import Signals, private_node
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson, ReasonJson, ReplicaJson
+lazy from gpulayer.wire.api.jobs import JobStatusJson, ReasonJson, ReplicaJson
 
 # A cancel commits within milliseconds, and a hung node is killed anyway.
 CANCEL_SECONDS_MAX = 5.0

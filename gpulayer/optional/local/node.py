@@ -12,7 +12,7 @@ It uses the same daemon, configuration and device locks as `gpulayer up`, but a 
 - Replicas are tethered (shim/shim.py): they end if the node is killed.
 """
 
-import gpulayer.runtime.observe.lean_structlog  # noqa: F401
+import gpulayer.runtime.observe.without_rich  # noqa: F401
 
 # isort: split
 import fcntl

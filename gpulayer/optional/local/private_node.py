@@ -32,6 +32,7 @@ from gpulayer.client.sync import Client
 from gpulayer.model.errors import BY_CODE, GpulayerError, Unreachable
 from gpulayer.model.locations import LOCAL_RESULTS_NAME
 from gpulayer.runtime.process.child_env import without_users_modules
+lazy from gpulayer.runtime.storage.local_run_dirs import end_runs, remove_all_but_results
 
 # Added to the job's stop grace. A node whose replicas have ended exits within 0.1 s.
 END_SECONDS_MAX = 30.0
@@ -209,9 +210,6 @@ class _NodeLiveness(OutageReporter):
 
 def _tidy_up(directory: Path, signals: Signals) -> None:
     """Remove the processes and files that a killed node has left."""
-    # Imported here, because it loads much of the runtime.
-    from gpulayer.runtime.storage.local_run_dirs import end_runs, remove_all_but_results
-
     for process in end_runs(directory, at_once=lambda: signals.is_urgent):
         note(f"warning: pid {process.pid} ({process.comm}) is stuck in the kernel and cannot be killed; see dmesg")
     try:

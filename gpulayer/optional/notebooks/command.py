@@ -1,7 +1,7 @@
 """gpulayer notebook."""
 
 import re
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from cyclopts import Parameter
 
@@ -20,9 +20,7 @@ from gpulayer.model.reasons.queue import GPU_HOURS_SPENT, NEVER_FITS, NO_CAPACIT
 from gpulayer.model.reasons.services import UPDATING
 from gpulayer.model.reasons.starts import STARTING
 from gpulayer.optional.notebooks.notes import MoveNotes, note_directory
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson, ReasonJson
+lazy from gpulayer.wire.api.jobs import JobStatusJson, ReasonJson
 
 # They sound like faults, but only say that JupyterLab is loading.
 _LOADING_REASONS = codes_of(QUEUED, STARTING, NOT_LISTENING, CHECK_PENDING, UPDATING)

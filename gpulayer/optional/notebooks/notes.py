@@ -1,15 +1,11 @@
 """What `gpulayer notebook` says about the notebook's place: where it opens, and where it could move."""
 
-from typing import TYPE_CHECKING
-
 from gpulayer.cli.render import note, note_hint
 from gpulayer.client.connecting.address import UnixSocket
 from gpulayer.client.internal import transport_of
 from gpulayer.client.sync import Client, Job
 from gpulayer.model.locations import USER_SOCKET
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.notebooks import NotebookJson
+lazy from gpulayer.wire.api.responses.notebooks import NotebookJson
 
 
 def note_directory(client: Client, job: Job) -> None:

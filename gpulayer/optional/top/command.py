@@ -4,7 +4,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
@@ -15,9 +14,7 @@ from gpulayer.model.errors import GpulayerError, PermissionDenied
 from gpulayer.optional.top import terminal
 from gpulayer.optional.top.screen import Link, View, layout, pressed, snapshot
 from gpulayer.optional.top.tables import Tables
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.overview import Overview
+lazy from gpulayer.wire.api.overview import Overview
 
 # The age of the data is redrawn this often.
 _TICK_SECONDS = 1.0

@@ -7,7 +7,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from gpulayer.cli.commands.nodes import gpus_of, is_troubled, reserved_names, short_names, state_of, troubles
 from gpulayer.cli.layout import Cell, Column, Line, Part, Style, Table
@@ -15,10 +15,8 @@ from gpulayer.cli.render import first_of, job_state, reason_sentence
 from gpulayer.client.methods.waits import ENDED_STATES
 from gpulayer.model.units import counted, format_duration, format_latency
 from gpulayer.optional.top.paint import LEVELS
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.node_types import NodeDevice
-    from gpulayer.wire.api.overview import Overview, OverviewJobJson, OverviewNodeJson
+lazy from gpulayer.wire.api.node_types import NodeDevice
+lazy from gpulayer.wire.api.overview import Overview, OverviewJobJson, OverviewNodeJson
 
 # A shorter pause is normal between requests, or while a model loads.
 IDLE_SECONDS_MIN = 60.0

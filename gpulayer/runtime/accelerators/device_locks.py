@@ -26,6 +26,7 @@ from typing import Final, TypeAlias
 from urllib.parse import quote, unquote
 
 from msgspec import Struct
+lazy import structlog
 
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.locations import default_data_dir
@@ -355,9 +356,6 @@ class DeviceLocks:
 
 
 def _log_not_adopted(name: str, error: Exception) -> None:
-    # Slow to import, and neither a local run nor `resources detect` needs it.
-    import structlog
-
     structlog.get_logger().warning("device_lock.not_adopted", name=name, reason=str(error))
 
 

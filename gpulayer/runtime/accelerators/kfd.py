@@ -16,6 +16,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
+lazy import trio
+
 from gpulayer.model.nodes.inventory import DeviceProcess, DeviceReading, Reading, ReadingFailed
 
 # A healthy driver responds within milliseconds.
@@ -107,8 +109,6 @@ class KfdReader:
 
     async def read(self) -> Reading | ReadingFailed:
         """Return a new reading within READ_SECONDS_MAX."""
-        import trio  # slow to load, and the CLI imports this module
-
         if not has_kfd(self._root):
             return NO_KFD
         if not self._is_reading.locked():

@@ -17,6 +17,8 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias, assert_never
 
+lazy import trio
+
 from gpulayer.model.nodes.inventory import DeviceProcess, DeviceReading, Reading, ReadingFailed
 from gpulayer.runtime.accelerators.host_root import host_root
 from gpulayer.runtime.process.child_env import without_users_modules
@@ -256,8 +258,6 @@ class NvmlChild:
 
 async def _answer(child: _Child) -> Reading | ReadingFailed | _Ended | None:
     """Return the child's response, or None after READ_SECONDS_MAX."""
-    import trio
-
     result = None
     with trio.move_on_after(READ_SECONDS_MAX):
         while result is None:
@@ -268,8 +268,6 @@ async def _answer(child: _Child) -> Reading | ReadingFailed | _Ended | None:
 
 async def _wait_for_end(child: _Child) -> None:
     """Wait up to KILL_SECONDS_MAX for the child to exit."""
-    import trio
-
     with trio.CancelScope(shield=True):
         for _ in range(EXIT_POLLS):
             if child.has_ended():

@@ -38,6 +38,7 @@ from gpulayer.runtime.accelerators.host_root import host_root
 from gpulayer.runtime.accelerators.kfd import HANGS, Usage, read_kfd, read_usage
 from gpulayer.runtime.accelerators.nvml import NO_DRIVER, PciGpu, driver_is_likely, pci_gpus, read_once
 from gpulayer.shim.tree import printable
+lazy from gpulayer.runtime.accelerators.device_locks import DeviceLocks, Held, shared_directory
 
 # With startup and exit, the command finishes within 5 s even if the driver hangs.
 DRIVER_SECONDS_MAX = 3.5
@@ -229,9 +230,6 @@ def _check_locks(inventory: Inventory, data_dir: Path) -> None:
     """Feed the state of the device locks to the inventory. This process holds none, so all locks are foreign."""
     if not inventory.accelerators:
         return
-    # Slow to import, and unnecessary on a machine without devices.
-    from gpulayer.runtime.accelerators.device_locks import DeviceLocks, Held, shared_directory
-
     elsewhere: dict[str, Elsewhere] = {}
     troubles: dict[str, str] = {}
     locks: DeviceLocks | None = None

@@ -11,6 +11,8 @@ import re
 import subprocess
 from typing import Literal, NamedTuple, TypeAlias
 
+lazy from gpulayer.runtime.host.environments import REGULAR_UID_MIN
+
 LOGINCTL_SECONDS_MAX = 5.0
 # It exists while logind runs.
 USERS_DIRECTORY = "/run/systemd/users"
@@ -49,8 +51,6 @@ def threat_of_logout(uid: int, daemon_cgroup: str) -> Threat | None:
 
 def parse_settings(shown: str, name: str, uid: int) -> Settings:
     """Read the output of `loginctl show-user` without a user, which shows logind's own properties."""
-    from gpulayer.runtime.host.environments import REGULAR_UID_MIN  # most runs do not get here, and it loads ctypes
-
     values = dict(line.partition("=")[::2] for line in shown.splitlines())
     if name in values.get("KillExcludeUsers", "").split():
         kills_sessions = False

@@ -8,15 +8,13 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 import structlog
 from structlog.typing import EventDict, Processor, WrappedLogger
 
 from gpulayer.model.errors import escaped
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.diagnosis import LoggedError
+lazy from gpulayer.wire.api.responses.diagnosis import LoggedError
 
 # Rate-limits trio's accept errors, which it logs ten times per second with a traceback.
 ACCEPT_ERROR_LOG_SECONDS = 60.0

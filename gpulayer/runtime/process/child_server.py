@@ -5,7 +5,6 @@ request, so this process holds nothing of one user that a later child, under ano
 """
 
 import fcntl
-import importlib
 import json
 import os
 import signal
@@ -13,6 +12,7 @@ import socket
 from contextlib import suppress
 
 from gpulayer.runtime.process import account_child, code_child
+from gpulayer.system.imports import finish_imports
 
 # Those of the calls that each task makes. A child imports any other module itself.
 _PRELOADED = (
@@ -53,8 +53,7 @@ def _be_child(connection: int, lifeline: int) -> None:
 
 
 def main() -> None:
-    for name in _PRELOADED:
-        importlib.import_module(name)
+    finish_imports(*_PRELOADED)
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     daemon = socket.socket(fileno=0)
     while fds := socket.recv_fds(daemon, 1, 2)[1]:

@@ -14,15 +14,15 @@ from gpulayer.files.jobs.code_check import check_code
 from gpulayer.files.jobs.code_record import Record
 from gpulayer.files.snapshots.outputs import take_outputs
 from gpulayer.model.jobs.run.code import Code
-from gpulayer.runtime.process.sandbox.sandbox_account import enter_sandbox
-from gpulayer.shim.account import enter, parse_account
+from gpulayer.runtime.process.sandbox.sandbox_account import enter_account, enter_sandbox
+from gpulayer.shim.account import parse_account
 
 
 def serve(request: dict[str, Any]) -> dict[str, Any]:
     code = msgspec.convert(request["code"], Code)
     try:
         if (account := parse_account(request.get("account"))) is not None:  # the job is still waiting
-            enter(account, request["sandbox"])
+            enter_account(account, request["sandbox"])
         elif request["sandbox"] is not None:
             enter_sandbox(Path(request["sandbox"]))
         os.umask(request["umask"])

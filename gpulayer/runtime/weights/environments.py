@@ -10,6 +10,7 @@ from importlib.resources import files
 from importlib.resources.abc import Traversable
 from pathlib import Path
 
+import httpx
 import structlog
 import trio
 
@@ -48,8 +49,6 @@ _PIP_SETTINGS = {"PIP_INDEX_URL": "UV_DEFAULT_INDEX", "PIP_FIND_LINKS": "UV_FIND
 
 async def suits_cpu_torch(name: str, env: Mapping[str, str]) -> bool:
     """Return whether to try PyTorch's build for CPUs, which saves 3 GiB of CUDA, but has an index of its own."""
-    import httpx
-
     if not name.startswith(("transformers[serving]==", "sentence-transformers==")):
         return False
     if any(value and _CHOOSES_SOURCE.fullmatch(variable) for variable, value in env.items()):

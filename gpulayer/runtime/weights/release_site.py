@@ -4,8 +4,8 @@ import re
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+import httpx
 import msgspec
 import trio
 from msgspec import Struct
@@ -15,9 +15,6 @@ from gpulayer.model.errors import Refused
 from gpulayer.model.trees.weights import File, Manifest
 from gpulayer.shim.tree import printable
 from gpulayer.system.outbound import outbound
-
-if TYPE_CHECKING:
-    import httpx
 
 RELEASES = "https://github.com/ggml-org/llama.cpp/releases"
 API = "https://api.github.com/repos/ggml-org/llama.cpp/releases/tags"
@@ -97,8 +94,6 @@ class ReleaseSite:
 
     @asynccontextmanager
     async def _get(self, release: Release, url: str, start: int = 0) -> AsyncIterator[httpx.Response]:
-        import httpx
-
         headers = {"Accept-Encoding": "identity"}
         if start:
             headers["Range"] = f"bytes={start}-"

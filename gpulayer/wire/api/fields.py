@@ -8,6 +8,7 @@ import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias, cast
+lazy import difflib
 
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.variables import sorted_pairs
@@ -191,8 +192,6 @@ class Fields:
 
 def nearest(word: str, known: Iterable[str]) -> str:
     """Return the hint for an unknown name: the closest known one, or else all of them."""
-    import difflib  # slow to import, and needed only after a mistake
-
     known = sorted(known)
     close = difflib.get_close_matches(word[:64], known, n=1, cutoff=0.6)
     if close:

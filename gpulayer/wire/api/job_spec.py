@@ -4,6 +4,7 @@ import json
 import re
 from collections.abc import Iterable
 from typing import Any, cast
+lazy import hashlib
 
 from msgspec import Struct
 
@@ -30,8 +31,6 @@ class SubmitRequest(Struct, frozen=True, kw_only=True):
     @property
     def digest(self) -> str:
         """Equal for requests that describe the same job. Stored with an Idempotency-Key, so it must never change."""
-        import hashlib  # clients do not need it, and start faster without it
-
         document = request_json(self.spec) | {"name_is_derived": self.name_is_derived}
         return hashlib.sha256(json.dumps(document, sort_keys=True).encode()).hexdigest()
 

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable
 from typing import NamedTuple
+lazy import hashlib
 
 from msgspec import Struct
 
@@ -37,8 +38,6 @@ class WantedInputs(Struct, frozen=True, kw_only=True):
 
     @property
     def key(self) -> str:
-        import hashlib  # it loads OpenSSL, which most commands do not need
-
         described = repr((self.inputs, self.successful, self.user)).encode()
         return f"{self.job}.inputs-{hashlib.sha256(described).hexdigest()[:16]}"
 

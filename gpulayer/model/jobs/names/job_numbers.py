@@ -5,11 +5,9 @@ job's number. No two jobs in the state have the same number.
 """
 
 import re
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:  # the command line parses numbers, and starts faster without these
-    from gpulayer.model.jobs.job import JobSpec
-    from gpulayer.model.state.cluster import ClusterState, Job
+lazy from gpulayer.model.jobs.job import JobSpec
+lazy from gpulayer.model.state.cluster import ClusterState, Job
 
 # Scripts derive a port from the last four digits, which must exist and should not name a privileged port.
 FIRST_NUMBER = 1024

@@ -1,7 +1,6 @@
 """gpulayer apply and export."""
 
 import sys
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.argv import APPLY_WAIT
 from gpulayer.cli.connection import LOCAL, Connection
@@ -16,9 +15,10 @@ from gpulayer.optional.apply.cli.files import Files, descriptions_below, read_en
 from gpulayer.optional.apply.cli.report import listed, print_changes, print_summary, sharing_hint, strangers_changes
 from gpulayer.optional.apply.cli.sender import Sender, combined
 from gpulayer.optional.apply.cli.waiting import Waiter
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.administration import AppliedJson
+lazy from gpulayer.cli.commands.recovery import confirm
+lazy from gpulayer.optional.apply.cli.schema import schema as json_schema
+lazy from gpulayer.optional.apply.cli.to_toml import toml_of
+lazy from gpulayer.wire.api.responses.administration import AppliedJson
 
 
 @Help(
@@ -70,8 +70,6 @@ def apply(
         Print the JSON Schema of the files, for editors.
     """
     if schema:
-        from gpulayer.optional.apply.cli.schema import schema as json_schema
-
         print_json(json_schema())
         return 0
     wait_seconds = parse_duration(wait or APPLY_WAIT, "wait")
@@ -126,8 +124,6 @@ def _refuse_removals(preview: AppliedJson, files: Files, unread: str) -> None:
 
 
 def _confirm(preview: AppliedJson, files: Files) -> None:
-    from gpulayer.cli.commands.recovery import confirm
-
     removed = [each["path"] for each in preview["changes"] if each["action"] == "remove" and each["job_id"]]
     consequences = [f"cancels {listed(removed, files)}"] if removed else []
     # A set without a chosen name may be somebody else's directory of the same name.
@@ -158,8 +154,6 @@ def _with_handovers(first: AppliedJson, sender: Sender, files: Files, waiter: Wa
 @Help(examples={"Start a file from the running cluster.": "gpulayer export > cluster.toml"})
 def export(*, json: Json = False, connection: Connection = LOCAL) -> None:
     """Print the cluster as a file for `gpulayer apply`. It has the values of --env, and only the names of secrets."""
-    from gpulayer.optional.apply.cli.to_toml import toml_of
-
     found = connection.client().export()
     if json:
         print_json(found)

@@ -3,7 +3,7 @@
 import hashlib
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 from gpulayer.client.internal import request_json
 from gpulayer.client.methods.model_calls import ModelRequest
@@ -12,9 +12,7 @@ from gpulayer.client.sync import Client
 from gpulayer.model.errors import GpulayerError
 from gpulayer.optional.apply.cli.files import DescribedObject, Files
 from gpulayer.wire.api.fields import BODY_BYTES_MAX, Json
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.models import ModelPlanJson
+lazy from gpulayer.wire.api.responses.models import ModelPlanJson
 
 
 class DescribedModel(NamedTuple):

@@ -2,14 +2,11 @@
 
 import json
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.render import note, print_line
 from gpulayer.model.units import counted
 from gpulayer.optional.apply.cli.files import Files
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.administration import AppliedJson, ChangeJson, HandoverJson
+lazy from gpulayer.wire.api.responses.administration import AppliedJson, ChangeJson, HandoverJson
 
 _SIGNS = {"create": "+", "update": "~", "remove": "-"}
 _NAMED_MAX = 5

@@ -1,7 +1,6 @@
 """Send the description of some files to the cluster."""
 
 import os
-from typing import TYPE_CHECKING
 
 from gpulayer.client.internal import request_json
 from gpulayer.client.sync import Client
@@ -9,9 +8,7 @@ from gpulayer.model.errors import GpulayerError
 from gpulayer.optional.apply.cli.files import Files
 from gpulayer.optional.apply.cli.to_json import Converter
 from gpulayer.wire.api.fields import Json
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.administration import AppliedJson
+lazy from gpulayer.wire.api.responses.administration import AppliedJson
 
 
 class Sender:

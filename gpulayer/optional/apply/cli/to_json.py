@@ -32,6 +32,7 @@ from gpulayer.optional.apply.cli.files import WHOSE, DescribedObject, Files, too
 from gpulayer.optional.apply.cli.models import DescribedModel, planned_jobs
 from gpulayer.wire.api.description import short_json
 from gpulayer.wire.api.fields import BODY_BYTES_MAX, Json, nearest
+lazy from gpulayer.client.times import utc_of
 
 DIGEST_PREFIX = "sha256:"
 NO_BUNDLE = ""
@@ -305,8 +306,6 @@ def _url(entry: DescribedObject, table: object) -> Json:
 
 
 def _times(keys: Json) -> Json:
-    from gpulayer.client.times import utc_of
-
     if "cron" not in keys:
         raise InvalidRequest("has no times", hint='add them, such as cron = "30 2 * * *"')
     found = {"cron": keys["cron"], "timezone": keys.get("timezone", "UTC")}

@@ -3,7 +3,6 @@
 import os
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.errors import Interrupted
 from gpulayer.cli.jobs.kept_files import note_kept_files
@@ -15,11 +14,8 @@ from gpulayer.model.units import format_duration
 from gpulayer.optional.apply.cli.files import Files
 from gpulayer.optional.apply.cli.report import listed
 from gpulayer.optional.apply.cli.sender import Sender
-
-if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
-    from gpulayer.wire.api.responses.administration import AppliedJson, HandoverJson
-
+lazy from gpulayer.wire.api.jobs import JobStatusJson
+lazy from gpulayer.wire.api.responses.administration import AppliedJson, HandoverJson
 
 _PAUSE_SECONDS_MIN = 0.2
 # A round of polls takes at most this share of the daemon's time, however large the set is.

@@ -14,7 +14,7 @@ import secrets
 import sys
 from collections.abc import Mapping, Sequence
 from functools import cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -38,10 +38,10 @@ from gpulayer.optional.slurm.cli.surroundings import surroundings
 from gpulayer.optional.slurm.cli.translation import Script, translate
 from gpulayer.system.files import is_rooted, with_slashes
 from gpulayer.system.host import needs_linux
-
-if TYPE_CHECKING:
-    from gpulayer.model.jobs.job import JobSpec
-    from gpulayer.wire.api.responses.job_actions import SubmittedJson
+lazy from gpulayer.cli.jobs.follow import until_ended
+lazy from gpulayer.model.jobs.job import JobSpec
+lazy from gpulayer.optional.slurm.cli.slurm_path import install
+lazy from gpulayer.wire.api.responses.job_actions import SubmittedJson
 
 # The first try has the plain name, and the second a random suffix.
 _NAME_TRIES = 2
@@ -100,8 +100,6 @@ def sbatch(*arguments: str, connection: Connection = LOCAL) -> int:
     if arguments == ("--commands",):
         if sys.platform != "linux":
             raise needs_linux("gpulayer sbatch --commands")
-        from gpulayer.optional.slurm.cli.slurm_path import install
-
         print_line(str(install()))
         return 0
     if (submitted := submit(arguments, connection, Manner())) is None:
@@ -168,8 +166,6 @@ def _lacks_workdir(spec: JobSpec) -> bool:
 
 def follow(submitted: Submitted) -> int:
     """Show the job's output until it has ended, and return its exit code."""
-    from gpulayer.cli.jobs.follow import until_ended
-
     os.dup2(2, 1)  # scripts read the job's id from stdout
     spec = submitted.spec
     return until_ended(submitted.job, None, replicas=spec.replicas, tasks=ranges.count(spec.task_indices) or None)

@@ -21,6 +21,7 @@ from gpulayer.runners.slurm_job import daemon, version
 from gpulayer.runners.slurm_job.errors import CommandError
 from gpulayer.runners.slurm_job.records import Record, Request, load
 from gpulayer.runners.slurm_job.sbatch import NOT_SUBMITTED
+lazy from gpulayer.optional.slurm.cli import command as sbatch
 
 POLL_SECONDS = (0.1, 2.0)
 
@@ -67,8 +68,6 @@ def sbatch_in_job(arguments: list[str]) -> int:
 
 def _sbatch(arguments: list[str], connection: Connection, *, in_job: bool = False) -> int:
     """Behave as Slurm's sbatch: use the current directory, print the number, and wait without output."""
-    from gpulayer.optional.slurm.cli import command as sbatch
-
     if arguments in (["--help"], ["-h"], ["--usage"]):
         print("Usage: sbatch [OPTION…] SCRIPT ARG…\nThis is gpulayer's sbatch; see gpulayer sbatch --help.")
         return 0

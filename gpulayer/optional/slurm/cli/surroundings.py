@@ -3,7 +3,6 @@
 import os
 from collections.abc import Callable
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 from gpulayer.cli.jobs.team_hosts import other_teams_hosts
 from gpulayer.files.text import read_text
@@ -15,9 +14,7 @@ from gpulayer.optional.slurm.cli.options import Options
 from gpulayer.optional.slurm.cli.translation import Surroundings, needs_cluster
 from gpulayer.system.files import with_slashes
 from gpulayer.system.host import IS_LINUX
-
-if TYPE_CHECKING:
-    from gpulayer.client.sync import Client
+lazy from gpulayer.client.sync import Client
 
 
 class Directory:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from gpulayer.runtime.process.account_lookup import is_root
 from gpulayer.shim.account import Account, enter, parse_account
+from gpulayer.system.imports import finish_imports
 
 
 def hand_over(sandbox: Path, account: Account) -> None:
@@ -52,4 +53,10 @@ def enter_sandbox(sandbox: Path) -> None:
     """Make this process see and own what the sandbox's job does. After an OSError or a ValueError, it must exit."""
     if (account := account_in(sandbox)) is None:
         raise ValueError("attempt.json names no account")
-    enter(account, str(sandbox))
+    enter_account(account, str(sandbox))
+
+
+def enter_account(account: Account, sandbox: str) -> None:
+    """Become the account permanently. After an OSError, this process must exit."""
+    finish_imports()
+    enter(account, sandbox)
