@@ -13,7 +13,7 @@ from gpulayer.model.errors import escaped
 Style: TypeAlias = Literal["", "bold", "dim", "reverse", "good", "warning", "bad", "alert"]
 Part: TypeAlias = tuple[str, Style]
 Line: TypeAlias = list[Part]
-Cell: TypeAlias = str | Part | Line
+type Cell = str | Part | Line
 
 _GAP = 2
 

@@ -5,14 +5,13 @@ The checks are those of OpenID Connect Core 1.0, sections 3.1.3.7 and 5.3.2. A c
 
 import re
 from collections.abc import Mapping
-from typing import TypeAlias
 
 from msgspec import Struct
 
 from gpulayer.model.access.people import PERSON_ROLES, PersonRole, Rule, SignInSettings
 from gpulayer.model.errors import PermissionDenied
 
-Claims: TypeAlias = Mapping[str, object]
+type Claims = Mapping[str, object]
 
 CLOCK_SKEW_SECONDS = 120.0
 # The provider issues the token during the request that fetches it.

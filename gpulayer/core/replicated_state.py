@@ -12,7 +12,7 @@ The caller provides the functions that encode and decode entries.
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Literal, TypeAlias, assert_never
+from typing import Literal, assert_never
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -67,7 +67,7 @@ class CommandsWanted(Struct, frozen=True, kw_only=True):
     commands: tuple[CommandWanted, ...] = ()
 
 
-ReplicatedStateEvent: TypeAlias = (
+type ReplicatedStateEvent = (
     raft.Received
     | raft.Persisted
     | CommandWanted
@@ -125,7 +125,7 @@ class Advanced(Struct, frozen=True, kw_only=True):
     """The GPU holds that the entries began, ended and refunded, in log order; None if the state is from a snapshot."""
 
 
-ReplicatedStateEffect: TypeAlias = (
+type ReplicatedStateEffect = (
     raft.Persist | raft.Install | raft.Send | raft.SendSnapshot | raft.RoleChanged | Advanced | Decided | NotDecided
 )
 

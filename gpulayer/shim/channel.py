@@ -9,11 +9,11 @@ import select
 import socket
 import struct
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 from gpulayer.shim.notes import compact_json
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 LINE_BYTES_MAX = 4 * 1024 * 1024
 # Twice the longest reply; a client that is further behind has stopped reading.

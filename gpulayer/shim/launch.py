@@ -15,14 +15,14 @@ import resource
 import signal
 import stat
 import struct
-from typing import Any, NamedTuple, NoReturn, TypeAlias
+from typing import Any, NamedTuple, NoReturn
 
 from gpulayer.shim import device_filter, limits, linux, mounts, tree
 from gpulayer.shim.account import Account, enter
 from gpulayer.shim.device_filter import DeviceRange
 from gpulayer.shim.limits import Group
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 # Used if the run's environment has no PATH.
 PATH_DEFAULT = "/usr/local/bin:/usr/bin:/bin"

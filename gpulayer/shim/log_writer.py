@@ -8,11 +8,10 @@ import errno
 import json
 import os
 import time
-from typing import TypeAlias
 
 from gpulayer.shim import log_format, log_head
 
-Payload: TypeAlias = bytes | memoryview
+type Payload = bytes | memoryview
 
 # Several times the size of the segment header plus the longest non-output record.
 SEGMENT_BYTES_MIN = 16 * 1024

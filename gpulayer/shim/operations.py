@@ -21,7 +21,7 @@ import os
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 from gpulayer.shim import deadline, linux, requests, tree
 from gpulayer.shim.channel import Channel, Connection, failure
@@ -35,7 +35,7 @@ from gpulayer.shim.run import Run
 from gpulayer.shim.sandbox import Sandbox
 from gpulayer.shim.supervision import Supervision
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 PROTOCOL = 1
 CAUSE_CHARACTERS_MAX = 200

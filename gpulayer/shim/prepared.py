@@ -13,12 +13,12 @@ import os
 import select
 import socket
 from contextlib import suppress
-from typing import Any, TypeAlias
+from typing import Any
 
 from gpulayer.shim import background, launch, limits, requests, shared_memory, tree
 from gpulayer.shim.launch import Command, Launched
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 # They differ between two starts of a model. Each placeholder is long enough to be overwritten with the value.
 LATE_VARIABLES = {

@@ -6,7 +6,7 @@ import select
 import signal
 import time
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 from gpulayer.shim import launch, limits, linux, log_format, notes, ordered_stop, results, shared_memory, tree, writer
 from gpulayer.shim.background import LINGER_SECONDS, Background, cpu_seconds
@@ -17,7 +17,7 @@ from gpulayer.shim.pre_stop import PreStop
 from gpulayer.shim.requests import PreStopCommand, WantedTerminal
 from gpulayer.shim.streams import WantedStreams
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 # Caps the grace period of the processes that remain after the main process exits by itself.
 LEFTOVER_GRACE_SECONDS_MAX = 10.0

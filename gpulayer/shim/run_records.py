@@ -5,12 +5,12 @@ without a note thus tells a later daemon that the command may have run.
 """
 
 import os
-from typing import Any, TypeAlias
+from typing import Any
 
 from gpulayer.shim import notes
 from gpulayer.shim.sandbox import Sandbox
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 
 class RunRecords:

@@ -11,11 +11,11 @@ A job or a user may delete any of these while the shim runs, so each except the 
 import fcntl
 import json
 import os
-from typing import Any, TypeAlias
+from typing import Any
 
 from gpulayer.shim.channel import SOCKET_NAME
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 _DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 

@@ -15,7 +15,7 @@ import stat
 import time
 from collections.abc import Iterator
 from itertools import islice
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from gpulayer.shim import tree
 
@@ -28,7 +28,7 @@ _CLOCK_REALTIME_COARSE = 5
 _LOG_SUFFIXES = (".log", ".txt", ".csv", ".jsonl", ".out", ".err", ".wandb", ".lock")
 
 # A device and an inode. Unlike a path, they are the same inside a container.
-_FileId: TypeAlias = tuple[int, int]
+type _FileId = tuple[int, int]
 
 
 class SaveRules(NamedTuple):

@@ -24,7 +24,7 @@ import os
 import select
 import signal
 import time
-from typing import Any, TypeAlias
+from typing import Any
 
 from gpulayer.shim import launch, limits, linux, requests, tree
 from gpulayer.shim.channel import Channel, Connection, failure, listen
@@ -38,7 +38,7 @@ from gpulayer.shim.sandbox import AlreadyRunning, Sandbox
 from gpulayer.shim.supervision import Supervision
 from gpulayer.shim.time_limits import TimeLimits
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 # Asks the shim to recreate its socket. Ignored by default, so it is harmless to an older shim.
 LISTEN_AGAIN = signal.SIGURG

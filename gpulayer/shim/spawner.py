@@ -25,13 +25,13 @@ import select
 import signal
 import socket
 import time
-from typing import Any, NamedTuple, NoReturn, TypeAlias
+from typing import Any, NamedTuple, NoReturn
 
 from gpulayer.shim import launch, linux, shim, tree
 from gpulayer.shim.channel import failure
 from gpulayer.shim.prepared import Prepared
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 REQUEST_BYTES_MAX = 128 * 1024
 # A shim only creates a few small files before it listens, so a longer wait means a failing disk.

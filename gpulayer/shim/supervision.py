@@ -30,7 +30,7 @@ import math
 import os
 import signal
 import time
-from typing import Any, TypeAlias
+from typing import Any
 
 from gpulayer.shim import deadline, launch, linux, log_format, pre_stop, results, saves, tree
 from gpulayer.shim.background import Background
@@ -46,7 +46,7 @@ from gpulayer.shim.streams import Streams
 from gpulayer.shim.terminal import Terminal
 from gpulayer.shim.time_limits import TimeLimits, is_over
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 # Passes per sweep: enough to outrun a fork chain, without starving the socket.
 SWEEP_PASSES_MAX = 64

@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping
 from functools import cached_property
 from hashlib import sha256
 from io import BytesIO
-from typing import Any, Literal, NewType, NoReturn, TypeAlias, TypeGuard, Union, cast, overload
+from typing import Any, Literal, NewType, NoReturn, TypeGuard, Union, cast, overload
 
 import cbor2
 from msgspec import NODEFAULT, UNSET, Struct
@@ -28,8 +28,8 @@ from msgspec import NODEFAULT, UNSET, Struct
 from gpulayer.model.wire_names import WireField, wire_fields, wire_name
 
 _Coder = Callable[[Any], Any]
-_Entries: TypeAlias = dict[str, tuple[object, bytes]]
-EntryCache: TypeAlias = dict[str, _Entries]
+type _Entries = dict[str, tuple[object, bytes]]
+type EntryCache = dict[str, _Entries]
 """By field and key: each value of a large mapping, with the encoded entry."""
 
 # Limits what a peer can make this node read; a normal message has at most 1 MiB of entries.

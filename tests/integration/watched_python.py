@@ -1,7 +1,8 @@
 """Run like `python [-I] [-P] [-S] (-m MODULE | FILE) …`, and list what the program imports after its start.
 
 The first argument is a directory. Its program `python` leads here, and becomes `sys.executable`, so that the daemon's
-children are watched too. The list is its file `late`. A start ends with a shim's first fork, or with a handler for SIGTERM.
+children are watched too. The list is its file `late`. A start ends with a shim's first fork, or with a
+handler for SIGTERM.
 """
 
 import mmap

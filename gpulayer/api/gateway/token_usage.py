@@ -3,7 +3,7 @@
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 import trio
 from msgspec import Meta, Struct
@@ -25,7 +25,7 @@ from gpulayer.wire.api.schema import doc
 
 DIMENSIONS = ("key", "owner", "model", "hour", "day")
 _DIMENSION = f"(?:{'|'.join(DIMENSIONS)})"
-_Group: TypeAlias = tuple[str | None, str | None, str | None, int | None]
+type _Group = tuple[str | None, str | None, str | None, int | None]
 
 
 class _Query(Struct, frozen=True):

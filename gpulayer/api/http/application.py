@@ -15,7 +15,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache, partial
 from ipaddress import ip_address
-from typing import TypeAlias
 
 import structlog
 import trio
@@ -62,7 +61,7 @@ _PUBLIC_PATHS = frozenset(each.path for each in SUBJECT_OPERATIONS if each.role 
 
 log = structlog.get_logger()
 
-Authenticate: TypeAlias = Callable[[Scope, Headers], Awaitable[Caller | None]]
+type Authenticate = Callable[[Scope, Headers], Awaitable[Caller | None]]
 """Returns the caller or raises. Returns None on a public path."""
 
 

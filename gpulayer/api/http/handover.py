@@ -1,7 +1,7 @@
 """An ASGI extension with which an authorised request takes its connection out of the event loop."""
 
 from collections.abc import Callable
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from gpulayer.runtime.net.channels import Channel, SharedSocket
 
@@ -15,5 +15,5 @@ class SocketChannel(Channel, Protocol):
     socket: SharedSocket
 
 
-HandOver: TypeAlias = Callable[[], SocketChannel]
+type HandOver = Callable[[], SocketChannel]
 """Is called right after the start of the response. Raises OSError."""

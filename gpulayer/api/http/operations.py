@@ -13,7 +13,7 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, Literal, TypeAlias, get_type_hints
+from typing import Any, Literal, get_type_hints
 
 from msgspec import Struct
 from starlette.requests import Request
@@ -26,28 +26,28 @@ from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.request_structs import NothingBody, parse_body, parse_query
 
 BINARY = "application/octet-stream"
-Access: TypeAlias = Role | Literal["public", "peer", "job"]
+type Access = Role | Literal["public", "peer", "job"]
 """The least role of a token. `public` needs no token. `peer` is only for other nodes, and `job` for jobs' sockets."""
-Users: TypeAlias = Literal[
+type Users = Literal[
     "none",
     "own",  # only on a `{job}` of their own
     "all",  # the handler leaves out what belongs to others
 ]
 """How the role `user` may use an operation."""
-Jobs: TypeAlias = Literal[
+type Jobs = Literal[
     "none",
     "self",  # only with its own id as `{job}`
     "siblings",  # only on the batch jobs of its owner and account; without a `{job}`, it shows no other job
 ]
 """How a job may use an operation through its socket, whatever the role of its owner."""
-ServedBy: TypeAlias = Literal[
+type ServedBy = Literal[
     "leader",  # other nodes forward the request
     "any_node",  # from its own knowledge, without the log
     "log_replica",  # any node with the log, once that is current; at once with ?stale=ok
     "leader_unless_stale",  # needs replica statuses, which the leader learns first (docs/contributing/decisions/0028)
     "leader_if_any",  # without a leader, the receiving node responds with what it knows
 ]
-Handler: TypeAlias = Callable[..., Awaitable[Any]]
+type Handler = Callable[..., Awaitable[Any]]
 
 
 class Content(Struct, frozen=True, kw_only=True):

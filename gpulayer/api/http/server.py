@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from ipaddress import ip_address
 from pathlib import Path
-from typing import TypeAlias, cast
+from typing import cast
 
 import structlog
 import trio
@@ -43,7 +43,7 @@ BACKLOG = 128
 # sockaddr_un holds 108 bytes including the terminating zero (unix(7)).
 UNIX_PATH_BYTES_MAX = 107
 
-Tls: TypeAlias = Callable[[], ssl.SSLContext]
+type Tls = Callable[[], ssl.SSLContext]
 """Called for each connection, so that a certificate can change without a restart. The provider caches it."""
 
 

@@ -162,7 +162,7 @@ class FileLog:
         self._reader.close()
 
 
-Log: TypeAlias = FileLog | RemoteLog
+type Log = FileLog | RemoteLog
 
 
 @dataclass(slots=True)

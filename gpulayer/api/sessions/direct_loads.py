@@ -7,7 +7,6 @@ if that were the input of the session `stage`. In the same way, it feeds the ses
 import json
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeAlias
 
 import trio
 
@@ -23,7 +22,7 @@ from gpulayer.wire.peer.messages import RequestHead
 # Each has up to PAYLOAD_BYTES_MAX.
 BUFFERED_FRAMES_MAX = 8
 
-Sender: TypeAlias = Callable[[trio.MemorySendChannel[bytes]], Awaitable[None]]
+type Sender = Callable[[trio.MemorySendChannel[bytes]], Awaitable[None]]
 """Sends the frames of a save. It returns only if the archive is complete."""
 
 

@@ -2,13 +2,13 @@
 
 import re
 import sys
-from typing import TextIO, TypeAlias
+from typing import TextIO
 
 from gpulayer.cli.render import utc
 from gpulayer.client.methods.logs import LogLine
 from gpulayer.model.errors import escaped
 
-_Source: TypeAlias = tuple[int, int, int, str]
+type _Source = tuple[int, int, int, str]
 """A replica, attempt, run and stream."""
 
 

@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import closing
-from typing import Any, TypeAlias, assert_never
+from typing import Any, assert_never
 lazy import ssl
 
 from msgspec.structs import replace
@@ -37,7 +37,7 @@ from gpulayer.client.methods.calls import Call, Feed
 from gpulayer.model.errors import STILL_LISTING, GpulayerError, PermissionDenied, Unreachable
 from gpulayer.system.host import needs_linux
 
-IdleConnections: TypeAlias = list[tuple[HttpConnection, Route]]
+type IdleConnections = list[tuple[HttpConnection, Route]]
 
 
 class Transport:

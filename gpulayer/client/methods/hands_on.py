@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
-from typing import TypeAlias
 
 from gpulayer.client import validation
 from gpulayer.client.connecting.session import Session
@@ -28,7 +27,7 @@ from gpulayer.wire.options.arguments import texts
 
 OUTPUT_BYTES_MAX = 256 * 2**20
 
-Path: TypeAlias = str | os.PathLike[str]
+type Path = str | os.PathLike[str]
 
 
 def execute(

@@ -3,14 +3,14 @@
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from gpulayer.client.connecting.session import Session
 from gpulayer.model.errors import NotFound, Refused, Unreachable
 from gpulayer.model.jobs.replicas.session import CopyProgress, Frame
 from gpulayer.model.meter import Meter, MeterReader
 
-OnTransfer: TypeAlias = Callable[[CopyProgress], None] | None
+type OnTransfer = Callable[[CopyProgress], None] | None
 
 # Long enough for a daemon to restart and to find the leader.
 RETRY_SECONDS_MAX = 60.0

@@ -19,7 +19,7 @@ from gpulayer.model.ids import JobId
 from gpulayer.model.nodes.activity import ReplicaGpuUse
 from gpulayer.model.serving.traffic import LATENCY_BOUNDS_SECONDS, Traffic
 
-Row: TypeAlias = Sequence[float]
+type Row = Sequence[float]
 Series: TypeAlias = list[float | None]
 
 _BUCKETS: Final = len(LATENCY_BOUNDS_SECONDS) + 1

@@ -20,7 +20,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Literal, TypeAlias, assert_never
+from typing import Literal, assert_never
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -110,7 +110,7 @@ class NotConfirmed(Struct, frozen=True, kw_only=True):
     why: str
 
 
-InventoryEvent: TypeAlias = DevicesRead | ExternalLocksChecked | LockFailure | NotConfirmed
+type InventoryEvent = DevicesRead | ExternalLocksChecked | LockFailure | NotConfirmed
 
 
 @dataclass(slots=True, kw_only=True)

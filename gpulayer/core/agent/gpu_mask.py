@@ -6,11 +6,10 @@ HIP reads CUDA_VISIBLE_DEVICES if its own variable is unset.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import TypeAlias
 
 from gpulayer.core.replica.gpu_ids import cuda_uuid
 
-Masks: TypeAlias = tuple[tuple[str, str], ...]
+type Masks = tuple[tuple[str, str], ...]
 """The variables that are set, with their values."""
 
 _CUDA = "CUDA_VISIBLE_DEVICES"

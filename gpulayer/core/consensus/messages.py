@@ -215,7 +215,7 @@ class Strained(Struct, frozen=True, kw_only=True):
     factor: int
 
 
-ConsensusEvent: TypeAlias = (
+type ConsensusEvent = (
     Received
     | Strained
     | Persisted

@@ -6,13 +6,13 @@
 """
 
 from collections import deque
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from gpulayer.core.consensus.messages import Appended
 from gpulayer.core.consensus.settings import Profile
 from gpulayer.model.units import Instant
 
-FlowState: TypeAlias = Literal["probe", "replicate", "snapshot"]
+type FlowState = Literal["probe", "replicate", "snapshot"]
 
 
 class Progress:

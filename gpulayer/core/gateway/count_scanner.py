@@ -32,7 +32,7 @@ _DEPTH_MAX: Final = 3
 # A longer string without a space or an escape is encoded media, not text.
 _MEDIA_BYTES_MIN: Final = 512
 
-FoundCounts: TypeAlias = tuple[int | None, int, int | None]
+type FoundCounts = tuple[int | None, int, int | None]
 """The input tokens, the cached ones among them, and the output tokens. None if there was no such count."""
 _Count: TypeAlias = Annotated[int, Meta(ge=0, lt=10**9)]
 

@@ -5,14 +5,14 @@ failure as an event. Some providers also put an error in a whole response with t
 """
 
 import re
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal
 
 import msgspec
 from msgspec import Struct
 
 from gpulayer.core.gateway.provider_errors import cause_in
 
-Verdict: TypeAlias = Literal["undecided", "answer", "error"]
+type Verdict = Literal["undecided", "answer", "error"]
 
 _EVENT_END: Final = re.compile(rb"\r?\n\r?\n")
 _ERROR_TYPES: Final = ("error", "response.failed")

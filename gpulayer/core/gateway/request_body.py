@@ -10,7 +10,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from hashlib import blake2b
 from itertools import pairwise
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from zlib import crc32
 
 import msgspec
@@ -32,7 +32,7 @@ _BARE_MEDIA: Final = rb'"(?=\\?/9j\\?/|iVBORw|R0lGOD|UklGR|JVBERi|SUQz|T2dnU|Zkx
 MEDIA_STARTS: Final = (rb";base64,", rb'"data": ?"', _BARE_MEDIA)
 MEDIA_CHARACTER: Final = rb"[A-Za-z0-9+/=\\]"
 
-Parts: TypeAlias = Sequence[bytes | bytearray | memoryview]
+type Parts = Sequence[bytes | bytearray | memoryview]
 """A body to send, in order."""
 
 

@@ -6,7 +6,7 @@ daemon is connected are not counted.
 
 from collections import Counter
 from collections.abc import Mapping
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from gpulayer.core.gateway.recent_requests import RecentRequests
 from gpulayer.model.ids import JobId
@@ -14,7 +14,7 @@ from gpulayer.model.serving.gateway import EXPOSED_MAX
 from gpulayer.model.serving.histogram import Recorder
 from gpulayer.model.serving.traffic import LATENCY_BOUNDS_SECONDS, STATUS_CLASSES, ModelTraffic, Traffic
 
-Failure: TypeAlias = Literal["replica", "gateway", "cut"]
+type Failure = Literal["replica", "gateway", "cut"]
 
 TCP = STATUS_CLASSES.index("tcp")
 # The exposed services, and as many former ones, which continue their counts if they are exposed again.

@@ -289,7 +289,7 @@ class LeaveWanted(Struct, frozen=True, kw_only=True):
     """Leave the cluster. Answered by Departed."""
 
 
-GossipEvent: TypeAlias = (
+type GossipEvent = (
     Received
     | LinkUp
     | LinkDown
@@ -381,7 +381,7 @@ class Warned(Struct, frozen=True, kw_only=True):
     """The member that it is about, if that is a single other one."""
 
 
-GossipEffect: TypeAlias = (
+type GossipEffect = (
     SendDatagram
     | SendFrame
     | Contact

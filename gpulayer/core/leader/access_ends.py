@@ -1,7 +1,6 @@
 """Announce the end of a person's access a week ahead, and commit its passing. Pure; runs by the leader's wall clock."""
 
 import math
-from typing import TypeAlias
 
 from gpulayer.core.cluster.access.person_access import has_room_for
 from gpulayer.core.cluster.commands import AnnounceEnd, NoteEndDate
@@ -14,7 +13,7 @@ COMMANDS_MAX = 100
 # An announcement may be this late, so that an idle leader does not go through all people every second.
 PAUSE_SECONDS = 60.0
 
-_Command: TypeAlias = AnnounceEnd | NoteEndDate
+type _Command = AnnounceEnd | NoteEndDate
 
 
 class AccessEnds:

@@ -5,7 +5,7 @@ leader is harmless, because apply() validates every command again.
 """
 
 from collections.abc import Mapping
-from typing import TypeAlias, assert_never
+from typing import assert_never
 
 from msgspec import Struct
 
@@ -47,7 +47,7 @@ class ProposalFailed(Struct, frozen=True, kw_only=True):
     unanswered: frozenset[NodeId] = frozenset()
 
 
-LeaderEvent: TypeAlias = StateAdvanced | ClosedNodesChanged | NodeReported | LoadObserved | ProposalFailed | Tick
+type LeaderEvent = StateAdvanced | ClosedNodesChanged | NodeReported | LoadObserved | ProposalFailed | Tick
 
 
 class Propose(Struct, frozen=True, kw_only=True):

@@ -197,7 +197,7 @@ class Paused(Struct, frozen=True, kw_only=True):
     seconds: float
 
 
-SubscriberEvent: TypeAlias = LeaderReached | LeaderUnreached | FromLeader | OrdersPersisted | Paused | Tick
+type SubscriberEvent = LeaderReached | LeaderUnreached | FromLeader | OrdersPersisted | Paused | Tick
 
 
 class ToLeader(Struct, frozen=True, kw_only=True):

@@ -7,7 +7,7 @@ again.
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias, assert_never
+from typing import assert_never
 
 from msgspec import Struct
 
@@ -73,7 +73,7 @@ class NodeGone(Struct, frozen=True, kw_only=True):
     node: NodeId
 
 
-PublisherEvent: TypeAlias = (
+type PublisherEvent = (
     TermStarted | LeadershipLost | StateAdvanced | OrdersRequested | OrdersAcknowledged | NodeGone | Tick
 )
 

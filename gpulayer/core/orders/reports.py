@@ -1,7 +1,6 @@
 """Convert the agent's reports to log commands."""
 
 from collections.abc import Iterable
-from typing import TypeAlias
 
 from msgspec.structs import replace
 
@@ -21,7 +20,7 @@ from gpulayer.model.reasons.files import FILLING_DISK, SANDBOX_FULL
 from gpulayer.model.reasons.starts import HOST_FAULT_REASONS
 from gpulayer.model.state.features import features_needed
 
-LogReport: TypeAlias = (
+type LogReport = (
     ReplicaEnded
     | ReplicaReleased
     | ReplicaRefused

@@ -24,7 +24,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from heapq import heapify, heappop, heappush, merge, nsmallest
 from operator import itemgetter, le
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from gpulayer.core.placement.cluster.index import Index
 from gpulayer.core.placement.cluster.queue import Family, Position, Size, position_of, size_of
@@ -40,10 +40,10 @@ REFUSED_MAX = 4
 # The jobs of one family that one plan tries because their time limit is short. A later plan continues.
 SHORT_JOBS_MAX = 8
 
-_Rank: TypeAlias = tuple[float, Position]
-_Lane: TypeAlias = list[tuple[_Rank, Job, Iterator[Job]]]
+type _Rank = tuple[float, Position]
+type _Lane = list[tuple[_Rank, Job, Iterator[Job]]]
 """A heap with the next job of each of an owner's families, and the jobs that follow it."""
-_Level: TypeAlias = Mapping[str, Sequence[Family]]
+type _Level = Mapping[str, Sequence[Family]]
 """The families of one priority, by owner."""
 
 

@@ -10,14 +10,14 @@
 A sandbox's files are deleted only if the leader names their successor, and never because it knows nothing of them.
 """
 
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from msgspec import Struct
 
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.replicas.replica import Saved
 
-Fate: TypeAlias = Literal["needed", "superseded", "result", "fallback", "uncommitted", "expired"]
+type Fate = Literal["needed", "superseded", "result", "fallback", "uncommitted", "expired"]
 
 
 class Standing(Struct, frozen=True):

@@ -220,7 +220,7 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
             assert self.phase.drain is None or self.phase.drain.stop_at == self.phase.stop_at
 
 
-Step: TypeAlias = tuple[Lifecycle, list[msg.ReplicaEffect]]
+type Step = tuple[Lifecycle, list[msg.ReplicaEffect]]
 
 
 def restart_reason(life: Lifecycle) -> Reason:

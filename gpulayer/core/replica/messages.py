@@ -430,7 +430,7 @@ class AttemptEvent(Struct, frozen=True, kw_only=True):
     event: ReplicaEvent
 
 
-AgentEvent: TypeAlias = OrdersChanged | AttemptsFound | ServeAlone | AttemptEvent | Tick
+type AgentEvent = OrdersChanged | AttemptsFound | ServeAlone | AttemptEvent | Tick
 
 
 class AttemptEffect(Struct, frozen=True, kw_only=True):
@@ -442,4 +442,4 @@ class AttemptEffect(Struct, frozen=True, kw_only=True):
     effect: ReplicaEffect
 
 
-AgentEffect: TypeAlias = AttemptEffect
+type AgentEffect = AttemptEffect

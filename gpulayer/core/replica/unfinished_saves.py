@@ -23,7 +23,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
@@ -31,9 +31,9 @@ from gpulayer.core.replica.checkpoint_files import CheckpointEntry, series_of
 from gpulayer.core.replica.save_pointers import Pointer, named_saves, redirected
 from gpulayer.model.jobs.replicas.replica import Exit
 
-FileState: TypeAlias = Literal["whole", "cut", "quiet", "recent"]
+type FileState = Literal["whole", "cut", "quiet", "recent"]
 """Its format or a rename shows that it is `whole`, or its format that it is `cut`. Otherwise only its age is known."""
-_Verdict: TypeAlias = Literal["keep", "leave_out", "doubt"]
+type _Verdict = Literal["keep", "leave_out", "doubt"]
 
 # A file that changed this shortly before the end of a run is `recent`.
 SETTLE_SECONDS = 2.0

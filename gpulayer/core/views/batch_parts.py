@@ -17,7 +17,7 @@ from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.replicas import Replica
 
 PartState: TypeAlias = Literal["waiting", "running", "stopping", "succeeded", "failed", "cancelled", "lost"]
-Statuses: TypeAlias = Mapping[AttemptId, ReplicaStatus]
+type Statuses = Mapping[AttemptId, ReplicaStatus]
 
 
 class Part(Struct, frozen=True, kw_only=True):

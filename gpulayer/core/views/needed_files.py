@@ -25,7 +25,6 @@ with the causes `transfer` and `unreported`.
 import re
 from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
-from typing import TypeAlias
 
 from gpulayer.core.cluster.checkpoints import checkpoints
 from gpulayer.core.cluster.services.left_files import held_directories, lost_directories
@@ -39,7 +38,7 @@ from gpulayer.model.state.replicas import Replica
 
 SANDBOX_PATH = re.compile(r"/(j-[a-z0-9]{1,32})\.[0-9*]")
 
-Needs: TypeAlias = Mapping[JobId, Sequence[Need]]
+type Needs = Mapping[JobId, Sequence[Need]]
 
 
 def needed_files(state: ClusterState) -> Needs:

@@ -11,7 +11,6 @@ decodes one again (wire/peer/record.py) on RecordChanged.
 
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
-from typing import TypeAlias
 
 from msgspec.structs import replace
 
@@ -46,7 +45,7 @@ _NO_RECORD = NodeRecord()
 # In a two-node cluster, one missed probe means isolation. Allow the peer the shortest suspicion timeout to refute.
 _REFUTES_WITHIN_SECONDS = 3.0
 
-_Liveness: TypeAlias = tuple[NodeState, str, float]
+type _Liveness = tuple[NodeState, str, float]
 """A node's state, the reason if it is not alive, and the age of that knowledge in seconds."""
 _OWN_LIVENESS: _Liveness = ("alive", "", 0.0)
 

@@ -4,7 +4,7 @@ import math
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -17,8 +17,8 @@ from gpulayer.model.access.standing import UNRESTRICTED, Standing, record_of, re
 from gpulayer.model.scheduling.quota import owners_with_limits
 from gpulayer.model.state.cluster import ClusterState, Job, Token
 
-WayIn: TypeAlias = Literal["sign-in", "token", "account", "key"]
-ListedState: TypeAlias = Literal["active", "suspended", "ended", "removed", "expired"]
+type WayIn = Literal["sign-in", "token", "account", "key"]
+type ListedState = Literal["active", "suspended", "ended", "removed", "expired"]
 """`expired` is an active person whose logins have expired, and who has no other way in."""
 
 

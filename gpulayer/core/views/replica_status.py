@@ -11,7 +11,6 @@ whereas its `warning` names a problem that the state does not show.
 """
 
 from collections.abc import Callable, Mapping
-from typing import TypeAlias
 
 from msgspec.structs import replace
 
@@ -67,7 +66,7 @@ from gpulayer.model.units import MILLI, format_size, format_time
 
 # Reasons for an ended or failed run that are caused by the host, the daemon or a user.
 _NOT_THE_PROGRAMS_FAULT = (*HOST_FAULT_REASONS, INTERRUPTED.code, RESTART_REQUESTED.code, NO_CURRENT_ORDERS.code)
-WaitingReasons: TypeAlias = Callable[[int], Reason | None]
+type WaitingReasons = Callable[[int], Reason | None]
 """Takes a replica's index, and returns why it has not been placed, if that is known."""
 
 

@@ -6,13 +6,13 @@ which overestimates the memory.
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 from msgspec.structs import replace
 
 from gpulayer.model.serving.model_shape import CacheLayers
 
-Kind: TypeAlias = Literal["full", "sliding", "state", "none"]
+type Kind = Literal["full", "sliding", "state", "none"]
 """`state` is a fixed state instead of a KV cache. `none` has no attention, or reads the cache of another layer."""
 
 LAYERS_MAX = 1024

@@ -6,7 +6,7 @@ a chunked body is encoded again, so a replica and a client see only framing that
 
 import re
 from collections.abc import Callable
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar
 from urllib.parse import quote_from_bytes
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser, HttpResponseParser
@@ -30,7 +30,7 @@ _URL = re.compile(rb"(?i)https?://([^/?#@]+)(?:/|(?=\?)|\Z)(.*)")
 _FIELD = rb"(?i)\r\n(%b):[ \t]*([^\r]*)"
 
 
-Memo: TypeAlias = tuple[bytes, bytes, dict[bytes, bytes], bytes, tuple[Any, ...]]
+type Memo = tuple[bytes, bytes, dict[bytes, bytes], bytes, tuple[Any, ...]]
 """A head before and after the value of its Content-Length, and what was read from it."""
 
 

@@ -15,7 +15,7 @@ means encrypted for their key, and `_open_ids` decrypts it. A key's *outside bud
 
 import re
 from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 from urllib.parse import quote
 
 from msgspec.structs import replace
@@ -53,7 +53,7 @@ UNREAD_TOKENS_MAX = 2**18
 # for a second of uncompressed speech.
 UPLOAD_BYTES_PER_TOKEN = 1024
 
-BodyFilter: TypeAlias = Callable[[bytes, bool], bytes]
+type BodyFilter = Callable[[bytes, bool], bytes]
 """Takes the next part of a response's body and whether it is the last, and returns what the client gets now."""
 
 

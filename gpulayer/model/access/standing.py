@@ -10,7 +10,7 @@ A name without a record is active. Each credential also has a role and an expiry
 import math
 from collections import defaultdict
 from collections.abc import Mapping
-from typing import Literal, TypeAlias
+from typing import Literal
 from zlib import crc32
 
 from msgspec import Struct
@@ -22,7 +22,7 @@ from gpulayer.model.errors import PermissionDenied
 from gpulayer.model.state.cluster import ClusterState, Token
 from gpulayer.model.units import format_time
 
-PersonState: TypeAlias = Literal["active", "suspended", "ended", "removed"]
+type PersonState = Literal["active", "suspended", "ended", "removed"]
 
 
 class Standing(Struct, frozen=True, kw_only=True):

@@ -1,12 +1,11 @@
 """Give `team:NAME` its meaning in a list of people: the members that the team has at that moment."""
 
 from collections.abc import Collection, Iterable, Mapping
-from typing import TypeAlias
 
 from gpulayer.model.errors import NotFound, Refused
 from gpulayer.model.scheduling.team import TEAM_PREFIX
 
-Members: TypeAlias = Mapping[str, Collection[str]]
+type Members = Mapping[str, Collection[str]]
 """By the name of the team."""
 _SHOWN_MAX = 20
 

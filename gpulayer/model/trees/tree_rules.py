@@ -9,9 +9,9 @@ A tree is a sequence of entries with relative paths. It is safe to create in an 
 The third rule needs no file system. A link may lead to another link, but that one stays inside too.
 """
 
-from typing import Literal, TypeAlias
+from typing import Literal
 
-Fault: TypeAlias = Literal["path", "parent", "link"]
+type Fault = Literal["path", "parent", "link"]
 """Which of the three rules an entry breaks."""
 
 

@@ -6,7 +6,6 @@ Samples are taken on the daemon's common tick, and query no driver themselves.
 import time
 from collections import deque
 from collections.abc import Iterable, Mapping
-from typing import TypeAlias
 
 import trio
 
@@ -27,7 +26,7 @@ from gpulayer.runtime.ticks import next_tick
 
 SAMPLE_SECONDS = 1
 REPORT_SECONDS = 5
-_ByModel: TypeAlias = Mapping[JobId, Mapping[str, ModelTraffic]]
+type _ByModel = Mapping[JobId, Mapping[str, ModelTraffic]]
 
 
 class ActivityMonitor:

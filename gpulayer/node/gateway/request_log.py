@@ -8,7 +8,6 @@ import os
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeAlias
 
 import msgspec
 import structlog
@@ -28,7 +27,7 @@ FILE_BYTES_MAX = 8 * 2**20
 UNWRITTEN_MAX = 10_000
 RETRY_SECONDS = 60.0
 
-_Entry: TypeAlias = RequestRecord | RemovedKey
+type _Entry = RequestRecord | RemovedKey
 
 
 class RequestLog:

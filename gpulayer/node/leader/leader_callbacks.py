@@ -2,7 +2,6 @@
 
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from ssl import SSLContext
-from typing import TypeAlias
 
 from msgspec import Struct
 
@@ -19,7 +18,7 @@ from gpulayer.wire.peer.messages import (
     PeerFrame,
 )
 
-StartSoon: TypeAlias = Callable[..., None]
+type StartSoon = Callable[..., None]
 """Starts an async function with its arguments, as a task that ends with the term."""
 
 

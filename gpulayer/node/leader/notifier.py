@@ -29,9 +29,9 @@ RETRY_PAUSE_SECONDS_MAX = 300.0
 
 DetailsOf: TypeAlias = Callable[[str, Sequence[Notice]], Awaitable[Mapping[str, Details]]]
 """Returns the details of notices for the destination with a name, by their ids, within a bounded time."""
-SecretOf: TypeAlias = Callable[[str, str], str | None]
+type SecretOf = Callable[[str, str], str | None]
 """Returns the value of a secret, given its owner and its name."""
-_Settings: TypeAlias = tuple[Destination, tuple[int, ...]]
+type _Settings = tuple[Destination, tuple[int, ...]]
 """A destination, and the versions of its secrets."""
 
 

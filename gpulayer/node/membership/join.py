@@ -23,7 +23,7 @@ from datetime import UTC, datetime
 from functools import partial
 from ipaddress import ip_address
 from random import Random
-from typing import ClassVar, Literal, TypeAlias
+from typing import ClassVar, Literal
 
 import structlog
 import trio
@@ -79,7 +79,7 @@ _HINT_MET = (
     "nodes"
 )
 
-WayIn: TypeAlias = Literal["found", "join", "return"]
+type WayIn = Literal["found", "join", "return"]
 """`found` means to bootstrap a new cluster."""
 
 
@@ -108,7 +108,7 @@ class Joined(Struct, frozen=True, kw_only=True):
     """The address under which the node was admitted."""
 
 
-Ask: TypeAlias = Callable[[Address, str, JoinRequest], Awaitable[JoinAccepted | JoinRejected]]
+type Ask = Callable[[Address, str, JoinRequest], Awaitable[JoinAccepted | JoinRejected]]
 """Sends a join request to an address whose certificate the pinned CA has signed. Raises GpulayerError."""
 
 

@@ -13,7 +13,6 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
-from typing import TypeAlias
 
 import trio
 from msgspec import Struct
@@ -51,9 +50,9 @@ class _Sandbox:
     run: notes.RunRecord | None = None
 
 
-_Found: TypeAlias = tuple[AttemptId | None, Difference]
+type _Found = tuple[AttemptId | None, Difference]
 # Identifies a difference across the two scans.
-_Key: TypeAlias = tuple[str, AttemptId | None, tuple[int, ...]]
+type _Key = tuple[str, AttemptId | None, tuple[int, ...]]
 
 
 class _Host(Struct, frozen=True):

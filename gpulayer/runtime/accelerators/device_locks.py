@@ -22,7 +22,7 @@ from contextlib import suppress
 from functools import lru_cache
 from hashlib import sha256
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 from urllib.parse import quote, unquote
 
 from msgspec import Struct
@@ -34,9 +34,9 @@ from gpulayer.model.units import MILLI
 from gpulayer.shim import linux
 from gpulayer.shim.tree import printable
 
-Range: TypeAlias = tuple[int, int]
+type Range = tuple[int, int]
 """A half-open byte range."""
-FileId: TypeAlias = tuple[int, int]
+type FileId = tuple[int, int]
 """Device and inode; identifies a file while it is open."""
 
 SHARED_DIRECTORIES = ("/run/lock", "/dev/shm")

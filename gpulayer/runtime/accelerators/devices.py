@@ -17,7 +17,6 @@ import subprocess
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TypeAlias
 
 import structlog
 import trio
@@ -72,7 +71,7 @@ PROCESSES_AT_ONCE_MAX = 64
 # Node warnings are gossiped. Each affected replica has its own warning in any case.
 MISUSE_WARNINGS_MAX = 8
 
-TestSuspects: TypeAlias = Callable[[Sequence[DeviceShare], bool], Awaitable[Accelerator | None]]
+type TestSuspects = Callable[[Sequence[DeviceShare], bool], Awaitable[Accelerator | None]]
 """See SelfTestRunner.test_suspects."""
 
 

@@ -15,7 +15,7 @@ import sys
 import time
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, TypeAlias, assert_never
+from typing import Any, Literal, NamedTuple, assert_never
 
 lazy import trio
 
@@ -23,7 +23,7 @@ from gpulayer.model.nodes.inventory import DeviceProcess, DeviceReading, Reading
 from gpulayer.runtime.accelerators.host_root import host_root
 from gpulayer.runtime.process.child_env import without_users_modules
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 LIBRARY = "libnvidia-ml.so.1"
 CHILD = Path(__file__).with_name("nvml_child.py")

@@ -9,7 +9,7 @@ import os
 import pwd
 import re
 import subprocess
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 lazy from gpulayer.runtime.host.environments import REGULAR_UID_MIN
 
@@ -21,7 +21,7 @@ LINGER_DIRECTORY = "/var/lib/systemd/linger"
 # session: the daemon and its jobs are killed with the login session that has started the daemon.
 # manager: they are stopped with the user's service manager.
 # shared_memory: they go on, but lose the user's files in /dev/shm.
-Threat: TypeAlias = Literal["session", "manager", "shared_memory"]
+type Threat = Literal["session", "manager", "shared_memory"]
 
 
 class Settings(NamedTuple):

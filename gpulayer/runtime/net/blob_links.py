@@ -15,7 +15,6 @@ import struct
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import TypeAlias
 
 import trio
 
@@ -28,8 +27,8 @@ from gpulayer.runtime.net.tls import BlockingTls
 from gpulayer.runtime.storage.chunk_store import ChunksMissing, ChunkStore
 from gpulayer.runtime.weights.store import WeightStore
 
-OpenStream: TypeAlias = Callable[[NodeId], Awaitable[FrameStream]]
-Serve: TypeAlias = Callable[["BlobLink"], None]
+type OpenStream = Callable[[NodeId], Awaitable[FrameStream]]
+type Serve = Callable[["BlobLink"], None]
 
 _REQUEST = struct.Struct(">B64sQ")
 _LENGTH = struct.Struct(">q")

@@ -9,7 +9,7 @@ import select
 import socket
 import ssl
 from collections.abc import Sequence
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import trio
 from msgspec import Struct
@@ -25,7 +25,7 @@ from gpulayer.wire.codec import DecodeError
 from gpulayer.wire.peer.frames import FrameReader, encode_frame
 from gpulayer.wire.peer.messages import Goodbye, Hello, PeerFrame
 
-Why: TypeAlias = Literal["refused", "timeout", "closed", "failed", "goodbye"]
+type Why = Literal["refused", "timeout", "closed", "failed", "goodbye"]
 
 RECEIVE_BYTES = 64 * 1024
 # A connection to a dead host fails within 14 s when idle, or within the write timeout when sending.

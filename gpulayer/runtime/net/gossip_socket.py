@@ -11,7 +11,7 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TypeAlias, cast
+from typing import cast
 
 import structlog
 import trio
@@ -45,7 +45,7 @@ _ORIGIN_ICMP = 2
 _ORIGIN_ICMP6 = 3
 _EXTENDED_ERROR = struct.Struct("=IBBBBII")  # struct sock_extended_err, linux/errqueue.h
 
-Deliver: TypeAlias = Callable[[GossipEvent], None]
+type Deliver = Callable[[GossipEvent], None]
 
 
 # --- binding ---

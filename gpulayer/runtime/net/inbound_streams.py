@@ -5,7 +5,6 @@ Each kind has a concurrency limit, above which the caller is told to retry.
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import TypeAlias
 
 import structlog
 import trio
@@ -18,8 +17,8 @@ from gpulayer.wire.peer.messages import Goodbye, JoinAccepted, JoinRejected, Joi
 
 log = structlog.get_logger()
 
-OnJoin: TypeAlias = Callable[[JoinRequest, Address], Awaitable[JoinAccepted | JoinRejected]]
-OnBulk: TypeAlias = Callable[[Run, FrameStream], Awaitable[None]]
+type OnJoin = Callable[[JoinRequest, Address], Awaitable[JoinAccepted | JoinRejected]]
+type OnBulk = Callable[[Run, FrameStream], Awaitable[None]]
 
 
 class InboundStreams:

@@ -3,14 +3,14 @@
 from collections.abc import Iterable
 from contextlib import suppress
 from ssl import SSLContext
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import trio
 
 from gpulayer.model.nodes.address import Address
 from gpulayer.wire.gateway import CONNECTED, Connect, frame
 
-Found: TypeAlias = Literal["reached", "silent", "refused"]
+type Found = Literal["reached", "silent", "refused"]
 
 
 async def probe_tcp(address: str, port: int) -> Found:

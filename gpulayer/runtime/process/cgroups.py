@@ -7,13 +7,13 @@ still finds it.
 
 import os
 from collections.abc import Container
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from msgspec import Struct
 
 from gpulayer.shim import tree
 
-CgroupMode: TypeAlias = Literal["auto", "off"]
+type CgroupMode = Literal["auto", "off"]
 
 
 class Unavailable(Struct, frozen=True):

@@ -4,7 +4,7 @@ import socket
 from collections.abc import Awaitable, Callable, Container, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import trio
 
@@ -35,7 +35,7 @@ from gpulayer.runtime.process.shim_link import Json, Spawner
 from gpulayer.runtime.storage.origin_store import OriginStore
 from gpulayer.runtime.weights.fetcher import WeightFetcher
 
-ProvideBundle: TypeAlias = Callable[[str, Path | None], Awaitable[None]]
+type ProvideBundle = Callable[[str, Path | None], Awaitable[None]]
 """Fetches the bundle with a digest, and unpacks it into a directory if one is given. Raises GpulayerError."""
 
 
@@ -43,7 +43,7 @@ async def no_bundles(digest: str, work: Path | None) -> None:
     raise GpulayerError("this supervisor has no chunk store")
 
 
-ProvideInputs: TypeAlias = Callable[[WantedInputs, Path | None, Meter], Awaitable[InputNotes]]
+type ProvideInputs = Callable[[WantedInputs, Path | None, Meter], Awaitable[InputNotes]]
 """Fetches a job's inputs, and copies them into a new directory if one is given. Raises GpulayerError."""
 
 
@@ -55,7 +55,7 @@ async def no_inputs(wanted: WantedInputs, directory: Path | None, meter: Meter) 
     raise GpulayerError("this supervisor cannot reach other jobs")
 
 
-ProvideRequeuedFiles: TypeAlias = Callable[[AttemptId, NodeId, Path], Awaitable[list[str]]]
+type ProvideRequeuedFiles = Callable[[AttemptId, NodeId, Path], Awaitable[list[str]]]
 """Copies an attempt's working directory from a node into a directory. Returns what it left out, or raises."""
 
 
@@ -63,7 +63,7 @@ async def no_requeued_files(attempt: AttemptId, node: NodeId, directory: Path) -
     raise GpulayerError("this supervisor cannot reach earlier attempts")
 
 
-ServeJob: TypeAlias = Callable[[AttemptId, socket.socket], Awaitable[None]]
+type ServeJob = Callable[[AttemptId, socket.socket], Awaitable[None]]
 """Serves the API to an attempt on its listening socket, until it is cancelled."""
 
 

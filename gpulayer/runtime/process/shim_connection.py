@@ -19,7 +19,6 @@ import socket
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeAlias
 
 import trio
 
@@ -60,7 +59,7 @@ class _Connected:
     link: ShimLink
 
 
-_State: TypeAlias = _Absent | _Connecting | _Connected
+type _State = _Absent | _Connecting | _Connected
 
 
 class ShimConnection:

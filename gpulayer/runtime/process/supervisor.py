@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, S
 from pathlib import Path
 from random import Random
 from types import MappingProxyType
-from typing import Any, TypeAlias
+from typing import Any
 
 import structlog
 import trio
@@ -92,7 +92,7 @@ from gpulayer.runtime.storage.origin_store import OriginStore
 from gpulayer.runtime.weights.fetcher import WeightFetcher
 from gpulayer.shim import linux, notes, tree
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 log = structlog.get_logger()
 

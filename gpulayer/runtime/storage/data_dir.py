@@ -26,7 +26,7 @@ from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, NoReturn, Self, TypeAlias
+from typing import Any, Literal, NoReturn, Self
 
 from msgspec import Struct
 from msgspec.structs import asdict
@@ -56,7 +56,7 @@ _NOT_ABANDONED = ("lock", "local", "local-results", "devices")
 
 # How to treat a copied data directory. `look` opens it but leaves it marked as a copy. `take` makes it the node, after
 # the operator has confirmed that the original is gone.
-IfCopied: TypeAlias = Literal["refuse", "look", "take"]
+type IfCopied = Literal["refuse", "look", "take"]
 
 
 RESTORE_HINT = (

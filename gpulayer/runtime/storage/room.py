@@ -3,7 +3,6 @@
 import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TypeAlias
 
 from msgspec import Struct
 
@@ -28,9 +27,9 @@ class Demand(Struct, frozen=True, kw_only=True):
     """Only find out whether it would fit."""
 
 
-MakeRoom: TypeAlias = Callable[[Demand], Awaitable[bool]]
+type MakeRoom = Callable[[Demand], Awaitable[bool]]
 """Frees room, and returns whether the demand will fit. Removes nothing if it will not."""
-MakeRoomInThread: TypeAlias = Callable[[Demand], bool]
+type MakeRoomInThread = Callable[[Demand], bool]
 
 
 def fits(demand: Demand) -> bool:

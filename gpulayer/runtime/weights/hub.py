@@ -8,7 +8,7 @@ import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack, aclosing, suppress
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 import trio
@@ -21,7 +21,7 @@ from gpulayer.model.units import format_duration
 from gpulayer.shim.tree import printable
 from gpulayer.system.outbound import child_environment
 
-Token: TypeAlias = str | None
+type Token = str | None
 """An owner's token; "" for none at all; None for the daemon's own, if it has one."""
 
 # For each step of a listing. Below a client's timeout of 30 s.

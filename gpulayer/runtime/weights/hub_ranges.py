@@ -12,7 +12,7 @@ RANGE_BYTES = 8 * 2**20
 # At most this much waits in memory, and is lost at an interruption.
 WINDOW_BYTES = CONNECTIONS * RANGE_BYTES
 
-ReadRange: TypeAlias = Callable[[int, int], Iterator[bytes]]
+type ReadRange = Callable[[int, int], Iterator[bytes]]
 _Pieces: TypeAlias = "SimpleQueue[bytes | Exception | None]"
 
 

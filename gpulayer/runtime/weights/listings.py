@@ -4,7 +4,6 @@ import math
 from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 import trio
 
@@ -20,7 +19,7 @@ KEPT_SECONDS = 10.0
 KEPT_DURATIONS = 4
 KEPT_MAX = 16
 
-_Key: TypeAlias = tuple[Reference, Token, str | None]
+type _Key = tuple[Reference, Token, str | None]
 
 
 @dataclass

@@ -11,7 +11,7 @@ cluster's gossip key over the run and a purpose string.
 import hmac
 import struct
 from functools import lru_cache
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
@@ -51,7 +51,7 @@ _PURPOSE = b"gpulayer gossip datagram 1"
 _NO_SALT = bytes(32)
 _CHANNEL_IN_NONCE = CHANNEL.to_bytes(4, "big")
 
-Malformed: TypeAlias = Literal["truncated", "other_protocol", "other_version", "other_channel"]
+type Malformed = Literal["truncated", "other_protocol", "other_version", "other_channel"]
 
 
 class Header(Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""A daemon, a gateway worker or a shim may give up root, or outlive its files, so it imports nothing after its start."""
+"""A daemon, a gateway worker or a shim imports nothing after its start: it may give up root, or outlive its files."""
 
 import ast
 import sys
@@ -46,7 +46,7 @@ def use_everything(daemon, receiver):
         "job logs failing",
         "job explain web",
         "job restart web",
-        "token create --name reader",
+        "token create --role viewer",
         "cluster backup backup.tar --whole",
         "cluster rotate-ca",
         "status",

@@ -6,7 +6,6 @@ core/views/event_access.py decides who may read them.
 
 from collections.abc import Mapping
 from hashlib import sha256
-from typing import TypeAlias
 
 from msgspec.structs import replace
 
@@ -22,7 +21,7 @@ from gpulayer.model.scheduling.team import Team
 from gpulayer.model.state.cluster import ClusterState, Token
 from gpulayer.model.state.event import CHANGES, HOLDER, TOPIC, Event
 
-_Settings: TypeAlias = Mapping[str, object]
+type _Settings = Mapping[str, object]
 
 VALUE_CHARS_MAX = 300
 CHANGES_CHARS_MAX = 4000

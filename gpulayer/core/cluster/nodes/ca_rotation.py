@@ -8,7 +8,6 @@ A step ends when every registered node has completed it. All progress is replica
 """
 
 from collections.abc import Mapping
-from typing import TypeAlias
 
 from msgspec.structs import replace
 
@@ -19,7 +18,7 @@ from gpulayer.model.access.trust import Authority, CaRotation
 from gpulayer.model.ids import NodeId
 from gpulayer.model.state.cluster import ClusterState
 
-Held: TypeAlias = Mapping[NodeId, tuple[tuple[str, ...], str]]
+type Held = Mapping[NodeId, tuple[tuple[str, ...], str]]
 """By node: the CAs that it trusts, and the one that has issued its certificate."""
 
 

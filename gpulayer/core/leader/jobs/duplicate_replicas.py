@@ -4,8 +4,6 @@ A replica has several instances during a drain or update, and after a lost node 
 chosen one is ready, so that service is not interrupted. After a return, only the one that has the work is a candidate.
 """
 
-from typing import TypeAlias
-
 from gpulayer.core.cluster.commands import KeepInstance
 from gpulayer.core.cluster.services.returned_copies import with_the_work
 from gpulayer.core.leader.services.readiness import Readiness
@@ -16,7 +14,7 @@ from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.replicas import Replica
 from gpulayer.model.units import NEVER, Duration, Instant
 
-_Key: TypeAlias = tuple[JobId, int]
+type _Key = tuple[JobId, int]
 
 # A commit takes milliseconds, so a proposal that has had no effect after a second is repeated.
 RETRY_SECONDS = Duration(1.0)

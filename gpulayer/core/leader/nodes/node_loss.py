@@ -25,7 +25,7 @@ Safeguards against false failovers:
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TypeAlias, assert_never
+from typing import assert_never
 
 from msgspec import Struct
 
@@ -120,7 +120,7 @@ class LeaseAsked(Struct, frozen=True, kw_only=True):
     serial: int
 
 
-LossEvent: TypeAlias = StateAdvanced | MembersObserved | HostProbed | LeaseAsked | ProposalFailed | Tick
+type LossEvent = StateAdvanced | MembersObserved | HostProbed | LeaseAsked | ProposalFailed | Tick
 
 
 class ProbeHost(Struct, frozen=True, kw_only=True):
@@ -155,7 +155,7 @@ class HostsClassified(Struct, frozen=True, kw_only=True):
     """Added by the driver, only for display: the entrances of the replicas on `up` that refuse connections."""
 
 
-LossEffect: TypeAlias = ProbeHost | Propose | FailoverPauseChanged | GiveLease | HostsClassified
+type LossEffect = ProbeHost | Propose | FailoverPauseChanged | GiveLease | HostsClassified
 
 
 def member_view(member: Member, record: NodeRecord) -> MemberView:

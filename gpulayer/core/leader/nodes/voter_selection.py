@@ -20,7 +20,7 @@ from gpulayer.model.nodes.member import MemberState
 from gpulayer.model.units import Duration, Instant, counted, format_duration
 
 VoterWish: TypeAlias = Literal["yes", "no", "auto"]
-Crowding: TypeAlias = tuple[int, ...]
+type Crowding = tuple[int, ...]
 
 STANDBYS_MAX = 2
 # Follower progress changes with every heartbeat, so it is polled at least this often.
@@ -108,7 +108,7 @@ class ChangeDeclined(Struct, frozen=True, kw_only=True):
     """The last ChangeVoters was not applied."""
 
 
-VotersEvent: TypeAlias = ViewObserved | ChangeCommitted | ChangeDeclined
+type VotersEvent = ViewObserved | ChangeCommitted | ChangeDeclined
 
 
 class ChangeVoters(Struct, frozen=True, kw_only=True):

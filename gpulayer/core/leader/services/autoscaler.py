@@ -27,7 +27,7 @@ replica, because a job with `--uses` needs it.
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias, assert_never
+from typing import Any, assert_never
 
 from msgspec.structs import replace
 
@@ -81,7 +81,7 @@ ABANDONED_SECONDS = 5.0
 RESERVED_SECONDS = 1800.0
 
 
-AutoscalerEvent: TypeAlias = StateAdvanced | NodeReported | LoadObserved | Tick
+type AutoscalerEvent = StateAdvanced | NodeReported | LoadObserved | Tick
 
 
 @dataclass(slots=True)

@@ -6,7 +6,6 @@ directory_trials.py apply the commands.
 """
 
 from collections.abc import Callable, Mapping
-from typing import TypeAlias
 
 from gpulayer.core.cluster.commands import MoveReplica, PermitRestart, TryOtherDirectory
 from gpulayer.core.cluster.jobs.relocation import may_move_after_failures
@@ -25,7 +24,7 @@ MOVE_AFTER_CHECK_RESTARTS = 2
 # Room elsewhere can appear without a report from the failing replica, and a proposal can be lost.
 POLL_SECONDS = Duration(1.0)
 
-_Remedy: TypeAlias = PermitRestart | MoveReplica | TryOtherDirectory
+type _Remedy = PermitRestart | MoveReplica | TryOtherDirectory
 
 
 class FailingReplicas:

@@ -11,7 +11,7 @@ a little longer, since the news of a dead host arrives after the crash that it h
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from gpulayer.core.cluster.commands import CountCrash, EndRollout, PassStage
 from gpulayer.core.cluster.services.used_services import means, service_for
@@ -35,8 +35,8 @@ DOUBT_SECONDS = Duration(10.0)
 # After a used service has returned, a program may need this long to connect again and pass its check.
 RECONNECT_SECONDS = Duration(60.0)
 
-_Command: TypeAlias = PassStage | CountCrash | EndRollout
-_Observed: TypeAlias = list[tuple[Assignment, ReplicaStatus]]
+type _Command = PassStage | CountCrash | EndRollout
+type _Observed = list[tuple[Assignment, ReplicaStatus]]
 
 
 class _Crash(NamedTuple):

@@ -28,7 +28,6 @@ instance, and web.1 follows when that has been ready for 10 seconds.
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import MappingProxyType
-from typing import TypeAlias
 
 from msgspec.structs import replace
 
@@ -65,8 +64,8 @@ CRASH_LOOP_SECONDS = Duration(60.0)
 READYING_SECONDS = Duration(1.0)
 
 
-_Command: TypeAlias = ReplaceReplicas | EndRollout | PassStage | PostponeRollout
-_Key: TypeAlias = tuple[JobId, int, int]
+type _Command = ReplaceReplicas | EndRollout | PassStage | PostponeRollout
+type _Key = tuple[JobId, int, int]
 """A job, its revision and a replica's index."""
 
 

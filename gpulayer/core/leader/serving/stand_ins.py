@@ -17,7 +17,6 @@ CPU job, and the gateways send llm's requests there. EndStandIn stops it once ll
 
 from collections.abc import Iterator
 from hashlib import sha256
-from typing import TypeAlias
 
 from msgspec.structs import replace
 
@@ -51,7 +50,7 @@ MEMORY_MARGIN_PERCENT = 10
 # Further threads only wait for memory.
 THREADS_MAX = 16
 
-_Command: TypeAlias = StartStandIn | EndStandIn
+type _Command = StartStandIn | EndStandIn
 
 
 class StandIns:

@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 from functools import reduce
 from heapq import heappop, heappush
 from operator import xor
-from typing import TypeAlias
 
 from gpulayer.core.placement.cluster.demand import sample, seen_until, typical_demand
 from gpulayer.core.placement.cluster.equivalence import device_key, host_key
@@ -57,8 +56,8 @@ FITS_MAX = 64
 # Every placement adds a change of about 1 KB. Ranking all groups again is cheaper than keeping more.
 CHANGES_MAX = 10_000
 
-GroupKey: TypeAlias = tuple[object, ...]
-Answer: TypeAlias = Score | Refusal
+type GroupKey = tuple[object, ...]
+type Answer = Score | Refusal
 
 
 @dataclass(slots=True)

@@ -28,7 +28,7 @@ from gpulayer.model.scheduling.pool import leaves_room_for_models, surplus, wake
 from gpulayer.model.state.cluster import Job
 
 Position: TypeAlias = tuple[int, int, JobId]
-Size: TypeAlias = tuple[int, ...]
+type Size = tuple[int, ...]
 
 SIZES = ("cpus_milli", "memory_mib", "disk_mib", "gpu_memory_mib")
 # No verdict depends on the values of these, only on whether they are set.

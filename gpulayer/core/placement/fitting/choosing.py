@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from itertools import islice
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from msgspec.structs import replace
 
@@ -54,7 +54,7 @@ from gpulayer.model.versions import accepts
 # How many runner-up nodes are recorded with each placement.
 NEXT_BEST = 5
 
-Ranking: TypeAlias = list[tuple[Score, NodeId]]
+type Ranking = list[tuple[Score, NodeId]]
 """Nodes with room, best first."""
 
 

@@ -7,7 +7,7 @@ what decided it. Ties are broken by node name. See docs/reference/placement.md, 
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from gpulayer.core.placement.cluster.demand import ROW_LENGTH
 from gpulayer.core.placement.fitting.fit import DeviceKind, could_use
@@ -78,7 +78,7 @@ def describe_score(score: Score) -> str:
     return f"score {score.loss_milli / MILLI:g}{why}; lower is better; GPUs left free: {left}{own}"
 
 
-Job: TypeAlias = tuple[int, int, int, int]
+type Job = tuple[int, int, int, int]
 """A sampled job: CPUs, memory, number of whole GPUs, and share of one GPU."""
 
 

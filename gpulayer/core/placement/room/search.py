@@ -21,7 +21,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from heapq import heapify, heappop, heappush
 from itertools import islice
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from gpulayer.core.placement.cluster.site import Site
 from gpulayer.core.placement.fitting.gangs import domains
@@ -42,7 +42,7 @@ from gpulayer.model.state.stored_job import Claim
 # when its time comes, by the search for places that are free at once, which visits every node.
 LATER_CHOICES_MAX = 4
 
-_Merit: TypeAlias = tuple[bool, float, int, tuple[float, ...]]
+type _Merit = tuple[bool, float, int, tuple[float, ...]]
 """Lower is better: whether it breaks a promise, its cost, its victims' highest priority, and a tie-breaker."""
 
 

@@ -6,7 +6,7 @@ by its owner's budget. Then it is in the queue, where it may collect room: a `re
 """
 
 from itertools import islice
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from msgspec import Struct
 
@@ -38,7 +38,7 @@ FIELDS = (
     "moved_at_utc",
     "displaced_at_utc",
 )
-Hold: TypeAlias = Literal["none", "by_user", "for_owner"]
+type Hold = Literal["none", "by_user", "for_owner"]
 """`by_user` lasts until `job release`. `for_owner` lasts until a suspended or removed owner has access again."""
 
 

@@ -4,7 +4,7 @@ A service at zero is either *parked* or *idle*. For example, after `job scale we
 starts it again. If the autoscaler has stopped its last replica, it is idle, and the next request *wakes* it.
 """
 
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from msgspec import Struct
 
@@ -13,7 +13,7 @@ from gpulayer.model.state.job_views.revisions import Revisions
 from gpulayer.model.state.stored_job import StoredJob
 
 FIELDS = ("is_parked", "is_idle", "autoscaling", "recovering")
-ScaleState: TypeAlias = Literal["sized", "parked", "idle"]
+type ScaleState = Literal["sized", "parked", "idle"]
 """A `sized` job has the replicas that its specification asks for. The other two have none."""
 
 

@@ -25,7 +25,7 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias, cast, get_args
+from typing import Any, cast, get_args
 
 from gpulayer.files.atomic import atomic_write, sync_directory
 from gpulayer.model.errors import InvalidRequest
@@ -52,7 +52,7 @@ from gpulayer.runtime.storage.transfers import Transfers
 from gpulayer.shim import linux, notes
 from gpulayer.shim.account import Account, parse_account
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 FORMAT = 1
 # The files are under 2 KiB, so a larger one was not written by gpulayer.
