@@ -2,7 +2,7 @@
 # Provide the tests' Python environment, and share what tools have computed between clones. Sourced by .ci/run.
 
 LOCK=.ci/requirements.txt
-# The oldest supported Python. The full suite needs it, because Ray and vLLM have no build for a newer one.
+# The oldest supported Python.
 OLDEST=$(cat .python-version)
 
 is_usable_python() {

@@ -1,9 +1,11 @@
 # shellcheck shell=bash
 # Provide the outside programs that tests need. Sourced by .ci/run. If one cannot be had, its tests are skipped.
 
-# Pinned so that pip takes a CPU build of this release from any index or wheel directory that it is configured with.
+# The engines' releases. Pinned so that pip takes a CPU build from any index or wheel directory that it knows.
 TORCH=torch==2.13.0
 TORCHVISION=torchvision==0.28.0
+# Ray, vLLM and that PyTorch have no build for a newer Python.
+OLDER_PYTHON=3.14
 OIDC_PROVIDER=9.17.0
 AXE_CORE=4.14.2
 
@@ -20,6 +22,12 @@ conda_install() {
 
 pip_install() {
   announce "${*:2}" "$1" && "$PYTHON" -m venv --clear "$1" && "$1/bin/pip" install -q --disable-pip-version-check "${@:2}"
+}
+
+older_python() {
+  local prefix=$CACHE/python-$OLDER_PYTHON
+  [ -x "$prefix/bin/python3" ] || conda_install "$prefix" "python=$OLDER_PYTHON" >&2 || true
+  if [ -x "$prefix/bin/python3" ]; then echo "$prefix/bin/python3"; else echo "python$OLDER_PYTHON"; fi
 }
 
 # Install the system packages that are missing. Arguments are PROGRAM:PACKAGE pairs.
@@ -76,6 +84,13 @@ provide_snakemake() {
   export GPULAYER_TEST_SNAKEMAKE=$prefix/bin/snakemake
 }
 
+# Install Ray in its own environment, where tests/real_slurm/test_frameworks.py finds it.
+provide_ray() {
+  [ -x "$CACHE/ray/bin/ray" ] ||
+    PYTHON=$(older_python) pip_install "$CACHE/ray" ray ||
+    warn "cannot install Ray; tests that need it are skipped"
+}
+
 # Set GPULAYER_TEST_MLFLOW_PYTHON to a Python with MLflow's client and its SQL store.
 provide_mlflow() {
   local prefix=$CACHE/mlflow
@@ -108,7 +123,7 @@ provide_fine_tuning() {
   local prefix=$CACHE/fine-tuning version
   version=$(sed -n 's/^transformers==//p' gpulayer/runtime/weights/locks/transformers.txt)
   [ -x "$prefix/bin/lm_eval" ] ||
-    pip_install "$prefix" "$TORCH" "transformers[serving]==$version" peft "lm-eval[api]" openai ||
+    PYTHON=$(older_python) pip_install "$prefix" "$TORCH" "transformers[serving]==$version" peft "lm-eval[api]" openai ||
     warn "cannot install peft and lm-eval; tests that need them are skipped"
   # These stay outside the environment, because transformers imports DeepSpeed wherever it finds it.
   [ -d "$CACHE/launchers/deepspeed" ] ||
@@ -131,7 +146,7 @@ provide_vllm() {
   versions=$(sed -n 's/^\["\(.*\)"\]$/\1/p' gpulayer/core/serving/vllm_releases.toml)
   for version in $versions; do
     [ -e "$CACHE/vllm-$version/complete" ] || announce "vLLM $version" "$CACHE"
-    .ci/install-vllm "$PYTHON" "$CACHE" "$TORCH" "$TORCHVISION" "$version" ||
+    .ci/install-vllm "$(older_python)" "$CACHE" "$TORCH" "$TORCHVISION" "$version" ||
       warn "cannot install vLLM $version; tests that need it are skipped"
   done
 }
@@ -269,7 +284,7 @@ provide_libraries() {
   use_environment .ci/venv-programs
   if [ ! -e "$VENV/.has-libraries" ]; then
     announce "PyTorch, and the extras dev-servers, dev-models and examples" "$VENV"
-    "$VENV/bin/pip" install -q --disable-pip-version-check --no-compile -e ".[dev-servers,dev-models,examples]" "$TORCH"
+    "$VENV/bin/pip" install -q --disable-pip-version-check --no-compile -e ".[dev-servers,dev-models,examples]"
     touch "$VENV/.has-libraries"
   fi
   provide_from_conda llama-server llama.cpp
@@ -315,6 +330,7 @@ provide_for_part() {
       provide_web_apps
       provide_snakemake
       provide_mlflow
+      provide_ray
       install_programs git-crypt:git-crypt ncat:ncat
       provide_newer git git 2.45
       provide_python_tools

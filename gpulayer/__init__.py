@@ -12,7 +12,7 @@ first use, to keep start-up fast.
 
 import sys
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 # An environment can outlive an update of the clone that it links to. This file therefore keeps an older syntax.
 if sys.version_info < (3, 15):  # noqa: UP036

@@ -1,4 +1,4 @@
-# Run the gate without root, on the oldest and the newest supported Python, and its other tests as root.
+# Run the gate without root, and its other tests as root.
 # See docs/contributing/development.md.
 name: gate
 
@@ -12,10 +12,6 @@ permissions:
 
 jobs:
   gate:
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.14", "3.15"]
     runs-on: ubuntu-24.04
     timeout-minutes: 40
     steps:
@@ -26,7 +22,7 @@ jobs:
       - uses: actions/setup-python@v6
         id: python
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - uses: actions/cache@v4
         with:
           path: ~/.cache/gpulayer-tests

@@ -14,13 +14,10 @@ from gpulayer.model.errors import PermissionDenied
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.nodes.accounts import ROOT_HINT
 from gpulayer.model.state.cluster import ClusterState, Token
-from gpulayer.model.state.features import level_of
 
 
 def is_kept_from_root(state: ClusterState, token: Token) -> bool:
     """Return whether a token's jobs avoid root. An agent has its creator's rights, and a user has an own account."""
-    if state.feature_level < level_of("Requirements.avoids_root"):
-        return False
     if token.role != "agent":
         return token.role == "submit"
     agent = state.agents[token.id]

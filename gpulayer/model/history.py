@@ -11,7 +11,7 @@ Outside `apply`, no code needs these questions: a cluster does no work until its
 from collections.abc import Callable
 from typing import Protocol
 
-OLDEST_LIVE_LEVEL = 8
+OLDEST_LIVE_LEVEL = 9
 """That of the previous release, which is the only one that this release works beside."""
 
 FIRST_OPTIONS = (
@@ -199,3 +199,22 @@ records_flapping = _from_level(8)
 """A node records when it was lost."""
 tells_engines_from_other_commands = _from_level(8)
 """A rollback compares engines' own keys only if a revision may run an engine."""
+
+# --- release 0.10.0 ---
+
+closes_every_port = _from_level(9)
+"""The port of every service that needs a key is closed."""
+counts_memory_limits = _from_level(9)
+"""Placement counts a new job's memory limit."""
+has_kept_sizes = _from_level(9)
+"""A service keeps a team's hosts only up to its earlier size, and the changes of teams are recorded."""
+keeps_labels_of_keys = _from_level(9)
+"""The ledger of tokens keeps the label of a revoked key."""
+keeps_schedules_off_root = _from_level(9)
+"""Only an admin's schedule runs jobs as root."""
+lets_batch_jobs_use_services = _from_level(9)
+"""A batch job's `--uses` may name a service, and not only a model."""
+records_nodes_of_all_tasks = _from_level(9)
+"""An array records the nodes of the tasks whose records it has dropped."""
+records_taken_directories = _from_level(9)
+"""An ended job records the resume that has taken its directory."""

@@ -1,4 +1,4 @@
-"""Count failed POSTs beside a failing background task, now and in 0.10.0: `python -m tests.bench.bench_posts`.
+"""Count failed POSTs beside a failing background task, beside the release: `python -m tests.bench.bench_posts`.
 
     POSTs, failing tasks and chats ── n2's gateway ══ tunnels ══ n1's gateway ── FastAPI, and a model
 
@@ -12,7 +12,6 @@ import http.client
 import json
 import os
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -31,7 +30,6 @@ from tests.integration.team import ENGINE, ENV, headers_of
 from tests.integration.traffic import gateway_port
 
 # The last release that kept reusing such a replica's connections.
-PEER, PEER_COMMIT = "0.10.0", "20caaca5e"
 POSTERS = 4
 TASK_PAUSE_SECONDS = 0.2
 APP = """
@@ -117,12 +115,6 @@ def measure(source: beside.Source, seconds: float) -> None:
         print(f"{source.label:10}{failed_of(posts):>20}{repeated:>12}{failed_of(chats.result()):>20}", flush=True)
 
 
-def extract_peer(directory: Path) -> beside.Source:
-    archive = subprocess.check_output(["git", "archive", PEER_COMMIT, "gpulayer"], cwd=beside.ROOT)
-    subprocess.run(["tar", "-x"], input=archive, cwd=directory, check=True)
-    return beside.Source(PEER, directory)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=120, help="the length of each release's run")
@@ -133,11 +125,9 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that the daemons are stopped
     print(f"{os.cpu_count()} cores, load average {os.getloadavg()[0]:.1f}, {options.seconds:g} s each")
     print(f"{'':10}{'failed POSTs':>20}{'run twice':>12}{'failed inference':>20}")
-    if options.only != "now":
-        with tempfile.TemporaryDirectory() as directory:
-            measure(extract_peer(Path(directory)), options.seconds)
-    if options.only != "release":
-        measure(beside.Source("now", beside.ROOT), options.seconds)
+    with beside.sources(options.only) as sources:
+        for source in sources:
+            measure(source, options.seconds)
 
 
 if __name__ == "__main__":

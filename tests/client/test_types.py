@@ -67,7 +67,6 @@ def test_every_key_that_is_read_with_get_exists() -> None:
     """
     keys = {key for each in RESULT_TYPES for key in each.__annotations__}
     keys.add("staying")  # of a prune's response, of which a method returns only a part
-    keys.add("dropped")  # only the plan of a leader of 0.9.0 has it
     exempt = {
         "cli/commands/chat",
         "optional/demo/sample_jobs",  # its stand-in model reads a chat request

@@ -26,9 +26,10 @@ COMMITS = {
     "0.7.0": "e4a67dc4c69ab93a818cd2f958cd11d87b0f7af2",
     "0.8.0": "c621f80beb868d21b7972662c0185ef002112892",
     "0.9.0": "a3e6e0a1714a08eb6082471249ac7f04c18aadf0",
+    "0.10.0": "20caaca5e47d33df67a591d910dfab8808378e76",
 }
 LEVELS = {version: level for level, version in enumerate(COMMITS)}
-LATEST = "0.9.0"
+LATEST = "0.10.0"
 """The only release whose programs work beside this code. Of the earlier ones, the data and the running jobs do."""
 
 

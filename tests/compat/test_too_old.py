@@ -7,15 +7,14 @@ import pytest
 import trio
 
 import gpulayer as gl
-from tests.compat.release import LATEST
 from tests.integration.daemon import GPULAYER
 
 
-@pytest.mark.parametrize("version", [LATEST])
+@pytest.mark.parametrize("version", ["0.9.0"])
 def test_a_new_path_or_key_names_both_versions(release, make_daemon):
     daemon = release.start(make_daemon())
     daemon.command = list(GPULAYER)  # for the commands
-    both = f"the daemon runs gpulayer {LATEST} and this client {gl.__version__}"
+    both = f"the daemon runs gpulayer {release.version} and this client {gl.__version__}"
     daemon.submit(["sleep", "600"], name="web", port=False)
 
     assert both in daemon.cli("job", "promote", "web").stderr

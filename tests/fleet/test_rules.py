@@ -24,7 +24,7 @@ CONFIG = "/etc/gpulayer/gpulayer.toml"
 HOSTS = ["a", "b", "c"]
 
 
-def view(down=(), voters=HOSTS, versions=("0.9.0",) * 3, level=OLDEST_LIVE_LEVEL):
+def view(down=(), voters=HOSTS, versions=("0.10.0",) * 3, level=OLDEST_LIVE_LEVEL):
     state = {name: "silent" if name in down else "alive" for name in HOSTS}
     nodes = [
         {"id": name, "name": name, "state": state[name], "conditions": [], "marks": [], "gpulayer_version": version}
@@ -38,7 +38,7 @@ def view(down=(), voters=HOSTS, versions=("0.9.0",) * 3, level=OLDEST_LIVE_LEVEL
 
 
 def member(name, **changes):
-    found = {"machine": "x86_64", "sha256": "0.9.0", "program": ["gpulayer"], "runs_executable": True, "arguments": []}
+    found = {"machine": "x86_64", "sha256": "0.10.0", "program": ["gpulayer"], "runs_executable": True, "arguments": []}
     found |= {"environment": {}, "unit_state": "active", "is_enabled": True, "is_unfinished": False, "join": []}
     found |= {"config_path": CONFIG, "config_heading": rules.HEADING, "data_dir": "/var/lib/gpulayer"}
     found |= {"config_sha256": hashlib.sha256(rules.config_text({}, [], CONFIG).encode()).hexdigest()}
@@ -56,7 +56,7 @@ def cluster(seen=None, **hosts):
     return {name: survey for name, survey in surveys.items() if survey}
 
 
-def plan(surveys, version="0.10.0", settings=None, replaces_config=False):
+def plan(surveys, version="0.11.0", settings=None, replaces_config=False):
     file = {"problem": "", "path": "gpulayer", "sha256": version, "version": version, "machine": "x86_64"}
     wish = {"file": file, "settings": settings or {}, "replaces_config": replaces_config}
     return rules.plan(surveys, dict.fromkeys(HOSTS, wish), HOSTS)
@@ -68,15 +68,15 @@ def actions(planned):
 
 
 def test_only_a_change_restarts_a_node_and_only_a_new_file_takes_a_backup():
-    assert actions(plan(cluster(), "0.9.0")) == ["none"] * 3
-    labelled, upgraded = plan(cluster(), "0.9.0", {"labels": {"zone": "a"}}), plan(cluster())
+    assert actions(plan(cluster(), "0.10.0")) == ["none"] * 3
+    labelled, upgraded = plan(cluster(), "0.10.0", {"labels": {"zone": "a"}}), plan(cluster())
     assert actions(labelled) == actions(upgraded) == ["restart"] * 3
     assert (labelled["needs_backup"], upgraded["needs_backup"]) == (False, True)
 
 
 @pytest.mark.parametrize("change", [{"sha256": "another build"}, {"is_unfinished": True}, {"is_enabled": False}])
 def test_a_node_of_the_same_version_restarts_if_it_may_not_run_the_file(change):
-    assert actions(plan(cluster(b=member("b", **change)), "0.9.0")) == ["none", "restart", "none"]
+    assert actions(plan(cluster(b=member("b", **change)), "0.10.0")) == ["none", "restart", "none"]
 
 
 def test_a_member_that_is_down_goes_first_but_not_one_that_only_missed_a_request():
@@ -93,7 +93,7 @@ def test_a_cluster_is_created_once():
     assert actions(plan({name: empty() for name in HOSTS})) == ["found", "join", "join"]
     assert actions(plan({"a": empty(), "b": empty(unit_state="activating"), "c": empty()})) == ["join", "found", "join"]
     stopped = member("c", view=None, unit_state="inactive")
-    assert actions(plan({"a": empty(), "b": empty(), "c": stopped}, "0.9.0")) == ["join", "join", "repair"]
+    assert actions(plan({"a": empty(), "b": empty(), "c": stopped}, "0.10.0")) == ["join", "join", "repair"]
 
 
 def test_the_playbook_knows_the_previous_release():
@@ -105,15 +105,15 @@ def test_a_dead_member_of_unknown_version_stops_an_upgrade_only_if_it_holds_the_
     def planned(version, level, c=None):
         return plan(cluster(view(down="c", voters="a", versions=(version, version, None), level=level), c=c))
 
-    assert "cluster is still at feature level 7" in planned("0.9.0", 7)["refusals"][0]
-    assert actions(planned("0.9.0", 8)) == ["restart"] * 2
+    assert "cluster is still at feature level 8" in planned("0.10.0", 8)["refusals"][0]
+    assert actions(planned("0.10.0", 9)) == ["restart"] * 2
     # This cluster is paused already, and the upgrade of the last member ends the pause.
-    assert actions(planned("0.10.0", 7, c=member("c", view=None)))[2] == "repair"
+    assert actions(planned("0.11.0", 8, c=member("c", view=None)))[2] == "repair"
 
 
 def test_a_downgrade_is_allowed_while_one_member_has_the_old_release():
-    mixed = cluster(view(versions=("0.10.0", "0.9.0", "0.9.0")), a=member("a", sha256="0.10.0"))
-    assert actions(plan(mixed, "0.9.0")) == ["restart", "none", "none"]
+    mixed = cluster(view(versions=("0.11.0", "0.10.0", "0.10.0")), a=member("a", sha256="0.11.0"))
+    assert actions(plan(mixed, "0.10.0")) == ["restart", "none", "none"]
 
 
 @pytest.mark.parametrize(
@@ -123,9 +123,9 @@ def test_a_downgrade_is_allowed_while_one_member_has_the_old_release():
         (cluster(b=member("b", cluster_id="c-2")), {}, "different clusters"),
         (cluster(view(down="c"), c=None), {}, "would cost the quorum (c is silent)"),
         (cluster(view() | {"leader": None}), {}, "cannot be backed up"),
-        (cluster(), {"version": "0.8.0"}, "runs a newer release"),
-        (cluster(view(versions=("0.9.0", "0.8.2", "0.9.0"))), {}, "b runs 0.8.2; first upgrade every node to 0.9.0"),
-        (cluster(view(versions=("0.7.0",) * 3), c=empty()), {}, "c: 0.10.0 works only beside 0.9.0"),
+        (cluster(), {"version": "0.9.0"}, "runs a newer release"),
+        (cluster(view(versions=("0.10.0", "0.9.2", "0.10.0"))), {}, "b runs 0.9.2; first upgrade every node to 0.10.0"),
+        (cluster(view(versions=("0.8.0",) * 3), c=empty()), {}, "c: 0.11.0 works only beside 0.10.0"),
         (cluster(b=member("b", machine="aarch64")), {}, "is for x86_64, but the host is aarch64"),
         (cluster(b=member("b", unit_state="inactive")), {}, "outside the unit"),
         (cluster(b=member("b", arguments=["--bind", "::"])), {}, "would lose --bind"),
@@ -147,12 +147,12 @@ def test_a_turn_waits_for_a_node_that_failed_after_its_restart():
 def test_a_file_must_be_the_executable_and_match_the_checksums_beside_it(tmp_path):
     file = tmp_path / "gpulayer"
     assert "cannot read" in rules.describe_file(str(file))["problem"]
-    file.write_bytes(b"PK gpulayer-0.10.0-0123456789abcdef")
+    file.write_bytes(b"PK gpulayer-0.11.0-0123456789abcdef")
     assert "not gpulayer's executable" in rules.describe_file(str(file))["problem"]
-    file.write_bytes(b"\x7fELF".ljust(18) + b"\xb7\0gpulayer-0.10.0-0123456789abcdef")
+    file.write_bytes(b"\x7fELF".ljust(18) + b"\xb7\0gpulayer-0.11.0-0123456789abcdef")
     found = rules.describe_file(str(file))
-    assert (found["version"], found["machine"]) == ("0.10.0", "aarch64")
-    (tmp_path / "SHA256SUMS").write_text(f"{found['sha256']}  gpulayer-0.10.0-linux-aarch64\n")
+    assert (found["version"], found["machine"]) == ("0.11.0", "aarch64")
+    (tmp_path / "SHA256SUMS").write_text(f"{found['sha256']}  gpulayer-0.11.0-linux-aarch64\n")
     assert rules.describe_file(str(file)) == found
     file.write_bytes(file.read_bytes() + b"x")
     assert "checksum" in rules.describe_file(str(file))["problem"]

@@ -21,6 +21,7 @@ from gpulayer.core.orders.messages import LeaderToNode
 from gpulayer.core.placement.explaining import refusal
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.run.origin import StandardStreams
+from gpulayer.model.nodes.finding import Finding
 from gpulayer.model.reasons.catalog import KINDS
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.features import FEATURES
@@ -43,6 +44,7 @@ ASDICT_FORMATS: dict[str, tuple[str, type[Struct], bool]] = {
     "difference": ("audit-difference", Difference, False),
     "state": ("origin-file", ShellState, True),
     "origin.streams": ("shim-streams", StandardStreams, True),
+    "finding": ("doctor-finding", Finding, False),
     "line": ("log-line", LogLine, False),
 }
 # An old node that ignored a new field of these would diverge, or run a replica differently.

@@ -62,10 +62,8 @@ def result_types() -> Iterator[Entry]:
     for name in gpulayer.types.__all__:
         kind = getattr(gpulayer.types, name)
         yield Entry(name)
-        # `__required_keys__` overlooks a `NotRequired` in a module that postpones its annotations.
-        for key, hint in typing.get_type_hints(kind, include_extras=True).items():
-            is_optional = key in kind.__optional_keys__ or typing.get_origin(hint) is typing.NotRequired
-            yield Entry(f"{name}.{key}", "optional" if is_optional else "always")
+        for key in kind.__annotations__:
+            yield Entry(f"{name}.{key}", "optional" if key in kind.__optional_keys__ else "always")
 
 
 def _class(key: str, kind: type) -> Iterator[Entry]:

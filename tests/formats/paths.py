@@ -20,7 +20,8 @@ PACKAGE = Path(gpulayer.__file__).parent
 # Functions that are imported by source code outside the package, with the number of arguments that it passes.
 FUNCTIONS = {
     "gpulayer.cli.app:main": 0,  # the installed `gpulayer` script
-    "gpulayer.cli.slurm_commands:sbatch_in_job": 1,  # `sbatch` inside a running Slurm job
+    "gpulayer.cli.slurm_commands:sbatch_in_job": 1,  # `sbatch` inside a Slurm job of an earlier release
+    "gpulayer.optional.slurm.cli.slurm_commands:sbatch_in_job": 1,
 }
 # Files and directories that a daemon or a client reads at their first use, which may be after an upgrade.
 DATA = (

@@ -56,11 +56,11 @@ def test_a_change_to_a_released_interface_is_reported(current, name, change, exp
     ],
 )
 def test_a_program_counts_only_while_it_calls_its_entry_point(current, tmp_path, monkeypatch, source, is_locked):
-    (tmp_path / "node").mkdir()
-    (tmp_path / "node" / "private.py").write_text(source)
+    (tmp_path / "probes").mkdir()
+    (tmp_path / "probes" / "gpu.py").write_text(source)
     monkeypatch.setattr(paths, "PACKAGE", tmp_path)
     found = lock.violations(current | {"paths": list(paths.paths())})
-    assert ("paths: node/private.py was removed or renamed" not in found) == is_locked
+    assert ("paths: probes/gpu.py was removed or renamed" not in found) == is_locked
     assert "paths: gateway/__main__.py was removed or renamed" in found
 
 
@@ -135,7 +135,7 @@ BREAKING = {
     "types: TargetGroup was removed": (r'\n    "TargetGroup",', ""),
     "paths: gpulayer.cli.slurm_commands:sbatch_in_job was removed": (r"\bsbatch_in_job\b", "submit_in_job"),
     "paths: gateway/__main__.py was removed": (r"main\(\*sys\.argv\[1:\]\)", "pass"),
-    "levels: Code.gard is in the feature table, but in no format": (r'"Code\.guard"', '"Code.gard"'),
+    "levels: SetMember.held is in the feature table, but in no format": (r'"SetMember\.is_held"', '"SetMember.held"'),
 }
 
 

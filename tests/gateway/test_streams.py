@@ -19,15 +19,13 @@ from gpulayer.gateway.replicas.service import HELD_MAX
 from gpulayer.gateway.worker import SPARE_DESCRIPTORS
 from gpulayer.model.serving.gateway import Tunnel
 from gpulayer.wire.gateway import UsedPort
-from tests.compat.release import ROOT
+from tests.compat.release import extract
 from tests.gateway.harness import NODE, make_trust, route
 from tests.gateway.sockets import read_all, read_until
 from tests.gateway.stream_scripts import differences, play, script_of
 from tests.integration.daemon import SECONDS_MAX, standing_still, wait_for
 from tests.own_ports import free_port
 from tests.suite import simulator_seeds
-
-RELEASE_0_10 = "20caaca5e"
 
 
 class Setting:
@@ -277,12 +275,8 @@ def test_only_an_idle_connection_is_reset_and_only_while_it_keeps_its_service_do
 @pytest.mark.full
 @pytest.mark.parametrize("earlier", [0, 1], ids=["the caller's", "the replica's"])
 def test_a_tunnel_works_while_one_of_its_gateways_is_not_upgraded(make_gateway, tmp_path, earlier):
-    archive = subprocess.run(["git", "archive", RELEASE_0_10, "gpulayer"], cwd=ROOT, capture_output=True)
-    if archive.returncode:
-        pytest.skip("release 0.10.0 is not in this clone; run git fetch --unshallow")
-    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=tmp_path, check=True)
     python = tmp_path / "python"
-    python.write_text(f'#!/bin/sh\nPYTHONPATH={tmp_path} exec {sys.executable} "$@"\n')
+    python.write_text(f'#!/bin/sh\nPYTHONPATH={extract("0.10.0").directory} exec {sys.executable} "$@"\n')
     python.chmod(0o755)
     pythons = [str(python) if each == earlier else sys.executable for each in range(2)]
 

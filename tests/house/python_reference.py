@@ -2,6 +2,7 @@
 
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Iterator
 from typing import Any
 
@@ -46,13 +47,17 @@ def sections() -> Iterator[str]:
 
 def _callable(name: str, function: Any, schemas: dict[str, Any]) -> Iterator[str]:
     yield from (f"### {name}", _signature(name.rpartition(".")[2], function), _docstring(function))
-    returned = re.findall(r"(\w+)Json", str(inspect.signature(function).return_annotation))
+    returned = re.findall(r"(\w+)Json", str(_as_written(function).return_annotation))
     if links := [f"[{each}](http-reference.md#{each.lower()})" for each in returned if each in schemas]:
         yield f"Keys: {', '.join(links)}."
 
 
 def _docstring(value: Any) -> str:
     return inspect.cleandoc(value.__doc__ or "")
+
+
+def _as_written(function: Any) -> inspect.Signature:
+    return inspect.signature(function, annotation_format=Format.STRING)
 
 
 def _type(annotation: Any) -> str:
@@ -63,7 +68,7 @@ def _type(annotation: Any) -> str:
 
 
 def _signature(name: str, function: Any) -> str:
-    signature, parts = inspect.signature(function), []
+    signature, parts = _as_written(function), []
     for each in signature.parameters.values():
         if each.kind == each.KEYWORD_ONLY and not any(part.startswith("*") for part in parts):
             parts.append("*")
@@ -79,7 +84,7 @@ def _signature(name: str, function: Any) -> str:
 
 
 def _job_arguments() -> str:
-    kinds = {name: inspect.signature(getattr(gl, name)).parameters for name in ("service", "batch")}
+    kinds = {name: _as_written(getattr(gl, name)).parameters for name in ("service", "batch")}
     options = {each.python: each for each in OPTIONS.values()}
     rows = ["| argument | type | default | for | meaning |", "| --- | --- | --- | --- | --- |"]
     for name, each in (kinds["service"] | kinds["batch"]).items():

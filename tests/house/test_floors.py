@@ -14,8 +14,10 @@ from tests.house.sources import PACKAGE, nodes_of
 
 # The only files of the core that may name an optional package.
 TABLES = {"__init__.py", "api/http/operation_table.py", "cli/command_tree.py", "cli/optional_calls.py"}
+# It recognizes the process of a local run by its module.
+NAMING = {"runtime/accelerators/device_locks.py"}
 # Programs of earlier releases name these paths. Nothing in the core imports them.
-FORWARDERS = {"cli/slurm_commands.py", "node/private.py"}
+FORWARDERS = {"cli/slurm_commands.py"}
 # The one exception: the client-side balancer uses the gateway's rules.
 ROUTING_RULES = "gpulayer.core.gateway."
 # Of core: these stand on top of the machines, which do not know one another; base is under all of them.
@@ -91,7 +93,7 @@ def test_the_core_knows_the_optional_packages_only_through_its_tables() -> None:
     outside = ("gpulayer.optional.", "gpulayer.runners.", *forwarders)
     core = [path for path in modules() if not dotted(path).startswith(outside[:2])]
     knowing = [path for path in core if any(name.startswith(outside) for name in names_in(path))]
-    assert {str(path.relative_to(PACKAGE)) for path in knowing} == TABLES | FORWARDERS
+    assert {str(path.relative_to(PACKAGE)) for path in knowing} == TABLES | FORWARDERS | NAMING
 
 
 def test_no_optional_package_uses_another() -> None:

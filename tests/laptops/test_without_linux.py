@@ -71,7 +71,7 @@ def test_the_table_of_signals_is_that_of_linux():
 @pytest.mark.parametrize("platform", ["aarch64-apple-darwin", "x86_64-apple-darwin", "x86_64-pc-windows-msvc"])
 def test_the_dependencies_resolve_to_wheels(platform):
     authorities.trust(of_host=True)
-    target = ("--python-platform", platform, "--python-version", "3.14", "--only-binary", ":all:")
+    target = ("--python-platform", platform, "--python-version", "3.15", "--only-binary", ":all:")
     command = (sys.executable, "-m", "uv", "pip", "compile", *target, "--extra", "executor", "pyproject.toml")
     done = run(*command, cwd=REPOSITORY, check=False, stdin=subprocess.DEVNULL, env={"UV_PYTHON": sys.executable})
     if "Failed to fetch" in done.stderr:

@@ -28,7 +28,7 @@ def test_what_the_command_line_keeps_of_a_login_has_secrets_that_are_fields() ->
 
 
 def test_a_daemon_has_no_rich_whose_tracebacks_show_every_variable() -> None:
-    for first in ("gpulayer.runtime.observe.without_rich, gpulayer.node.startup", "gpulayer.node.private"):
+    for first in ("gpulayer.runtime.observe.without_rich, gpulayer.node.startup", "gpulayer.optional.local.node"):
         code = f"import {first}, sys; print('rich' in sys.modules)"
         told = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
         assert told.stdout == "False\n", first

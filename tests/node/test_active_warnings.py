@@ -31,7 +31,7 @@ def test_warnings_are_bounded() -> None:
 
 
 def test_what_is_said_only_once_is_not_pushed_out_by_what_is_said_again_and_again() -> None:
-    """Regression: a few refused hosts displaced the warning that explained why the node got no replicas."""
+    """Refused hosts must not displace the warning that explains why the node gets no replicas."""
     warnings = ActiveWarnings()
     warnings.set("duplicate", "two say that they are this node", 0.0, lasts=math.inf)
     for host in range(WARNINGS_MAX):

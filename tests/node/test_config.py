@@ -119,7 +119,7 @@ def test_the_data_directory_of_a_user_is_theirs(tmp_path: Path) -> None:
 
 
 def test_what_is_not_text_is_refused_before_it_can_reach_the_log() -> None:
-    """Regression: non-UTF-8 arguments crashed the daemon at its first log entry."""
+    """Arguments that are not UTF-8 must not crash the daemon at its first log entry."""
     with pytest.raises(InvalidRequest, match="label zone"):
         load_config(UpOptions(labels=(("zone", "\udcff"),)), {}, uid=0)
     with pytest.raises(InvalidRequest, match="data_dir"):

@@ -42,14 +42,13 @@ def system_names_used():
                 yield module, node.attr
 
 
-@pytest.mark.parametrize("version", ["3.14", "3.15"])
-def test_conda_python_has_every_system_name_that_the_source_uses(version):
+def test_conda_python_has_every_system_name_that_the_source_uses():
     names = sorted(set(system_names_used()) - ONLY_ON_WINDOWS)
     assert ("os", "fork") in names
     program = (
         "import json, sys; print([each for each in json.load(sys.stdin) if not hasattr(__import__(each[0]), each[1])])"
     )
-    python = conda_environment(f"python={version}") / "bin/python"
+    python = conda_environment("python=3.15") / "bin/python"
     assert run(python, "-c", program, input=json.dumps(names)).stdout == "[]\n"
 
 
@@ -99,3 +98,12 @@ def test_pip_installs_from_git_and_uv_installs_a_tool(tmp_path):
         assert run(program, "--version", cwd=tmp_path).stdout.strip() == gpulayer.__version__
         local = ("submit", "--target", "local", "--data-dir", tmp_path / "data", "--", "echo", "hello")
         assert run(program, *local, cwd=tmp_path).stdout == "hello\n"
+
+
+def test_an_older_python_is_refused_by_pip_and_in_a_clone(tmp_path):
+    python = conda_environment("python=3.14") / "bin/python"
+    in_clone = run(python, "-m", "gpulayer", "status", cwd=REPOSITORY, check=False)
+    assert "gpulayer needs Python 3.15 or newer" in in_clone.stderr.splitlines()[-1]
+    run(python, "-m", "venv", tmp_path / "venv")
+    installed = run(tmp_path / "venv/bin/pip", "install", "-q", "--no-deps", REPOSITORY, check=False)
+    assert "requires a different Python" in installed.stderr

@@ -7,6 +7,7 @@ from importlib.util import find_spec
 
 import pytest
 
+from tests.cache import CACHE
 from tests.real_slurm.cluster import lines, sbatch
 
 pytestmark = pytest.mark.full
@@ -62,7 +63,8 @@ name = ray.remote(lambda: socket.gethostname())
 on_each = [NodeAffinitySchedulingStrategy(node["NodeID"], soft=False) for node in ray.nodes()]
 print("result", len(set(ray.get([name.options(scheduling_strategy=each).remote() for each in on_each]))))
 """
-RAY = """nodes=($(scontrol show hostnames "$SLURM_JOB_NODELIST"))
+RAY = """export PATH=PROGRAMS:$PATH
+nodes=($(scontrol show hostnames "$SLURM_JOB_NODELIST"))
 head_ip=$(srun --nodes=1 --ntasks=1 -w "${nodes[0]}" hostname --ip-address)
 export ip_head=$head_ip:$(shuf -i 20000-29999 -n 1) RAY_USAGE_STATS_ENABLED=0 RAY_TMPDIR=TEMPORARY
 export RAY_AUTH_MODE=token RAY_AUTH_TOKEN=$(head -c 32 /dev/urandom | sha256sum | cut -c -64)
@@ -75,8 +77,9 @@ python program.py
 """
 
 
-@pytest.mark.skipif(find_spec("ray") is None, reason="Ray is not installed")
+@pytest.mark.skipif(not (CACHE / "ray/bin/ray").exists(), reason="Ray is not installed")
 def test_a_script_starts_a_ray_cluster_on_two_nodes(cluster, tmp_path):
     # Ray's sockets need a short path.
     with tempfile.TemporaryDirectory(dir="/tmp") as temporary:
-        assert run(cluster, tmp_path, RAY.replace("TEMPORARY", temporary), RAY_DRIVER) == ["result 2"]
+        script = RAY.replace("TEMPORARY", temporary).replace("PROGRAMS", f"{CACHE}/ray/bin")
+        assert run(cluster, tmp_path, script, RAY_DRIVER) == ["result 2"]

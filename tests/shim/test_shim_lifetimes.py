@@ -456,7 +456,7 @@ def test_a_lock_that_the_shim_shares_outlives_the_daemon_and_can_be_taken_up_aga
 def test_a_socket_that_was_removed_by_hand_is_made_again_when_asked_for(
     attempt: Any, connect: Any, eventually: Any
 ) -> None:
-    """Regression: such a shim was unreachable, so its run could be neither stopped nor observed."""
+    """Such a shim must stay reachable, so that its run can be stopped and observed."""
     started = attempt.shell("sleep 600")
     published = (attempt.directory / "shim.json").read_text()
     (attempt.directory / "shim.sock").unlink()
@@ -470,7 +470,7 @@ def test_a_socket_that_was_removed_by_hand_is_made_again_when_asked_for(
 
 
 def test_the_spawner_works_where_the_daemon_was_started_with_sigchld_ignored(tmp_path: Path, new_attempt: Any) -> None:
-    """Regression: with SIGCHLD ignored, as after `trap '' CHLD`, waitpid failed and so did every start."""
+    """With SIGCHLD ignored, as after `trap '' CHLD`, waitpid would fail, and with it every start."""
     before = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     try:
         spawner = Spawner()
@@ -487,7 +487,7 @@ def test_the_spawner_works_where_the_daemon_was_started_with_sigchld_ignored(tmp
 def test_a_spawner_that_was_stopped_makes_no_shim_for_a_daemon_that_is_gone(
     tmp_path: Path, spawner: Any, eventually: Any
 ) -> None:
-    """Regression: the spawner served a request that its daemon had abandoned, which leaked the shim."""
+    """Serving a request that its daemon has abandoned would leak the shim."""
     directory = tmp_path / "sandboxes" / "test.0.1"
     directory.mkdir(parents=True)
     (directory / "attempt.json").write_text(json.dumps({"log": {"max_bytes": 100_000, "keep": 2}}))

@@ -314,7 +314,7 @@ def test_a_run_may_begin_with_a_thousand_variables_and_arguments(attempt: Any) -
 
 
 def test_a_run_that_was_not_executed_is_noted_with_its_reason(attempt: Any) -> None:
-    """Regression: the next daemon did not know the cause, and wrongly pointed users to their process limits."""
+    """The next daemon needs the cause, or it would point users to their process limits."""
     attempt.start("no-such-program")
     (record,) = notes.read_all(str(attempt.directory / "runs"))
     assert record.exit is not None
@@ -323,7 +323,7 @@ def test_a_run_that_was_not_executed_is_noted_with_its_reason(attempt: Any) -> N
 
 
 def test_the_longest_message_still_fits_into_the_exit_note(attempt: Any) -> None:
-    """Regression: at twelve bytes per character in JSON, the note overflowed and was not written."""
+    """A character can take twelve bytes in JSON."""
     attempt.start("\U0001f600" * 2000)
     (record,) = notes.read_all(str(attempt.directory / "runs"))
     assert record.exit is not None
@@ -332,7 +332,7 @@ def test_the_longest_message_still_fits_into_the_exit_note(attempt: Any) -> None
 
 @pytest.mark.parametrize("removed", ["runs", "logs"])
 def test_a_directory_that_was_removed_by_hand_is_made_again_for_the_next_run(attempt: Any, removed: str) -> None:
-    """Regression: without `runs`, no run could start; without `logs`, its output was lost."""
+    """A start needs `runs`, and its output needs `logs`."""
     attempt.shell("exit 0")
     attempt.client.wait_for("gone")
     attempt.client.events.clear()

@@ -306,7 +306,7 @@ def test_both_ways_to_look_for_descendants_agree() -> None:
 
 @pytest.mark.root
 def test_a_run_lives_in_a_cgroup_that_was_killed_before(new_attempt: Any, cgroup: str, eventually: Any) -> None:
-    """Regression: on Linux 6.18, after one stop that needed SIGKILL, every later run in the cgroup died at once."""
+    """On Linux 6.18, after a stop that has needed SIGKILL, later runs in the cgroup must not die at once."""
     attempt = new_attempt(cgroup=cgroup)
     begin(attempt, TREES["all ignore the signal"])
     attempt.client.ask("stop", signal="TERM", grace_seconds=0.05, reason="test")

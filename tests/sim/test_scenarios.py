@@ -648,7 +648,7 @@ def test_a_deleted_key_stays_deleted_at_a_node_that_was_away_past_its_tombstone(
 
 @pytest.mark.full
 def test_a_dead_node_is_known_until_it_is_let_go_and_then_nowhere_any_more() -> None:
-    """Regression: nodes that had forgotten a dead node learned of it again from others, every day."""
+    """Nodes that have forgotten a dead node must not learn of it again from others."""
     cluster = settled(35, 6, Profile(tombstone=30.0))
     host, record = cluster.hosts[4], dict(process_of(cluster.hosts[4]).gossip.record(cluster.hosts[4].disk.node))
     cluster.power_off(host)
@@ -854,7 +854,7 @@ def test_a_replayed_capture_changes_nothing() -> None:
 
 @pytest.mark.full
 def test_what_was_sent_before_a_host_slept_is_a_recording_when_it_wakes() -> None:
-    """Regression: the sender's clock had stopped, so an old packet looked fresh to a new daemon."""
+    """The sender's clock has stopped, but an old packet must not look fresh to a new daemon."""
     faults = (
         Suspend(at=11.9, seconds=41.6, host=3),
         Kill(at=15.5, seconds=18.8, host=4),

@@ -217,7 +217,7 @@ def test_a_batch_that_is_drained_runs_elsewhere_when_nothing_of_it_is_left() -> 
 
 @pytest.mark.full
 def test_a_node_that_another_one_has_sent_to_the_leader_stays_with_it() -> None:
-    """Regression: the node searched for a leader again every second."""
+    """The node must not search for a leader again every second."""
     working = at_work("sent", 7, voters=5)
     led = working.leading()
     other = next(host for host in working.hosts if host.name in voting(working) and led and host is not led.host)

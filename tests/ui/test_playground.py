@@ -108,8 +108,6 @@ def test_the_cluster_view_shows_the_limits_of_models_and_those_of_a_newer_leader
     def with_new_limit(route):
         policy = route.fetch().json()
         policy["owners"]["ivan"]["max_new_things"] = 7
-        # A leader of the previous release sends some limits apart.
-        policy["more_limits"] = {"ivan": {"tokens_per_day": policy["owners"]["ivan"].pop("tokens_per_day")}}
         route.fulfill(json=policy)
 
     assert daemon.cli("policy", "set", "--owner", "ivan", "--daily-budget", "2000", "--rpm", "30").returncode == 0

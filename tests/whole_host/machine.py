@@ -24,7 +24,7 @@ PROGRAMS = ("qemu-system-x86_64", "debootstrap", "mkfs.ext4", "ssh")
 SECONDS_MAX = 400
 # Debian's own Python is too old for gpulayer, and runs only the jobs.
 PYTHON = "opt/python"
-LIBRARY = f"{PYTHON}/lib/python3.14/site-packages"
+LIBRARY = f"{PYTHON}/lib/python3.15/site-packages"
 FILES = {
     "etc/hostname": "guest\n",
     "etc/hosts": "127.0.0.1 localhost guest\n",
@@ -70,8 +70,8 @@ class Machine:
             (root / name).write_text(text)
         (root / "usr/local/bin/gpulayer").chmod(0o755)
         (root / "srv/nfs").mkdir()
-        run("cp", "-a", conda_environment("python=3.14"), root / PYTHON)
-        for_guest = ("--python-version", "3.14", "--only-binary", ":all:", "--no-compile", "--target", root / LIBRARY)
+        run("cp", "-a", conda_environment("python=3.15"), root / PYTHON)
+        for_guest = ("--python-version", "3.15", "--only-binary", ":all:", "--no-compile", "--target", root / LIBRARY)
         run(sys.executable, "-m", "pip", "install", "-q", *for_guest, REPOSITORY)
         run("chroot", root, f"/{PYTHON}/bin/python3", "-m", "compileall", "-q", f"/{LIBRARY}")
         run("chroot", root, "systemctl", "enable", "systemd-networkd")

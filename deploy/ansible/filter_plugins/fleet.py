@@ -19,8 +19,8 @@ Json = Mapping[str, Any]
 
 HEADING = "# Written by gpulayer's Ansible playbook, which undoes changes to this file."
 # The only earlier release that works beside the one that this playbook comes with.
-PREVIOUS_RELEASE = "0.9.0"
-PREVIOUS_LEVEL = 8
+PREVIOUS_RELEASE = "0.10.0"
+PREVIOUS_LEVEL = 9
 DATA_DIR = "/var/lib/gpulayer"
 DEFAULT_RUN_AS = "gpulayer-jobs"
 # By the ELF header's e_machine.

@@ -56,7 +56,7 @@ class SandboxesWanted(Struct, frozen=True, kw_only=True):
     """Only for `give`."""
     offer: AccountOffer | None = None
     owner: str = ""
-    """Only for `give`. Empty from a leader of the previous release."""
+    """Only for `give`."""
 
 
 class SandboxesResult(Struct, frozen=True, kw_only=True):

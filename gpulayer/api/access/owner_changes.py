@@ -39,7 +39,6 @@ from gpulayer.model.jobs.job import JobSpec, Requirements
 from gpulayer.model.reasons.starts import UNTESTED
 from gpulayer.model.serving.notebooks import is_notebook
 from gpulayer.model.state.cluster import Job
-from gpulayer.model.state.features import level_of
 from gpulayer.runtime.process.account_lookup import NoAccount
 from gpulayer.runtime.process.new_accounts import missing_tool
 from gpulayer.wire.api.fields import Json
@@ -169,9 +168,8 @@ async def _account_for(request: Request, job: Job, body: GiveBody) -> Requiremen
             hint=f"give it to a user, or check gpulayer job history {job.name} --json and add --trust",
             field="trust",
         )
-    is_known = cluster.state.feature_level >= level_of("Requirements.avoids_root")
     is_distrusted = job.spec.requirements.avoids_root and not body.trust
-    return Requirements(avoids_root=is_known and (is_distrusted or "admin" not in roles))
+    return Requirements(avoids_root=is_distrusted or "admin" not in roles)
 
 
 async def _require_nodes(request: Request, job: Job, spec: JobSpec, owner: str) -> None:

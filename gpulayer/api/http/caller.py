@@ -35,7 +35,7 @@ class Caller(Struct, frozen=True, kw_only=True):
     agent: TokenId | None = None
     """Set for an agent's token, and for its jobs. `role` then only selects the Unix account of new jobs."""
     avoids_root: bool = False
-    """It has the role `submit`, and acts for no admin (core/root_jobs.py). Never set beside the previous release."""
+    """It has the role `submit`, and acts for no admin (core/root_jobs.py)."""
 
     @property
     def user(self) -> str | None:

@@ -38,7 +38,6 @@ from gpulayer.model.jobs.limits import PATH_BYTES_MAX
 from gpulayer.model.jobs.run.origin import NEEDS_ORIGIN
 from gpulayer.model.jobs.run.shell_variables import for_another_host
 from gpulayer.model.nodes.node_view import NodeView
-from gpulayer.model.state.features import level_of
 from gpulayer.runtime.process import origin_probe
 from gpulayer.runtime.process.account_lookup import NoAccount
 from gpulayer.runtime.storage.origin_store import ShellState
@@ -130,9 +129,7 @@ async def _survey_here(node: NodeFacade, asked: _PeerSurvey) -> SurveyedNode:
         "lacks": None if lack is None else lack[0],
         "reason": "" if lack is None else lack[1],
         "cluster": node.cluster.state.cluster_id,
-        "records_code": True,
-        "has_private_snapshots": True,
-        "holds_on_changes": node.cluster.state.feature_level >= level_of("Code.guard"),
+        "holds_on_changes": True,
     }
 
 

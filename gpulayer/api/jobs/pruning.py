@@ -45,7 +45,6 @@ from gpulayer.model.errors import InvalidRequest, Refused, Unreachable
 from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId
 from gpulayer.model.jobs.run.snapshot_paths import divided_snapshot, run_directory
 from gpulayer.model.state.cluster import ClusterState, Job
-from gpulayer.model.state.features import level_of
 from gpulayer.model.units import DURATION_MAX
 from gpulayer.wire.api.responses.job_actions import (
     PrunedFilesJson,
@@ -144,9 +143,6 @@ async def prune(request: Request, body: PruneBody) -> PrunedJson:
 
 
 def _live_services(state: ClusterState, caller: Caller, given: Sequence[str]) -> list[EndedJob]:
-    # A node of the previous release would delete their needed directories too.
-    if state.feature_level < level_of("SetRetention"):
-        return []
     named = (state.jobs[JobId(id)] for id in given if id in state.jobs)
     services = (job for job in named if job.is_live and job.spec.kind == "service" and caller.may_enter(job))
     # With --reuse, a directory may be meant for another job.

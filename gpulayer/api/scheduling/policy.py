@@ -62,7 +62,6 @@ async def set_policy(request: Request, body: PolicyRequestBody) -> PolicyJson:
     is_global = (body.half_life_seconds, body.idle_timeout_seconds) != (None, None)
     if is_global and body.owner is not None:
         raise InvalidRequest("the half-life and the idle timeout are the same for all owners", hint="remove the owner")
-    # The newest settings come first, so that nothing has changed if a cluster with older nodes refuses one.
     if body.retention_seconds is not None:
         if body.owner is not None:
             raise InvalidRequest("the retention period is the same for all owners", hint="remove the owner")

@@ -51,7 +51,6 @@ class TeamRequestBody(Struct, frozen=True):
 
 
 class _ChangeQuery(Struct, frozen=True):
-    # A daemon refuses a parameter that it does not know, so an older leader cannot take a preview for the change.
     dry_run: Annotated[bool, doc("Report the change without making it.")] = False
 
 

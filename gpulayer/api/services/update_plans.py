@@ -24,10 +24,7 @@ from gpulayer.model.state.features import level_of
 from gpulayer.model.units import format_duration
 
 
-def safeguards_for(node: NodeFacade, job: Job, spec: JobSpec, min_healthy_seconds: float | None) -> Safeguards | None:
-    """Return the safeguards of an update to `spec`, or None until every node knows them."""
-    if node.cluster.state.feature_level < level_of("UpdateJob.safeguards"):
-        return None
+def safeguards_for(node: NodeFacade, job: Job, spec: JobSpec, min_healthy_seconds: float | None) -> Safeguards:
     return default_safeguards(spec, min_healthy_seconds, _start_seconds(node, job))
 
 
@@ -61,7 +58,6 @@ def with_canary(state: ClusterState, job: Job, command: UpdateJob, requested: in
         )
     if not inherited and not command.renews and runs_alike(job.spec, spec):
         raise Refused(f"this update restarts no replica of {job.name}, so none can be a canary", hint="omit --canary")
-    # In a cluster of an earlier level, the leader refuses these safeguards.
     safeguards = replace(command.safeguards or Safeguards(), canary=requested or inherited)
     if state.feature_level >= level_of("Safeguards.canary_replicas"):
         safeguards = replace(safeguards, canary_replicas=chosen_canaries(job, safeguards.canary))

@@ -13,7 +13,6 @@ import re
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from itertools import batched
 
 from gpulayer.cli.access.classes import existing_owners
@@ -33,7 +32,6 @@ from gpulayer.model.errors import (
     InvalidRequest,
     NotFound,
     PermissionDenied,
-    Refused,
     WaitTimeout,
 )
 from gpulayer.model.jobs.names.name_patterns import is_pattern
@@ -364,9 +362,8 @@ def _cancel_given(
     ids = {handle.id for handle in named}
     matching = [handle for handle in _matching(client, list(filter(is_pattern, texts))) if handle.id not in ids]
     cancelled, failed = _cancel_each(client, named, names, force=force)
-    # A job that is refused has ended or is stopping, and so no longer belongs to the pattern.
     more, errors = _cancel_together(client, matching, force=force)
-    return cancelled + more, failed + [error for error in errors if not isinstance(error, Refused)]
+    return cancelled + more, failed + errors
 
 
 def _matching(client: Client, patterns: Sequence[str]) -> list[Job]:
@@ -395,18 +392,15 @@ def _found(client: Client, names: Sequence[str]) -> list[Job]:
 def _cancel_together(
     client: Client, handles: Sequence[Job], *, force: bool
 ) -> tuple[list[CancelledJson], list[GpulayerError]]:
-    """Cancel jobs with one request for each thousand."""
+    """Cancel jobs with one request for each thousand. One that has ended meanwhile is left out."""
     cancelled: list[CancelledJson] = []
-    if len(handles) > _JOBS_NAMED_MAX:
-        # The previous release refuses `jobs`, and a user may be refused some of them. The rest then go one by one.
-        with suppress(GpulayerError):
-            owner = client.whoami()["name"]
-            for part in batched(handles, _JOBS_PER_REQUEST, strict=False):
-                body = {"owner": owner, "jobs": [each.id for each in part], "force": force}
-                cancelled += request_json(client, "POST", "/v1/cancel", body)["jobs"]
-    done = {each["id"] for each in cancelled}
-    more, failed = _cancel_each(client, [each for each in handles if each.id not in done], force=force)
-    return cancelled + more, failed
+    try:
+        for part in batched(handles, _JOBS_PER_REQUEST, strict=False):
+            body = {"owner": client.whoami()["name"], "jobs": [each.id for each in part], "force": force}
+            cancelled += request_json(client, "POST", "/v1/cancel", body)["jobs"]
+    except GpulayerError as error:
+        return cancelled, [error]
+    return cancelled, []
 
 
 def _cancel_each(

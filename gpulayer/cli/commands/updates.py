@@ -396,7 +396,7 @@ def _note_next_stage(job: Job) -> None:
             note(
                 f"hint: continue with gpulayer job promote {job.name}, or undo it with gpulayer job rollback {job.name}"
             )
-        elif probation := status.get("probation"):  # the previous release omits it
+        elif probation := status["probation"]:
             note(f"note: {probation['text']}")
 
 
@@ -587,7 +587,7 @@ def job_history(job: JobName, /, *, json: Json = False, connection: Connection =
 
 def _notes_of_revision(revision: ListedRevision) -> tuple[str, ...]:
     notes = [f"weights from {each['text']}" for each in revision["weight_sources"]]
-    if restored := revision.get("restores"):  # the previous release omits it
+    if restored := revision["restores"]:
         notes.append(f"restores revision {restored}")
     if revision["weights_are_gone"]:
         notes.append("its weights are gone")

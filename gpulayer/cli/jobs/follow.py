@@ -154,9 +154,9 @@ def _rolled_back(job: Job, status: JobStatusJson, back: RolledBack) -> JobEnded:
 
 def restored_name(back: RolledBack | None) -> str:
     """Name the revision that runs after an automatic rollback, which may have undone more than one update."""
-    restored = None if back is None else back.get("restored")  # the previous release omits it
-    is_previous = back is None or restored in (None, back["revision"] - 1)
-    return "the previous revision" if is_previous else f"revision {restored}"
+    if back is None or back["restored"] in (None, back["revision"] - 1):
+        return "the previous revision"
+    return f"revision {back['restored']}"
 
 
 def _hint_of(status: JobStatusJson | None) -> str:

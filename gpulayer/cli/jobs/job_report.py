@@ -207,7 +207,7 @@ def _print_serving(found: JobStatusJson, addresses: Sequence[str]) -> None:
         print_line(f"update dropped: {reason_text(dropped)}")
     if back := found["rolled_back"]:
         print_line(f"rolled back: revision {back['revision']} failed: {reason_text(back['reason'])}")
-    if probation := found.get("probation"):  # the previous release omits it
+    if probation := found["probation"]:
         print_line(f"probation: {probation['text']}")
     if scaling := found["autoscaling"]:
         _print_autoscaling(scaling)
@@ -288,9 +288,9 @@ def _print_autoscaling(scaling: AutoscalingJson) -> None:
     )
     if load := scaling["load"]:
         needs = f"needs {counted(load['needed_replicas'], 'replica')}"
-        if problem := load.get("backlog_problem"):  # the previous release omits it
+        if problem := load["backlog_problem"]:
             print_line(f"  warning: the replica count stays, because the backlog is unknown: {problem}")
-        elif (tasks := load.get("backlog")) is not None:
+        elif (tasks := load["backlog"]) is not None:
             print_line(f"  backlog: {counted(tasks, 'task')}; {needs}")
         else:
             rate = f"{load['requests_per_second']:.3g} requests/s"
@@ -303,9 +303,8 @@ def _print_autoscaling(scaling: AutoscalingJson) -> None:
     throughput_text = "unknown" if throughput is None else f"{throughput:.3g} requests/s per replica"
     print_line(f"  measured: start time {start_text}, throughput {throughput_text}")
     if wake := scaling["last_wake"]:
-        # The previous release omits this key and `prepared_on`.
-        print_line(f"  last wake{' (prepared)' if wake.get('was_prepared') else ''}: {_wake_text(wake)}")
-    if nodes := scaling.get("prepared_on"):
+        print_line(f"  last wake{' (prepared)' if wake['was_prepared'] else ''}: {_wake_text(wake)}")
+    if nodes := scaling["prepared_on"]:
         print_line(f"  next wake: prepared on {', '.join(nodes)}")
     if scaling["spare_replicas"]:
         print_line(

@@ -26,7 +26,7 @@ from gpulayer.cli.weights.pending_weights import wait_for_weights
 from gpulayer.client.methods.model_calls import update_for
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
-from gpulayer.model.errors import GpulayerError, JobEnded, Refused
+from gpulayer.model.errors import GpulayerError, JobEnded
 from gpulayer.model.serving.plan_record import record_in
 from gpulayer.model.serving.stand_in import cpu_sizes_of
 from gpulayer.model.trees.job_paths import is_job_path
@@ -58,8 +58,6 @@ def serve_again(
 ) -> None:
     service = plan["service"]
     assert service is not None
-    if service.get("dropped"):  # during an upgrade, a leader of the previous release only lists them
-        raise Refused(f"{service['name']} would lose options that this command omits", hint="add --update to keep them")
     job = Job(client, service["id"], service["name"])
     change = _brought_in_line(client, job, service, request)
     if not detach:

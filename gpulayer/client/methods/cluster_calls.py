@@ -6,7 +6,7 @@ Pure. sync.py and aio.py turn them into blocking and async methods, so their fir
 import os
 import sys
 from collections.abc import Iterable, Mapping
-from typing import Any, Literal, cast
+from typing import Literal
 
 from gpulayer.client.methods.calls import Call, Feed, array, body_of, document, event_feed, get, path_of, post, segment
 from gpulayer.client.methods.inference_calls import names_of
@@ -427,19 +427,7 @@ def revoke_token(self: object, token_id: str) -> Call[None]:
 
 def policy(self: object) -> Call[PolicyJson]:
     """Return the cluster's policy: `half_life_seconds`, `idle_timeout_seconds`, `limits`, and limits of `owners`."""
-    return Call(path="/v1/policy", read=_policy)
-
-
-def _policy(response: object) -> PolicyJson:
-    """Put all limits of an owner together. A daemon of the previous release sends some of them apart."""
-    found: PolicyJson = document(response)
-    for owner, more in cast(Any, found).pop("more_limits", {}).items():
-        if owner:
-            found["owners"][owner] = more | found["owners"].get(owner, {})
-        else:
-            found["limits"] = more | found["limits"]
-    found["owners"] = dict(sorted(found["owners"].items()))
-    return found
+    return Call(path="/v1/policy", read=document)
 
 
 def set_policy(
@@ -474,7 +462,7 @@ def set_policy(
         settings["limit_memory"] = limit_memory
     if retention_seconds is not None:
         settings |= {"retention_seconds": retention_seconds, "yes": yes}
-    return Call(method="POST", path="/v1/policy", body={**settings, "limits": limits, "owner": owner}, read=_policy)
+    return Call(method="POST", path="/v1/policy", body={**settings, "limits": limits, "owner": owner}, read=document)
 
 
 def quotas(self: object) -> Call[list[QuotaJson]]:

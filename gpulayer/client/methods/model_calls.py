@@ -216,9 +216,7 @@ def plan_model(self: object, request: ModelRequest) -> Call[ModelPlanJson]:
     """Return the `spec` of the job that would serve a model, with an `explanation` and `notes`. Nothing is changed."""
 
     def read(response: Any) -> Any:
-        # A daemon of the previous release sends some keys apart.
-        spec = response["spec"] | response.get("spec_additions", {})
-        return document(response) | {"spec": spec, "notes": [*request.notes, *response["notes"]]}
+        return document(response) | {"notes": [*request.notes, *response["notes"]]}
 
     headers = {WILL_SUBMIT_HEADER: "1"} if request.will_submit else {}
     return Call(method="POST", path="/v1/model-plans", body=request.body, headers=headers, read=read)

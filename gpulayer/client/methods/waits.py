@@ -111,7 +111,7 @@ def is_all_ready(status: JobStatusJson) -> bool:
 def is_paused(status: JobStatusJson) -> bool:
     """Return whether an update waits for the promotion of its canary."""
     rollout = status.get("rollout")
-    return rollout is not None and rollout.get("is_paused", False)  # the previous release omits it
+    return rollout is not None and rollout["is_paused"]
 
 
 def ended(status: JobStatusJson) -> JobEnded:

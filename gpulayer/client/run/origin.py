@@ -209,10 +209,6 @@ def _refusal(directory: str, nodes: Sequence[SurveyedNode]) -> Refused:
     return Refused(f"{how_many} can run the job as you in {directory}: {why}", hint=_SHIP_IT, code=NOT_SHARED)
 
 
-def _holds_on_changes(nodes: Iterable[SurveyedNode]) -> bool:
-    return all(node.get("holds_on_changes") for node in nodes if node["lacks"] is None)  # the previous release omits it
-
-
 def shell_variables(forced: Iterable[str]) -> dict[str, str]:
     """Return the variables of this process that a job gets."""
     if sys.platform != "linux":
@@ -290,7 +286,7 @@ def submit(
     if prepared.spec.env != run.request.spec.env:
         spec = {**spec, "env": dict(prepared.spec.env)}
     body = {"spec": spec, "checkpoint": run.checkpoint}
-    if run.checkpoint is not None and not run.resume and _holds_on_changes(nodes):
+    if run.checkpoint is not None and not run.resume:
         saves = os.walk(os.path.join(prepared.spec.workdir or "", run.checkpoint))
         body["saves"] = "some" if any(names for _, _, names in saves) else "none"
 
@@ -337,8 +333,7 @@ def send_job[Submitted: "SubmittedJson"](
     is_new_snapshot: bool,
 ) -> Submitted:
     """Store the shell, call `send` with the `origin` of a submit or a rerun, and record `variables` for a rerun."""
-    if _holds_on_changes(nodes):
-        prepared = with_guard(transport, prepared, current_code=run.current_code)
+    prepared = with_guard(transport, prepared, current_code=run.current_code)
     code = prepared.record.code
     if prepared.spec.completions:
         code = replace(code, variables=recorded_variables.keyed_digest(variables))
@@ -379,8 +374,6 @@ def _listed_jobs(transport: Transport) -> set[str]:
 
 def _code_to_json(code: Code) -> dict[str, Any]:
     document: dict[str, Any] = to_builtins(code)
-    if code.sources is None and code.guard is None:  # the previous release refuses these keys
-        del document["guard"], document["sources"], document["holds_on_overwrite"]
     if code.snapshot is None:
         return document
     # The cluster adds the jobs that this one runs after.

@@ -28,8 +28,6 @@ class ServiceFiles(Struct, frozen=True, kw_only=True, omit_defaults=True):
     past: Mapping[int, RevisionFiles] = {}
     is_stateful: bool = False
     """Every directory then counts, whatever files it has."""
-    may_report: bool = False
-    """Always set. A node of the previous release reports nothing without it."""
     replicas_here: frozenset[int] = frozenset()
     """The replicas that use a directory on the node, or will start with one."""
     left: Mapping[int, tuple[LeftFiles, ...]] = {}

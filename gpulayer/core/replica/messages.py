@@ -391,7 +391,6 @@ class Order(Struct, frozen=True, kw_only=True):
     secrets: tuple[AssignedSecret, ...] = ()
     """The encrypted values for `spec.secrets`."""
     owner: str = ""
-    """The previous release sets it only for a cache or a cached setup, and for a job that acts for its owner."""
     job_number: int = 0
     save_seconds_max: float = 0.0
     is_first_rank_gone: bool = False

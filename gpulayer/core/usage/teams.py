@@ -11,8 +11,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from gpulayer.core.usage.spans import Stay, to_ms
-from gpulayer.model.scheduling import team_history
-from gpulayer.model.scheduling.guests import has_kept_sizes
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.units import time_of
 
@@ -31,10 +29,9 @@ class TeamUse:
 
 def stays_of(state: ClusterState) -> dict[str, list[Stay]]:
     """Return the teams of each `node` and each `owner` over all time, apart from those that never had one."""
-    history = state.team_history if has_kept_sizes(state) else team_history.inferred(state)
     hosts = [(name, host.team) for name, host in state.team_hosts.items()]
     people = [(member, name) for name, team in state.teams.items() for member in team.members]
-    newest_first = [(to_ms(change.at_utc), change) for change in reversed(history.changes)]
+    newest_first = [(to_ms(change.at_utc), change) for change in reversed(state.team_history.changes)]
     return {
         "node": list(_stays(hosts, ((at_ms, change.hosts) for at_ms, change in newest_first))),
         "owner": list(_stays(people, ((at_ms, change.people) for at_ms, change in newest_first))),

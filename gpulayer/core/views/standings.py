@@ -50,13 +50,12 @@ def _service_files(state: ClusterState, job: Job, node: NodeId | None) -> Servic
     }
     specs = (job.spec, *(each.spec for each in job.past))
     if not job.is_live or not any(spec.may_own_files for spec in specs):
-        return ServiceFiles(left=left, may_report=True) if left else None
+        return ServiceFiles(left=left) if left else None
     here = (each for each in job.replicas if any(one.node == node for one in held_directories(job, each).values()))
     return ServiceFiles(
         current=_revision_files(job.spec),
         past={each.number: _revision_files(each.spec) for each in job.past},
         is_stateful=job.spec.stateful,
-        may_report=True,
         replicas_here=frozenset(each.index for each in here),
         left=left,
         unlisted={each.index: each.unlisted_attempts for each in job.replicas if each.unlisted_attempts},

@@ -16,6 +16,7 @@ core/views/open_ports.py reports it. port_switches.py has the rules for old logs
 import re
 from ipaddress import ip_address
 
+from gpulayer.model import history
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.job import JobSpec
@@ -25,9 +26,6 @@ from gpulayer.model.nodes.software import PORT_FILTER, Software
 from gpulayer.model.serving.gateway import Catalog
 from gpulayer.model.serving.plan_record import engine_of
 from gpulayer.model.state.cluster import ClusterState, Job
-from gpulayer.model.state.features import level_of
-
-CLOSING_LEVEL = level_of("Job.open_revisions")
 
 
 def needs_key(spec: JobSpec) -> bool:
@@ -36,7 +34,7 @@ def needs_key(spec: JobSpec) -> bool:
 
 
 def is_closed(state: ClusterState, job: Job) -> bool:
-    return state.feature_level >= CLOSING_LEVEL and needs_key(service_of(state, job).spec)
+    return history.closes_every_port(state) and needs_key(service_of(state, job).spec)
 
 
 def closing_of(state: ClusterState, job: Job) -> Closing:
@@ -68,7 +66,7 @@ def changes_host(node: Node) -> bool:
 
 def must_rebind(state: ClusterState, job: Job, spec: JobSpec) -> bool:
     """Return whether an update to `spec` needs new processes, because the running ones listen on the wrong address."""
-    if state.feature_level < CLOSING_LEVEL:
+    if not history.closes_every_port(state):
         return False
     placed = [each for replica in job.wanted for each in replica.instances if each.node in state.nodes]
     if needs_key(spec) and not needs_key(job.spec):
@@ -84,7 +82,7 @@ def must_rebind(state: ClusterState, job: Job, spec: JobSpec) -> bool:
 
 def needs_filter(state: ClusterState, spec: JobSpec, owner: str) -> bool:
     """Return whether a service must avoid the nodes that would give it loopback as $HOST."""
-    if state.feature_level < CLOSING_LEVEL or not needs_key(spec):
+    if not history.closes_every_port(state) or not needs_key(spec):
         return False
     own = [job for job in state.live_jobs_named(spec.name) if job.owner == owner and job.spec == spec]
     if any(job.revision in job.open_revisions for job in own):
@@ -101,7 +99,7 @@ def can_move_to_filter(state: ClusterState, job: Job, stopped_on: NodeId) -> boo
 
 def require_closable(state: ClusterState, spec: JobSpec) -> None:
     """Raise Refused if a new revision would break on loopback, and no node that it may use can filter its port."""
-    if state.feature_level < CLOSING_LEVEL or not needs_key(spec) or not (step := step_before_loopback(spec)):
+    if not history.closes_every_port(state) or not needs_key(spec) or not (step := step_before_loopback(spec)):
         return
     nodes = [node for node in state.nodes.values() if spec.may_run_on(node.name)]
     if any(map(changes_host, nodes)) and sum(not changes_host(node) for node in nodes) < (spec.nodes or 1):

@@ -14,7 +14,7 @@ from gpulayer.model.jobs.batch import COMPLETIONS_MAX, INDICES_PATTERN, PARALLEL
 from gpulayer.model.jobs.files.inputs import Input
 from gpulayer.model.jobs.image import ImagePin, Pull
 from gpulayer.model.jobs.limits import PORTS_MAX, REPLICAS_MAX, TOGETHER_MAX
-from gpulayer.model.jobs.options import Option, Since, option, options_of
+from gpulayer.model.jobs.options import Option, option, options_of
 from gpulayer.model.jobs.requirements import Requirements
 from gpulayer.model.jobs.run.origin import Origin
 from gpulayer.model.jobs.services.check import HealthCheck
@@ -909,7 +909,6 @@ class JobFields(Struct, frozen=True, kw_only=True):
             group="autoscaling",
             service_only=True,
             in_place=True,
-            since=Since(9, "scaling on a backlog"),
         ),
     ] = None
     backlog_source: UsedService | None = None

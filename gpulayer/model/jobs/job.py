@@ -144,11 +144,6 @@ class JobSpec(JobFields, frozen=True, kw_only=True):
         return self.private and not self.is_exposed
 
     @property
-    def truncates_embeddings(self) -> bool:
-        """Whether it gives --truncate to our embedding server, as in `sh -c SCRIPT ENGINE --truncate`."""
-        return "--truncate" in self.argv[4:] and "/embedding_server.py " in self.argv[2]
-
-    @property
     def named_services(self) -> tuple[UsedService, ...]:
         return self.used_services if self.backlog_source is None else (*self.used_services, self.backlog_source)
 
@@ -161,11 +156,6 @@ class JobSpec(JobFields, frozen=True, kw_only=True):
         """One of OpenAI's variables, if the job sets any itself."""
         given = {*dict(self.env), *map(variable_of, self.secrets)}
         return next((name for name in MODEL_VARIABLES if name in given), None)
-
-    @property
-    def may_use_services(self) -> bool:
-        """Whether its `uses` cannot be the models of a batch job."""
-        return bool(self.uses) and (self.kind == "service" or self.own_model_variable is not None)
 
     @property
     def drain_seconds(self) -> float:

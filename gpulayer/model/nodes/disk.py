@@ -19,5 +19,3 @@ class DiskUse(Struct, frozen=True, kw_only=True):
     total_mib: int
     free_mib: int
     parts: tuple[DiskPart, ...] = ()
-    is_full_of_kept: bool = False
-    """Only the previous release sets this."""

@@ -12,6 +12,7 @@ from enum import IntEnum
 
 from msgspec.structs import replace
 
+from gpulayer.model import history
 from gpulayer.model.jobs.files.save_time import extra_seconds
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replicas.replica import Assignment
@@ -20,7 +21,6 @@ from gpulayer.model.scheduling.pool import may_preempt
 from gpulayer.model.state.cluster import ClusterState, Job
 
 GUEST_STOP_SECONDS_MAX = 900.0
-KEPT_SIZES_LEVEL = 9
 
 
 class Tenure(IntEnum):
@@ -50,11 +50,6 @@ def own_hosts(state: ClusterState, owner: str) -> frozenset[str]:
     return frozenset(name for name, host in state.team_hosts.items() if owner in state.teams[host.team].members)
 
 
-def has_kept_sizes(state: ClusterState) -> bool:
-    """Below this level, a service may use its `kept_hosts` at any size."""
-    return state.feature_level >= KEPT_SIZES_LEVEL
-
-
 def tenure_of_owner(state: ClusterState, owner: str, host: str) -> Tenure:
     owned = state.team_hosts.get(host)
     if owned is None:
@@ -75,7 +70,7 @@ def tenure_of(state: ClusterState, job: Job, host: str) -> Tenure:
 
 
 def _is_next_one_kept(state: ClusterState, job: Job, host: str) -> bool:
-    if not has_kept_sizes(state):
+    if not history.has_kept_sizes(state):
         return True
     total = KeptSize.needed_by(job.spec.requirements)
     for instance in (each for replica in job.replicas for each in replica.instances):
@@ -100,7 +95,7 @@ def kept_hosts_for(state: ClusterState, job: Job, spec: JobSpec) -> tuple[str, .
 
     A model that has slept keeps nothing. It may still wake there as a guest, or it would never answer again.
     """
-    if not job.kept_hosts or not has_kept_sizes(state) or may_sleep(spec):
+    if not job.kept_hosts or not history.has_kept_sizes(state) or may_sleep(spec):
         return job.kept_hosts
     needed = KeptSize.needed_by(spec.requirements)
     return tuple(host for host, size in job.kept_sizes.items() if needed.is_within(size))
@@ -130,7 +125,7 @@ def guest_of(state: ClusterState, job: Job, instance: Assignment) -> str:
         return ""
     host = state.nodes[instance.node].name
     is_still_guest = team_of_host(state, host) == instance.guest_of and is_closed(state, job.owner, host)
-    is_kept = host in job.kept_hosts and not has_kept_sizes(state)
+    is_kept = host in job.kept_hosts and not history.has_kept_sizes(state)
     return instance.guest_of if is_still_guest and not is_kept else ""
 
 

@@ -9,6 +9,7 @@ from collections.abc import Container
 
 from msgspec.structs import replace
 
+from gpulayer.model import history
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.nodes.node import Capabilities
 from gpulayer.model.serving.plan_record import engine_of
@@ -18,7 +19,6 @@ from gpulayer.model.state.cluster import ClusterState, Job
 PART_FOR_JOBS = 0.9
 # The least that --memory-limit accepts. A container engine refuses much less.
 LIMIT_MIB_MIN = 8
-COUNTING_LEVEL = 9
 
 
 def is_limited_by_policy(state: ClusterState, job: Job) -> bool:
@@ -38,7 +38,7 @@ def with_counted_limit(state: ClusterState, spec: JobSpec, before: JobSpec | Non
         is_counted = before.requirements.counts_memory_limit
     else:
         has_limit = needs.memory_limit_mib is not None or engine_of(spec) is None
-        is_counted = state.policy.limits_memory and has_limit and state.feature_level >= COUNTING_LEVEL
+        is_counted = state.policy.limits_memory and has_limit and history.counts_memory_limits(state)
     if is_counted == needs.counts_memory_limit:
         return spec
     return replace(spec, requirements=replace(needs, counts_memory_limit=is_counted))

@@ -34,61 +34,6 @@ class Feature(Struct, frozen=True, kw_only=True):
 
 
 _ROWS: tuple[Feature, ...] = (
-    Feature(
-        level=9,
-        name="closing every port that needs a key",
-        formats=(
-            *("Job.open_revisions", "Placement.closing", "Assignment.must_be_closed"),
-            *("UpdateJob.rebinds", "Rollout.rebinds", "Job.revision_needing_filter"),
-        ),
-    ),
-    Feature(level=9, name="root for admins", formats=("Requirements.avoids_root", "Capabilities.runs_jobs_as_root")),
-    Feature(level=9, name="drains that repeat no run", formats=("StopDrained.ends_unrepeatable",)),
-    Feature(
-        level=9,
-        name="holding a job whose code has changed",
-        formats=(
-            *("ReportCode", "ReleaseStart", "Job.start_hold", "WarnJob.holds"),
-            *("Code.guard", "Code.sources", "Code.holds_on_overwrite"),
-            *("StartHold.cause=code", "StartHold.cause=weights", "StartHold.cause=predecessor"),
-        ),
-    ),
-    Feature(level=0, name="the time in which jobs have written to a project", formats=("Order.writing_utc",)),
-    Feature(level=9, name="refusing work on a full disk", formats=("Capabilities.full_disk",)),
-    Feature(level=9, name="a retention period", formats=("SetRetention", "ClusterPolicy.retention_seconds")),
-    Feature(level=9, name="a record that a resume has taken a directory", formats=("Retention.taken_by",)),
-    Feature(
-        level=9,
-        name="services that use each other",
-        formats=("JobSpec.used_services", "JobSpec.may_use_services", "JobSpec.is_only_for_jobs", "UsedModel.is_route"),
-    ),
-    Feature(
-        level=9,
-        name="canaries and watched updates",
-        formats=(
-            *("UpdateJob.safeguards", "Rollout.safeguards", "PendingWeights.safeguards"),
-            *("PassStage", "PromoteCanary", "CountCrash", "Job.probation", "Job.restorations"),
-        ),
-    ),
-    Feature(level=0, name="the duration of a replica's start", formats=("ReplicaStatus.start_seconds",)),
-    Feature(
-        level=9,
-        name="counting memory limits",
-        formats=("Requirements.counts_memory_limit", "Assignment.counted_limit_mib"),
-    ),
-    Feature(level=0, name="kills for the host's lack of memory", formats=("Exit.is_host_short",)),
-    Feature(level=9, name="shortening ended jobs", formats=("ForgetJobs.shortened", "Job.is_shortened")),
-    Feature(level=9, name="the nodes of all tasks", formats=("Tasks.earlier_nodes",)),
-    Feature(level=9, name="the past of teams", formats=("Job.kept_sizes", "ClusterState.team_history")),
-    Feature(level=9, name="the source of a backlog", formats=("JobSpec.backlog_source",)),
-    Feature(level=9, name="--truncate for an embedding model", formats=("JobSpec.truncates_embeddings",)),
-    Feature(
-        level=0,
-        name="prepared wakes",
-        formats=("ReplicaStatus.prepared_seconds", "NodeFacts.prepared_jobs", "ExposedService.revision"),
-    ),
-    Feature(level=9, name="the labels of revoked keys", formats=("TokenLedger.labels",)),
-    Feature(level=0, name="replicas that have died after their daemon", formats=("NodeFacts.refusing",)),
     Feature(level=10, name="keeping named sets apart", formats=("SetMember.is_held",)),
     Feature(level=10, name="secrets within variables", formats=("JobSpec.env_with_secrets",)),
     Feature(level=10, name="keeping the old revision beside a canary", formats=("Safeguards.canary_replicas",)),
@@ -133,17 +78,10 @@ def features_needed(value: Struct, *, above: int = 0, table: Sequence[Feature] =
     return [feature for feature in candidates if not used.isdisjoint(feature.formats)]
 
 
-# These are newer than the fields from which they follow.
-_NEWER_PROPERTIES = ("may_use_services", "is_only_for_jobs", "truncates_embeddings")
-
-
 def _formats_used(value: object, field_name: str = "") -> Iterator[str]:
     if isinstance(value, Struct):
         tag = wire_name(type(value))
         yield tag
-        for name in _NEWER_PROPERTIES:
-            if getattr(value, name, False):
-                yield f"{tag}.{name}"
         for field in wire_fields(type(value)):
             content = getattr(value, field.attribute)
             if content != field.default:

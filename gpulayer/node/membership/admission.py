@@ -40,7 +40,6 @@ from gpulayer.model.ids import NodeId, TokenId
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.node import without_desktops
 from gpulayer.model.state.cluster import ClusterState
-from gpulayer.model.state.features import level_of
 from gpulayer.runtime.pki import x509
 from gpulayer.wire.peer.join_secret import JoinSecret, is_same_proof
 from gpulayer.wire.peer.join_token import parse_join_token
@@ -108,8 +107,6 @@ class Admission(Struct, frozen=True, kw_only=True):
         state = self.state()
         creation = self._token_for_secret(request) if request.secret_proof else None
         command = _command(request, creation.digest if creation is not None else _digest_of(request.token))
-        if state.feature_level < level_of("Capabilities.runs_jobs_as_root"):
-            command = replace(command, capabilities=replace(command.capabilities, runs_jobs_as_root=False))
         if creation is not None:
             state = create_join_token(state, creation).state
         foreseen = join_node(state, command).result

@@ -56,7 +56,7 @@ lazy from gpulayer.wire.api.responses.access import PolicyJson
 lazy from gpulayer.wire.api.responses.cluster import StatusJson
 lazy from gpulayer.wire.api.responses.diagnosis import ConnectivityJson
 
-IMAGE = "python:3.14-slim"
+IMAGE = "python:3.15-slim"
 _INDENT = " " * 18
 
 
@@ -94,7 +94,7 @@ def doctor(
     all
         With --gpus: test every node, and the connections between them.
     image
-        With --gpus: the image for the test in containers. It needs Python. Default: python:3.14-slim.
+        With --gpus: the image for the test in containers. It needs Python. Default: python:3.15-slim.
     containers
         With --gpus: also test in containers, on the nodes that have an engine.
     timeout
@@ -123,7 +123,7 @@ def doctor(
         creates_accounts = bool(daemon.policy and daemon.policy.get("create_accounts"))
         findings += check_notebook_network(options, daemon.pid, creates_accounts=creates_accounts)
     report = {
-        "findings": [asdict(each) for each in findings],
+        "findings": [asdict(finding) for finding in findings],
         "versions": {
             "gpulayer": __version__,
             "python": sys.version.split()[0],

@@ -1,6 +1,6 @@
 """Run a private node for one `gpulayer submit --target local`, as a child process that ends with that command.
 
-    python -P -m gpulayer.node.private [DATA_DIR]
+    python -P -m gpulayer.optional.local.node [DATA_DIR]
 
 It uses the same daemon, configuration and device locks as `gpulayer up`, but a temporary data directory
 (runtime/storage/local_run_dirs.py), and serves HTTP on its unix socket only.
@@ -188,3 +188,10 @@ async def _stop_all(node: NodeFacade) -> None:
 def _report(document: object) -> None:
     with suppress(BrokenPipeError):  # the parent has exited, which stdin reports too
         os.write(sys.stdout.fileno(), json.dumps(document).encode() + b"\n")
+
+
+if __name__ == "__main__":
+    code = main(sys.argv[1:])
+    sys.stderr.flush()
+    # Skip interpreter shutdown, which the parent would wait for. The kernel releases everything.
+    os._exit(code)

@@ -116,7 +116,7 @@ class _Node:
         self._log = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
         arguments = [] if data_dir is None else [os.path.abspath(os.path.expanduser(data_dir))]
         self._process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "gpulayer.node.private", *arguments],
+            [sys.executable, "-P", "-m", "gpulayer.optional.local.node", *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=self._log,

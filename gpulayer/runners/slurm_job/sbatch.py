@@ -16,7 +16,7 @@ _START = f"""
 import os, sys
 sys.path[:] = os.environ["GPULAYER_PYTHON_PATH"].split(os.pathsep)
 try:
-    from gpulayer.cli.slurm_commands import sbatch_in_job
+    from gpulayer.optional.slurm.cli.slurm_commands import sbatch_in_job
 except (ImportError, OSError) as error:
     print("sbatch: this job's account cannot read the node's gpulayer:", error, file=sys.stderr)
     sys.exit({NOT_SUBMITTED})

@@ -56,7 +56,7 @@ _OPEN_FLAGS = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
 _DECLARED = "declared:"
 _SHIM = "gpulayer shim"
 # The module that runs the node of a local run, and its display name.
-_PRIVATE_NODE = "gpulayer.node.private"
+_PRIVATE_NODE = "gpulayer.optional.local.node"
 _LOCAL_RUN = "gpulayer submit --target local"
 
 

@@ -62,9 +62,6 @@ class CheckpointOffer(Struct, frozen=True):
     left_out: tuple[bytes, ...] = ()
     unreplaced: tuple[bytes, ...] = ()
     doubtful: tuple[bytes, ...] = ()
-    has_digests: bool = True
-    resumes: bool = True
-    """This and `has_digests` are always true. The previous release reads them."""
     is_directory: bool = False
     redirected: tuple[bytes, ...] = ()
     packages: tuple[str, ...] = ()

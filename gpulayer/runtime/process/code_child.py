@@ -28,16 +28,14 @@ def serve(request: dict[str, Any]) -> dict[str, Any]:
         os.umask(request["umask"])
         if request["action"] == "outputs":
             assert code.snapshot is not None
-            has_inputs = request.get("has_inputs", True)
             taken = take_outputs(
                 code.project,
                 code.snapshot,
                 request["awaited_end_utc"],
-                has_inputs=has_inputs,
+                has_inputs=request["has_inputs"],
                 workdir=request.get("workdir", ""),
             )
-            # A daemon of the previous release, whose package has been upgraded, needs one more key.
-            return taken._asdict() | ({} if "has_inputs" in request else {"of_any_task": []})
+            return taken._asdict()
     except OSError as error:
         return {"problem": f"{error.filename}: {error.strerror}" if error.filename else str(error)}
     except ValueError as error:

@@ -14,7 +14,7 @@ import httpx
 import structlog
 import trio
 
-from gpulayer.core.serving.environments import ENVIRONMENTS, Environment, needs_headers, packages_of
+from gpulayer.core.serving.environments import ENVIRONMENTS, JUPYTERLAB, Environment, needs_headers, packages_of
 from gpulayer.model.errors import Refused
 from gpulayer.runtime.accelerators.host_root import host_root
 from gpulayer.runtime.host.pythons import PRIVATE_PYTHON_HINT, VERSIONS, can_download_python, choose_python
@@ -138,8 +138,9 @@ async def _create(uv: Callable[..., Awaitable[None]], directory: Path, name: str
         # uv downloads this interpreter into the environment.
         await uv(*create, VERSIONS[0], "--managed-python")
     except Refused as error:
-        # A declared engine may have wheels for further versions, which the installation will show.
-        if python is None or (name in ENVIRONMENTS and not python.has_wheels):
+        # JupyterLab has wheels for further versions. So may a declared engine, which the installation will show.
+        is_built_in_engine = name in ENVIRONMENTS and name != JUPYTERLAB
+        if python is None or (is_built_in_engine and not python.has_wheels):
             text = f"the node has no final release of Python 3.11 to 3.14, and {error.message}"
             raise Refused(text, hint=_NO_PYTHON_HINT, code="install_failed") from error
         if wants_headers:

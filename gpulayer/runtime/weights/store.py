@@ -301,6 +301,9 @@ class WeightStore:
         if (stored := self.sets.get(key)) is None:
             return False
         is_intact = self.directory(key).is_dir() and self._has_unchanged_packs(stored)
+        # An environment links to its interpreter, which may have gone with an earlier installation of gpulayer.
+        python = self.directory(key) / "bin/python"
+        is_intact &= os.path.exists(python) or not os.path.islink(python)
         for file, modified_ns in zip(stored.manifest.files, stored.modified_ns, strict=True):
             try:
                 found = os.stat(self.directory(key) / file.path)

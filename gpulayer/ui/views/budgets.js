@@ -67,15 +67,10 @@ export const appliesTo = (limit, { role }) => !limit.isForGpus || role !== "cons
 
 const entryOf = (byOwner, owner) => (Object.hasOwn(byOwner, owner) ? byOwner[owner] : {});
 
-/** Each limit is a number or "unlimited". A leader of the previous release sends some of them in `more_limits`. */
-export function limitsSetFor(policy, owner) {
-  const limits = owner === EVERYONE ? policy.limits : entryOf(policy.owners, owner);
-  return { ...limits, ...entryOf(policy.more_limits ?? {}, owner) };
-}
+/** Each limit is a number or "unlimited". */
+export const limitsSetFor = (policy, owner) => (owner === EVERYONE ? policy.limits : entryOf(policy.owners, owner));
 
-export const ownersWithLimits = (policy) => [
-  ...new Set([EVERYONE, ...Object.keys({ ...policy.owners, ...policy.more_limits })]),
-];
+export const ownersWithLimits = (policy) => [...new Set([EVERYONE, ...Object.keys(policy.owners)])];
 
 /** Return { used, limit, isSpent }, or null if the budget does not apply. */
 export function spendingOf(person, budget, policy) {

@@ -198,7 +198,6 @@ class ResultsJson(TypedDict):
     kept: Annotated[bool, doc("Its owner keeps the job and its results until they are released.")]
     kept_tasks: NotRequired[Annotated[list[int], doc("Present if only these tasks are kept.")]]
     kept_until_utc: Annotated[Utc | None, doc("The files of an ended stateful service are kept until then.")]
-    until_utc: Annotated[Utc | None, doc("Always null. The policy has the cluster's retention period.")]
     removed_sandboxes: Annotated[Count, doc("How many sandboxes have lost their files early, for lack of room.")]
     removed_at_utc: Utc | None
     removed_from: Annotated[str | None, doc("The node that removed any last.")]
@@ -615,7 +614,6 @@ def results_to_json(retention: Retention, *, on_former_node: bool) -> ResultsJso
     results: ResultsJson = {
         "kept": retention.kept_at_utc is not None,
         "kept_until_utc": retention.protected_until_utc,
-        "until_utc": None,
         "removed_sandboxes": retention.removed_sandboxes,
         "removed_at_utc": retention.removed_at_utc or None,
         "removed_from": retention.removed_from or None,

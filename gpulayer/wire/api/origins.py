@@ -54,9 +54,7 @@ class SurveyedNode(TypedDict):
     lacks: Annotated[Lack | None, doc("null if it can run the job.")]
     reason: str
     cluster: NotRequired[Annotated[str, doc("The id of its cluster.")]]
-    records_code: NotRequired[Annotated[bool, doc("Its cluster accepts `code` and `fingerprints`.")]]
-    has_private_snapshots: NotRequired[Annotated[bool, doc("Its cluster accepts all keys of `code.snapshot`.")]]
-    holds_on_changes: NotRequired[Annotated[bool, doc("Its cluster accepts `code.guard` and what goes with it.")]]
+    holds_on_changes: NotRequired[Annotated[bool, doc("Always true. A client of the previous release reads it.")]]
 
 
 class SurveyedJson(TypedDict):

@@ -98,13 +98,18 @@ def test_cancel_goes_on_after_a_refusal_but_not_after_an_unknown_name(shell):
     shell.assert_transcript()
 
 
+def batch(jobs, remaining=0):
+    return page(*jobs, remaining=remaining, next="more" if remaining else None)
+
+
 def test_cancel_takes_patterns(shell):
     live = page(cancelled("lr-2"), cancelled("lr-1"))
     shell.script = cancels("lr-1", "lr-2") | {"GET /jobs": live, "GET /jobs/lr-1": cancelled("lr-1")}
+    shell.script |= {"GET /whoami": caller(), "POST /cancel": batch([cancelled("lr-2"), cancelled("lr-1")])}
     shell.run_with_json("job cancel 'lr-*' --force")
-    shell.run("job cancel lr-1 'lr-*'")
-    shell.run("job cancel 'lr-*'", {"POST /jobs/lr-2/cancel": ENDED}, "lr-2 ends meanwhile")
-    shell.run("job cancel 'lr-*'", {"POST /jobs/lr-2/cancel": DENIED})
+    shell.run("job cancel lr-1 'lr-*'", {"POST /cancel": batch([cancelled("lr-2")])})
+    shell.run("job cancel 'lr-*'", {"POST /cancel": batch([cancelled("lr-1")])}, "lr-2 ends meanwhile")
+    shell.run("job cancel 'lr-*'", {"POST /cancel": DENIED})
     shell.run("job cancel 'lr-*'", {"GET /jobs": InTurn(live, page())}, "all have ended")
     shell.run("job cancel 'rl-*'", {"GET /jobs": page()})
     shell.run("job cancel '*'", {"GET /jobs": page()})
@@ -130,9 +135,6 @@ def test_cancel_can_wait_until_the_processes_are_gone(shell):
 
 
 def test_cancelling_an_owner_pauses_their_schedules_first(shell):
-    def batch(jobs, remaining=0):
-        return page(*jobs, remaining=remaining, next="more" if remaining else None)
-
     schedules = [
         {"name": "nightly", "owner": "bob", "paused": False},
         {"name": "old", "owner": "bob", "paused": True},

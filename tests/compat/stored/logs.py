@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 DATA = Path(__file__).parent / "data"
-REFERENCE = "0.9.0"
+REFERENCE = "0.10.0"
 """The last release that has added gates to `apply`. It has the rules of all earlier ones, and is the reference."""
 
 

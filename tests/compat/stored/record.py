@@ -1,6 +1,6 @@
 """Record the logs of releases in data/. Do this once for a new release, and never again for an old one.
 
-    python -m tests.compat.stored.record 0.9.0
+    python -m tests.compat.stored.record 0.10.0
 
 The release's daemons give a log, a snapshot and a backup (usage.py). Its own tests give thousands of short logs
 (capturing.py), of which those are kept that add a kind of command or a line of core/cluster.

@@ -1,4 +1,4 @@
-"""Today's code replays the recorded logs, snapshots and backups of every release as 0.9.0 does."""
+"""Today's code replays the recorded logs, snapshots and backups of every release as the reference release does."""
 
 import pytest
 from msgspec.structs import replace
@@ -15,11 +15,11 @@ DIFFERENCES_SHOWN_MAX = 20
 
 @pytest.fixture(scope="module")
 def expected():
-    """What 0.9.0 makes of each release's logs."""
+    """What the reference makes of each release's logs."""
     return replay.by_release(extract(REFERENCE), {each: read_logs(each) for each in COMMITS})
 
 
-def test_each_entry_does_what_it_does_in_0_9(version, expected):
+def test_each_entry_does_what_it_does_in_the_reference(version, expected):
     differences = []
     for log, reference in zip(read_logs(version), expected[version], strict=True):
         differences += replay.differences(reference, replay.replayed(log, LEVELS[REFERENCE]), log.name)

@@ -21,7 +21,7 @@ NOWHERE = "http://127.0.0.1:1"
 
 
 class User:
-    """Sends the requests of 0.9.0. An earlier release refuses those of features that it lacks."""
+    """Sends the requests of the reference release. An earlier one refuses those of features that it lacks."""
 
     def __init__(self, release, daemon):
         self.daemon = daemon
@@ -77,6 +77,7 @@ def set_policy(user):
     user.post("policy", limits={"max_priority": 80})
     user.post("policy", account_uids="71000-71999")
     user.post("policy", limit_memory=False)
+    user.post("policy", retention_seconds=90 * 86400)
     for value in ("first", "second"):
         user.post("secrets/TOKEN", value=value)
     user.post("secrets/GONE", value="gone")
@@ -161,9 +162,24 @@ def run_services(user):
     if user.start("ended-db", stateful=True):
         user.end("ended-db")
     user.submit("waits", serve(), "service", gpus=1, gpu_model="A100")
-    user.post("policy", close_exposed=True)
-    user.post("policy", gateway_only=True)
+    if user.may_refuse:  # these switches were removed
+        user.post("policy", close_exposed=True)
+        user.post("policy", gateway_only=True)
     user.post("nodes/n2/uncordon")
+
+
+def use_canaries(user):
+    """Leave one canary paused, beside a service that uses another."""
+    if user.may_refuse:
+        return
+    user.start("queue", private=True)
+    user.start("shop", replicas=2, spread="any", uses=["queue"])
+    for version in ("promoted", "paused"):
+        user.post("jobs/shop/update", changes={"env": {"VERSION": version}}, canary=1, min_healthy_seconds=0)
+        user.daemon.wait_job("shop", lambda job: job["rollout"]["is_paused"])
+        if version == "promoted":
+            user.post("jobs/shop/promote")
+            user.daemon.wait_job("shop", lambda job: job["rollout"] is None)
 
 
 def maintain_nodes(user):
@@ -197,7 +213,15 @@ def use(release, home):
     user = User(release, first)
     try:
         hosts.start()
-        for part in (set_policy, admit_people, run_batches, preempt, run_services, maintain_nodes):
+        for part in (
+            set_policy,
+            admit_people,
+            run_batches,
+            preempt,
+            run_services,
+            use_canaries,
+            maintain_nodes,
+        ):
             part(user)
         (home / "backup.json").write_text(json.dumps(first.call("POST", "/v1/cluster/backup")))
         first.kill9()

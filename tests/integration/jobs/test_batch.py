@@ -136,7 +136,7 @@ def test_limits_without_an_effect_are_pointed_out(daemon):
 @full
 @shared
 def test_an_attempt_that_is_retried_is_not_reported_as_a_failed_task(daemon):
-    """Regression: a status between the exit and the committed retry counted the task as failed.
+    """A status between the exit and the committed retry must not count the task as failed.
 
     Nothing can hold that state, so many tasks make it likely that a status falls into it.
     """

@@ -15,7 +15,7 @@ OWN = NodeId("n-0000000000000001")
 
 
 async def test_whoever_had_the_planner_before_it_was_warm_has_the_warm_one(tmp_path: Path) -> None:
-    """Regression: a node that led right after its start kept a private planner, so the shared one stayed cold."""
+    """A node that leads right after its start must use the shared planner, so that it warms that one."""
     async with sole_voter(tmp_path / "log.db", OWN) as voter:
         planning = Planning(voter, report=lambda text: None)
         had = planning.planner

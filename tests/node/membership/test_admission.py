@@ -67,7 +67,7 @@ async def test_an_answer_that_was_lost_is_given_again_for_the_same_use(
 async def test_a_token_for_new_hosts_gives_nobody_the_certificate_of_a_member_that_is_down(
     tmp_path: Path, listening: socket.socket
 ) -> None:
-    """Regression: anyone with an unspent token and the node's id could do this."""
+    """An unspent token and the node's id must not be enough for this."""
     async with gatehouse(tmp_path) as house:
         asked = request(house, port_of(listening))
         await house.accepted(asked)
@@ -162,7 +162,7 @@ async def test_the_address_of_another_living_node_is_refused(tmp_path: Path, lis
 async def test_a_host_that_was_set_up_anew_is_let_in_once_its_old_daemon_is_missed(
     tmp_path: Path, listening: socket.socket
 ) -> None:
-    """Regression: the join was refused for some seconds after the former daemon at that address had ended."""
+    """The join must succeed at once after the former daemon at that address has ended."""
     old = NodeId("n-0000000000000003")
     async with gatehouse(tmp_path) as house, trio.open_nursery() as nursery:
         await house.voter.propose(AdmitNode(node=old, name="gpu3", advertise="127.0.0.1", capabilities=HAS))

@@ -25,7 +25,7 @@ def config(path: Path, *seeds: Seed) -> Config:
 
 
 async def test_what_the_default_route_shows_gives_way_to_what_others_see(tmp_path: Path) -> None:
-    """Regression: after a move, the first node to start kept a guessed address that no peer could reach."""
+    """After a move, the first node to start must not keep a guessed address that no peer can reach."""
     assert await own_address(config(tmp_path), tmp_path) == OF_THE_DEFAULT_ROUTE
     assert await own_address(config(tmp_path, Seed("10.0.0.3", 7451)), tmp_path) == TOWARDS_OTHERS
     assert await own_address(config(tmp_path), tmp_path) == TOWARDS_OTHERS

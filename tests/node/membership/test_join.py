@@ -109,7 +109,7 @@ class _LateNames(trio.abc.HostnameResolver):
 
 
 async def test_a_name_that_is_not_there_yet_is_looked_up_anew(tmp_path: Path) -> None:
-    """Regression: a seed that did not resolve at boot left its host isolated permanently."""
+    """A seed that does not resolve at boot must not leave its host isolated."""
     async with serving(tmp_path / "n1") as cluster:
         trio.socket.set_custom_hostname_resolver(_LateNames(2))
         found = await joined(Seed("n1.example", cluster.port), token=cluster.token)
@@ -189,7 +189,7 @@ async def tries_until_it_says(
 
 
 async def test_who_is_told_to_join_itself_says_so(capfd: pytest.CaptureFixture[str]) -> None:
-    """Regression: the node connected to itself and reported a handshake timeout."""
+    """The node must name the mistake, and not report a handshake timeout."""
     token = JoinTokenText(secret=b"s" * 32, pin="sha256:" + "00" * 32)
     await tries_until_it_says(
         "own address",
@@ -210,7 +210,7 @@ async def test_the_way_to_a_loopback_seed_shows_no_address_for_others(
 async def test_who_listens_on_ipv4_alone_does_not_join_as_an_ipv6_address(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Regression: the node was admitted although no peer could reach it."""
+    """A node that no peer can reach must not be admitted."""
     monkeypatch.setattr(joining, "source_towards", lambda there: "fd00::5")
     async with serving(tmp_path / "n1") as cluster:
         await tries_until_it_says(
@@ -251,7 +251,7 @@ def test_a_token_without_an_address_makes_no_cluster_by_mistake(data: DataDir) -
 
 
 def test_a_node_with_others_elsewhere_does_not_come_back_on_loopback_alone(data: DataDir) -> None:
-    """Regression: restarted without --bind, the node looked alive but listed 127.0.0.1 endpoints."""
+    """Restarted without --bind, the node must not look alive while it lists endpoints on 127.0.0.1."""
     note_membership(data, Membership(cluster_id="c-own", is_voter=False))
     cache = PeerCache(data.path / "peers.json")
     cache.update([CachedPeer(id=NodeId("n-3"), name="n3", addresses=(Address("127.0.0.1", 7452),))])

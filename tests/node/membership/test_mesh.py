@@ -129,7 +129,7 @@ async def test_a_newer_key_ring_is_used_kept_and_passed_on(tmp_path: Path) -> No
 
 
 async def test_a_key_ring_that_is_given_while_the_daemon_starts_is_kept_too(tmp_path: Path) -> None:
-    """Regression: a node that was offline during a rotation kept the retired key on disk."""
+    """A node that was offline during a rotation must remove the retired key from its disk."""
     async with running(tmp_path, given_early=NEWER):
         await wait_for(lambda: TrustFiles(tmp_path / OWN).read(OWN).key_ring == NEWER)
 
@@ -170,7 +170,7 @@ async def test_who_has_the_log_takes_its_key_ring_from_nobody_else(tmp_path: Pat
 async def test_the_certificate_of_a_removed_node_opens_no_link(
     tmp_path: Path, leader: NodeId, member_as_of: OrderStamp
 ) -> None:
-    """Regression: nodes that restarted or joined after the removal admitted the node and accepted its keys."""
+    """Nodes that restart or join after the removal must refuse the node and its keys too."""
     async with (
         running(tmp_path, voter=leader, registry=(OWN, VOTER)) as (mesh, at),
         stranger(tmp_path, member_as_of) as other,
@@ -193,7 +193,7 @@ async def test_a_newcomer_that_a_later_registry_lacks_too_has_come_and_gone(tmp_
 
 
 async def test_who_has_no_registry_yet_gives_keys_only_to_whom_it_was_told_of(tmp_path: Path) -> None:
-    """Regression: between the join and the first assignments, every certificate counted as a member's."""
+    """Between the join and the first assignments, a certificate alone must not count as a member's."""
     cache = PeerCache(tmp_path / "peers.json")
     cache.update([CachedPeer(id=VOTER, name="", addresses=(Address("127.0.0.1", 1),))])
     cache.write()
@@ -327,7 +327,7 @@ async def test_who_has_been_away_since_before_this_start_is_called_as_it_was(tmp
 async def test_a_node_that_hears_nobody_says_how_others_are_found_at_new_addresses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Regression: after a move to another network, the nodes silently kept trying the old addresses."""
+    """After a move to another network, the nodes must say that the old addresses do not answer."""
     cache = PeerCache(tmp_path / "peers.json")
     cache.update([CachedPeer(id=VOTER, name="n2", addresses=(Address("127.0.0.1", 1),))])
     cache.write()
@@ -340,7 +340,7 @@ async def test_a_node_that_hears_nobody_says_how_others_are_found_at_new_address
 async def test_a_node_that_is_heard_and_cannot_be_connected_to_is_told_of_until_it_can(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Regression: the node's outgoing links made it look healthy, although its logs could not be read."""
+    """A node whose logs cannot be read must not look healthy because of its outgoing links."""
     monkeypatch.setattr(network_warnings, "UNREACHED_SECONDS", 0.0)
     async with running(tmp_path) as (mesh, at), end(tmp_path, OTHER) as other:
         opened = mesh.links.open_stream

@@ -20,7 +20,7 @@ async def no_answer(node: NodeId) -> NoReturn:
 async def test_only_time_in_which_it_has_listened_counts_against_its_log(
     nursery: trio.Nursery, tmp_path: Path, mock_clock: trio.testing.MockClock
 ) -> None:
-    """Regression: a standby that was paused while its leader died discarded the last copy of the log."""
+    """A standby that is paused while its leader dies must keep what may be the last copy of the log."""
     callbacks = RaftCallbacks(now_utc=time.time, on_events=lambda events: None, before_snapshot=nothing)
     voter = RaftServer(
         tmp_path / "log.db",

@@ -127,7 +127,7 @@ async def test_the_log_alone_says_everything(tmp_path: Path) -> None:
 
 
 async def test_time_goes_on_in_the_cluster_where_the_clock_of_its_leader_was_set_back(tmp_path: Path) -> None:
-    """Regression: after a start with a wrong clock, blocks and deadlines were frozen for hours."""
+    """Blocks and deadlines must keep running after a start with a wrong clock."""
     clock = [9000.0]
     async with sole_voter(tmp_path / "log.db", NODE, now_utc=lambda: clock[0]) as voter:
         await voter.propose(CreateCluster(cluster_id="c-1", feature_level=OLDEST_LIVE_LEVEL))
@@ -143,7 +143,7 @@ async def test_time_goes_on_in_the_cluster_where_the_clock_of_its_leader_was_set
 async def test_the_only_voter_goes_on_leading_while_its_disk_is_slow(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Regression: during a model download the sole voter resigned, and its election needed the same slow disk."""
+    """A sole voter must not resign during a model download, because its election needs the same slow disk."""
     async with running_voter(tmp_path / "log.db") as (voter, _):
         await voter.propose(CreateCluster(cluster_id="c-1", feature_level=OLDEST_LIVE_LEVEL))
         term = voter.term
@@ -163,7 +163,7 @@ async def test_a_refused_command_leaves_no_entry(tmp_path: Path) -> None:
 
 
 async def test_a_command_that_the_log_cannot_hold_is_refused_and_the_others_are_not(tmp_path: Path) -> None:
-    """Regression: invalid text from a script's first line crashed the daemon, and every restart."""
+    """Invalid text from a script's first line must not crash the daemon, now or at a restart."""
     async with running_voter(tmp_path / "log.db") as (voter, _):
         await voter.propose(CreateCluster(cluster_id="c-1", feature_level=OLDEST_LIVE_LEVEL))
         first = voter.propose_nowait(SubmitJob(job=job_id(b"12345678"), spec=spec("a")))
@@ -191,7 +191,7 @@ async def test_the_same_idempotency_key_gets_the_first_answer_and_no_entry(tmp_p
 async def test_a_retry_is_not_answered_before_its_first_request_is_durable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Regression (P1): a retry in the same batch as the original was answered before the job was durable."""
+    """A retry in the same batch as the original must not be answered before the job is durable (P1)."""
     async with running_voter(tmp_path / "log.db") as (voter, _):
         await voter.propose(CreateCluster(cluster_id="c-1", feature_level=OLDEST_LIVE_LEVEL))
         monkeypatch.setattr(failpoints, "_armed", failpoints.parse("log.before_commit=error"))

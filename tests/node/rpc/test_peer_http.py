@@ -80,7 +80,7 @@ async def test_a_node_that_wins_the_election_which_it_waits_for_answers_itself(t
 async def test_a_daemon_that_has_just_started_lists_endpoints_when_it_has_heard_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Regression: a node listed only its own replicas, so a load balancer sent all traffic there."""
+    """A node must list the replicas of all nodes, or a load balancer sends all traffic to it."""
     monkeypatch.setattr(endpoints, "GOSSIP_SECONDS_MAX", ANSWER_SECONDS_MAX)
     async with running(tmp_path, "ab") as (a, b), trio.open_nursery() as nursery:
         attempt = AttemptId(ReplicaId(await a.place("web", b), 0), 1)
@@ -343,7 +343,7 @@ async def test_an_answer_that_breaks_off_is_no_whole_one(tmp_path: Path) -> None
 
 
 async def test_an_answer_that_comes_in_the_moment_in_which_it_is_given_up_is_not_begun() -> None:
-    """Regression: the response was started twice, which closed the client's connection without an error."""
+    """Starting the response twice would close the client's connection without an error."""
     has_started = trio.Event()
     waiting = trio.CancelScope()
     waiting.cancel()
@@ -403,7 +403,7 @@ async def test_too_many_requests_to_one_node_are_said(tmp_path: Path, monkeypatc
 
 
 async def test_streams_leave_room_for_what_is_answered_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Regression: sixty clients that waited for jobs blocked all other requests to the leader."""
+    """Clients that wait for jobs must not block other requests to the leader."""
     monkeypatch.setattr(peer_http, "STREAMS_PER_NODE_MAX", 1)
     async with running(tmp_path, "ab") as (a, b), b.http() as client:
         watch = f"/v1/jobs/{await a.place('web', a)}/watch"
@@ -421,7 +421,7 @@ async def test_streams_leave_room_for_what_is_answered_at_once(tmp_path: Path, m
 async def test_one_callers_streams_leave_room_for_anothers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, entry: str, limit: str
 ) -> None:
-    """Regression: after 56 watches of one user through a follower, everyone else was told that there is no leader."""
+    """One user's watches through a follower must not make it tell others that there is no leader."""
     monkeypatch.setattr(*((peer_http, "STREAMS_PER_NODE_MAX") if limit == "links" else (application, "STREAMS_MAX")), 3)
     monkeypatch.setattr(to_leader, "ELECTION_SECONDS", 0.1)
     async with running(tmp_path, "ab") as (a, b), AsyncExitStack() as stack:
@@ -523,7 +523,7 @@ async def test_more_lines_than_one_answer_holds_come_in_order(tmp_path: Path) ->
 async def test_a_log_whose_writes_end_within_lines_is_read_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Regression: each page was read from the start of the log, so 100,000 lines took 15 s."""
+    """A page must not be read from the start of the log, which would take quadratic time."""
     made: list[object] = []
 
     class Counted(LogReader):

@@ -9,7 +9,7 @@ from gpulayer.node.worker.agent_loop import AgentLoop
 
 
 async def test_time_without_anything_to_do_is_no_standstill(mock_clock: trio.testing.MockClock) -> None:
-    """Regression: an idle node was flagged `sluggish` if it was checked just as an event arrived."""
+    """An idle node must not be `sluggish`, also if it is checked just as an event arrives."""
     loop = AgentLoop(Agent(node=NodeId("n-1"), advertise="127.0.0.1"), perform=lambda _: None, on_stepped=lambda: None)
     mock_clock.jump(600)
     loop.put_nowait(Tick())

@@ -44,7 +44,7 @@ async def test_what_the_store_does_not_take_is_passed_over(tmp_path: Path, node:
 async def test_own_events_are_told_behind_any_number_of_others_and_to_a_new_keeper_at_once(
     nursery: trio.Nursery, tmp_path: Path, mock_clock: trio.testing.MockClock
 ) -> None:
-    """Regression: a node with the log stopped forwarding once the log had produced 200 events."""
+    """A node with the log must keep forwarding, however many events the log has produced."""
     store = await open_event_store(tmp_path / "events.db")
     store.add([*(replace(GOOD, source="log", seq=seq) for seq in range(2 * BATCH_EVENTS)), GOOD])
     await store.flush()

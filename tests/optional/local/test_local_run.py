@@ -90,7 +90,7 @@ class Host:
 
     def node(self) -> int:
         """Return the pid of the private node."""
-        wanted = b"\0gpulayer.node.private\0"
+        wanted = b"\0gpulayer.optional.local.node\0"
 
         def found() -> list[int]:
             return [pid for pid in self.processes() if wanted in read(f"/proc/{pid}/cmdline") + b"\0"]

@@ -41,7 +41,7 @@ async def test_of_a_lost_gpu_it_is_not_said_that_processes_are_on_it(
 async def test_a_gpu_that_another_held_only_between_two_looks_is_told_to_be_free_again(
     nursery: trio.Nursery, tmp_path: Path
 ) -> None:
-    """Regression: a refusal published the holder, but no poll published its release, so the job kept waiting."""
+    """A refusal publishes the holder, so a poll must publish its release, or the job keeps waiting."""
     gpu = Accelerator(uuid="GPU-a", kind="cuda", vendor="nvidia", model="H100", memory_mib=80 * 1024)
     inventory, told = Inventory(declared=(gpu,)), []
     devices = Devices(
@@ -66,7 +66,7 @@ async def test_a_gpu_that_another_held_only_between_two_looks_is_told_to_be_free
 async def test_the_lock_of_a_leaving_shim_is_not_taken_for_an_external_user(
     nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Regression: a poll between a release and the shim's exit withheld the GPU from a sweep for seconds."""
+    """A poll between a release and the shim's exit must not withhold the GPU from a sweep."""
     monkeypatch.setattr(devices_module, "RELEASE_SECONDS_MAX", 600)
     gpu = Accelerator(uuid="GPU-a", kind="cuda", vendor="nvidia", model="H100", memory_mib=80 * 1024)
     inventory = Inventory(declared=(gpu,))

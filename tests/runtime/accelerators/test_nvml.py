@@ -784,7 +784,7 @@ async def test_readings_that_are_always_cancelled_pile_nothing_up(fake: FakeNvml
             await child.read()
 
     async def relent() -> None:
-        # Regression: a request that met a full pipe was dropped, but its response was still awaited.
+        # A request that meets a full pipe must still be sent, because its response is awaited.
         await trio.testing.wait_all_tasks_blocked()
         fake.relent()
 
@@ -1067,7 +1067,7 @@ def test_both_sides_have_the_same_bounds() -> None:
 
 
 def test_the_modules_of_the_user_are_not_the_childs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Regression: a pynvml.py on PYTHONPATH hid the host's GPUs."""
+    """A pynvml.py on PYTHONPATH must not hide the host's GPUs."""
     nvml = FakeNvml(tmp_path)
     (tmp_path / "pynvml.py").write_text("raise SystemExit(3)")
     for name, value in nvml.env().items():

@@ -255,7 +255,7 @@ async def test_a_hundred_listeners_cost_next_to_nothing(nursery: trio.Nursery) -
 
 
 def test_a_table_that_cannot_be_read_is_not_an_empty_one() -> None:
-    """Regression: a daemon without free descriptors saw no listeners and withdrew every endpoint."""
+    """A daemon without free descriptors must not withdraw every endpoint."""
     own = listen(HERE)
     code = (
         "import os,resource,sys\n"

@@ -50,7 +50,7 @@ def test_garbage_is_taken_up_as_something(
     content: dict[str, Any],
     alive: bool,
 ) -> None:
-    """Regression: one corrupt file in one sandbox kept the daemon from starting."""
+    """One corrupt file in one sandbox must not keep the daemon from starting."""
     disk = on_disk([RunRecord(run=1, marker={**marker, "note": counts}, exit=note)], content)
     disk.leftovers()
     last = found_run(disk, hello) if alive else found_dead_run(disk, BOOT, gone=True)
@@ -67,7 +67,7 @@ def test_garbage_is_taken_up_as_something(
     "told", [b'{"message": "\\ud800\\ud83d\\ude00"}', b'{"message": "\xed\xa0\x80\xf0\x9f\x98\x80"}']
 )
 def test_what_a_shim_tells_is_text(told: bytes) -> None:
-    """Regression: a lone surrogate is valid JSON, but made a Raft entry impossible to encode."""
+    """A lone surrogate is valid JSON, but a Raft entry cannot hold it."""
     parsed = parse(told)
     assert parsed is not None
     assert parsed["message"].encode().decode().endswith("\U0001f600")

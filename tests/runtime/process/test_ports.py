@@ -37,7 +37,7 @@ def test_each_run_gets_another_port() -> None:
 
 
 def test_a_port_that_is_held_is_given_to_nobody_else() -> None:
-    """Regression: a new instance got the port that the old one still held while stopping."""
+    """A new instance must not get the port that the old one still holds while it stops."""
     ports = make(free_range(3))
     held = {ports.take(ONE, in_use=()) for _ in range(3)}
     assert len(held) == 3
@@ -86,7 +86,7 @@ def test_the_same_seed_gives_the_same_ports_and_others_begin_elsewhere() -> None
 
 
 def test_a_small_range_reuses_the_port_that_was_used_longest_ago() -> None:
-    """Regression: once a replica had used every port of the range, it never got another."""
+    """A replica that has used every port of the range must still get one."""
     ports, used = make(free_range(3)), []
     for _ in range(9):
         used.append(ports.take(ONE, in_use=()))

@@ -254,7 +254,7 @@ async def test_a_shim_that_does_not_answer_a_stop_is_ended_with_its_tree(
 
 
 async def test_a_stop_that_is_lost_with_the_link_to_a_living_shim_is_sent_again(daemon: Daemon) -> None:
-    """Regression: the job stayed `stopping` forever while it kept running."""
+    """The job must not stay `stopping` while it keeps running."""
     order = an_order("sleep", "300")
     daemon.start_run(order)
     await daemon.event(order, RunStarted)
@@ -521,7 +521,7 @@ async def test_the_environment_is_what_it_should_be_and_nothing_else(data_dir: P
 
 
 async def test_an_order_that_is_refused_at_once_is_no_trouble_with_a_log(nursery: trio.Nursery, data_dir: Path) -> None:
-    """Regression: with no sandbox, each refusal logged a second warning about the missing log directory."""
+    """A refused order has no sandbox, so its log directory is not missing."""
     daemon = Daemon(data_dir)
     await daemon.start(nursery)
     order = an_order("true", devices=("GPU-3",))
@@ -717,7 +717,7 @@ async def test_last_words_that_cannot_be_written_do_not_end_the_daemon(daemon: D
 async def test_a_shim_that_was_made_and_never_connected_to_goes_with_its_attempt(
     daemon: Daemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Regression: a start ran out of descriptors after spawning its shim, which then outlived the job."""
+    """If a start runs out of descriptors after spawning its shim, the shim must not outlive the job."""
     order = an_order("true")
 
     def refuse(*_: object) -> ShimLink:

@@ -361,7 +361,7 @@ def test_a_directory_that_has_lost_its_identity_makes_no_new_one(path: Path, tra
 
 
 def test_what_a_killed_daemon_was_writing_is_removed_and_nothing_else(path: Path) -> None:
-    """Regression: half-written files, including keys, were never removed."""
+    """Half-written files may hold keys, so they must not stay."""
     opened(path)
     unfinished = [path / ".cluster.json.1405-1405.tmp", path / "trust" / ".node.key.7-9.tmp"]
     others = [path / ".notes.tmp", path / "sandboxes" / ".model.7-9.tmp"]

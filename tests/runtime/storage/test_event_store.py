@@ -277,7 +277,7 @@ async def test_a_disk_that_fails_for_a_while_loses_events_and_the_feed_says_how_
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 async def test_a_mistake_of_ours_lets_nobody_wait_for_ever(path: Path) -> None:
-    """Regression: text that SQLite could not store killed the thread, and the next snapshot waited forever."""
+    """Text that SQLite cannot store must not end the thread, for which the next snapshot would wait."""
     store = await open_event_store(path)
     with trio.fail_after(60):
         store.add([replace(event(1), text="\ud800")])

@@ -345,7 +345,7 @@ def test_a_kill_between_a_new_term_and_its_orders_keeps_that_term_and_the_orders
 
 
 def test_orders_that_a_killed_daemon_was_writing_are_removed_by_the_next(tmp_path: Path) -> None:
-    """Regression: each crash left a 256 KiB temporary file that contained job environments."""
+    """Such a temporary file has 256 KiB, and contains the environments of jobs."""
     with writer(tmp_path, "orders.before_replace=kill") as process:
         process.communicate(timeout=60)
     (left,) = tmp_path.iterdir()

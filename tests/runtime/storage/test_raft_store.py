@@ -376,7 +376,7 @@ async def test_any_loss_at_the_end_of_the_write_ahead_log_leaves_whole_writes(pa
 
 @pytest.mark.usefixtures("never_idle")
 async def test_what_was_acknowledged_and_has_rotted_since_is_missed(path: Path, tmp_path: Path) -> None:
-    """Regression: SQLite treated the corruption as the end of the WAL, and acknowledged jobs vanished silently."""
+    """SQLite takes the damage for the end of the WAL, so acknowledged jobs would vanish silently."""
     store = await opened(path)
     for index in range(1, 9):
         await store.append([entry(index)], hard_state=vote(index))
@@ -487,7 +487,7 @@ async def test_room_on_the_disk_is_noticed_without_a_write(path: Path, monkeypat
 
 
 async def test_the_reserve_is_kept_for_what_ends_something(path: Path) -> None:
-    """Regression: the reserve was released too early, so a job that filled the disk could not be cancelled."""
+    """A job that has filled the disk must still be cancellable."""
     await (await opened(path, reserve_bytes=100_000)).close()
     assert (path.parent / "reserve").stat().st_size == 100_000
     store = await opened(path, reserve_bytes=100_000, disk_free_min_bytes=2**62)

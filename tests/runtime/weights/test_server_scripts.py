@@ -38,3 +38,18 @@ def test_an_installed_environment_gets_the_current_embedding_server(tmp_path, na
     assert script.read_text() == (current if is_replaced else "outdated")
     assert (tmp_path / "of_a_neighbour").read_text() == "outdated"
     assert script.parent.stat().st_mode & 0o777 == 0o555
+
+
+def test_an_environment_whose_python_has_been_removed_is_forgotten(tmp_path):
+    store = WeightStore(tmp_path / "weights")
+    store.prepare()
+    manifest = Manifest(reference="env://engine==1")
+    (tmp_path / "python3.14").touch()
+    (link := store.directory(manifest.key) / "bin/python").parent.mkdir(parents=True)
+    link.symlink_to(tmp_path / "python3.14")
+    store.commit(manifest)
+    assert store.use(manifest.key)
+
+    (tmp_path / "python3.14").unlink()
+    assert not store.use(manifest.key)
+    assert manifest.key not in store.sets

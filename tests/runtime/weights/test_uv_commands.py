@@ -101,6 +101,13 @@ async def test_python_is_downloaded_for_its_headers_only_if_the_engine_compiles(
     assert interpreters(node) == [expected]
 
 
+async def test_an_offline_node_installs_jupyterlab_with_a_python_that_no_engine_supports(node, monkeypatch):
+    monkeypatch.setattr(environments, "ENVIRONMENTS", {JUPYTERLAB: Environment()})
+    node.python, node.failing = python(has_wheels=False), "--managed-python"
+    await environments.install(JUPYTERLAB, node.directory, {}, int)
+    assert interpreters(node) == [MANAGED, "/bin/py"]
+
+
 @pytest.mark.parametrize(("found", "name"), [(None, DECLARED), (python(has_wheels=False), BUILT_IN)])
 async def test_an_offline_node_without_a_suitable_python_says_so(node, found, name):
     node.python, node.failing = found, "--managed-python"

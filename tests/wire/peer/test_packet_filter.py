@@ -206,7 +206,7 @@ def test_a_challenge_of_an_unknown_run_is_answered_but_not_over_and_over(here: P
 
 
 def test_a_challenge_that_was_answered_while_its_run_was_unknown_is_not_answered_again(here: PacketFilter) -> None:
-    """Regression: the challenge was in no replay window yet, so an attacker's replay got a response."""
+    """The challenge is in no replay window yet, but a replay must get no response."""
     there = gate_of(N2)
     (challenge,) = there.open(here.seal((), N2), A1, 0.0).replies
     assert here.open(challenge, A2, 0.0).replies

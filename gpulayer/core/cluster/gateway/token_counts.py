@@ -38,7 +38,6 @@ from gpulayer.model.access.token_counts import (
 from gpulayer.model.ids import TokenId
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.event import Event
-from gpulayer.model.state.features import level_of
 
 HOURLY_DAYS = 2
 RETENTION_DAYS = 400
@@ -77,7 +76,7 @@ def count_tokens(state: ClusterState, command: CountTokens) -> Applied:
 
 def _labels_for(periods: Sequence[Period], state: ClusterState, rows: Iterable[Account]) -> dict[str, str]:
     """Return the ledger's new `labels`. Old rows go only when an hour begins, so their labels go then too."""
-    if state.feature_level < level_of("TokenLedger.labels"):
+    if not history.keeps_labels_of_keys(state):
         return {}
     used = (state.tokens.get(TokenId(account[0])) for account in rows)
     labels = {**state.token_ledger.labels, **{str(key.id): key.label for key in used if key is not None}}

@@ -20,7 +20,6 @@ from gpulayer.model.units import counted
 
 # The records of this many failed tasks are kept, and as many of the others.
 RECORDS_KEPT = 32
-_EARLIER_NODES_LEVEL = 9
 
 
 def settled(state: ClusterState, job: Job) -> tuple[Job, tuple[Event, ...]]:
@@ -51,7 +50,7 @@ def _recorded(state: ClusterState, job: Job) -> Job:
         may_be_resumed = group != "succeeded" and history.keeps_checkpoints_of_tasks(state)
         saved = replica.checkpoints if may_be_resumed else ()
         record = replace(replica, weighed="", lost=(), failed_placements=(), retry_at_utc=0.0, checkpoints=saved)
-        if dropped is not None and dropped.last_node is not None and state.feature_level >= _EARLIER_NODES_LEVEL:
+        if dropped is not None and dropped.last_node is not None and history.records_nodes_of_all_tasks(state):
             tasks = replace(tasks, earlier_nodes=tasks.earlier_nodes | {dropped.last_node})
         tasks = replace(
             tasks,

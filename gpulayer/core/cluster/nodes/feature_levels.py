@@ -31,11 +31,10 @@ from gpulayer.core.cluster.gateway.route_bindings import with_bound_routes
 from gpulayer.core.cluster.instances import with_job
 from gpulayer.core.cluster.scheduling.teams import with_first_records
 from gpulayer.model import history
-from gpulayer.model.access.closed_services import CLOSING_LEVEL, needs_key
+from gpulayer.model.access.closed_services import needs_key
 from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.node_view import NodeView, Table
 from gpulayer.model.nodes.record import NodeFacts
-from gpulayer.model.scheduling.guests import has_kept_sizes
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.features import SUPPORTED_LEVEL, features_needed
 from gpulayer.model.units import NEVER, Duration, Instant
@@ -59,9 +58,11 @@ def raise_level(state: ClusterState, command: RaiseFeatureLevel) -> Applied:
     raised = replace(state, feature_level=command.level)
     if history.binds_routes(raised) and not history.binds_routes(state):
         raised = with_bound_routes(raised)
-    if state.feature_level < CLOSING_LEVEL <= command.level:
-        raised = _with_schedules_off_root(_with_open_revisions(raised))
-    if has_kept_sizes(raised) and not has_kept_sizes(state):
+    if history.closes_every_port(raised) and not history.closes_every_port(state):
+        raised = _with_open_revisions(raised)
+    if history.keeps_schedules_off_root(raised) and not history.keeps_schedules_off_root(state):
+        raised = _with_schedules_off_root(raised)
+    if history.has_kept_sizes(raised) and not history.has_kept_sizes(state):
         raised = with_first_records(raised)
     text = f"feature level raised from {state.feature_level} to {command.level}; older versions can no longer join"
     return Applied(state=raised, result=Accepted(), events=(event_of(raised, "cluster.feature_level_raised", text),))

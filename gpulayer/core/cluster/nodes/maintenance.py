@@ -23,7 +23,6 @@ from gpulayer.model.reasons.nodes import NODE_DRAINED
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.event import Event
-from gpulayer.model.state.features import level_of
 from gpulayer.model.units import counted, format_duration
 
 CORDONED = "cordoned"
@@ -161,9 +160,8 @@ def overdue_drains(state: ClusterState, now_utc: float) -> list[StopDrained]:
         instance for job in state.job_table.active.values() for each in job.replicas for instance in each.instances
     )
     left |= {instance.node for instance in instances if instance.node in due and _outlasts_deadline(instance)}
-    ends = state.feature_level >= level_of("StopDrained.ends_unrepeatable")
     return [
-        StopDrained(node=node, by_utc=state.nodes[node].drained_by_utc, grace_seconds_max=grace, ends_unrepeatable=ends)
+        StopDrained(node=node, by_utc=state.nodes[node].drained_by_utc, grace_seconds_max=grace, ends_unrepeatable=True)
         for node in sorted(left)
     ]
 

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.instances import with_instance, with_replica
+from gpulayer.model import history
 from gpulayer.model.ids import NodeId
 from gpulayer.model.scheduling import guests
 from gpulayer.model.scheduling.kept_size import NOTHING, KeptSize
@@ -31,7 +32,7 @@ def recorded(before: ClusterState, after: ClusterState) -> ClusterState:
 
 def followed(before: ClusterState, after: ClusterState) -> ClusterState:
     """Keep the marks true, whichever command has changed a job."""
-    if not (after.team_hosts and guests.has_kept_sizes(after)):
+    if not (after.team_hosts and history.has_kept_sizes(after)):
         return after
     changed = []
     for old, new in differences(before.job_table.active, after.job_table.active):

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.commands import RemoveTeam, SetTeam
 from gpulayer.core.cluster.scheduling import earlier_work
+from gpulayer.model import history
 from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.ids import NAME_PATTERN, NodeId
 from gpulayer.model.jobs.job import JobSpec
@@ -65,7 +66,7 @@ def with_renamed_host(state: ClusterState, was: str, name: str) -> ClusterState:
     hosts = {each: host for each, host in state.team_hosts.items() if each != was}
     jobs = [renamed(job) for job in state.live_jobs() if was in job.kept_hosts]
     after = replace(state, team_hosts={**hosts, name: state.team_hosts[was]}, jobs=state.job_table.with_jobs(jobs))
-    return team_history.recorded(state, after) if guests.has_kept_sizes(state) else after
+    return team_history.recorded(state, after) if history.has_kept_sizes(state) else after
 
 
 def with_first_records(state: ClusterState) -> ClusterState:
@@ -108,7 +109,7 @@ def _changed(before: ClusterState, teams: Mapping[str, Team], hosts: Mapping[str
     kept = ((job, _kept_hosts(before, after, job)) for job in services)
     changed = [replace(job, kept_hosts=names) for job, names in kept if names != job.kept_hosts]
     after = replace(after, jobs=after.job_table.with_jobs(changed))
-    if not guests.has_kept_sizes(after):
+    if not history.has_kept_sizes(after):
         return after
     return team_history.recorded(before, earlier_work.recorded(before, after))
 

@@ -11,11 +11,11 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Rejected
 from gpulayer.core.cluster.instances import with_job
+from gpulayer.model import history
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.jobs.files.directories import NextStart, resumed_sandbox
 from gpulayer.model.jobs.replicas.replica import Assignment
 from gpulayer.model.state.cluster import ClusterState, Job
-from gpulayer.model.state.features import level_of
 from gpulayer.model.state.hosts import works_elsewhere
 from gpulayer.model.state.replicas import Replica
 
@@ -35,7 +35,7 @@ def with_directory_taken(state: ClusterState, instance: Assignment) -> ClusterSt
     """Record in the ended job that a prepared instance has taken its directory over."""
     sandbox = resumed_sandbox(instance.load)
     earlier = None if sandbox is None else state.jobs.get(sandbox.replica.job)
-    if earlier is None or state.feature_level < level_of("Retention.taken_by"):
+    if earlier is None or not history.records_taken_directories(state):
         return state
     return with_job(state, replace(earlier, retention=replace(earlier.retention, taken_by=instance.replica.job)))
 

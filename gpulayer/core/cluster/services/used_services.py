@@ -12,13 +12,13 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Rejected
 from gpulayer.core.cluster.serving.model_access import may_call, newest_names, with_used_models
+from gpulayer.model import history
 from gpulayer.model.access.standing import may_be_admin
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.services.used_services import UsedService
 from gpulayer.model.jobs.variables import RESERVED_PREFIX
 from gpulayer.model.state.cluster import ClusterState, Job
-from gpulayer.model.state.features import level_of
 
 _PREFIX_PATTERN = r"[A-Z_][A-Z0-9_]{0,62}"
 _NOTHING: Mapping[JobId, Job | None] = MappingProxyType({})
@@ -94,7 +94,7 @@ def _looked_up(
     state: ClusterState, owner: str, spec: JobSpec, text: str, coming: Mapping[JobId, Job | None]
 ) -> UsedService | Rejected | None:
     """The owner's own service comes first, so that nobody can attract a job's traffic by the choice of a name."""
-    if spec.kind == "batch" and state.feature_level < level_of("JobSpec.used_services"):
+    if spec.kind == "batch" and not history.lets_batch_jobs_use_services(state):
         return None
     name, has_prefix, prefix = text.partition("=")
     live = [*state.job_table.active.values(), *state.live_jobs_named(name)]

@@ -13,7 +13,6 @@ from gpulayer.model.jobs.services.used_services import UsedService
 from gpulayer.model.reasons.batches import DEPENDENCY_FAILED
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState, Job
-from gpulayer.model.state.features import level_of
 
 _NAMES_SHOWN = 8
 _JOBS_SHOWN = 20
@@ -69,8 +68,7 @@ def _not_found(state: ClusterState, name: str, asker: Principal, models: list[Jo
     hint = "serve it first, or ask its owner to share it; for a route, name one of its models"
     if models:
         hint += f"; available: {', '.join(sorted(model.name for model in models)[:_NAMES_SHOWN])}"
-    what = "model" if state.feature_level < level_of("JobSpec.used_services") else "service or model"
-    message = f"uses: there is no {what} named {name} that {asker.owner} may call"
+    message = f"uses: there is no service or model named {name} that {asker.owner} may call"
     return Rejected(code="not_found", message=message, hint=hint, field="uses")
 
 

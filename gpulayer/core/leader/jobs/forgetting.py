@@ -14,7 +14,6 @@ from gpulayer.model.jobs.spec_bytes import ENDED_BYTES_MAX
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.scheduling.fair_share import eviction_order
 from gpulayer.model.state.cluster import ClusterState, Job
-from gpulayer.model.state.features import level_of
 from gpulayer.model.units import NEVER, Duration, Instant
 
 ENDED_JOBS_MAX = 10_000
@@ -125,7 +124,7 @@ def overdue(state: ClusterState) -> ForgetJobs:
 def _jobs_to_shorten(state: ClusterState) -> Iterator[JobId]:
     """The oldest large ones go first, of the owner who has the most."""
     excess = state.job_table.ended_bytes - ENDED_BYTES_MAX
-    if excess <= 0 or state.feature_level < level_of("ForgetJobs.shortened"):
+    if excess <= 0:
         return
     large = sorted(filter(may_be_shortened, state.jobs.values()), key=lambda job: (job.ended_at_utc, job.id))
     for job in eviction_order([(job, _holder(job), job.spec_bytes) for job in large]):

@@ -4,14 +4,11 @@ Plans use only committed capabilities. A node's first change is committed at onc
 that a flapping device does not fill the log.
 """
 
-from msgspec.structs import replace
-
 from gpulayer.core.cluster.commands import AdmitNode
 from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.node import Capabilities
 from gpulayer.model.nodes.record import NodeFacts
 from gpulayer.model.state.cluster import ClusterState
-from gpulayer.model.state.features import level_of
 from gpulayer.model.units import NEVER, Duration, Instant
 
 OBSERVED_SECONDS = Duration(10.0)
@@ -31,7 +28,6 @@ class NodeChanges:
         self._proposed: dict[NodeId, Instant] = {}
         self._urgent: set[NodeId] = set()
         """The differing nodes with a change in `_awaited`."""
-        self._level = 0
 
     @property
     def deadline(self) -> Instant:
@@ -71,7 +67,7 @@ class NodeChanges:
                         node=node,
                         name=facts.name,
                         advertise=facts.advertise,
-                        capabilities=self._capabilities(facts),
+                        capabilities=facts.capabilities,
                         only_if_known=True,
                     )
                 )
@@ -84,28 +80,14 @@ class NodeChanges:
             least = min(self._interval, URGENT_SECONDS) if node in self._urgent else self._interval
             assert at >= self._proposed.get(node, Instant(-NEVER)) + least, "the rate limit is exceeded"
 
-    def _capabilities(self, facts: NodeFacts) -> Capabilities:
-        """Leave out the newer capabilities while the cluster's level would reject them, and so every change."""
-        has = facts.capabilities
-        if self._level < level_of("Capabilities.runs_jobs_as_root"):
-            has = replace(has, runs_jobs_as_root=False)
-        if self._level < level_of("Capabilities.full_disk"):
-            has = replace(has, full_disk="")
-        return has
-
     def _compare(self, node: NodeId, state: ClusterState, now: Instant) -> None:
         known = state.nodes.get(node)
         facts = self._facts.get(node)
-        self._level = state.feature_level
         if known is None or facts is None:
             self._differing.pop(node, None)  # not joined yet, or no record
-        elif (known.name, known.advertise, known.capabilities) == (
-            facts.name,
-            facts.advertise,
-            self._capabilities(facts),
-        ):
+        elif (known.name, known.advertise, known.capabilities) == (facts.name, facts.advertise, facts.capabilities):
             self._differing.pop(node, None)
-        elif _awaited(known.advertise, known.capabilities) != _awaited(facts.advertise, self._capabilities(facts)):
+        elif _awaited(known.advertise, known.capabilities) != _awaited(facts.advertise, facts.capabilities):
             self._urgent.add(node)
             due = max(now, self._proposed.get(node, -NEVER) + min(self._interval, URGENT_SECONDS))
             self._differing[node] = Instant(min(due, self._differing.get(node, NEVER)))

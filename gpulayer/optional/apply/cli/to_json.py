@@ -241,9 +241,7 @@ def _known(table: Mapping[str, Any], known: Collection[str]) -> Json:
     for written, value in table.items():
         if (key := written.replace("_", "-")) not in known:
             hint = nearest(key, known)
-            if key in ("gateway-only", "close-exposed"):
-                hint = "remove it; the port of every service that needs a key is closed"
-            elif isinstance(value, dict) and "targets" in known and "targets" not in table:
+            if isinstance(value, dict) and "targets" in known and "targets" not in table:
                 hint = "quote a name that has a dot"
             raise InvalidRequest("unknown key", hint=hint, field=written)
         if found.setdefault(key, value) is not value:

@@ -102,7 +102,7 @@ def _prepare_resume(context: AttemptContext, order: Order, ended: AttemptId, run
         hint = f"cancel it, and run `gpulayer job rerun {job} --resume`"
         return FILES_UNAVAILABLE.reason(f"the directory of {ended.replica.job} now belongs to {job}", hint=hint)
     if (context.directory / "work").is_dir() and holder_of(context.directory) == context.directory:
-        # The previous release has begun this attempt, and would have copied the files over that directory.
+        # An earlier release has begun this attempt, and would have copied the files over that directory.
         return StartRefused(run=run, reason=STARTING.reason("starting again, in the directory that it resumes"))
     if placed_bundle(sandbox) != order.spec.bundle:
         with suppress(OSError):  # a setup that fails would not stop the service either

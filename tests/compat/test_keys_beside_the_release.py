@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.compat.release import upgrade
+from tests.compat.release import LATEST, upgrade
 from tests.integration.daemon import wait_for
 from tests.integration.inference import ENGINE, ENV, ask, row_of
 from tests.integration.local_cluster import Hosts, once_led
 from tests.integration.preempting import running
 from tests.integration.traffic import gateway_port
 
-pytestmark = [pytest.mark.parametrize("version", ["0.9.0"]), pytest.mark.full]
+pytestmark = [pytest.mark.parametrize("version", [LATEST]), pytest.mark.full]
 
 
 @pytest.mark.parametrize("upgraded", [1, 2], ids=["leader", "follower"])

@@ -1,9 +1,9 @@
-"""Checkpoints move in both directions between a node of release 0.9.0 and a current one."""
+"""Checkpoints move in both directions between a node of the previous release and a current one."""
 
 import pytest
 
 from gpulayer.model.state.features import SUPPORTED_LEVEL
-from tests.compat.release import upgrade
+from tests.compat.release import LATEST, upgrade
 from tests.compat.versions import level_of
 from tests.integration.checkpoint_copies import resume, wait_for_copy
 from tests.integration.conftest import ONE_GPU
@@ -12,7 +12,7 @@ from tests.integration.daemon import wait_for
 from tests.integration.local_cluster import Hosts
 from tests.integration.preempting import PREEMPTIBLE, preempt, running
 
-pytestmark = [pytest.mark.parametrize("version", ["0.9.0"]), pytest.mark.full]
+pytestmark = [pytest.mark.parametrize("version", [LATEST]), pytest.mark.full]
 
 
 @pytest.mark.parametrize("current", [1, 2], ids=["leader", "follower"])

@@ -1,14 +1,14 @@
-"""Weights move between release 0.9.0 and this version."""
+"""Weights move between the previous release and this version."""
 
 import pytest
 
 from gpulayer.model.state.features import SUPPORTED_LEVEL
-from tests.compat.release import upgrade
+from tests.compat.release import LATEST, upgrade
 from tests.integration.daemon import wait_for
 from tests.integration.local_cluster import Hosts, once_led
 from tests.integration.programs import sh
 
-pytestmark = [pytest.mark.full, pytest.mark.parametrize("version", ["0.9.0"])]
+pytestmark = [pytest.mark.full, pytest.mark.parametrize("version", [LATEST])]
 
 
 def directory_with(path, names):

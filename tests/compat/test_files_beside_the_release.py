@@ -1,15 +1,15 @@
-"""Inputs and checkpoints keep their names, modes and times between release 0.9.0 and the current one."""
+"""Inputs and checkpoints keep their names, modes and times between the previous release and the current one."""
 
 import pytest
 
-from tests.compat.release import upgrade
+from tests.compat.release import LATEST, upgrade
 from tests.integration.checkpoint_copies import resume, wait_for_copy
 from tests.integration.conftest import ONE_GPU
 from tests.integration.daemon import wait_for
 from tests.integration.local_cluster import Hosts
 from tests.integration.preempting import running
 
-pytestmark = [pytest.mark.parametrize("version", ["0.9.0"]), pytest.mark.full]
+pytestmark = [pytest.mark.parametrize("version", [LATEST]), pytest.mark.full]
 
 WRITE = r"""
 umask 077  # the daemons apply this mask to inputs

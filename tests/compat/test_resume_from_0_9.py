@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.compat.release import upgrade
+from tests.compat.release import upgrade_at_once
 from tests.integration.daemon import wait_for
 from tests.integration.stateful_db import ok, run, submit
 
@@ -20,7 +20,6 @@ def test_a_resume_that_is_in_its_setup_at_the_upgrade_gets_its_files(old_cluster
     ok(node, "job", "rerun", "db", "--resume", "--detach")
     node.wait_replica("db", lambda each: each["pid"])
 
-    for each in old_cluster.all:
-        upgrade(each)
+    upgrade_at_once(old_cluster.all)
     gate.unlink()
     wait_for(lambda: found.read_text() == "\nmine\n")
