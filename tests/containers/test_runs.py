@@ -233,7 +233,8 @@ def test_a_container_gets_the_limits_and_reports_an_out_of_memory_kill(node, ima
     )
     said = shell(node, image, f"cat {files} 2>/dev/null; true", "--pids-limit", "37", "--cpu-limit", "0.5")
     assert said.split()[:2] == ["37", "50000"]
-    job = node.batch(["sh", "-c", "sleep 1; exec tail /dev/zero"], image=image, memory_limit_mib=32)
+    # The ulimit protects the machine if the limit under test fails.
+    job = node.batch(["sh", "-c", "ulimit -v 1000000; sleep 1; exec tail /dev/zero"], image=image, memory_limit_mib=32)
     reason = node.wait_ended(job)["reason"]
     # The engine may remove the container's cgroup before the shim has read it.
     assert reason["code"] == "out_of_memory" or "probably at its memory limit of 32MiB" in reason["hint"]

@@ -10,6 +10,7 @@ from xml.etree import ElementTree
 
 import pytest
 
+from tests import bounds
 from tests.configs import clean_environment
 from tests.integration.daemon import WAIT_VARIABLE
 
@@ -82,7 +83,7 @@ def run_in_copy(
         # An interrupt lets the test end its daemons.
         limit = ("timeout", "--foreground", "-s", "INT", "-k", "60", str(TRIAL_SECONDS_MAX))
         options = ("-q", "-x", "--tb=short", "-m", "not full", f"--basetemp={directory}/tmp")
-        command = [*limit, sys.executable, "-m", "pytest", *options, *arguments]
+        command = [*bounds.COMMAND, *limit, sys.executable, "-m", "pytest", *options, *arguments]
         return subprocess.run(command, cwd=copy, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True)
 
 

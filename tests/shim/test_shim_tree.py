@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from gpulayer.shim import tree
+from tests.bounds import bounded
 
 # Each writes "ready" once its whole tree is running. `survivor` processes sleep far longer than any test.
 PREAMBLE = """
@@ -121,6 +122,7 @@ def test_after_a_stop_nothing_of_the_tree_is_left(
         assert not os.path.exists(request.getfixturevalue("cgroup"))
 
 
+@bounded
 @pytest.mark.parametrize("code", [CHAIN, BOMB], ids=["chain", "bomb"])
 @pytest.mark.parametrize("has_cgroup", [False, pytest.param(True, marks=pytest.mark.root)])
 def test_a_tree_that_forks_faster_than_one_can_look_is_ended_as_well(

@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from gpulayer.runtime.process.limit_groups import detect
+from tests.bounds import bounded
 from tests.integration.daemon import Daemon, wait_for
 
 pytestmark = [
@@ -56,6 +57,7 @@ def test_a_reservation_limits_nothing_and_another_kill_is_not_blamed_on_memory(n
     assert killed["reason"]["code"] == "signal"
 
 
+@bounded
 def test_a_setup_command_is_limited_too(node):
     status = node.wait_ended(node.batch(["true"], setup="tail /dev/zero", memory_limit_mib=32))
     assert status["reason"]["code"] == "setup_failed"
@@ -72,6 +74,7 @@ def test_the_cpu_limit_throttles(node):
     assert float(node.output(job)[0]) < 0.6
 
 
+@bounded
 @pytest.mark.full
 def test_limits_hold_for_later_runs_and_sessions_and_after_a_daemon_restart(node):
     script = "test -e ran && exec sleep 600; touch ran; tail /dev/zero"
