@@ -83,3 +83,20 @@ def test_a_random_life_with_teams(seed):
 def test_a_rare_life(seed):
     world, oracle = live(seed)
     assert not oracle.breaches, trace(world, oracle.breaches[0])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(74, id="another job stops the replica that frees the owner's limit"),
+        pytest.param(83, id="a model runs beside its own room"),
+        pytest.param(182, id="a move makes room while a team's host is idle"),
+        pytest.param(192, id="preemptible work starts in the room for models"),
+        pytest.param(196, id="a preemptible model yields, and finishes its requests"),
+        pytest.param(1014, id="one plan reserves beside a claim on the same owner's limit"),
+    ],
+)
+def test_a_rare_life_with_teams(seed):
+    world, oracle = live(seed, has_teams=True)
+    assert not oracle.breaches, trace(world, oracle.breaches[0])

@@ -18,6 +18,8 @@ These are all the excuses:
 - an earlier claim, an older reservation and a service's replacement may start on kept room;
 - a replacement may exceed its owner's limits, and may start after "never";
 - a gang's rank may keep a free GPU in place of its claimed one;
+- a need that has claimed room need not borrow another team's host meanwhile;
+- a promise that the next plan withdraws at the same moment was never shown;
 - a loan may be recalled before the rest of the place is free;
 - "never" is withdrawn when a job is cancelled or a service shrinks, and is not demanded while a node is away.
 
@@ -65,6 +67,7 @@ PROMISE_MARGIN_SECONDS = 2.0
 YIELD_SECONDS = 2 * START_SECONDS_MAX + REQUEST_SECONDS_MAX
 # After an excuse, the state has the earlier reservations until the leader has planned again.
 SETTLE_SECONDS = 5.0
+SAME_MOMENT_SECONDS = 0.05
 FUTILE_PLANS_MAX = 5
 
 # Submitting and cancelling excuse nothing: the first is later work, and the second only frees room.
@@ -253,6 +256,8 @@ class Oracle:
 
     def _follow_reservation(self, job, wait):
         reservation, now = job.reservation, self._world.now
+        if reservation is None and wait.promise is not None and now - wait.promise[1] < SAME_MOMENT_SECONDS:
+            wait.promise = wait.place = None
         if reservation is None or job.claims or now < self._excused_until:
             return
         rooms = tuple((room.node, room.devices) for room in reservation.rooms)
@@ -429,6 +434,8 @@ class Oracle:
             in_limits += _stand_ins(other, len(rooms))
         usable = fit.nodes_with_room(state, job, on_nodes)
         usable = [node for node in usable if not self._has_swapped_with_a_gang(job, node.id)]
+        if job.claims:
+            usable = [node for node in usable if fit.tenure(state, job, node.id) != "borrowed"]
         if self._infers_reservations:
             others = [each for each in scene.needs if each.id != job.id and each.spec.priority >= job.spec.priority]
             usable = [node for node in usable if not any(self._could_keep(each, node) for each in others)]

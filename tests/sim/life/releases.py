@@ -103,16 +103,20 @@ class Scene:
         of_models = _PLANNER.draft(self.state, {}).reservations.model_rooms.nodes
         return of_models | {room.node for job in self.state.live_jobs() for room in kept_rooms(job) or ()}
 
-    def left_for_models(self, job):
-        """Return the room that a need must leave. The planner may choose where; test_model_room.py checks how much."""
+    def left_for_models(self, job, copies=()):
+        """Return the room that a need must leave. The planner may choose where; test_model_room.py checks how much.
+
+        The CPUs and memory of `copies` are part of it if they are a model's own, or if the model can stop them.
+        """
         found = []
+        present = {copy.id for copy in copies}
         for room in self._model_rooms.get(job.id, []):
-            each = room.stand_in
             # The models of one node share their CPUs and memory, unless they are used together.
-            others = [other for other in found if other.node == each.node]
-            cpus_milli = max(0, sum(one.cpus_milli for one in room.taken) - sum(other.cpus_milli for other in others))
-            memory_mib = max(0, sum(one.memory_mib for one in room.taken) - sum(other.memory_mib for other in others))
-            found.append(replace(each, cpus_milli=cpus_milli, memory_mib=memory_mib))
+            counted = [other for other in found if other.node == room.stand_in.node]
+            counted += (each for each in room.sharers if each.id in present)
+            cpus_milli = max(0, sum(one.cpus_milli for one in room.taken) - sum(one.cpus_milli for one in counted))
+            memory_mib = max(0, sum(one.memory_mib for one in room.taken) - sum(one.memory_mib for one in counted))
+            found.append(replace(room.stand_in, cpus_milli=cpus_milli, memory_mib=memory_mib))
         return found
 
     @cached_property
@@ -156,7 +160,8 @@ class Scene:
             # A model that runs in its own room does not count twice.
             running = {(copy.replica.job, copy.node, copy.devices) for copy in copies}
             kept = [
-                each for each in self.left_for_models(job) if (each.replica.job, each.node, each.devices) not in running
+                replace(each, devices=()) if (each.replica.job, each.node, each.devices) in running else each
+                for each in self.left_for_models(job, copies)
             ]
             return fit.fits_nodes(self.state, job, [*copies, *kept], rooms) and self.is_within_limits(job, copies)
         # A replacement that the cluster forces may exceed its owner's limits.

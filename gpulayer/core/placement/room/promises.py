@@ -142,5 +142,9 @@ class Promises:
             return max(at_utc, now_utc + RENEWAL_SECONDS_MIN)
         # The state does not say how far a stop has got, so the estimate for one slips with every plan.
         awaited_utc = max((each.latest_utc for each in place.releases if not each.is_due(now_utc)), default=now_utc)
+        # Another job of the owner may have made a replica yield since, whose part of the limits this job now waits for.
+        for each in place.for_limits:
+            if each.how == "stopping" and each.job.autoscaling is not None:
+                awaited_utc = max(awaited_utc, each.job.autoscaling.decided_at_utc + each.stop_seconds)
         still_holds = awaited_utc <= promised_utc + ROUNDING_SECONDS and at_utc > promised_utc - HANDOVER_SECONDS
         return promised_utc if still_holds else at_utc

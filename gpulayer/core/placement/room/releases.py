@@ -242,7 +242,7 @@ class Releases:
         stops = [*self._yields(other, replica, instance)] if may_yield else []
         has_requests = self._has_demand or job.scaling.is_waking
         if guests.may_stop(self._state, job, other, instance, has_requests=has_requests):
-            stops.append(self._preempted(other, replica, instance))
+            stops.append(self._with_drain(self._preempted(other, replica, instance), replica))
         yield from (self._when_allowed(each, replica, instance) for each in stops)
         if other.spec.kind == "batch":
             ending = self._ending(other, instance)
@@ -293,6 +293,18 @@ class Releases:
         is_certain = other.spec.preemptible
         longest = seconds + extra_seconds(other.spec, self._save_seconds(other, instances))
         return Release("preempted", other, instances, now_utc, now_utc, now_utc, seconds, longest, loss, is_certain)
+
+    def _with_drain(self, preemption: Release, replica: Replica) -> Release:
+        """A replica above its minimum yields instead of being preempted, and so first finishes its requests."""
+        other = preemption.job
+        head = other.replica(other.head_of(replica.index))
+        is_outranked = other.scaling.spare or other.spec.priority <= self._need.job.spec.priority
+        if head.assignment is None or not (is_outranked and pool.may_yield(other, head, during_updates=True)):
+            return preemption
+        longest = preemption.stop_seconds_max + other.spec.drain_seconds
+        is_busy = self._view.offer(other, head.assignment).usage == "busy"
+        expected = longest if is_busy else preemption.stop_seconds
+        return preemption._replace(stop_seconds=expected, stop_seconds_max=longest)
 
     def _save_seconds(self, other: Job, instances: Sequence[Assignment]) -> float:
         """Return the time to allow for a victim's save."""
