@@ -20,6 +20,7 @@ from gpulayer.core.placement.cluster.capacity import node_capacity
 from gpulayer.model.nodes.node import Block
 from gpulayer.wire.api.nodes import node_to_json, resources_to_json
 from tests.cli.commands.status_documents import status, stock
+from tests.eager import replace_everywhere
 from tests.wording import pin
 
 Render = Callable[[int | None, Callable[[], object]], str]
@@ -130,7 +131,7 @@ def test_dry_run_groups_equal_replicas_and_equal_refusals(render: Render) -> Non
 def test_an_empty_node_that_accepts_no_replicas_does_not_look_full(
     render: Render, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gpulayer.cli.known_nodes.refresh", lambda *_: None)
+    replace_everywhere(monkeypatch, "gpulayer.cli.known_nodes.refresh", lambda *_: None)
     block = Block(since_utc=NOW, until_utc=NOW + 3600, reason="fan")
     stocks = [
         node_capacity(base.seen, replace(base.node, name=f"gpu{number}", **changes), ())

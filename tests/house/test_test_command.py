@@ -71,9 +71,9 @@ def test_the_parts_name_only_paths_that_exist():
     assert not [each for paths in PARTS.values() for each in paths if not (ROOT / "tests" / each).exists()]
 
 
-def test_the_workflow_runs_the_oldest_and_the_newest_python():
-    oldest, *_, newest = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
-    assert f'python: ["{oldest}", "{newest}"]' in (ROOT / ".github/workflows/gate.yml").read_text()
+def test_the_package_requires_the_python_that_the_tests_use():
+    version = (ROOT / ".python-version").read_text().strip()
+    assert f'requires-python = ">={version}"' in (ROOT / "pyproject.toml").read_text()
 
 
 @pytest.mark.parametrize(("first", "is_seen"), [("pass", True), ("import tests.conftest", False)])

@@ -29,6 +29,7 @@ from syrupy.extensions.single_file import SingleFileSnapshotExtension, WriteMode
 
 from gpulayer import __version__
 from gpulayer.cli.app import main
+from gpulayer.cli.commands import login, sign_in
 from gpulayer.cli.connection import Connection
 from gpulayer.client.connecting.credential_notices import NOTICES
 from gpulayer.client.connecting.transport import Transport
@@ -296,7 +297,8 @@ def _set_streams(patch, run, stdin, is_terminal):
             raise EOFError
         return line.removesuffix("\n")
 
-    _replace(patch, run, getpass, "getpass", hidden_prompt)
+    for module in (getpass, login, sign_in):
+        _replace(patch, run, module, "getpass", hidden_prompt)
 
 
 def _set_clock(patch, run):

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from gpulayer.model.nodes.node import Accelerator, NumaNode
 from gpulayer.runtime.accelerators.survey import Survey, SurveyedDevice, Usage, User
 from gpulayer.runtime.host.detect import Host
+from tests.eager import replace_everywhere
 
 HOST = Host(
     hostname="gpu1",
@@ -44,9 +45,9 @@ def detect(shell, monkeypatch):
     def run(*devices, host=HOST, config="", options="", **more):
         survey = replace(EMPTY, devices=devices, **more)
         monkeypatch.setattr("socket.gethostname", lambda: "gpu1")
-        monkeypatch.setattr("gpulayer.runtime.accelerators.survey.DriverQuery", lambda: None)
-        monkeypatch.setattr("gpulayer.runtime.accelerators.survey.survey", lambda query, **settings: survey)
-        monkeypatch.setattr("gpulayer.runtime.host.detect.detect_host", lambda data_dir: host)
+        replace_everywhere(monkeypatch, "gpulayer.runtime.accelerators.survey.DriverQuery", lambda: None)
+        replace_everywhere(monkeypatch, "gpulayer.runtime.accelerators.survey.survey", lambda query, **settings: survey)
+        replace_everywhere(monkeypatch, "gpulayer.runtime.host.detect.detect_host", lambda data_dir: host)
         (shell.directory / "my.toml").write_text(config)
         (shell.directory / "my.toml").chmod(0o600)
         shell.run(f"resources detect --config my.toml --data-dir data {options}".strip(), when=" ".join(config.split()))

@@ -8,6 +8,7 @@ from cyclopts.completion import detect
 from gpulayer.cli.commands import job_ssh, ui
 from gpulayer.client.sync import Job
 from tests.cli.commands.responses import WEB, caller
+from tests.eager import replace_everywhere
 
 SSH = ".config/gpulayer/ssh"
 
@@ -69,7 +70,7 @@ def test_a_diff_names_what_the_patch_lacks_and_what_git_would_refuse(shell, monk
             print(f"(compares {job} with {other})")
             return diff
 
-        monkeypatch.setattr("gpulayer.client.run.code_diff.code_diff", code_diff)
+        replace_everywhere(monkeypatch, "gpulayer.client.run.code_diff.code_diff", code_diff)
         shell.run(line, terminal=terminal)
 
     (shell.directory / "present.py").touch()
@@ -96,11 +97,11 @@ def test_completion_is_for_the_named_or_the_current_shell(shell, monkeypatch):
 
     monkeypatch.setattr("cyclopts.App.generate_completion", lambda app, shell: f"# the script for {shell}")
     monkeypatch.setattr("cyclopts.App.install_completion", install)
-    monkeypatch.setattr(detect, "detect_shell", lambda: "bash")
+    replace_everywhere(monkeypatch, "cyclopts.completion.detect.detect_shell", lambda: "bash")
     for arguments in ("", "zsh", "--install", "fish --install"):
         shell.run(f"completion {arguments}".strip())
     for finder in (lambda: "tcsh", undetectable):
-        monkeypatch.setattr(detect, "detect_shell", finder)
+        replace_everywhere(monkeypatch, "cyclopts.completion.detect.detect_shell", finder)
         shell.run("completion")
     shell.assert_transcript()
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from tests.cli.commands.responses import NOW
 from tests.core.cluster.states import Cluster, admit, gpu, submit
 from tests.core.views.example_jobs import Example
+from tests.eager import replace_everywhere
 
 
 @pytest.fixture
@@ -18,8 +19,10 @@ def restore(shell, monkeypatch):
             print(f"(restores {name} into {data_dir}, with the bundles of {archive or 'no file'})")
 
         backup = SimpleNamespace(state=state, made_at_utc=NOW)
-        monkeypatch.setattr("gpulayer.runtime.storage.backup_file.read_file", lambda name: (backup, is_whole))
-        monkeypatch.setattr("gpulayer.node.raft.offline_recovery.restore", write)
+        replace_everywhere(
+            monkeypatch, "gpulayer.runtime.storage.backup_file.read_file", lambda name: (backup, is_whole)
+        )
+        replace_everywhere(monkeypatch, "gpulayer.node.raft.offline_recovery.restore", write)
         monkeypatch.setattr(os, "umask", lambda mask: print(f"(sets the umask {mask:03o})"))
         (shell.directory / "my.toml").write_text('name = "gpu1"\n')
         env = {"GPULAYER_CONFIG": f"{shell.directory}/my.toml", "GPULAYER_DATA_DIR": f"{shell.directory}/data"}

@@ -7,6 +7,7 @@ import pytest
 from gpulayer.cli.commands import systemd
 from gpulayer.wire.peer.join_token import JoinTokenText
 from tests.cli.commands.scripted_shell import InTurn
+from tests.eager import replace_everywhere
 
 USER_UNIT = ".config/systemd/user/gpulayer.service"
 USER_CONFIG = ".config/gpulayer/gpulayer.toml"
@@ -21,12 +22,12 @@ def host(shell, monkeypatch):
     monkeypatch.setattr(systemd, "CONFIG_PATH", f"{shell.directory}/etc/gpulayer.toml")
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.setattr("socket.gethostname", lambda: "gpu1")
-    monkeypatch.setattr("gpulayer.runtime.host.environments.is_wsl", lambda: False)
-    monkeypatch.setattr("gpulayer.runtime.host.environments.check_selinux", lambda program: [])
-    monkeypatch.setattr(
-        "gpulayer.cli.run.own_daemon.stop_own_daemon", lambda path: print(f"(stops a daemon in {path})")
+    replace_everywhere(monkeypatch, "gpulayer.runtime.host.environments.is_wsl", lambda: False)
+    replace_everywhere(monkeypatch, "gpulayer.runtime.host.environments.check_selinux", lambda program: [])
+    replace_everywhere(
+        monkeypatch, "gpulayer.cli.run.own_daemon.stop_own_daemon", lambda path: print(f"(stops a daemon in {path})")
     )
-    monkeypatch.setattr("gpulayer.node.startup.set_state_aside", lambda path: [f"(sets {path} aside)"])
+    replace_everywhere(monkeypatch, "gpulayer.node.startup.set_state_aside", lambda path: [f"(sets {path} aside)"])
     (shell.directory / "join.token").write_text(JoinTokenText(secret=bytes(32), pin="sha256:" + "0" * 64).text)
     (shell.directory / "join.token").chmod(0o600)
     return monkeypatch
@@ -89,7 +90,7 @@ def test_a_users_unit_is_started_and_warns_of_what_ends_its_jobs(shell, host):
     shell.run("systemd --user --now --abandon-state --data-dir data")
     for limit in ("2min", "30min"):
         shell.run("systemd --user", {"! systemctl show": (0, f"TimeoutStopUSec={limit}\n")}, f"the limit is {limit}")
-    host.setattr("gpulayer.runtime.host.environments.is_wsl", lambda: True)
+    replace_everywhere(host, "gpulayer.runtime.host.environments.is_wsl", lambda: True)
     host.setattr(systemd, "own_command", lambda: ["/dev/shm/gpulayer"])
     shell.run("systemd --user", when="under WSL")
     shell.assert_transcript()
@@ -112,7 +113,7 @@ def test_the_system_unit_gets_an_account_for_its_jobs(shell, host):
         return lambda name: dict.fromkeys(names)[name]
 
     host.setattr(os, "geteuid", lambda: 0)
-    host.setattr("gpulayer.runtime.process.account_lookup.account_of", lambda user, settings: None)
+    replace_everywhere(host, "gpulayer.runtime.process.account_lookup.account_of", lambda user, settings: None)
     host.setattr("pwd.getpwnam", known("existing"))
     host.setattr("grp.getgrnam", known())
     shell.run("systemd")

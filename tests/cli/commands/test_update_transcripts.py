@@ -106,7 +106,8 @@ def test_an_update_is_followed_until_its_revision_is_ready(shell):
     web = status("a running service")
     shell.script = service() | {"GET /jobs/web/logs": Stream()}
     shell.run_with_json("job update web --renew", {"GET /jobs/web/watch": Stream(web)})
-    back = {"GET /jobs/web/watch": Stream(web | {"rolled_back": {"revision": 2, "reason": reason("x", "exit code 1")}})}
+    rolled_back = {"revision": 2, "restored": 1, "reason": reason("x", "exit code 1")}
+    back = {"GET /jobs/web/watch": Stream(web | {"rolled_back": rolled_back})}
     shell.run("job update web --renew", back)
     shell.run(
         "job update web --replicas 1", back | {"POST /jobs/web/update": updated(revision=1)}, "an earlier failure"
@@ -174,7 +175,8 @@ def test_giving_a_job_says_how_its_new_owner_gets_the_files(shell):
 def test_the_history_shows_the_changes_and_the_failures(shell):
     failed = {"revision": 2, "state": "failed", "since_utc": NOW - 90, "changed": ["env.A", "gpus"], "reason": WARNING}
     first = {"revision": 1, "state": "complete", "since_utc": NOW - HOUR, "changed": [], "reason": None}
-    failed |= {"weight_sources": [], "has_earlier_weights": False, "weights_are_gone": False}
+    failed |= {"weight_sources": [], "has_earlier_weights": False, "restores": None, "weights_are_gone": False}
+    first["restores"] = None
     first |= {"weight_sources": [{"text": "job train"}], "has_earlier_weights": True, "weights_are_gone": False}
     shell.run_with_json("job history web", {"GET /jobs/web": WEB, "GET /jobs/web/history": [failed, first]})
     shell.run("job history web.0")

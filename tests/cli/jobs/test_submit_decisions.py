@@ -6,14 +6,14 @@ import pytest
 
 from gpulayer.cli.commands.submit import submit
 from gpulayer.cli.errors import SubmitFailed
-from gpulayer.cli.jobs import follow, preflight, submission
+from gpulayer.cli.jobs import preflight, submission
 from gpulayer.cli.jobs.handles import job_with_its_owner_noted
 from gpulayer.cli.jobs.submission import print_dry_run, print_idle_gpus
 from gpulayer.model.errors import Unreachable
-from gpulayer.optional.local import local_run
 from gpulayer.wire.api.description import short_json
 from tests.cli import transcripts
 from tests.cli.statuses import BATCH_JOB, NEVER_FITS, NO_CAPACITY, QUEUED, batch, outlook, reason
+from tests.eager import replace_everywhere
 
 shown = transcripts.shown
 
@@ -38,9 +38,9 @@ def in_empty_project(shown, tmp_path, monkeypatch):
     monkeypatch.setattr("gpulayer.system.console.is_terminal", lambda descriptor: False)
     monkeypatch.setattr(submission, "is_on_job_socket", lambda client: False)
     monkeypatch.setattr(submission, "url_lines", lambda job, wait: [f"the URL of {job.name}, {wait=}"])
-    monkeypatch.setattr(local_run, "run_locally", run_locally)
-    monkeypatch.setattr(follow, "until_ended", recording("until_ended"))
-    monkeypatch.setattr(follow, "until_ready", recording("until_ready"))
+    replace_everywhere(monkeypatch, "gpulayer.optional.local.local_run.run_locally", run_locally)
+    replace_everywhere(monkeypatch, "gpulayer.cli.jobs.follow.until_ended", recording("until_ended"))
+    replace_everywhere(monkeypatch, "gpulayer.cli.jobs.follow.until_ready", recording("until_ready"))
 
 
 def show_submit(shown, options, *, title=None, url=None, token=None, response=None, is_local=False):

@@ -10,11 +10,11 @@ from gpulayer import __version__
 from gpulayer.cli.connection import Connection
 from gpulayer.cli.run import logout, own_daemon, own_scope, revival
 from gpulayer.client.connecting.address import UnixSocket
-from gpulayer.files import own_daemon_record
 from gpulayer.model.errors import Unreachable
 from gpulayer.model.locations import API_PORT, GATEWAY_PORT, OWN_LOG_NAME, PEER_PORT
 from tests.cli import transcripts
 from tests.cli.transcripts import InTurn
+from tests.eager import replace_everywhere
 
 shown = transcripts.shown
 
@@ -135,13 +135,17 @@ def test_only_the_users_own_daemon_is_restarted_or_revived(shown, host, monkeypa
 
 def test_a_command_revives_its_daemon_only_as_the_same_release(shown, monkeypatch, tmp_path):
     def check(pid, recorded, *, may_start=True, remark=""):
-        monkeypatch.setattr(own_daemon_record, "recorded_version", lambda data_dir: recorded)
+        replace_everywhere(monkeypatch, "gpulayer.files.own_daemon_record.recorded_version", lambda data_dir: recorded)
         with shown.case(f"{pid=} {recorded=} {may_start=}{remark}"):
             revival.check_own_daemon(SimpleNamespace(starting_daemon=lambda: pid), may_start=may_start)
 
     monkeypatch.setattr(revival, "own_directory", lambda connection: tmp_path)
     monkeypatch.setattr(revival, "upgrade_advice", lambda connection: "upgrade it")
-    monkeypatch.setattr(own_daemon, "revive_own_daemon", lambda connection, data_dir: shown.remark("-> revives it"))
+    replace_everywhere(
+        monkeypatch,
+        "gpulayer.cli.run.own_daemon.revive_own_daemon",
+        lambda connection, data_dir: shown.remark("-> revives it"),
+    )
     for pid in (None, 55):
         for recorded in (None, "0.0.1", __version__):
             check(pid, recorded)

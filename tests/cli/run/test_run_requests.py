@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from gpulayer.cli.commands.run import run as run_command
-from gpulayer.cli.run import command, default_gpu, follow, logout, streams
+from gpulayer.cli.run import command, default_gpu
 from gpulayer.client import requests
 from gpulayer.client.run import origin
 from gpulayer.client.run.programs import NOT_EXECUTABLE, NOT_FOUND
@@ -13,6 +13,7 @@ from gpulayer.model.errors import InvalidRequest, NotFound, Refused, Unreachable
 from tests.cli import transcripts
 from tests.cli.statuses import BATCH_JOB, QUEUED
 from tests.cli.transcripts import InTurn
+from tests.eager import replace_everywhere
 
 shown = transcripts.shown
 
@@ -26,10 +27,16 @@ def run(shown, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     for name in ("GPULAYER_JOB_ID", "CUDA_VISIBLE_DEVICES"):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setattr(streams, "own_streams", lambda: "ours")
-    monkeypatch.setattr(logout, "protect_job", lambda client, connection: shown.remark("protects it from a logout"))
-    monkeypatch.setattr(
-        follow, "follow", lambda client, job, run, seconds, **_: shown.remark(f"follows {seconds}") or 7
+    replace_everywhere(monkeypatch, "gpulayer.cli.run.streams.own_streams", lambda: "ours")
+    replace_everywhere(
+        monkeypatch,
+        "gpulayer.cli.run.logout.protect_job",
+        lambda client, connection: shown.remark("protects it from a logout"),
+    )
+    replace_everywhere(
+        monkeypatch,
+        "gpulayer.cli.run.follow.follow",
+        lambda client, job, run, seconds, **_: shown.remark(f"follows {seconds}") or 7,
     )
     monkeypatch.setattr(
         origin, "dry_run", lambda *_: {"fits": True, "replicas": [], "summary": "it fits", "outlook": None}
@@ -75,7 +82,9 @@ def test_a_job_gets_one_gpu_and_the_shells_streams_unless_its_options_differ(sho
     monkeypatch.setenv("LEVEL", "3")
     run(env=["LEVEL", "A=1"])
     for needs_it in (True, False):
-        monkeypatch.setattr(default_gpu, "models_need_the_gpu", lambda *_, answer=needs_it: answer)
+        replace_everywhere(
+            monkeypatch, "gpulayer.cli.run.default_gpu.models_need_the_gpu", lambda *_, answer=needs_it: answer
+        )
         run(uses=["qwen"], nodes=[HERE, ELSEWHERE], remark=f"and the model needs the GPU: {needs_it}")
     assert shown.text == shown.snapshot
 

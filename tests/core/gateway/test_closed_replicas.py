@@ -30,6 +30,7 @@ from gpulayer.model.serving.gateway import Catalog, ExposedService, GatewayFacts
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from tests.core.cluster.states import service
 from tests.core.sketch import facts, job, node, seen, state, table
+from tests.levels import first_level
 from tests.sim.small_models import served
 
 ON = ClusterPolicy(is_gateway_only=True)
@@ -135,7 +136,7 @@ def today(*parts):
 )
 def test_whatever_needs_a_key_is_closed_and_only_an_earlier_revision_keeps_its_host(spec, closing):
     cluster = today(job(spec), job(service("cpu"), stands_in_for="j-chat"))
-    before = replace(cluster, feature_level=history.OLDEST_LIVE_LEVEL)
+    before = replace(cluster, feature_level=first_level(history.closes_every_port) - 1)
     raised = raise_level(before, cmd.RaiseFeatureLevel(level=SUPPORTED_LEVEL, nodes=frozenset())).state
     for id in cluster.jobs:
         found = [
@@ -239,7 +240,7 @@ def still_open(spec=MODEL, level=SUPPORTED_LEVEL, accounts=None, nodes=None, lis
 @pytest.mark.parametrize(
     ("case", "open_to", "step"),
     [
-        ({"level": history.OLDEST_LIVE_LEVEL}, "other machines", "upgrade every node"),
+        ({"level": first_level(history.closes_every_port) - 1}, "other machines", "upgrade every node"),
         ({}, "other machines", "--renew"),
         ({"state": "unready", "endpoint": None}, "other machines", "--renew"),
         ({"spec": with_argument(PRIVATE, "--host=0.0.0.0")}, "other machines", "replace 0.0.0.0 with $HOST"),

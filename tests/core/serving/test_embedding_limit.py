@@ -12,10 +12,7 @@ import pytest
 
 from gpulayer.api.serving.model_merges import _digest, is_same_version
 from gpulayer.api.serving.model_parts import ModelSource
-from gpulayer.core.cluster.nodes.feature_levels import rejection
 from gpulayer.model.serving.plan_record import Given, PlanRecord
-from gpulayer.model.state.features import SUPPORTED_LEVEL
-from gpulayer.wire.api.job_spec import spec_from_json
 from gpulayer.wire.api.model_updates import request_digest
 from tests.core.serving.adapters import planned
 from tests.core.serving.corpus import described
@@ -98,16 +95,6 @@ def command_for(*arguments):
 
 def test_the_option_changes_only_the_arguments():
     assert command_for("--truncate") == [*command_for(), "--truncate"]
-
-
-def test_the_option_waits_until_every_node_has_a_server_that_knows_it():
-    def refusal(command, level):
-        return rejection(spec_from_json({"kind": "service", "command": command}), level)
-
-    assert "--truncate for an embedding model" in refusal(command_for("--truncate"), 8).message
-    assert refusal(command_for("--truncate"), SUPPORTED_LEVEL) is None
-    for command in (command_for(), STORED_COMMAND, ["sh", "-c", 'exec own "$@"', "own", "--truncate"], ["true"]):
-        assert refusal(command, 8) is None
 
 
 @pytest.mark.parametrize(("arguments", "read"), [([], 445), (["--truncate", "--matryoshka"], 256)])

@@ -97,7 +97,7 @@ def test_a_quarters_report_is_true_and_stays_equal_when_hosts_and_people_move(tm
     assert report(lab, path, quarter, unwritten) == before
 
 
-def test_the_upgrade_keeps_the_report_of_the_previous_release(tmp_path):
+def test_the_upgrade_keeps_the_report_of_release_0_9(tmp_path):
     """That counted today's members for all time, and a host from when it was given."""
     lab = Shared(1, 1, 1)
     level = lab.state.feature_level
@@ -106,11 +106,9 @@ def test_the_upgrade_keeps_the_report_of_the_previous_release(tmp_path):
     lab.do(cmd.SetTeam(name="vision", members=("ann",), nodes=("n1",)), seconds_later=1)
     window = since_ms, since_ms + 3000
     records = tmp_path / "usage.db", window, [everybody_everywhere(window)]
-    before = report(lab, *records)
-    assert before["vision",] == TeamUse(held=3 * 6 * 3000, lent=3 * 6 * 2000)
     lab.do(cmd.RaiseFeatureLevel(level=level, nodes=members_of(lab.state)), seconds_later=5)
     lab.do(cmd.RemoveTeam(name="vision"))
-    assert report(lab, *records) == before
+    assert report(lab, *records)["vision",] == TeamUse(held=3 * 6 * 3000, lent=3 * 6 * 2000)
 
 
 def test_the_history_is_bounded_and_a_report_says_what_is_forgotten(monkeypatch):

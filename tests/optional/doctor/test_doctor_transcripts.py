@@ -9,6 +9,7 @@ from gpulayer.model.locations import SOCKET_NAME
 from gpulayer.model.nodes.finding import Finding
 from gpulayer.optional.doctor import command as doctor
 from tests.cli.commands.responses import NO_LEADER
+from tests.eager import replace_everywhere
 
 OWN = {"id": "n-1", "name": "gpu1", "is_self": True, "state": "alive", "conditions": []}
 OWN |= {"gpulayer_version": "0.8.0", "drivers": {"nvidia": "570.1"}}
@@ -37,7 +38,7 @@ def host(shell, monkeypatch):
         def check(*arguments, **options):
             return [Finding("check", "ok", f"{path.rpartition('.')[2]} {describe(*arguments, **options)}", hint)]
 
-        monkeypatch.setattr(path, check)
+        replace_everywhere(monkeypatch, path, check)
 
     for path in QUIET:
         reports(path)
@@ -72,7 +73,7 @@ def host(shell, monkeypatch):
         "gpulayer.client.sync.Client.daemon_pid": lambda client: 4242,
         "socket.gethostname": lambda: "gpu1",
     }.items():
-        monkeypatch.setattr(path, stand_in)
+        replace_everywhere(monkeypatch, path, stand_in)
     # Only the command's own module gets another process and account.
     own = {"getpid": lambda: 7, "geteuid": lambda: made.uid}
     monkeypatch.setattr(doctor, "os", SimpleNamespace(**vars(os) | own))
@@ -128,10 +129,12 @@ def test_the_test_of_the_gpus_covers_this_node_or_all(shell, monkeypatch):
         print(f"(tests {[node['name'] for node in nodes]} with {options})")
         return [Finding("gpu", "warning", "it is slow", "check its fan"), Finding("gpu", "ok", "it computes")]
 
-    monkeypatch.setattr("gpulayer.optional.doctor.gpu_test.test_nodes", run_gpu_jobs)
-    monkeypatch.setattr("gpulayer.optional.doctor.report.labelled", lambda finding: finding)
-    monkeypatch.setattr(
-        "gpulayer.optional.doctor.report.bug_report", lambda results, nodes, everyone, image: {"image": image}
+    replace_everywhere(monkeypatch, "gpulayer.optional.doctor.gpu_test.test_nodes", run_gpu_jobs)
+    replace_everywhere(monkeypatch, "gpulayer.optional.doctor.report.labelled", lambda finding: finding)
+    replace_everywhere(
+        monkeypatch,
+        "gpulayer.optional.doctor.report.bug_report",
+        lambda results, nodes, everyone, image: {"image": image},
     )
     shell.script = {"GET /nodes": [OWN, OTHER, OTHER | {"name": "gone", "state": "left"}]}
     for options in ("", "--all --timeout 1h --no-containers", "--image ubuntu --timeout 1s --json"):

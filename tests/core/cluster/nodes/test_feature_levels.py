@@ -33,7 +33,7 @@ from tests.core.cluster.states import Cluster, admit, capabilities, service, sub
 from tests.core.single_voter import alone
 
 N1, N2 = NodeId("n-n1"), NodeId("n-n2")
-PRIVATE = replace(service(), private=True)
+NEWER = replace(service(), env=(("URL", "${PW}"),), env_with_secrets=("URL",))
 """It needs this release's level."""
 NOW = Instant(10.0)
 
@@ -160,9 +160,9 @@ def test_the_level_never_decreases() -> None:
 def test_a_command_above_the_level_never_enters_the_log() -> None:
     node = alone()
     node.want(submit(service()))
-    update = UpdateJob(job=JobId("j-web"), spec=PRIVATE, revision=1)
+    update = UpdateJob(job=JobId("j-web"), spec=NEWER, revision=1)
     last = node.machine.consensus.log.last
-    refused = [node.want(submit(PRIVATE.named("other"))), node.want(update)]
+    refused = [node.want(submit(NEWER.named("other"))), node.want(update)]
     node.sync()
     assert node.machine.consensus.log.last == last
     for id in refused:
@@ -174,11 +174,11 @@ def test_a_command_above_the_level_never_enters_the_log() -> None:
     node.want(RaiseFeatureLevel(level=SUPPORTED_LEVEL, nodes=frozenset(node.machine.state.nodes)))
     node.want(update)
     node.sync()
-    assert node.machine.state.jobs[JobId("j-web")].spec.private
+    assert node.machine.state.jobs[JobId("j-web")].spec.env_with_secrets
 
 
 def message_for(*nodes: NodeView) -> str:
-    rejected = rejection(PRIVATE, 8, nodes)
+    rejected = rejection(NEWER, 9, nodes)
     assert rejected is not None
     return rejected.message
 
@@ -186,16 +186,16 @@ def message_for(*nodes: NodeView) -> str:
 def test_a_refusal_names_the_feature_and_the_nodes_that_hold_the_level_back() -> None:
     assert message_for(
         seen("d", None, "silent"),
-        seen("c", facts(9), "unsupervised"),
-        seen("b", facts(8)),
-        seen("a", facts(9)),
-        seen("removed", facts(8), is_member=False),
+        seen("c", facts(10), "unsupervised"),
+        seen("b", facts(9)),
+        seen("a", facts(10)),
+        seen("removed", facts(9), is_member=False),
     ) == (
-        "feature level 9 is required for services that use each other, but the cluster is at level 8. "
-        "Nodes to upgrade or remove: b (0.9.0), c (0.10.0, unsupervised), d (version unknown, silent)"
+        "feature level 10 is required for secrets within variables, but the cluster is at level 9. "
+        "Nodes to upgrade or remove: b (0.10.0), c (0.11.0, unsupervised), d (version unknown, silent)"
     )
-    assert message_for(seen("a", facts(9, pinned=9)), seen("b", facts(9))).endswith("confirmation from b (0.10.0)")
-    assert message_for(*(seen(f"n{number:03}", facts(8)) for number in range(500))).endswith("and 490 more")
+    assert message_for(seen("a", facts(10, pinned=10)), seen("b", facts(10))).endswith("confirmation from b (0.11.0)")
+    assert message_for(*(seen(f"n{number:03}", facts(9)) for number in range(500))).endswith("and 490 more")
 
 
 def test_below_the_previous_release_only_the_raise_and_a_requested_removal_enter_the_log() -> None:
@@ -204,7 +204,7 @@ def test_below_the_previous_release_only_the_raise_and_a_requested_removal_enter
     held = [submit(service()), lost, replace(admit("n1"), only_if_known=True), RemoveNode(node=N1)]
     assert all(waits_for_raise(state, each, is_requested=False) for each in held)
     assert [waits_for_raise(state, each, is_requested=True) for each in held] == [True, False, True, False]
-    assert not waits_for_raise(state, RaiseFeatureLevel(level=9, nodes=frozenset()), is_requested=False)
-    assert not any(waits_for_raise(replace(state, feature_level=8), each, is_requested=False) for each in held)
-    nodes = seen("a", facts(9)), seen("b", facts(6), "silent")
+    assert not waits_for_raise(state, RaiseFeatureLevel(level=10, nodes=frozenset()), is_requested=False)
+    assert not any(waits_for_raise(replace(state, feature_level=9), each, is_requested=False) for each in held)
+    nodes = seen("a", facts(10)), seen("b", facts(6), "silent")
     assert pause_rejection(nodes).message.endswith("it waits for b (0.7.0, silent)")

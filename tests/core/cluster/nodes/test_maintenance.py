@@ -109,7 +109,7 @@ def test_what_has_no_other_place_stays_until_the_deadline_and_waits_then() -> No
     assert where(only(cluster)) == [(N1, False)]
     assert overdue_drains(cluster.state, 99.0) == []
     assert overdue_drains(cluster.state, 100.0) == [
-        StopDrained(node=N1, by_utc=100.0, grace_seconds_max=DEADLINE_GRACE_SECONDS)
+        StopDrained(node=N1, by_utc=100.0, grace_seconds_max=DEADLINE_GRACE_SECONDS, ends_unrepeatable=True)
     ]
     cluster.do(*overdue_drains(cluster.state, 100.0))
     assert overdue_drains(cluster.state, 200.0) == []

@@ -13,7 +13,6 @@ from gpulayer.model.access.keys import KeyRules
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.services.used_services import UsedService
 from gpulayer.model.serving.gateway import GatewayKey
-from gpulayer.model.state.features import features_needed
 from tests.core import sketch
 from tests.core.gateway.catalogs import catalog_of
 
@@ -129,11 +128,3 @@ def test_a_job_does_not_pass_on_the_ports_of_its_node():
     child = spec_of("batch", env=(("OPENAI_API_KEY", "own"), ("REDIS_PORT", "1")))
     parent = spec_of("batch", used_services=(REDIS,))
     assert as_submitted_by(parent, child, has_account=False).env == (("OPENAI_API_KEY", "own"),)
-
-
-@pytest.mark.parametrize(
-    "spec",
-    [spec_of(private=True), spec_of(uses=("a",)), spec_of("batch", uses=("a",), env=(("OPENAI_API_KEY", "x"),))],
-)
-def test_what_the_previous_release_cannot_decode_waits_for_the_upgrade(spec):
-    assert features_needed(spec, above=8)
