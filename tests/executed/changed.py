@@ -24,11 +24,27 @@ READERS = {
 
 def changed_files(root, since=None):
     """Return the files that differ from `since`, or else from main. If there are none, return the last commit's."""
-    if since is not None:
-        return _differing(root, since)
+    return _differing(root, since or _base(root))
+
+
+def changed_lines(root, since=None):
+    """Return the numbers of the new and the edited lines, for each of those files that is a module of gpulayer."""
+    base = since or _base(root)
+    lines = {}
+    for file in _differing(root, base):
+        if re.fullmatch(r"gpulayer/.*\.py", file) and (root / file).exists():
+            difference = _git(root, "diff", "--unified=0", "--no-renames", base, "--", file)
+            hunks = re.findall(r"^@@ \S+ \+(\d+)(?:,(\d+))? @@", difference, re.MULTILINE)
+            whole = [(1, (root / file).read_text().count("\n"))]  # Git does not know the file yet
+            spans = [(int(first), int(count or 1)) for first, count in hunks] if difference else whole
+            lines[file] = {line for first, count in spans for line in range(first, first + count)}
+    return lines
+
+
+def _base(root):
     has_main = bool(_git(root, "branch", "--list", "main"))
     base = _git(root, "merge-base", "HEAD", "main").strip() if has_main else "HEAD"
-    return _differing(root, base) or _differing(root, "HEAD~")
+    return base if _differing(root, base) else "HEAD~"
 
 
 def choose(root, changed, known):

@@ -34,11 +34,11 @@ class Statement(NamedTuple):
     function: str
 
 
-def add_probes(package, directory):
-    """Rewrite the bytecode of a package, and return its statements in the order of their bytes."""
+def add_probes(package, paths, directory):
+    """Rewrite the bytecode of these modules of a package, and return their statements in the order of the bytes."""
     statements = []
     preamble = f"exec({_MAP_THE_FILE.format(directory=str(directory))!r}, {{}})"
-    for path in sorted(package.rglob("*.py")):
+    for path in paths:
         tree = ast.parse(path.read_bytes())
         _probe_below(tree, str(path.relative_to(package)), "", statements)
         first = next((index for index, node in enumerate(tree.body) if not _must_come_first(node)), len(tree.body))
@@ -47,8 +47,8 @@ def add_probes(package, directory):
     return statements
 
 
-def remove_probes(package):
-    for path in package.rglob("*.py"):
+def remove_probes(paths):
+    for path in paths:
         _bytecode_of(path).unlink(missing_ok=True)
 
 

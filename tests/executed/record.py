@@ -38,6 +38,8 @@ class Record:
             self.numbers_by_file[statement.file].append(number)
 
     def unexecuted(self):
+        if not self.statements:
+            return []
         digits = f"{self.executed:0{len(self.statements)}b}"[::-1]
         return [statement for statement, digit in zip(self.statements, digits, strict=True) if digit == "0"]
 
@@ -67,19 +69,20 @@ def load(path=PATH):
     return Record(statements, [_run(*fields) for fields in saved["runs"]], saved["checksums"])
 
 
-def measure(package, pytest_command):
-    """Return the record of a run of pytest, and its exit code."""
+def measure(package, pytest_command, only=None):
+    """Return the record of a run of pytest, and its exit code. `only` limits the record to these files."""
+    paths = sorted(package.rglob("*.py") if only is None else (package / file for file in only))
     checksums = checksums_of(package)
     with tempfile.TemporaryDirectory(prefix="executed") as name:
         directory = Path(name)
         directory.chmod(0o755)  # for processes under other accounts
         try:
-            statements = add_probes(package, directory)
-            (directory / "blank").write_bytes(bytes(len(statements)))
+            statements = add_probes(package, paths, directory)
+            (directory / "blank").write_bytes(bytes(len(statements) or 1))
             command = [*pytest_command, "-p", "tests.executed.plugin"]
             code = subprocess.call(command, cwd=package.parent, env=os.environ | {DIRECTORY_VARIABLE: name})
         finally:
-            remove_probes(package)
+            remove_probes(paths)
         notes = (line for path in directory.glob("*.jsonl") for line in path.read_text().splitlines())
         runs = merged((_run(*json.loads(line)) for line in notes), at="[")
     return Record(statements, runs, checksums), code

@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from tests.executed import changed, choice, concerns
+from tests.executed import changed, changed_lines, choice, concerns
 from tests.executed.probes import Statement
 from tests.executed.record import ROOT, Record, Run
 
@@ -66,3 +66,31 @@ def test_a_line_gets_the_tests_that_execute_it_and_first_one_with_a_rare_branch(
 def test_the_tables_name_tests_that_exist():
     named = [test for tests in [*changed.READERS.values(), *choice.PROGRAMS.values()] for test in tests]
     assert [test for test in named if not (ROOT / test).exists()] == []
+
+
+BEFORE = """def push(queue, job):
+    if job is None:
+        return
+    queue.append(
+        job,
+    )
+"""
+AFTER = BEFORE.replace("        return\n", "        return queue\n").replace("        job,", "        job or 0,")
+
+
+def test_only_the_changed_statements_are_named_and_get_a_bug(tmp_path):
+    git(tmp_path, "init", "-b", "main")
+    (tmp_path / "gpulayer").mkdir()
+    (tmp_path / "gpulayer/queue.py").write_text(BEFORE)
+    commit(tmp_path, "gpulayer/queue.py")
+    (tmp_path / "gpulayer/queue.py").write_text(AFTER)
+    (tmp_path / "gpulayer/new.py").write_text("A = 1\nB = 2\n")
+    (tmp_path / "notes.py").write_text("A = 1\n")
+    assert changed.changed_lines(tmp_path) == {"gpulayer/queue.py": {3, 5}, "gpulayer/new.py": {1, 2}}
+
+    sources, lines = {"queue.py": AFTER}, {"queue.py": {3, 5}}
+    statements = [Statement("queue.py", line, "push") for line in (2, 3, 4)]
+    assert changed_lines.unexecuted(Record(statements, [], {}), sources, lines) == statements[1:]
+    assert changed_lines.unexecuted(Record(statements, [Run("t", 1, 0b101)], {}), sources, lines) == statements[1:2]
+    [bug] = changed_lines.bugs_in(sources, lines, ())
+    assert (bug.change.statement, bug.change.old.lineno) == (4, 5)

@@ -77,6 +77,18 @@ def _trial(mutant, record, seconds):
     return result, failed or f"{len(chosen)} of {len(executing)} tests"
 
 
+def print_trials(mutants, record, seconds):
+    """`mutants` are numbered."""
+    counts = defaultdict(Counter)
+    with ThreadPoolExecutor(min(8, os.cpu_count() + 1)) as pool:
+        trials = pool.map(lambda mutant: _trial(mutant, record, seconds), mutants.values())
+        for (number, mutant), (result, detail) in zip(mutants.items(), trials, strict=True):
+            counts[layer_of(mutant.file)][result] += 1
+            print(f"{number:3} {result:12} gpulayer/{mutant.file}:{mutant.change} ({detail})", flush=True)
+    for layer, results in [*sorted(counts.items()), ("all", sum(counts.values(), Counter()))]:
+        print(f"{layer}: {', '.join(f'{count} {result}' for result, count in results.most_common())}")
+
+
 def _arguments():
     parser = argparse.ArgumentParser(prog="python -m tests.mutants.sample", description=__doc__)
     parser.add_argument("paths", nargs="*", metavar="PATH", default=["gpulayer"], help="such as gpulayer/api/jobs")
@@ -101,14 +113,7 @@ def main():
     drawn = draw(chosen, given.seed, given.count, optional_arguments(sources.values()))
     mutants = {number: mutant for number, mutant in enumerate(drawn, 1) if not given.only or number in given.only}
     print(f"{len(mutants)} mutants, with --seed {given.seed}", flush=True)
-    counts = defaultdict(Counter)
-    with ThreadPoolExecutor(min(8, os.cpu_count() + 1)) as pool:
-        trials = pool.map(lambda mutant: _trial(mutant, record, given.seconds), mutants.values())
-        for (number, mutant), (result, detail) in zip(mutants.items(), trials, strict=True):
-            counts[layer_of(mutant.file)][result] += 1
-            print(f"{number:3} {result:12} gpulayer/{mutant.file}:{mutant.change} ({detail})", flush=True)
-    for layer, results in [*sorted(counts.items()), ("all", sum(counts.values(), Counter()))]:
-        print(f"{layer}: {', '.join(f'{count} {result}' for result, count in results.most_common())}")
+    print_trials(mutants, record, given.seconds)
 
 
 if __name__ == "__main__":
