@@ -322,3 +322,17 @@ def test_a_job_becomes_overdue_behind_one_of_its_owner_that_can_never_start():
     world.run(200)
     assert placed_at(world, "next")
     assert not placed_at(world, "later")
+
+
+@pytest.mark.parametrize(("urgent", "is_drained"), [(model, True), (batch, False)])
+def test_the_expected_start_includes_the_drain_of_a_preemptible_model(urgent, is_drained):
+    world = Recording(1)
+    start(world, model("chat", preemptible=True, scale_down_after_seconds=HOUR))
+    world.request("chat", seconds=200)
+    world.run(10)
+    world.submit(urgent("urgent", gpus=1, priority=90))
+    world.run(1)
+    promised = world.job("urgent").reservation.start_by_utc - EPOCH_UTC
+    world.run(600)
+    assert placed_at(world, "urgent")[0] <= promised
+    assert (promised > 200) == is_drained

@@ -5,6 +5,7 @@ The plugin runs with the release's package, so it imports nothing from today's t
 """
 
 import os
+from contextlib import suppress
 
 import cbor2
 import pytest
@@ -13,6 +14,7 @@ from gpulayer.core.cluster import apply as state_machine
 from gpulayer.wire.codec import EncodeError, encode
 
 ENTRIES_MAX = 60
+ENTRIES_AROUND = 4
 LOGS_PER_TEST_MAX = 8
 
 _apply = state_machine.apply
@@ -41,11 +43,21 @@ def _write_logs(request):
     ends = [state for key, (state, _, _) in _steps.items() if key not in continued]
     with open(os.environ["CAPTURED_LOGS"], "ab") as file:
         for state in ends[-LOGS_PER_TEST_MAX:]:
-            entries = []
+            steps = []
             while id(state) in _steps:
                 _, state, entry = _steps[id(state)]
-                entries.insert(0, entry)
-            try:
-                cbor2.dump([request.node.originalname, encode(state), [*map(encode, entries[:ENTRIES_MAX])]], file)
-            except EncodeError:
-                continue  # the test has made a value that no log can hold
+                steps.append((state, entry))
+            for part in _parts_of(steps[::-1]):
+                with suppress(EncodeError):  # the test has made a value that no log can hold
+                    entries = [encode(entry) for _, entry in part]
+                    cbor2.dump([request.node.originalname, encode(part[0][0]), entries], file)
+
+
+def _parts_of(steps):
+    """Yield the start of a log, and a few entries around each kind of command that only comes later."""
+    yield steps[:ENTRIES_MAX]
+    seen = {type(entry.command) for _, entry in steps[:ENTRIES_MAX]}
+    for position, (_, entry) in enumerate(steps):
+        if type(entry.command) not in seen:
+            seen.add(type(entry.command))
+            yield steps[position - ENTRIES_AROUND : position + ENTRIES_AROUND]

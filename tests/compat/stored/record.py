@@ -3,7 +3,7 @@
     python -m tests.compat.stored.record 0.10.0
 
 The release's daemons give a log, a snapshot and a backup (usage.py). Its own tests give thousands of short logs
-(capturing.py), of which those are kept that add a kind of command or a line of core/cluster.
+(capturing.py), of which those are kept that add a kind of command, or a step from line to line in core/cluster.
 """
 
 import os
@@ -46,7 +46,7 @@ def run_tests(version, home):
     shutil.copy(Path(__file__).with_name("capturing.py"), home)
     folders = [each for each in ("tests/core/cluster", "tests/core/automatic") if (home / each).exists()]
     if version == REFERENCE:
-        folders += ["tests/core/leader", "tests/core/gateway", "tests/core/membership"]
+        folders = ["tests/core", "tests/sim", *map(str, sorted(home.glob("tests/api/*/test_*_responses.py")))]
     command = [sys.executable, "-m", "pytest", "-q", "-p", "capturing", "-m", "not full and not randomized", *folders]
     subprocess.run(command, cwd=home, env=os.environ | {"CAPTURED_LOGS": str(home / "captured")}, check=True)
     return home / "captured"
@@ -89,14 +89,20 @@ def as_a_leader_appends(state, payloads, level):
 
 
 def lines_of(log):
-    """Return the lines of core/cluster that a replay executes."""
+    """Return the pairs of lines in core/cluster that a replay executes one after the other."""
     lines = set()
 
-    def note(frame, event, argument):
-        lines.add((frame.f_code.co_filename, frame.f_lineno))
+    def follow(frame):
+        last = frame.f_lineno
+
+        def note(frame, event, argument):
+            nonlocal last
+            lines.add((frame.f_code.co_filename, last, last := frame.f_lineno))
+            return note
+
         return note
 
-    sys.settrace(lambda frame, *_: note if "core/cluster/" in frame.f_code.co_filename else None)
+    sys.settrace(lambda frame, *_: follow(frame) if "core/cluster/" in frame.f_code.co_filename else None)
     try:
         replayed(log, LEVELS[REFERENCE])
     finally:

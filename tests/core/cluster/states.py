@@ -127,6 +127,7 @@ def batch(name: str = "train", *, replicas: int = 1, gpus: float = 0, **more: An
 
 
 def _spec(kind: Any, name: str, replicas: int, gpus: float, more: dict[str, Any]) -> JobSpec:
+    more |= {key: float(value) for key, value in more.items() if key.endswith("_seconds") and type(value) is int}
     fields = set(Requirements.__struct_fields__)
     needs = {key: more.pop(key) for key in list(more) if key in fields}
     requirements = Requirements(gpus_milli=round(gpus * 1000), **needs)

@@ -14,7 +14,6 @@ from gpulayer.core.cluster.commands import (
     Command,
     CommitPlan,
     CreateCluster,
-    CreateToken,
     EndBlocks,
     ForgetJobs,
     LogEntry,
@@ -26,11 +25,10 @@ from gpulayer.core.cluster.commands import (
     StopJob,
 )
 from gpulayer.core.cluster.instances import with_job
-from gpulayer.core.cluster.nodes.registry import DEVICES_LISTED_MAX
 from gpulayer.core.leader.scheduling.plan_commands import as_command
 from gpulayer.core.placement.plan import plan
 from gpulayer.model.ids import JobId, NodeId, TokenId
-from gpulayer.model.jobs.replicas.replica import DeviceShare, Outcome
+from gpulayer.model.jobs.replicas.replica import DeviceShare
 from gpulayer.model.nodes.node import Accelerator
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.replicas import Replica
@@ -75,14 +73,6 @@ def accepted(cluster: Cluster) -> Accepted:
 # --- nodes --------------------------------------------------------------------------------------------------------
 
 
-def test_a_cluster_is_created_once_only() -> None:
-    cluster = Cluster(CreateCluster(cluster_id="c-1"))
-    assert cluster.kinds == ["cluster.created"]
-    cluster.do(CreateCluster(cluster_id="c-2"))
-    assert rejected(cluster).code == "refused"
-    assert cluster.state.cluster_id == "c-1"
-
-
 def test_a_known_node_is_changed_and_keeps_its_time_of_admission() -> None:
     cluster = one_gpu()
     first = cluster.state.nodes[NodeId("n-n1")]
@@ -94,19 +84,6 @@ def test_a_known_node_is_changed_and_keeps_its_time_of_admission() -> None:
     assert cluster.kinds == [], "nothing changed, nothing is said"
 
 
-def test_a_node_name_in_use_is_refused_with_the_one_who_has_it() -> None:
-    cluster = one_gpu()
-    cluster.do(replace(admit("n1"), node=NodeId("n-other")))
-    assert "n-n1" in rejected(cluster).message
-    assert "gpulayer node remove n1" in rejected(cluster).hint, "it may be this host, before it was set up anew"
-
-
-def test_a_device_listed_twice_by_its_node_is_refused() -> None:
-    cluster = Cluster(admit("n1", gpu("g0"), gpu("g0")))
-    assert rejected(cluster).code == "invalid_request"
-    assert not cluster.state.nodes
-
-
 def changed(before: tuple[Accelerator, ...], after: tuple[Accelerator, ...], **more: Any) -> str:
     """Return the event text for a change of a node's devices."""
     first, second = admit("n1", *before), admit("n1", *after)
@@ -114,9 +91,6 @@ def changed(before: tuple[Accelerator, ...], after: tuple[Accelerator, ...], **m
     (event,) = Cluster(first).do(second).events
     assert event.kind == "node.changed"
     return event.text.removeprefix("node n1 changed: ")
-
-
-BOB = "pid 7 (python of user bob) holds 20GiB"
 
 
 @pytest.mark.parametrize(
@@ -162,36 +136,12 @@ def test_a_driver_that_cannot_be_asked_any_more_is_told_with_the_reason() -> Non
     assert changed((), (), gpu_detect="ok", undetected=("NVLink",)) == "gpu_detect=ok"
 
 
-def test_what_is_told_of_devices_is_bounded() -> None:
-    many = tuple(gpu(f"g{number:02}") for number in range(20))
-    text = changed(many, tuple(replace(device, unhealthy="hot") for device in many))
-    assert text.count("is unhealthy") == DEVICES_LISTED_MAX
-    assert text.endswith("g07 (A100) is unhealthy: hot; and 12 more")
-
-
 def test_another_change_of_a_node_is_told_by_its_name() -> None:
     """The event names the property that changed."""
     pin(changed((gpu("g0"),), (gpu("g0"),), cpus_milli=1500, labels=(("zone", "a"),)))
 
 
-def test_room_on_a_disk_comes_and_goes_without_an_event() -> None:
-    """Disk usage changes too often for the event feed."""
-    first = admit("n1", gpu("g0"))
-    later = replace(first, capabilities=replace(first.capabilities, disk_usable_mib=1024))
-    cluster = Cluster(first)
-    assert cluster.do(later).events == ()
-    assert cluster.state.nodes[first.node].capabilities.disk_usable_mib == 1024
-
-
 # --- submit -------------------------------------------------------------------------------------------------------
-
-
-def test_a_submitted_job_waits_with_all_its_replicas() -> None:
-    cluster = one_gpu()
-    cluster.do(submit(service(replicas=2)))
-    assert accepted(cluster) == Accepted(job=WEB, name="web")
-    assert [replica.assignment for replica in cluster.job().replicas] == [None, None]
-    assert cluster.kinds == ["job.submitted"]
 
 
 def test_an_explicit_name_in_use_is_refused_and_free_again_once_the_job_ended() -> None:
@@ -200,26 +150,6 @@ def test_an_explicit_name_in_use_is_refused_and_free_again_once_the_job_ended() 
     pin(rejected(cluster).message)
     cluster.do(StopJob(job=WEB, reason=CANCELLED), submit(service(), "j-other"))
     assert accepted(cluster).name == "web"
-
-
-def test_a_derived_name_gets_a_suffix_within_the_length_of_names() -> None:
-    long = "x" * 63
-    cluster = Cluster(*(submit(service(long), f"j-{number}", name_is_derived=True) for number in range(3)))
-    assert [cluster.job(f"j-{number}").name for number in range(3)] == [long, "x" * 61 + "-2", "x" * 61 + "-3"]
-    assert cluster.job("j-1").spec.name == cluster.job("j-1").name
-
-
-def test_the_same_key_and_request_answers_with_the_first_job() -> None:
-    cluster = Cluster(submit(service(), idempotency_key="k", request_digest="d"))
-    cluster.do(submit(service(), "j-again", idempotency_key="k", request_digest="d"))
-    assert accepted(cluster) == Accepted(job=WEB, name="web", replayed=True)
-    assert list(cluster.state.jobs) == [WEB]
-
-
-def test_the_same_key_for_another_request_is_a_conflict() -> None:
-    cluster = Cluster(submit(service(), idempotency_key="k", request_digest="d"))
-    cluster.do(submit(service("other"), idempotency_key="k", request_digest="e"))
-    assert rejected(cluster).code == "idempotency_conflict"
 
 
 # --- plans --------------------------------------------------------------------------------------------------------
@@ -268,16 +198,6 @@ def test_a_placement_that_no_longer_holds_is_dropped(wrong: dict[str, object]) -
     assert cluster.job().replicas[0].assignment is None
 
 
-def test_two_placements_of_one_plan_never_share_a_whole_gpu() -> None:
-    """The second placement is dropped and requeued."""
-    cluster = one_gpu()
-    cluster.do(submit(service("a", gpus=1)), submit(service("b", gpus=1)))
-    both = (placement("j-a"), placement("j-b"))
-    cluster.do(CommitPlan(based_on=cluster.state.index, placements=both))
-    assert accepted(cluster).dropped == (both[1],)
-    assert cluster.job("j-b").replicas[0].assignment is None
-
-
 def test_what_starts_together_is_dropped_together_when_one_place_is_gone() -> None:
     cluster = Cluster(admit("n1", gpu("g1")), admit("n2", gpu("g2")), admit("n3"))
     cluster.do(submit(service(replicas=2, gpus=1, on_worker_loss="service")), submit(service("other")))
@@ -290,59 +210,6 @@ def test_what_starts_together_is_dropped_together_when_one_place_is_gone() -> No
     assert cluster.job("j-other").replicas[0].assignment is not None
 
 
-def test_a_plan_does_not_place_what_is_being_stopped() -> None:
-    cluster = one_gpu()
-    cluster.do(submit(service(gpus=1)))
-    made = CommitPlan(based_on=cluster.state.index, placements=(placement(),))
-    cluster.do(StopJob(job=WEB, reason=CANCELLED), made)
-    assert accepted(cluster).dropped == made.placements
-
-
-def test_spread_over_nodes_is_checked_again_by_the_log() -> None:
-    cluster = Cluster(admit("n1"), submit(service(replicas=2)))
-    both = tuple(placement(replica=index, devices=()) for index in (0, 1))
-    cluster.do(CommitPlan(based_on=cluster.state.index, placements=both))
-    assert accepted(cluster).dropped == (both[1],)
-
-
-def test_cpus_and_memory_are_checked_again_by_the_log() -> None:
-    cluster = Cluster(admit("n1", cpus=4), submit(service("a", cpus_milli=3000)), submit(service("b", cpus_milli=3000)))
-    both = (placement("j-a", devices=()), placement("j-b", devices=()))
-    cluster.do(CommitPlan(based_on=cluster.state.index, placements=both))
-    assert accepted(cluster).dropped == (both[1],)
-
-
-def placed_shares(cluster: Cluster, *shares: tuple[str, str, int]) -> list[bool]:
-    """Commit one plan with a device share for each job, and return which were placed."""
-    made = tuple(placement(f"j-{job}", devices=(DeviceShare(uuid=uuid, milli=milli),)) for job, uuid, milli in shares)
-    cluster.do(CommitPlan(based_on=cluster.state.index, placements=made))
-    return [each not in accepted(cluster).dropped for each in made]
-
-
-def test_a_share_beside_one_of_others_is_placed_as_far_as_it_fits() -> None:
-    cluster = Cluster(admit("n1", gpu("g0", foreign_milli=400)), submit(service("a", gpus=0.6)))
-    cluster.do(submit(service("b", gpus=0.6)))
-    assert placed_shares(cluster, ("a", "g0", 600), ("b", "g0", 600)) == [True, False]
-
-
-@pytest.mark.parametrize("first", ["gpu", "part"])
-def test_a_gpu_and_its_mig_instances_are_not_placed_on_at_the_same_time(first: str) -> None:
-    cluster = Cluster(admit("n1", gpu("gpu"), gpu("part", parent="gpu"), gpu("sibling", parent="gpu")))
-    cluster.do(*(submit(service(name, gpus=0.5)) for name in "abc"))
-    second = "part" if first == "gpu" else "gpu"
-    assert placed_shares(cluster, ("a", first, 500), ("b", second, 500), ("c", first, 500)) == [True, False, True]
-    cluster.do(submit(service("d", gpus=0.5)))
-    assert placed_shares(cluster, ("b", second, 500), ("d", "sibling", 500)) == [False, first == "part"]
-
-
-def test_one_placement_with_a_gpu_and_a_part_of_it_is_dropped() -> None:
-    cluster = Cluster(admit("n1", gpu("gpu"), gpu("part", parent="gpu")), submit(service(gpus=2)))
-    both = tuple(DeviceShare(uuid=uuid, milli=1000) for uuid in ("gpu", "part"))
-    made = placement(devices=both)
-    cluster.do(CommitPlan(based_on=cluster.state.index, placements=(made,)))
-    assert accepted(cluster).dropped == (made,)
-
-
 # --- outcomes -----------------------------------------------------------------------------------------------------
 
 
@@ -351,19 +218,6 @@ def running(spec_: object = None, *, nodes: int = 1) -> Cluster:
     cluster.do(submit(spec_ or service(gpus=1), "j-web"))  # type: ignore[arg-type]
     cluster.plan()
     return cluster
-
-
-def test_what_an_ended_replica_held_is_free_only_when_it_is_released() -> None:
-    """A GPU becomes free when the last process is gone, not when the outcome is known."""
-    cluster = running()
-    cluster.do(ended(failed(), released=False), submit(service("next", gpus=1)))
-    cluster.plan()
-    assert cluster.job("j-next").replicas[0].assignment is None
-    assert cluster.job().is_live
-    cluster.do(ReplicaReleased(job=WEB, replica=0, attempt=1))
-    assert cluster.kinds == ["replica.released", "job.ended"]
-    cluster.plan()
-    assert cluster.job("j-next").replicas[0].assignment is not None
 
 
 def test_the_job_says_which_replica_ended_and_how() -> None:
@@ -379,66 +233,6 @@ def test_the_job_says_which_replica_ended_and_how() -> None:
     assert cluster.kinds == ["replica.ended", "replica.released", "job.ended"]
 
 
-def test_a_replica_that_ended_for_good_stops_the_others_and_gives_the_job_its_outcome() -> None:
-    cluster = running(service(replicas=3, gpus=1), nodes=2)
-    cluster.do(ended(failed()))
-    first, second, third = cluster.job().replicas
-    assert first.assignment is None
-    assert second.assignment is not None
-    assert second.assignment.withdrawn is not None
-    assert second.assignment.withdrawn.code == "replica_ended"
-    assert third.outcome is not None, "it had never been placed"
-    assert third.outcome.reason.code == "replica_ended"
-    assert cluster.job().is_live
-    cluster.do(ended(Outcome(result="cancelled", reason=Reason(code="replica_ended")), replica=1))
-    outcome = cluster.job().outcome
-    assert outcome is not None
-    assert outcome.result == "failed"
-
-
-def test_with_keep_a_failed_replica_ends_alone() -> None:
-    cluster = running(service(replicas=2, gpus=1, on_replica_end="keep"), nodes=2)
-    cluster.do(ended(failed()))
-    other = cluster.job().replicas[1].assignment
-    assert other is not None
-    assert other.withdrawn is None
-    assert cluster.job().is_live
-    cluster.do(ended(succeeded(), replica=1))
-    outcome = cluster.job().outcome
-    assert outcome is not None
-    assert outcome.result == "failed"
-    assert outcome.reason.text.startswith("replica 0 ended")
-
-
-def test_a_batch_succeeds_when_every_replica_exited_zero() -> None:
-    cluster = running(batch(replicas=2, gpus=1), nodes=2)
-    cluster.do(ended(succeeded()))
-    assert cluster.job().is_live
-    cluster.do(ended(succeeded(), replica=1))
-    outcome = cluster.job().outcome
-    assert outcome is not None
-    assert outcome.result == "succeeded"
-
-
-def test_a_failed_replica_of_a_batch_stops_the_others() -> None:
-    cluster = running(batch(replicas=2, gpus=1), nodes=2)
-    cluster.do(ended(failed(), replica=1))
-    first = cluster.job().replicas[0].assignment
-    assert first is not None
-    assert first.withdrawn is not None
-    assert cluster.job().stopping is not None
-
-
-def test_a_batch_that_keeps_runs_on_and_fails_at_its_end() -> None:
-    cluster = running(batch(replicas=2, gpus=1, on_replica_end="keep"), nodes=2)
-    cluster.do(ended(failed(), replica=1))
-    assert cluster.job().stopping is None
-    cluster.do(ended(succeeded()))
-    outcome = cluster.job().outcome
-    assert outcome is not None
-    assert outcome.result == "failed"
-
-
 def test_a_report_said_twice_is_accepted_and_changes_nothing() -> None:
     cluster = running(service(replicas=2, gpus=1, on_replica_end="keep"), nodes=2)
     cluster.do(ended(failed()))
@@ -448,16 +242,6 @@ def test_a_report_said_twice_is_accepted_and_changes_nothing() -> None:
     assert cluster.job() == before
     cluster.do(ended(succeeded()))
     pin(rejected(cluster).message)  # the first outcome stays
-
-
-def test_a_second_report_that_differs_still_releases() -> None:
-    """A daemon that restarts before the release may word the outcome differently. The GPU must still be freed."""
-    cluster = running()
-    cluster.do(ended(failed(3), released=False), ended(failed(4), released=True))
-    outcome = cluster.job().outcome
-    assert outcome is not None
-    assert outcome.exit is not None
-    assert outcome.exit.code == 3
 
 
 def test_a_report_about_another_attempt_changes_nothing() -> None:
@@ -508,16 +292,6 @@ def test_what_the_node_saw_of_the_devices_is_in_the_same_entry_so_no_plan_choose
     assert cluster.job().replicas[0].assignment is not None
 
 
-def test_a_refusal_that_is_repeated_is_accepted_and_changes_nothing() -> None:
-    cluster = running()
-    cluster.do(refused(gpu("g1", foreign_milli=1000)))
-    before = cluster.state
-    cluster.do(refused(gpu("g1", unhealthy="hot")))
-    assert accepted(cluster).job == WEB
-    assert cluster.kinds == []
-    assert (cluster.state.jobs, cluster.state.nodes) == (before.jobs, before.nodes)
-
-
 def test_a_late_refusal_of_an_older_attempt_does_not_touch_the_next_one() -> None:
     cluster = running()
     cluster.do(refused())
@@ -535,64 +309,7 @@ def test_an_end_after_the_refusal_is_about_an_attempt_that_is_over() -> None:
     assert cluster.job().replicas[0].outcome is None
 
 
-def test_a_refusal_by_an_attempt_that_was_never_made_changes_nothing() -> None:
-    cluster = Cluster(admit("n1", gpu("g0")), submit(service(gpus=1)))
-    for attempt in (-1, 0, 1):
-        cluster.do(refused(attempt=attempt))
-        assert "not placed yet" in rejected(cluster).message
-    cluster.do(refused(replica=1))
-    assert rejected(cluster).code == "not_found"
-    cluster.do(refused(job="j-unknown"))
-    assert rejected(cluster).code == "not_found"
-
-
-def test_a_replica_that_was_told_to_stop_and_is_refused_ends_cancelled() -> None:
-    cluster = running(service(replicas=2, gpus=1), nodes=2)
-    cluster.do(StopJob(job=WEB, reason=CANCELLED), refused())
-    first, second = cluster.job().replicas
-    assert first.outcome == Outcome(result="cancelled", reason=CANCELLED)
-    assert first.assignment is None
-    assert second.assignment is not None
-    cluster.do(refused(replica=1))
-    outcome = cluster.job().outcome
-    assert outcome is not None
-    assert outcome.result == "cancelled"
-
-
-def test_a_refusal_of_what_had_ended_for_the_log_is_its_release() -> None:
-    cluster = running()
-    cluster.do(ended(failed(), released=False), refused(gpu("g1", unhealthy="hot")))
-    assert cluster.kinds == ["replica.released", "job.ended", "node.changed"]
-    assert cluster.job().outcome is not None
-    assert devices(cluster)["g1"].unhealthy == "hot"
-
-
-def test_other_replicas_of_the_job_go_on_whatever_is_refused() -> None:
-    cluster = running(batch(replicas=2, gpus=1), nodes=2)
-    before = cluster.job().replicas[1]
-    cluster.do(refused())
-    assert cluster.job().replicas[1] == before
-    assert cluster.job().stopping is None
-
-
-def test_what_a_refusal_says_of_a_device_that_another_replica_holds_takes_it_nothing() -> None:
-    cluster = Cluster(admit("n1", gpu("g0")), submit(service("a", gpus=0.5)), submit(service("b", gpus=0.5)))
-    cluster.plan()
-    cluster.do(refused(gpu("g0", foreign_milli=1000), job="j-b"))
-    assert cluster.job("j-a").replicas[0].assignment is not None
-    cluster.plan()
-    assert cluster.job("j-b").replicas[0].assignment is None
-
-
 # --- stop, restart, forget ----------------------------------------------------------------------------------------
-
-
-def test_stopping_a_job_that_was_never_placed_ends_it_at_once() -> None:
-    cluster = Cluster(submit(service()), StopJob(job=WEB, reason=CANCELLED))
-    assert cluster.kinds == ["job.stopping", "job.ended"]
-    outcome = cluster.job().outcome
-    assert outcome is not None
-    assert outcome.result == "cancelled"
 
 
 def test_stopping_a_running_job_withdraws_and_waits_for_the_release() -> None:
@@ -625,52 +342,6 @@ def test_a_restart_is_counted_on_the_replica_and_its_assignment() -> None:
     assert len(accepted(cluster).skipped) == 1
     cluster.do(StopJob(job=WEB, reason=CANCELLED), RestartReplicas(job=WEB, replicas=(0,)))
     pin(rejected(cluster).message)
-
-
-def test_a_replica_that_has_ended_for_good_begins_anew_when_it_is_restarted() -> None:
-    cluster = running(service(replicas=2, on_replica_end="keep", max_restarts=3))
-    cluster.plan()
-    cluster.do(ended(failed(3, restarts=3)))
-    assert cluster.job().replicas[0].outcome is not None
-    cluster.do(RestartReplicas(job=WEB, replicas=(0,)))
-    assert accepted(cluster).skipped == ()
-    cluster.plan()
-    replica = cluster.job().replicas[0]
-    assert replica.outcome is None
-    assert replica.assignment is not None
-    assert replica.assignment.attempt == 2
-
-
-def test_a_batch_is_never_run_again_by_a_restart() -> None:
-    cluster = running(batch(replicas=2, on_replica_end="keep"))
-    cluster.plan()
-    cluster.do(ended(failed(3)))
-    cluster.do(RestartReplicas(job=WEB, replicas=(0,)))
-    assert "has ended" in rejected(cluster).message
-
-
-def test_only_ended_jobs_are_forgotten() -> None:
-    cluster = Cluster(submit(service("a")), submit(service("b")), StopJob(job=JobId("j-a"), reason=CANCELLED))
-    cluster.do(ForgetJobs(jobs=(JobId("j-a"), JobId("j-b"))))
-    assert list(cluster.state.jobs) == ["j-b"]
-    cluster.do(ForgetJobs(jobs=(JobId("j-b"),)))
-    assert rejected(cluster).code == "refused"
-
-
-# --- tokens -------------------------------------------------------------------------------------------------------
-
-
-def test_a_token_is_created_once_and_revoked_once() -> None:
-    create = CreateToken(token=TokenId("t-1"), role="admin", digest="d", label="laptop")
-    cluster = Cluster(create)
-    assert cluster.kinds == ["token.created"]
-    assert "d" not in dict(cluster.applied[-1].events[0].data)
-    cluster.do(create)
-    assert rejected(cluster).code == "refused"
-    cluster.do(RevokeToken(token=TokenId("t-1")))
-    assert not cluster.state.tokens
-    cluster.do(RevokeToken(token=TokenId("t-1")))
-    assert rejected(cluster).code == "not_found"
 
 
 # --- properties ---------------------------------------------------------------------------------------------------

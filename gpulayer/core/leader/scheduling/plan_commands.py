@@ -113,7 +113,8 @@ def _cause(clearing: Clearing) -> cmd.Cause:
     if all(is_borrower(release, job.id) for release in clearing.releases):
         return "lender"
     if urgency is Urgency.REQUESTS:
-        has_busy_victim = any(each.stop_seconds > each.job.spec.stop_seconds for each in clearing.releases)
+        yields = (each for each in clearing.releases if each.how != "preempted")
+        has_busy_victim = any(each.stop_seconds > each.job.spec.stop_seconds for each in yields)
         return "max_wait" if has_busy_victim else "requests"
     if urgency is Urgency.FIRST_START:
         return "first_start"

@@ -295,11 +295,14 @@ class Releases:
         return Release("preempted", other, instances, now_utc, now_utc, now_utc, seconds, longest, loss, is_certain)
 
     def _with_drain(self, preemption: Release, replica: Replica) -> Release:
-        """A replica above its minimum yields instead of being preempted, and so first finishes its requests."""
+        """Unless its priority alone justifies the stop, a replica above its minimum yields, and so is drained."""
+        job = self._need.job
         other = preemption.job
         head = other.replica(other.head_of(replica.index))
-        is_outranked = other.scaling.spare or other.spec.priority <= self._need.job.spec.priority
-        if head.assignment is None or not (is_outranked and pool.may_yield(other, head, during_updates=True)):
+        if head.assignment is None or (not self._has_demand and pool.may_preempt(job, other, head.assignment)):
+            return preemption
+        is_outranked = other.scaling.spare or other.spec.priority <= job.spec.priority
+        if not (is_outranked and pool.may_yield(other, head, during_updates=True)):
             return preemption
         longest = preemption.stop_seconds_max + other.spec.drain_seconds
         is_busy = self._view.offer(other, head.assignment).usage == "busy"

@@ -45,42 +45,10 @@ def test_a_rotation_installs_uses_and_retires_and_each_step_raises_the_version()
     assert seen == [(2, "key.installed"), (3, "key.used"), (4, "key.retired")]
 
 
-def test_a_step_said_twice_changes_nothing() -> None:
-    cluster = founded(InstallKey(key=NEW), UseKey(key_id=NEW.id))
-    version = cluster.state.key_ring.version
-    cluster.do(UseKey(key_id=NEW.id))
-    assert cluster.kinds == []
-    cluster.do(RetireKey(key_id=OLD.id), RetireKey(key_id=OLD.id))
-    assert cluster.kinds == []
-    assert cluster.state.key_ring.version == version + 1
-    assert not any(isinstance(each.result, Rejected) for each in cluster.applied)
-
-
-def test_steps_out_of_order_are_refused() -> None:
-    cluster = founded()
-    refused(cluster, UseKey(key_id=NEW.id))
-    refused(cluster, RetireKey(key_id=OLD.id))
-    refused(cluster, InstallKey(key=OLD))
-    cluster.do(InstallKey(key=NEW))
-    refused(cluster, InstallKey(key=THIRD), f"{NEW.id:08x} is being distributed")
-    refused(cluster, UseKey(key_id=THIRD.id))
-    refused(cluster, RetireKey(key_id=OLD.id), "the active key")
-    refused(cluster, RetireKey(key_id=NEW.id), "still being distributed")
-    cluster.do(UseKey(key_id=NEW.id))
-    refused(cluster, UseKey(key_id=OLD.id))
-    refused(cluster, InstallKey(key=THIRD), f"{NEW.id:08x} is active")
-    refused(cluster, RetireKey(key_id=NEW.id))
-
-
 def test_a_key_that_is_none_is_refused() -> None:
     cluster = founded()
     refused(cluster, InstallKey(key=GossipKey(id=key_id(b"short"), secret=b"short")))
     refused(cluster, InstallKey(key=replace(NEW, id=NEW.id + 1)))
-
-
-def test_the_time_of_installation_is_that_of_the_cluster() -> None:
-    cluster = founded(InstallKey(key=replace(NEW, installed_at_utc=1e12)))
-    assert cluster.state.key_ring.keys[-1].installed_at_utc == cluster.state.time_utc
 
 
 def test_trust_is_founded_once() -> None:

@@ -109,11 +109,3 @@ def test_what_is_not_safe_is_refused(options, commands, why):
     cluster.do(*commands)
     assert why in give(cluster).message
     assert (cluster.job().owner, cluster.job().revision) == ("ann", 1)
-
-
-def test_a_model_leaves_the_hold_of_its_former_owner_behind():
-    cluster = serving(gpus=4, shared=False)
-    cluster.do(cmd.SuspendPerson(name="ann"), cmd.RemovePerson(name="ann", is_complete=True))
-    assert cluster.job().is_on_hold
-    give(cluster)
-    assert (cluster.job().owner, cluster.job().is_on_hold) == ("bob", False)

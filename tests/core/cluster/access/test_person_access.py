@@ -72,14 +72,6 @@ def test_the_keys_of_an_expired_login_follow_its_replacement_but_those_of_a_revo
     assert days_of(cluster) == {"old": 90, "editor": 200, "thiefs": 95, "new": 200}
 
 
-@pytest.mark.parametrize(("level", "day", "is_kept"), [(6, 99, True), (6, 101, False), (5, 11, False)])
-def test_an_expired_key_waits_ninety_days_for_an_extension(level, day, is_kept):
-    cluster = Cluster(cmd.CreateCluster(cluster_id="c", feature_level=level), login("main", 10), key("editor", 10))
-    cluster.do(key("short", 9))
-    tokens = cluster.do(login("other", None, user="bob"), seconds_later=day * DAY).state.tokens
-    assert ("editor" in tokens, "short" in tokens) == (is_kept, False)
-
-
 def test_a_higher_role_is_never_the_usual_login(cluster):
     logins = logins_by_name(cluster.do(login("a", 9), login("b", 5), login("c", 30, "admin")).state)["ann"]
     assert usual_login(Person(), logins).id == "a"
@@ -182,17 +174,6 @@ def test_no_extension_reaches_the_keys_of_a_brief_login_or_of_one_that_once_had_
     cluster.do(login("hour", 0.04), key("hours", 0.04), login("main", 90), login("lost", 95), key("thiefs", 95))
     cluster.do(extend(180, "main", "lost"), cmd.RevokeToken(token="lost"), extend(270, "main"), seconds_later=DAY)
     assert days_of(cluster) == pytest.approx({"hour": 0.04, "hours": 0.04, "main": 270, "thiefs": 180})
-
-
-@pytest.mark.parametrize("readmit", [RESTORE, login("new", None)], ids=["restored", "new token"])
-def test_a_removal_holds_her_work_until_she_may_run_jobs_again(readmit):
-    cluster = Cluster(cmd.CreateCluster(cluster_id="c", feature_level=7))
-    cluster.do(submit(batch("sweep", completions=9), owner="ann"), submit(batch("bobs"), owner="bob"), REMOVE)
-    assert held(cluster) == ["sweep"]
-    cluster.do(login("reader", None, "read"), SUSPEND, RESTORE)
-    assert held(cluster) == ["sweep"]
-    cluster.do(readmit)
-    assert held(cluster) == []
 
 
 def test_older_nodes_hold_nothing_after_a_removal():

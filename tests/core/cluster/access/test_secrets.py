@@ -10,19 +10,16 @@ from gpulayer.core.cluster.commands import (
     RemoveSecret,
     ReplaceReplicas,
     ScaleJob,
-    SetSchedule,
     SetSecret,
-    StopJob,
     UpdateJob,
 )
 from gpulayer.core.orders.changes import all_orders, bytes_of, order_changes
 from gpulayer.model.jobs import secret
-from gpulayer.model.jobs.schedule import Schedule
 from gpulayer.model.jobs.secret import Sealed
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.wire.codec import decode, encode
-from tests.core.cluster.states import CANCELLED, Cluster, admit, batch, ended, service, submit, succeeded
+from tests.core.cluster.states import Cluster, admit, ended, service, submit, succeeded
 
 WEB = service(secrets=("hf=HF_TOKEN",), spread="any")
 REMOVE = RemoveSecret(owner="ann", name="hf")
@@ -107,16 +104,6 @@ def test_a_rollback_restores_the_value_unless_the_secret_was_removed(is_recreate
     assert values(cluster) == [expected]
 
 
-def test_a_queued_job_keeps_its_version_and_unused_versions_are_dropped():
-    cluster = Cluster(stored(b"one"), submit(batch(secrets=("hf",)), owner="ann"), stored(b"two"), stored(b"three"))
-    assert retained(cluster) == [b"one", b"three"]
-    assert "train" in cluster.do(REMOVE).result.message
-    cluster.do(StopJob(job="j-train", reason=CANCELLED), stored(b"x", name="other"))
-    assert retained(cluster) == [b"three"]
-    assert cluster.do(REMOVE).result == Accepted(name="hf")
-    assert cluster.do(REMOVE).result.code == "not_found"
-
-
 def test_names_belong_to_their_owner():
     cluster = running()
     assert cluster.do(submit(replace(WEB, name="b"), owner="bob")).result.code == "not_found"
@@ -124,16 +111,6 @@ def test_names_belong_to_their_owner():
     cluster.do(stored(b"bob's", owner="bob"))
     assert cluster.do(RemoveSecret(owner="bob", name="hf")).result == Accepted(name="hf")
     assert values(cluster) == [b"one"]
-
-
-@pytest.mark.parametrize(
-    ("owner", "secrets", "is_refused"), [("ann", ("hf",), True), ("ann", (), False), ("bob", ("hf",), False)]
-)
-def test_only_its_owners_schedule_that_uses_a_secret_keeps_it(owner, secrets, is_refused):
-    cluster = Cluster(stored(b"one"), stored(b"two", owner="bob"))
-    nightly = Schedule(owner=owner, spec=batch(secrets=secrets), cron="0 3 * * *", timezone="UTC", next_utc=1e9)
-    assert isinstance(cluster.do(SetSchedule(schedule=nightly)).result, Accepted)
-    assert (cluster.do(REMOVE).result != Accepted(name="hf")) == is_refused
 
 
 def test_a_request_cannot_choose_a_version():

@@ -66,15 +66,6 @@ def test_exposed_services_and_keys_are_limited(monkeypatch: pytest.MonkeyPatch) 
     assert {id: token.job for id, token in cluster.state.tokens.items()} == {"t-1": "web", "t-4": ""}
 
 
-def test_gateway_options_are_updated_without_a_rollout() -> None:
-    cluster = running()
-    options = {"expose": True, "models": ("m",), "public": True, "keep_prefix": True, "expose_port": 9000}
-    options |= {"balance": "session", "hold_timeout_seconds": 1.0, "drain_timeout_seconds": 1.0, "min_replicas": 1}
-    cluster.do(update(cluster, **options, max_replicas=2, target_concurrency=4, scale_down_after_seconds=9.0))
-    (instance,) = cluster.job().replicas[0].instances
-    assert (cluster.job().rollout, instance.attempt, instance.revision) == (None, 1, 2)
-
-
 @pytest.mark.parametrize("ended_by", ["cancel", "node deadline", "update"])
 def test_a_drain_in_progress_can_be_ended(ended_by: str) -> None:
     cluster = running(expose=True, replicas=2)

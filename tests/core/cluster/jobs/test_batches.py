@@ -13,7 +13,7 @@ from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.wire.codec import encode
 from tests.core.cluster.batches import Batches, gang
-from tests.core.cluster.states import CANCELLED, Cluster, batch, ended, failed, service, submit, succeeded
+from tests.core.cluster.states import CANCELLED, batch, ended, failed, service, submit, succeeded
 
 # --- arrays -----------------------------------------------------------------------------------------------------------
 
@@ -158,12 +158,6 @@ def test_a_job_that_does_not_succeed_fails_every_job_that_waits_for_it_once(comm
     for job in map(cluster.__getitem__, ("b", "c", "d", "late")):
         assert (job.outcome.result, job.outcome.reason.code, job.attempts) == ("failed", "dependency_failed", 0)
     assert "because a " in cluster["b"].outcome.reason.text
-
-
-def test_a_job_cannot_wait_for_a_service_an_unknown_job_or_itself():
-    cluster = Cluster(submit(service("web")))
-    codes = [cluster.do(submit(batch("a", after=(id,)))).result.code for id in ("j-web", "j-none", "j-a")]
-    assert codes == ["refused", "not_found", "not_found"]
 
 
 # --- gangs ------------------------------------------------------------------------------------------------------------

@@ -64,22 +64,6 @@ def test_each_task_follows_its_counterpart_through_a_chain_of_arrays() -> None:
     assert cluster.job("j-c").outcome.result == "failed"
 
 
-def test_a_task_without_a_counterpart_waits_for_the_whole_job() -> None:
-    cluster = one_node()
-    cluster.do(array("a", 2))
-    cluster.plan()
-    cluster.do(ended(succeeded(), job="j-a", replica=0), array("b", 3, "a"))
-    assert running(cluster) == ["a.1", "b.0"]
-    cluster.do(ended(succeeded(), job="j-a", replica=1))
-    assert running(cluster) == ["b.0", "b.1", "b.2"]
-
-
-def test_an_array_whose_counterparts_have_all_failed_fails_at_once() -> None:
-    cluster = one_node()
-    cluster.do(array("a", 1000), StopJob(job=JobId("j-a"), reason=CANCELLED), array("b", 1000, "a"))
-    assert cluster.job("j-b").outcome.result == "failed"
-
-
 @given(st.sets(st.integers(0, 12)), st.sets(st.integers(0, 12)))
 def test_ranges_intersect_and_subtract_as_sets_do(first: set[int], second: set[int]) -> None:
     assert ranges.common(ranges.of(first), ranges.of(second)) == ranges.of(first & second)

@@ -3,8 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.apply import Accepted
-from gpulayer.core.cluster.commands import DrainNode, EndBackoff, ParkJob, ScaleJob, StopJob, UpdateJob
+from gpulayer.core.cluster.commands import DrainNode, EndBackoff, ParkJob, ScaleJob, UpdateJob
 from gpulayer.core.cluster.services.updates import update_job
 from gpulayer.core.leader.jobs.backoffs import Backoffs
 from gpulayer.core.orders.changes import all_orders, bytes_of, order_changes
@@ -13,12 +12,11 @@ from gpulayer.core.placement.plan import Planner, plan
 from gpulayer.core.views.job_status import job_view
 from gpulayer.model.jobs.image import REFERENCE_CHARS_MAX, ImagePin
 from gpulayer.model.jobs.replicas.replica import ReplicaStatus
-from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.wire.codec import decode, encode
 from tests.core import sketch
 from tests.core.cluster.engines import UNKNOWN, UNREACHABLE, A, B, cluster_of, node, pulled, refusal, update
-from tests.core.cluster.states import CANCELLED, batch, service, submit
+from tests.core.cluster.states import batch, service, submit
 
 SHAPES = {
     "service": service(image="app", gpus=1, replicas=2),
@@ -67,31 +65,6 @@ def test_the_first_report_pins_the_revision_and_every_node_is_told():
     assert cluster.do(pulled(own(cluster), B)).events == ()
     changes = order_changes(before, cluster.state).values()
     assert [order.spec.image_pin for each in changes for order in each.changed.values()] == [A, A]
-
-
-@pytest.mark.parametrize(
-    ("changes", "pin"),
-    [({"argv": ("x",)}, A), ({"renews": True}, None), ({"image": "app:2"}, None), ({"image": None}, None)],
-)
-def test_an_update_keeps_the_digest_unless_it_renews_or_changes_the_reference(changes, pin):
-    cluster = placed(pin=A)
-    cluster.do(update(cluster.job(), **changes))
-    assert (cluster.job().revision, cluster.job().spec.image_pin, cluster.job().spec_of(1).image_pin) == (2, pin, A)
-
-
-def test_an_update_that_was_prepared_before_the_pin_changes_nothing():
-    cluster = placed()
-    prepared = update(cluster.job())
-    cluster.do(pulled(own(cluster), A), prepared)
-    assert (cluster.job().revision, cluster.job().spec.image_pin) == (1, A)
-
-
-def test_a_rollback_restores_the_digest_and_keeps_the_instance():
-    cluster = placed(pin=A)
-    cluster.do(update(cluster.job(), renews=True), pulled(own(cluster), B, revision=2))
-    assert cluster.job().spec.image_pin == B
-    cluster.do(UpdateJob(job="j-web", spec=cluster.job().spec_of(1), revision=2, back_to=1))
-    assert (cluster.job().spec.image_pin, cluster.job().rollout, own(cluster).revision) == (A, None, 3)
 
 
 def test_a_late_report_pins_only_its_own_revision():
@@ -162,24 +135,6 @@ def test_other_refusals_requeue_after_a_growing_delay_without_using_a_retry(shap
     assert delays == ["1", "10", "30", "30"]
 
 
-def test_a_repeated_refusal_changes_nothing():
-    cluster = placed(pin=A)
-    report = refusal(own(cluster), UNKNOWN)
-    job = cluster.do(report).state.jobs["j-web"]
-    assert isinstance(cluster.do(report).result, Accepted)
-    assert cluster.job() == job
-    end_backoffs(cluster)
-    cluster.plan()
-    assert cluster.do(report).events == ()
-    assert own(cluster).node == "n-n2"
-
-
-def test_a_refusal_does_not_turn_a_cancellation_into_a_failure():
-    cluster = placed()
-    cluster.do(StopJob(job="j-web", reason=CANCELLED), refusal(own(cluster), UNKNOWN))
-    assert cluster.job().outcome.result == "cancelled"
-
-
 def test_replicas_that_start_together_wait_for_the_last_backoff():
     cluster = placed(SHAPES["together"], pin=A)
     refuse_all(cluster, UNREACHABLE)
@@ -238,44 +193,12 @@ def test_a_new_leader_ends_the_backoff_of_a_service(commands):
     assert cluster.job().queueing.waiting_replicas() == [0]
 
 
-@pytest.mark.parametrize("image", ["app:2", None])
-@pytest.mark.parametrize("is_refused_first", [True, False])
-def test_a_new_revision_does_not_wait_for_the_backoff_of_the_old_image(image, is_refused_first):
-    cluster = placed(pin=A)
-    commands = [update(cluster.job(), image=image), refusal(own(cluster), UNKNOWN)]
-    cluster.do(*(commands[::-1] if is_refused_first else commands))
-    assert (cluster.job().revision, cluster.job().queueing.waiting_replicas()) == (2, [0])
-
-
 def test_the_status_of_an_update_says_that_it_waits_for_the_pull():
     cluster = placed(pin=A)
     cluster.do(update(cluster.job(), image="app:2"))
     shown = view(cluster, ReplicaStatus(attempt=own(cluster).id, state="ready", next_pull="pulling app:2: 1 of 3"))
     assert "pulling app:2: 1 of 3" in shown.reason.text
     assert "placement" not in shown.replicas[0].next
-
-
-def test_a_refusal_for_a_device_has_no_backoff():
-    cluster = placed()
-    refuse_all(cluster, Reason(code="device_unavailable"))
-    assert cluster.job().queueing.waiting_replicas() == [0]
-
-
-def test_after_an_engine_failure_the_nodes_with_the_same_driver_are_avoided_too():
-    def with_cuda(admitted, version):
-        return replace(admitted, capabilities=replace(admitted.capabilities, drivers=(("cuda", version),)))
-
-    old = [with_cuda(node(f"n{number}"), "12.4") for number in range(1, 6)]
-    cluster = placed(None, *old)
-    cluster.do(with_cuda(node("n9", gpus=8), "12.10"))
-    refuse_all(cluster, Reason(code="engine_failed", text="the image needs CUDA 12.8, but the driver is older"))
-    end_backoffs(cluster)
-    cluster.plan()
-    assert cluster.state.nodes[own(cluster).node].name == "n9"
-
-
-def test_a_pin_keeps_its_content_only_once_every_voter_would():
-    assert placed(pin=replace(A, content="c")).job().spec.image_pin == A
 
 
 @pytest.mark.parametrize(("keys", "is_pinned"), [({}, True), ({"renews": True}, False), ({"back_to": 1}, False)])

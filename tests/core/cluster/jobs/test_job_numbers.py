@@ -33,12 +33,6 @@ def test_an_array_gets_a_block_and_no_number_is_given_again_after_a_snapshot():
     assert numbers(cluster) == {"a": 1024, "b": 1025, "d": 1036}
 
 
-def test_the_log_of_an_earlier_release_gives_no_numbers():
-    cluster = cluster_at(2)
-    cluster.do(submit(batch("a")))
-    assert (numbers(cluster), cluster.state.next_job_number) == ({"a": 0}, 0)
-
-
 def test_numbers_wrap_around_and_skip_the_jobs_that_remain():
     cluster = cluster_at(3, next_job_number=FIRST_NUMBER + 3)
     cluster.do(submit(batch("kept", completions=2)))

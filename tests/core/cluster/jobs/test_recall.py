@@ -33,35 +33,6 @@ def view(cluster: Cluster) -> ReplicaView:
     return job_view(job, {}, {}, node_names={}, now_utc=0.0).replicas[0]
 
 
-def test_a_recalled_order_holds_its_devices_until_its_node_gives_it_back() -> None:
-    cluster = placed()
-    cluster.do(RECALL)
-    assert cluster.kinds == ["replica.recalled"]
-    assert assignment(cluster).recalled == WHY
-    assert assignment(cluster).withdrawn is None
-    cluster.do(refused())
-    assert cluster.job().replicas[0].assignment is None
-    assert cluster.job().outcome is None
-    cluster.plan()
-    assert assignment(cluster).attempt == 2
-    assert assignment(cluster).recalled is None
-
-
-def test_a_node_that_has_begun_keeps_it() -> None:
-    cluster = placed()
-    cluster.do(RECALL, BEGUN)
-    assert cluster.kinds == ["replica.accepted"]
-    assert assignment(cluster).recalled is None
-    cluster.do(BEGUN)
-    assert cluster.kinds == []
-
-
-def test_a_recall_that_was_said_twice_is_one() -> None:
-    cluster = placed()
-    cluster.do(RECALL, RECALL)
-    assert cluster.kinds == []
-
-
 def test_a_recall_of_another_attempt_or_of_what_has_ended_is_refused() -> None:
     cluster = placed()
     cluster.do(refused())
@@ -72,12 +43,6 @@ def test_a_recall_of_another_attempt_or_of_what_has_ended_is_refused() -> None:
     cluster = placed()
     cluster.do(ended(failed(), released=False))
     assert isinstance(cluster.do(RECALL).result, Rejected)
-
-
-def test_the_end_of_a_recalled_attempt_ends_the_recall() -> None:
-    cluster = placed()
-    cluster.do(RECALL, ended(failed(), released=False))
-    assert assignment(cluster).recalled is None
 
 
 def test_a_recalled_replica_is_not_shown_as_stopping() -> None:

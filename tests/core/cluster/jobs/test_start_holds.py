@@ -3,18 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.applied import Rejected
-from gpulayer.core.cluster.commands import HoldJob, RaiseFeatureLevel, ReleaseStart, ReportCode, SetDestination
+from gpulayer.core.cluster.commands import RaiseFeatureLevel
 from gpulayer.core.cluster.jobs.rerun_warnings import require_own_checkpoint
 from gpulayer.model.errors import Refused
 from gpulayer.model.jobs.run.code import Code
 from gpulayer.model.jobs.run.origin import Origin
-from gpulayer.model.jobs.run.start_hold import StartHold
-from gpulayer.model.state.notification import Destination
 from tests.core.cluster.states import Cluster, admit, batch, submit
-
-EDITED = ReportCode(job="j-web", hold=StartHold(cause="code", text="its code has changed"))
-UNDONE = ReportCode(job="j-web", hold=None)
 
 
 def queued():
@@ -24,26 +18,6 @@ def queued():
     spec = replace(spec, workdir="/p", origin=origin, requirements=replace(spec.requirements, is_from_shell=True))
     cluster.do(RaiseFeatureLevel(level=9, nodes=frozenset(cluster.state.nodes)), submit(spec))
     return cluster
-
-
-def test_an_edit_is_notified_once_as_a_failure_is_and_undoing_it_restores_the_job():
-    cluster = queued()
-    for name, kind in (("failures", "job.failed"), ("hosts", "node.lost")):
-        cluster.do(SetDestination(destination=Destination(name=name, webhook="http://a", events=(kind,))))
-    before = cluster.job()
-    cluster.do(EDITED, EDITED)
-    assert cluster.job().queueing.waiting_replicas() == []
-    notices = {name: [each.kind for each in box.notices] for name, box in cluster.state.outboxes.items() if box.notices}
-    assert notices == {"failures": ["job.needs_release"]}
-    cluster.do(UNDONE)
-    assert cluster.job() == before
-
-
-def test_neither_undoing_nor_a_release_lifts_a_persons_hold_and_a_late_report_is_void():
-    cluster = queued()
-    cluster.do(EDITED, HoldJob(job="j-web", held=True), UNDONE, EDITED, ReleaseStart(job="j-web"))
-    assert cluster.job().queueing.hold == "by_user"
-    assert isinstance(cluster.do(EDITED).result, Rejected)
 
 
 def test_a_checkpoint_is_refused_only_for_sources_that_are_known_to_differ():

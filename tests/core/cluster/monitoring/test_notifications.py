@@ -59,8 +59,8 @@ def test_a_destination_gets_its_kinds_and_every_event_of_the_jobs_that_name_it()
 
 def test_a_failed_gpu_is_announced_once_and_so_is_a_lost_node():
     cluster = notified(ops=KINDS)
-    for labels in ((), (("a", "b"),)):
-        cluster.do(admit("n1", replace(gpu("g1-0"), fault="lost"), gpu("g1-1"), labels=labels))
+    for labels in ({}, {"a": "b"}):
+        cluster.do(admit("n1", replace(gpu("g1-0"), fault="lost"), gpu("g1-1"), **labels))
     (node,) = cluster.state.nodes.values()
     cluster.do(MarkLost(node=node.id, generation=node.generation + 1, attempts=(), reason=Reason(code="node_lost")))
     assert kinds(cluster, "ops") == ["gpu.failed", "node.lost"]
@@ -128,8 +128,8 @@ def break_and_mend_a_gpu_and_its_node(cluster):
     cluster.do(SetDestination(destination=Destination(name="late", format="slack", webhook="http://a")))
     cluster.do(NoticesDelivered(destination="ops", deliveries=0, count=1))
     cluster.do(Reconcile(node=node.id, generation=node.generation + 1, found=()))
-    for labels in ((), (("a", "b"),)):
-        cluster.do(admit("n1", gpu("g1-0"), gpu("g1-1"), labels=labels))
+    for labels in ({}, {"a": "b"}):
+        cluster.do(admit("n1", gpu("g1-0"), gpu("g1-1"), **labels))
 
 
 def test_a_recovery_goes_once_to_the_destinations_that_were_told_of_the_trouble():

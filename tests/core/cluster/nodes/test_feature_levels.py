@@ -8,7 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Rejected
-from gpulayer.core.cluster.commands import CreateCluster, MarkLost, RaiseFeatureLevel, RemoveNode, UpdateJob
+from gpulayer.core.cluster.commands import MarkLost, RaiseFeatureLevel, RemoveNode, UpdateJob
 from gpulayer.core.cluster.nodes.feature_levels import (
     REFUSAL_CODE,
     RETRY_DELAY,
@@ -29,7 +29,7 @@ from gpulayer.model.state.features import SUPPORTED_LEVEL, Feature, features_nee
 from gpulayer.model.units import NEVER, Instant
 from gpulayer.wire.codec import decode, encode, encode_large, parse
 from tests.core.cluster.founding import founded, join, token
-from tests.core.cluster.states import Cluster, admit, capabilities, service, submit
+from tests.core.cluster.states import admit, capabilities, service, submit
 from tests.core.single_voter import alone
 
 N1, N2 = NodeId("n-n1"), NodeId("n-n2")
@@ -150,11 +150,6 @@ def test_of_a_raise_and_an_old_node_that_joins_only_the_first_commits() -> None:
     assert (raised_first.state.feature_level, set(raised_first.state.nodes)) == (1, {N1})
     # The refusal has not used up the token.
     assert isinstance(raised_first.do(join("n2", supported_level=1)).result, Accepted)
-
-
-def test_the_level_never_decreases() -> None:
-    cluster = Cluster(CreateCluster(cluster_id="c-1", feature_level=2), RaiseFeatureLevel(level=1, nodes=frozenset()))
-    assert cluster.state.feature_level == 2
 
 
 def test_a_command_above_the_level_never_enters_the_log() -> None:

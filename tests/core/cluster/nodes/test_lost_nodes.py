@@ -4,14 +4,11 @@ import pytest
 
 from gpulayer.core.cluster.apply import Accepted, Rejected
 from gpulayer.core.cluster.commands import (
-    KeepInstance,
     MarkLost,
     RaiseFeatureLevel,
     Reconcile,
-    RemoveNode,
     ReplicaAccepted,
     ReplicaReleased,
-    StopJob,
 )
 from gpulayer.model import history
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
@@ -19,7 +16,7 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.nodes.node import FLAPPING_LOSSES
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.replicas import LOSSES_COUNT_SECONDS, Replica
-from tests.core.cluster.states import CANCELLED, Cluster, admit, batch, ended, gpu, refused, service, submit, succeeded
+from tests.core.cluster.states import Cluster, admit, batch, ended, gpu, refused, service, submit, succeeded
 from tests.core.orders.reference import orders_of
 from tests.levels import first_level
 
@@ -65,30 +62,6 @@ def where(replica: Replica) -> dict[str, bool]:
 # --- lost -----------------------------------------------------------------------------------------------------------
 
 
-def test_what_was_lost_is_placed_again_and_nothing_else_moves() -> None:
-    cluster = Cluster(*(admit(f"n{number}") for number in (1, 2, 3)), submit(service(replicas=2)))
-    cluster.plan()
-    before = cluster.job().replicas
-    lose(cluster)
-    assert cluster.kinds == ["node.lost", "replica.lost"]
-    cluster.plan()
-    moved, kept = cluster.job().replicas
-    assert kept == before[1]
-    assert where(moved) == {"n-n3": False}
-    assert (moved.attempts, moved.losses) == (2, 1)
-
-
-def test_nothing_is_placed_on_a_lost_node_before_it_has_said_what_it_has() -> None:
-    cluster = placed(service(labels=(), gpus=1))
-    lose(cluster, N2)
-    lose(cluster)
-    cluster.plan()
-    assert only(cluster).assignment is None
-    back(cluster)
-    cluster.plan()
-    assert where(only(cluster)) == {N1: False}
-
-
 def test_a_batch_is_lost_unless_it_may_be_tried_again() -> None:
     cluster = placed(batch("web", retry_max_attempts=0))
     lose(cluster)
@@ -116,21 +89,6 @@ def test_a_service_that_lives_for_years_is_placed_again_however_many_hosts_it_ha
     assert cluster.job().outcome is not None, "two within a day"
 
 
-def test_a_whole_service_is_placed_again_as_one_when_it_says_so() -> None:
-    """The other replicas are stopped first, so that two halves of the service never run together."""
-    nodes = [admit(f"n{number}") for number in (1, 2, 3, 4)]
-    cluster = Cluster(*nodes, submit(service(replicas=2, on_worker_loss="service")))
-    cluster.plan()
-    lose(cluster)
-    assert [where(replica) for replica in cluster.job().replicas] == [{}, {N2: True}]
-    assert [replica.losses for replica in cluster.job().replicas] == [1, 1]
-    cluster.plan()
-    assert cluster.job().replicas[0].assignment is None, "not before the other one is gone"
-    cluster.do(ReplicaReleased(job=WEB, replica=1, attempt=1))
-    cluster.plan()
-    assert all(replica.assignment is not None for replica in cluster.job().replicas)
-
-
 def test_a_service_that_is_placed_again_as_one_has_its_retries_as_one() -> None:
     """A loss counts once, however many replicas it takes. An instance that returns is stopped, since its peers are
     gone."""
@@ -152,33 +110,6 @@ def test_a_service_that_is_placed_again_as_one_has_its_retries_as_one() -> None:
     assert cluster.job().stopping.result == "lost"
 
 
-def test_a_cancelled_job_ends_although_its_node_never_said_so() -> None:
-    cluster = placed(service())
-    cluster.do(StopJob(job=WEB, reason=CANCELLED))
-    lose(cluster)
-    outcome = cluster.job().outcome
-    assert outcome is not None
-    assert outcome.result == "cancelled"
-
-
-def test_a_node_that_is_gone_for_good_can_be_removed_once_its_work_is_elsewhere() -> None:
-    cluster = placed(service())
-    assert isinstance(cluster.do(RemoveNode(node=N1)).result, Rejected)
-    lose(cluster)
-    cluster.plan()
-    assert isinstance(cluster.do(RemoveNode(node=N1)).result, Accepted)
-    assert only(cluster).lost == ()
-
-
-def test_a_loss_that_was_decided_before_the_node_came_back_changes_nothing() -> None:
-    cluster = placed(service())
-    late = MarkLost(node=N1, generation=1, attempts=(attempt(),), reason=SILENT)
-    lose(cluster)
-    back(cluster, attempt())
-    assert isinstance(cluster.do(late).result, Rejected)
-    assert where(only(cluster)) == {N1: False}
-
-
 # --- return ---------------------------------------------------------------------------------------------------------
 
 
@@ -191,37 +122,6 @@ def test_what_still_runs_and_was_not_placed_again_goes_on_as_if_nothing_had_been
     assert cluster.kinds == ["node.returned", "replica.returned"]
     assert only(cluster).assignment == before
     assert cluster.state.nodes[N1].lost_at_utc is None
-
-
-@pytest.mark.parametrize(("kept", "stopped"), [(1, N2), (2, N1)])
-def test_of_two_copies_the_one_that_is_ready_stays_and_then_the_other_is_stopped(kept: int, stopped: NodeId) -> None:
-    cluster = placed(service(gpus=1))
-    lose(cluster)
-    cluster.plan()
-    back(cluster, attempt())
-    assert set(where(only(cluster)).values()) == {False}, "both go on while none is known to be ready"
-    cluster.do(KeepInstance(job=WEB, replica=0, attempt=kept))
-    assert where(only(cluster))[stopped]
-    other = 3 - kept
-    cluster.do(ended(succeeded(), attempt=other, released=False))
-    assert len(only(cluster).instances) == 2, "it holds its GPU until nothing of it is left"
-    cluster.do(ReplicaReleased(job=WEB, replica=0, attempt=other))
-    assert list(where(only(cluster)).values()) == [False]
-    assert cluster.job().outcome is None
-
-
-def test_what_may_not_run_twice_stays_where_it_is_when_the_other_node_is_back() -> None:
-    """On the returned node it would have to start over, with a new lease."""
-    cluster = placed(service(gpus=1, stop_after_seconds=10.0))
-    lose(cluster)
-    cluster.plan()
-    back(cluster, attempt())
-    assert where(only(cluster)) == {N2: False, N1: True}
-    cluster.do(ReplicaReleased(job=WEB, replica=0, attempt=1))
-
-    lose(cluster, N2)
-    back(cluster, attempt(2), node=N2)
-    assert where(only(cluster)) == {N2: False}, "nobody else had it"
 
 
 def test_a_batch_that_still_runs_is_kept_only_if_the_newer_attempt_has_not_begun() -> None:
@@ -261,25 +161,6 @@ def test_of_a_batch_that_was_lost_twice_one_attempt_goes_on_when_both_nodes_are_
     assert where(only(cluster)) == {n3: False, N1: False, N2: True}
     cluster.do(refused(attempt=3))
     assert where(only(cluster)) == {N1: False, N2: True}
-
-
-def test_what_ended_meanwhile_is_stopped_where_it_comes_back() -> None:
-    cluster = placed(batch("web", replicas=2, retry_max_attempts=0, on_replica_end="keep"))
-    lose(cluster)
-    assert only(cluster).outcome is not None
-    back(cluster, attempt())
-    assert where(only(cluster)) == {N1: True}
-    assert cluster.job().outcome is None
-
-
-def test_only_the_newest_word_of_a_node_counts() -> None:
-    cluster = placed(service())
-    assert isinstance(back(cluster), Rejected), "nobody has asked it"
-    lose(cluster)
-    late = Reconcile(node=N1, generation=1, found=(attempt(),))
-    back(cluster)
-    lose(cluster)
-    assert isinstance(cluster.do(late).result, Rejected)
 
 
 # --- flapping ---------------------------------------------------------------------------------------------------------

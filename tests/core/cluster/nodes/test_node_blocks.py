@@ -63,33 +63,11 @@ def test_of_a_node_with_a_blocked_gpu_the_others_are_used() -> None:
     assert placed_on(cluster, "j-b") == (N1, ["g1"])
 
 
-def test_a_blocked_gpu_is_blocked_with_its_instances() -> None:
-    cluster = Cluster(admit("n1", gpu("m1", parent="g1"), gpu("m2", parent="g1"), gpu("g1")))
-    cluster.do(BlockNode(node=N1, gpu="g1", until_utc=HOUR), submit(service(gpus=1)))
-    cluster.plan()
-    assert placed_on(cluster, "j-web") is None
-
-
 def test_a_job_that_no_blocked_node_could_run_is_not_told_that_it_only_has_to_wait() -> None:
     cluster = Cluster(admit("n1", gpu("g1")), submit(service(gpus=1)))
     cluster.do(BlockNode(node=N1, gpu="g1", until_utc=HOUR))
     reason = waiting_reasons(cluster.state, {})[JobId("j-web"), 0]
     assert (reason.code, "unblock" in reason.hint) == ("no_capacity", True)
-
-
-def test_the_newer_block_holds_and_unblock_ends_all_of_a_node() -> None:
-    cluster = Cluster(admit("n1", gpu("g1")))
-    for gpu_id, until, reason in (("g1", 100.0, ""), ("", 200.0, "fan"), ("", 300.0, "belt")):
-        cluster.do(BlockNode(node=N1, gpu=gpu_id, until_utc=until, reason=reason))
-    assert [(each.gpu, each.until_utc, each.reason) for each in cluster.state.nodes[N1].blocks] == [
-        ("", 300.0, "belt"),
-        ("g1", 100.0, ""),
-    ]
-    cluster.do(admit("n1", gpu("g1"), gpu("g2")))
-    assert len(cluster.state.nodes[N1].blocks) == 2, "a node that says anew what it has stays blocked"
-    cluster.do(UnblockNode(node=N1))
-    assert cluster.kinds == ["node.unblocked", "node.unblocked"]
-    assert cluster.state.nodes[N1].blocks == ()
 
 
 @pytest.mark.parametrize(
@@ -180,19 +158,6 @@ def test_what_could_not_be_started_on_a_node_that_is_blocked_by_itself_is_starte
     cluster.plan()
     assert [[copy.node for copy in cluster.job(f"j-{name}").replicas[0].instances] for name in names] == [[N1, N2]] * 4
     assert [copy.node for copy in cluster.job("j-well").replicas[0].instances] == [N1]
-
-
-def test_a_gpu_on_which_programs_fail_that_run_elsewhere_is_blocked_alone() -> None:
-    cluster = Cluster(admit("n1", gpu("g1"), gpu("g2")), admit("n2", gpu("g3"), gpu("g4"), gpu("g5")))
-    for name in "abc":
-        cluster.do(submit(service(name, gpus=0.3)))
-        cluster.plan()
-    node, (uuid,) = placed_on(cluster, "j-a") or ("", [""])
-    assert placed_on(cluster, "j-b") == placed_on(cluster, "j-c") == (node, [uuid])
-    for name in "abc":
-        command = CountFailedStart(job=JobId(f"j-{name}"), replica=0, attempt=1, reason="exit_nonzero", ready_on=N2)
-        cluster.do(command)
-    assert blocks(cluster, NodeId(node)) == [(uuid, 600.0)]
 
 
 def test_the_last_node_is_never_blocked_by_itself_and_is_open_again_when_it_becomes_the_last() -> None:

@@ -101,11 +101,11 @@ def test_removing_the_node_ends_the_wait():
     ("options", "seconds"),
     [
         ({}, 300),
-        ({"timeout_seconds": 50}, 300),
+        ({"timeout_seconds": 50.0}, 300),
         ({"lost_after_seconds": 60}, 60),
         ({"lost_after_seconds": 7200}, 7200),
-        ({"lost_after_silent_seconds": 7200}, 7200),
-        ({"lost_after_seconds": 7200, "lost_after_silent_seconds": 1}, 0),
+        ({"lost_after_silent_seconds": 7200.0}, 7200),
+        ({"lost_after_seconds": 7200.0, "lost_after_silent_seconds": 1.0}, 0),
     ],
 )
 def test_a_chosen_time_replaces_the_default(options, seconds):

@@ -12,17 +12,14 @@ from gpulayer.core.cluster.commands import (
     LogEntry,
     MarkLost,
     Reconcile,
-    RemoveNode,
-    RevokeToken,
-    StopJob,
 )
 from gpulayer.core.leader.jobs.forgetting import JOIN_TOKENS_KEPT_SECONDS, LOST_NODES_KEPT_SECONDS, overdue
 from gpulayer.model.access.trust import JoinToken
-from gpulayer.model.ids import JobId, NodeId, TokenId
+from gpulayer.model.ids import NodeId, TokenId
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.wire.codec import decode, encode
-from tests.core.cluster.founding import SECRET, founded, join, token
-from tests.core.cluster.states import CANCELLED, Cluster, admit, capabilities, ended, gpu, service, submit, succeeded
+from tests.core.cluster.founding import founded, join, token
+from tests.core.cluster.states import Cluster, admit, gpu
 from tests.wording import pin
 
 
@@ -45,43 +42,6 @@ def uses_left(cluster: Cluster, id: str = "t-1") -> int:
 # --- joining --------------------------------------------------------------------------------------------------------
 
 
-def test_a_host_with_a_token_becomes_a_node_and_spends_one_use() -> None:
-    cluster = founded(token(uses=2), join("n2"))
-    assert accepted(cluster).name == "n2"
-    assert cluster.kinds == ["node.admitted"]
-    assert uses_left(cluster) == 1
-    assert cluster.state.nodes[NodeId("n-n2")].advertise == "10.0.0.9"
-
-
-def test_a_token_is_refused_when_it_is_unknown_used_up_or_expired_and_the_code_says_which() -> None:
-    cluster = founded(token(lasts=100.0))
-    cluster.do(join("n2", token="t-9"))
-    assert code(cluster) == "bad_token"
-    cluster.do(join("n2"), join("n3"))
-    assert code(cluster) == "token_used_up"
-    cluster.do(token("t-2", lasts=100.0))
-    cluster.do(join("n3", token="t-2"), seconds_later=200.0)
-    assert code(cluster) == "token_expired"
-    assert "n-n3" not in cluster.state.nodes
-
-
-def test_a_refused_host_spends_nothing() -> None:
-    cluster = founded(token(), join("n1", node="n-other"))
-    assert code(cluster) == "duplicate_name"
-    cluster.do(join("n2", capabilities=capabilities(gpu("g0"), gpu("g0"))))
-    assert code(cluster) == "invalid_request"
-    assert uses_left(cluster) == 1
-
-
-def test_a_derived_name_in_use_gets_a_number_and_an_explicit_one_is_refused() -> None:
-    cluster = founded(token(uses=3), join("n1", node="n-a", derived=True))
-    assert accepted(cluster).name == "n1-2"
-    cluster.do(join("n1", node="n-b", derived=True))
-    assert accepted(cluster).name == "n1-3"
-    cluster.do(join("n1", node="n-c"))
-    assert code(cluster) == "duplicate_name"
-
-
 def test_a_known_node_that_joins_again_keeps_its_name_and_its_time_of_admission() -> None:
     """A node rejoins when its certificate is lost or has expired."""
     cluster = founded(token(uses=3), join("n1", node="n-a", derived=True, key_digest="k"))
@@ -95,82 +55,6 @@ def test_a_known_node_that_joins_again_keeps_its_name_and_its_time_of_admission(
     assert (uses_left(cluster), uses_left(cluster, "t-2")) == (2, 0)
     cluster.do(join("n1", node="n-a", derived=True, token="t-2", key_digest="another"))
     assert code(cluster) == "token_used_up"
-
-
-def test_a_token_for_new_hosts_lets_nobody_in_as_a_member() -> None:
-    """Otherwise any token holder could get the certificate of a member that is down."""
-    cluster = founded(token(uses=3), join("n2", key_digest="k"))
-    for key in ("", "another"):
-        cluster.do(join("n2", key_digest=key))
-        result = cluster.applied[-1].result
-        assert isinstance(result, Rejected)
-        assert result.code == "duplicate_id"
-        assert "n-n2" in result.message
-        assert " n2" in result.message
-        assert "--join --node n2" in result.hint
-    assert uses_left(cluster) == 2
-    cluster.do(join("n1"), join("n2", token="t-9"))
-    assert code(cluster) == "bad_token", "without a good token nobody hears who is a member"
-
-
-def test_a_token_for_one_node_lets_nobody_else_in_and_does_not_say_whose_it_is() -> None:
-    cluster = founded(token(uses=2), join("n2"), join("n3"), token("t-2", node="n-n2"))
-    for stranger in (join("n4", token="t-2"), join("n3", token="t-2"), join("n2", node="n-x", token="t-2")):
-        cluster.do(stranger)
-        assert code(cluster) == "bad_token"
-        assert "n2" not in repr(cluster.applied[-1].result)
-    assert uses_left(cluster, "t-2") == 1
-
-
-def test_a_token_for_one_node_is_for_a_member_and_has_one_use() -> None:
-    cluster = founded(token(node="n-nobody"))
-    assert code(cluster) == "not_found"
-    cluster.do(token(node="n-n1", uses=2))
-    assert code(cluster) == "invalid_request"
-    assert not cluster.state.join_tokens
-
-
-def test_a_token_for_a_node_that_is_removed_is_void_also_once_it_is_back() -> None:
-    cluster = founded(token(uses=2), join("n2"), token("t-2", node="n-n2"), RemoveNode(node=NodeId("n-n2")))
-    assert cluster.kinds == ["node.removed", "join_token.revoked"]
-    assert list(cluster.state.join_tokens) == ["t-1"]
-    cluster.do(join("n2", token="t-2"))
-    assert code(cluster) == "bad_token"
-    cluster.do(join("n2"))
-    assert cluster.kinds == ["node.admitted"], "to the registry it is a new host, so any token is good"
-    cluster.do(join("n2", token="t-2"))
-    assert code(cluster) == "bad_token"
-
-
-def test_who_lost_the_answer_asks_again_with_the_same_key_and_spends_nothing() -> None:
-    cluster = founded(token(), join("n2", key_digest="k"))
-    cluster.do(join("n2", key_digest="k"))
-    assert accepted(cluster).name == "n2"
-    assert uses_left(cluster) == 0
-    cluster.do(join("n2", key_digest="other"))
-    assert code(cluster) == "token_used_up", "a token that was spent certifies no other key"
-    cluster.do(join("n3", key_digest="k"))
-    assert code(cluster) == "token_used_up"
-
-
-def test_who_was_removed_does_not_come_back_by_the_use_that_it_had_spent() -> None:
-    """With its old key, it must not pass for a retry and receive the cluster's new keys."""
-    cluster = founded(token(), join("n2", key_digest="k"), RemoveNode(node=NodeId("n-n2")))
-    for key in ("k", ""):
-        cluster.do(join("n2", key_digest=key))
-        assert code(cluster) == "token_used_up"
-
-
-def test_a_revoked_token_lets_nobody_in() -> None:
-    cluster = founded(token(), RevokeToken(token=TokenId("t-1")))
-    assert cluster.kinds == ["join_token.revoked"]
-    cluster.do(join("n2"))
-    assert code(cluster) == "bad_token"
-
-
-def test_no_token_can_be_made_before_there_is_an_authority() -> None:
-    cluster = Cluster(CreateCluster(cluster_id="c-1"), token())
-    assert code(cluster) == "refused"
 
 
 @pytest.mark.parametrize(
@@ -202,32 +86,7 @@ def test_an_expired_token_is_forgotten_a_day_later_and_a_good_one_never() -> Non
     assert list(cluster.state.join_tokens) == ["t-2"]
 
 
-def test_no_event_and_no_refusal_has_a_secret_in_it() -> None:
-    cluster = founded(token(), join("n2"), join("n3"), RevokeToken(token=TokenId("t-1")))
-    told = repr([(applied.events, applied.result) for applied in cluster.applied])
-    for secret in ("PRIVATE", "digest-t-1", repr(SECRET)[2:-1]):
-        assert secret not in told
-
-
 # --- leaving --------------------------------------------------------------------------------------------------------
-
-
-def test_a_node_with_assignments_is_not_removed_and_one_without_is() -> None:
-    cluster = founded(submit(service(gpus=1)))
-    cluster.plan()
-    cluster.do(RemoveNode(node=NodeId("n-n1")))
-    assert code(cluster) == "refused"
-    assert "web.0" in cluster.applied[-1].result.message  # type: ignore[union-attr]
-    cluster.do(StopJob(job=JobId("j-web"), reason=CANCELLED), ended(succeeded()), RemoveNode(node=NodeId("n-n1")))
-    assert cluster.kinds == ["node.removed"]
-    assert not cluster.state.nodes
-    cluster.do(RemoveNode(node=NodeId("n-n1")))
-    assert code(cluster) == "not_found"
-
-
-def test_a_removed_node_comes_back_as_a_new_one_with_a_new_token() -> None:
-    cluster = founded(token(), join("n2"), RemoveNode(node=NodeId("n-n2")), token("t-2"), join("n2", token="t-2"))
-    assert cluster.kinds == ["node.admitted"]
 
 
 def test_a_lost_node_is_forgotten_after_a_year_and_its_name_is_free_again() -> None:

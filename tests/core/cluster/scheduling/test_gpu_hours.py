@@ -19,7 +19,7 @@ from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from tests.core.cluster.states import Cluster, admit, batch, ended, failed, gpu, service, submit, succeeded
 
-HOUR = 3600
+HOUR = 3600.0
 DAY = 24 * HOUR
 CANCELLED = Outcome(result="cancelled", reason=Reason(code="cancelled"))
 
@@ -98,7 +98,7 @@ def test_a_job_that_waits_for_the_budget_gives_up_its_reservation():
 
 def test_a_jump_of_the_clock_costs_nothing():
     cluster = cluster_of(1)
-    cluster.do(agent(ends=7 * DAY, gpu_hours_max=1), hers(batch(gpus=1), agent="t-1"))
+    cluster.do(agent(ends=7 * DAY, gpu_hours_max=1.0), hers(batch(gpus=1), agent="t-1"))
     cluster.plan()
     cluster.do(cmd.SkipTime(since_utc=cluster.state.time_utc + 36), seconds_later=2 * DAY)
     totals = cluster.state.gpu_time["alice"], cluster.state.agents["t-1"].gpu_time, cluster.job("j-train").gpu_time
@@ -117,7 +117,7 @@ def test_at_its_end_an_agents_long_queue_is_cancelled_and_a_day_later_it_is_forg
 
 def test_only_the_tokens_that_work_count_towards_the_limit():
     cluster = cluster_of(0)
-    cluster.do(agent("t-brief", ends=100), *(agent(f"t-{number}") for number in range(PER_OWNER_MAX - 1)))
+    cluster.do(agent("t-brief", ends=100.0), *(agent(f"t-{number}") for number in range(PER_OWNER_MAX - 1)))
     assert isinstance(cluster.do(agent("t-new")).result, Rejected)
     wait(cluster, 100)
     cluster.do(agent("t-new"))
@@ -128,7 +128,7 @@ def test_only_the_tokens_that_work_count_towards_the_limit():
 def test_in_a_random_month_the_totals_equal_the_usage_and_nothing_starts_beyond_a_budget(seed):
     rng = random.Random(seed)
     cluster = cluster_of(4)
-    cluster.do(budget(30), agent(ends=7 * DAY, gpu_hours_max=8))
+    cluster.do(budget(30), agent(ends=7 * DAY, gpu_hours_max=8.0))
     meter = Meter(cluster.state)
     for step in range(150):
         wait(cluster, rng.uniform(0, 1200))

@@ -27,7 +27,7 @@ from tests.core.placement.shared_cluster import Shared, array, run_leader
 
 def limited(*sizes, owner=EVERYONE, **limits):
     cluster = Shared(*sizes)
-    cluster.do(SetOwnerLimits(owner=owner, changes=limits))
+    cluster.do(SetOwnerLimits(owner=owner, changes={name: float(value) for name, value in limits.items()}))
     return cluster
 
 
@@ -97,7 +97,7 @@ def test_an_exception_changes_only_that_limit_of_that_owner(key, value):
 def test_an_update_cannot_exceed_a_limit_but_keeps_what_the_job_had():
     cluster = Shared(1)
     cluster.submit("ann", service(priority=90), batch(timeout_seconds=30.0))
-    cluster.do(SetOwnerLimits(owner="ann", changes={"max_priority": 60, "max_timeout_seconds": 60}))
+    cluster.do(SetOwnerLimits(owner="ann", changes={"max_priority": 60.0, "max_timeout_seconds": 60.0}))
     assert refusal(cluster, UpdateJob(job="j-web", spec=service(priority=90, ports=2), revision=1)) is None
     assert "exceeds" in refusal(cluster, UpdateJob(job="j-web", spec=service(priority=91), revision=2))
     change = UpdateBatch(job="j-train", parallelism=None, priority=50, preemptible=False, timeout_seconds=0.0)

@@ -13,7 +13,7 @@ from gpulayer.model.state.features import SUPPORTED_LEVEL
 from tests.core.cluster.outages import JOB, come_back, cut_off, running
 from tests.core.cluster.states import Cluster, admit, batch, gpu, submit
 
-HOUR = 3600
+HOUR = 3600.0
 DAY = 24 * HOUR
 
 

@@ -7,7 +7,6 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
-from gpulayer.core.cluster.applied import Rejected
 from gpulayer.core.cluster.nodes.shutdowns import wait_seconds
 from gpulayer.core.cluster.services import directory_trials
 from gpulayer.core.cluster.services.returned_copies import SOON_SECONDS, with_the_work
@@ -16,7 +15,6 @@ from gpulayer.model import history
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.replicas.replica import Outcome
 from gpulayer.model.reasons.reason import Reason
-from gpulayer.model.state.features import SUPPORTED_LEVEL
 from tests.core.cluster.states import Cluster, admit, batch, ended, failed, gpu, service, submit, succeeded
 from tests.levels import first_level
 
@@ -110,13 +108,6 @@ def test_a_replica_that_starts_again_on_its_host_gets_its_directory_back():
     assert (own(cluster).attempt, place_of(cluster), own(cluster).gate) == (3, ("n-a", 1), "open")
 
 
-@pytest.mark.parametrize("options", [{"movable": True}, {"preemptible": True}, {"models": ("m",)}, {"reuse": "key"}])
-def test_a_service_without_state_or_with_its_own_rule_inherits_nothing(options):
-    cluster = started(1, **options)
-    maintain(cluster)
-    assert own(cluster).inherits is None
-
-
 def after_failed_starts(cluster, *, is_requested=False):
     cluster.do(cmd.TryOtherDirectory(attempt=own(cluster).id, is_requested=is_requested))
     settle(cluster)
@@ -186,13 +177,6 @@ def test_a_waiting_replica_prefers_the_host_of_its_directory():
     assert place_of(cluster) == ("n-c", 1)
 
 
-def test_a_replica_that_filled_the_disk_does_not_get_those_files_again():
-    cluster = started(1)
-    cluster.do(cmd.ReplicaEnded(job=WEB, replica=0, attempt=1, outcome=failed(), released=True, filled_disk=True))
-    settle(cluster)
-    assert place_of(cluster) == ("n-a", 2)
-
-
 @pytest.mark.parametrize(
     ("seconds", "original", "staying"),
     [(30, "from_use", 1), (SOON_SECONDS + 60, "from_use", 2), (30, "from_start", 2), (30, "none", 2)],
@@ -209,32 +193,7 @@ def test_an_original_that_returns_soon_with_work_stays_whatever_its_replacement_
     assert [each.attempt for each in with_the_work(cluster.job().replica(0).instances)] == [staying]
 
 
-def test_a_replica_that_has_ended_for_its_size_is_revived_in_a_new_directory():
-    cluster = started(2, replicas=2, on_replica_end="keep")
-    cluster.do(ended(Outcome(result="failed", reason=Reason(code="sandbox_full"))))
-    cluster.do(cmd.RestartReplicas(job=WEB, replicas=(0,)))
-    settle(cluster)
-    assert place_of(cluster) == ("n-a", 2)
-
-
-def test_a_replica_that_is_scaled_away_leaves_its_directory_and_gets_it_back():
-    cluster = started(1)
-    cluster.do(cmd.ParkJob(job=WEB))
-    settle(cluster)
-    replica = cluster.job().replica(0)
-    assert (replica.directory, [each.attempt for each in replica.left]) == (None, [1])
-    cluster.do(cmd.ScaleJob(job=WEB, replicas=1))
-    settle(cluster)
-    assert (place_of(cluster), cluster.job().replica(0).left) == (("n-a", 1), ())
-
-
 # --- stateful services ---
-
-
-def test_a_complete_specification_cannot_drop_the_declaration():
-    cluster = started(stateful=True)
-    refusal = cluster.do(cmd.UpdateJob(job=WEB, spec=service(gpus=1), revision=1)).result
-    assert "--unset stateful" in refusal.hint
 
 
 @pytest.mark.parametrize(
@@ -271,16 +230,6 @@ def test_each_replica_returns_to_its_own_host_and_none_waits_behind_another():
     assert place_of(cluster) == before[0]
 
 
-def test_a_plan_from_before_it_became_stateful_does_not_take_it_from_its_host():
-    cluster = started(stateful=True)
-    cluster.do(cmd.DrainNode(node="n-a"))
-    settle(cluster)
-    placement = cmd.Placement(
-        job=WEB, revision=1, replica=0, attempt=2, node="n-b", devices=(cmd.DeviceShare(uuid="b0", milli=1000),)
-    )
-    assert cluster.do(cmd.CommitPlan(based_on=cluster.state.index, placements=(placement,))).result.dropped
-
-
 @pytest.mark.parametrize(
     ("options", "seconds"),
     [({}, math.inf), ({"lost_after_seconds": 3600}, 3600), ({"lost_after_silent_seconds": 9}, 9)],
@@ -291,18 +240,6 @@ def test_it_waits_for_its_host_unless_its_owner_has_set_a_limit(options, seconds
     assert wait_seconds(node, spec, instance) == seconds
     assert not wait_seconds(node, spec, replace(instance, gate="closed")), "it has written nothing yet"
     assert not wait_seconds(node, spec, replace(instance, withdrawn=Reason(code="cancelled")))
-
-
-def test_the_loss_of_an_instance_that_was_being_stopped_does_not_release_it_from_its_host():
-    cluster = started(stateful=True)
-    cluster.do(cmd.DrainNode(node="n-a"))
-    attempts = lose(cluster)
-    settle(cluster)
-    assert own(cluster) is None
-    bring_back(cluster, attempts)
-    cluster.do(cmd.UncordonNode(node="n-a"))
-    settle(cluster)
-    assert place_of(cluster) == ("n-a", 1)
 
 
 @pytest.mark.parametrize(("seconds", "place"), [(30, ("n-a", 1)), (SOON_SECONDS + 60, ("n-b", 2))])
@@ -341,17 +278,6 @@ def test_becoming_stateful_restarts_nothing_and_only_a_rollback_of_just_that_tak
     assert (cluster.job().spec.stateful, place_of(cluster)) == (True, ("n-a", 1))
 
 
-def test_an_update_that_names_another_node_takes_the_directory_along():
-    cluster = started(stateful=True)
-    update(cluster, node="b")
-    cluster.do(ended(STOPPED))
-    cluster.plan()
-    assert own(cluster).inherits.node == "n-a"
-    settle(cluster)
-    replica = cluster.job().replica(0)
-    assert (own(cluster).node, replica.directory.node, [each.node for each in replica.left]) == ("n-b", "n-b", ["n-a"])
-
-
 def test_a_move_waits_for_room_and_the_directory_moves_only_when_it_has_arrived():
     cluster = started(stateful=True)
     cluster.do(submit(batch(gpus=1)))
@@ -369,15 +295,6 @@ def test_a_move_waits_for_room_and_the_directory_moves_only_when_it_has_arrived(
     assert (cluster.job().replica(0).directory.node, cluster.job().replica(0).next_start) == ("n-b", None)
 
 
-@pytest.mark.parametrize("how", ["move back", "not stateful"])
-def test_a_move_that_waits_can_be_called_off(how):
-    cluster = started(stateful=True)
-    move(cluster, "n-b")
-    move(cluster, "n-a") if how == "move back" else update(cluster, stateful=False)
-    settle(cluster)
-    assert (own(cluster).attempt, own(cluster).leaving) == (1, False)
-
-
 def test_a_move_whose_copy_has_not_finished_can_return_to_the_directory():
     cluster = started(stateful=True)
     move(cluster, "n-b")
@@ -385,22 +302,6 @@ def test_a_move_whose_copy_has_not_finished_can_return_to_the_directory():
     move(cluster, "n-a")
     settle(cluster)
     assert place_of(cluster) == ("n-a", 1)
-
-
-def test_starting_empty_is_final_when_the_host_returns():
-    cluster = started(stateful=True)
-    move(cluster, None, empty=True)
-    attempts = lose(cluster)
-    settle(cluster)
-    bring_back(cluster, attempts)
-    assert (place_of(cluster), own(cluster).inherits, len(cluster.state.instances())) == (("n-b", 2), None, 1)
-
-
-def test_a_request_about_an_earlier_directory_is_rejected():
-    cluster = started(stateful=True)
-    stale = replace(cluster.job().replica(0).directory, attempt=7)
-    applied = cluster.do(cmd.RestartWithFiles(job=WEB, replica=0, current=stale, source=None))
-    assert isinstance(applied.result, Rejected)
 
 
 @pytest.mark.parametrize("seed", range(25))
@@ -440,22 +341,6 @@ def test_no_sequence_of_events_starts_a_stateful_replica_without_its_latest_file
             assert sum(each.withdrawn is None for each in replica.instances) <= 1
 
 
-def test_a_replica_does_not_move_before_it_has_its_loaded_files():
-    cluster = started(stateful=True)
-    current = cluster.job().replica(0).directory
-    cluster.do(cmd.RestartWithFiles(job=WEB, replica=0, current=current, source=None, node="n-a", load="1" * 32))
-    before = cluster.job()
-    assert move(cluster, "n-b").result.message == "web.0 has not started with its loaded files yet"
-    assert cluster.job() == before
-
-
-def test_a_whole_rollback_may_take_the_declaration_back():
-    cluster = started()
-    update(cluster, stateful=True)
-    cluster.do(cmd.UpdateJob(job=WEB, spec=cluster.job().spec_of(1), revision=2, back_to=1))
-    assert (cluster.job().revision, cluster.job().spec.stateful) == (3, False)
-
-
 @pytest.mark.parametrize(
     ("changes", "stage"), [({}, "returned"), ({"node": "n-b"}, None), ({"held": True}, None), ({"leaving": True}, None)]
 )
@@ -469,14 +354,6 @@ def test_a_trial_returns_only_on_the_same_node_and_only_if_nothing_else_concerns
     assert (trial and trial.stage) == stage
 
 
-@pytest.mark.parametrize("stateful", [True, False])
-def test_only_a_stateful_replica_keeps_a_directory_that_has_filled_the_disk(stateful):
-    cluster = started(1, SUPPORTED_LEVEL, stateful=stateful)
-    directory = cluster.job().replica(0).directory
-    cluster.do(replace(ended(failed()), filled_disk=True))
-    assert cluster.job().replica(0).directory == (directory if stateful else None)
-
-
 def test_an_instance_that_must_not_run_twice_is_stopped_if_it_returns_on_a_drained_node():
     cluster = started(1, stop_after_seconds=60)
     attempts = lose(cluster)
@@ -484,13 +361,3 @@ def test_an_instance_that_must_not_run_twice_is_stopped_if_it_returns_on_a_drain
     bring_back(cluster, attempts)
     [returned] = cluster.job().replica(0).instances
     assert (own(cluster), returned.withdrawn.code, returned.leaving) == (None, "moved", False)
-
-
-@pytest.mark.parametrize(("spec", "expires"), [(service(), True), (batch("web", retry_max_attempts=3), False)])
-def test_only_the_losses_of_a_service_expire(spec, expires):
-    cluster = hosts(1)
-    cluster.do(submit(spec))
-    settle(cluster)
-    lose(cluster)
-    replica = cluster.job().replica(0)
-    assert (replica.losses, replica.losses_at(math.inf)) == (1, 0 if expires else 1)

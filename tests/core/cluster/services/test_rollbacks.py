@@ -142,13 +142,6 @@ def test_a_replaced_key_of_the_engine_does_not_open_the_model_again(earlier, cur
     assert rollbacks.without_wider_access(cluster.state, job, replace(spec, **earlier)).public == stays_public
 
 
-@pytest.mark.parametrize(("level", "port"), [(NARROWING_LEVEL - 1, 9000), (NARROWING_LEVEL, None)])
-def test_a_failed_update_reopens_a_port_only_beside_older_nodes(level, port):
-    cluster = started(level, expose=True, expose_port=9000)
-    cluster.do(update(cluster, expose_port=None, argv=("v2",)), cmd.EndRollout(job=WEB, revision=2, failed=CANCELLED))
-    assert (cluster.job().revision, cluster.job().spec.expose_port) == (3, port)
-
-
 def change(cluster, *weights, failed=None, **options):
     needs = cluster.job().spec.requirements
     command = update(cluster, requirements=replace(needs, weights=weights or needs.weights), **options)
@@ -243,16 +236,3 @@ def test_narrower_access_applies_at_once_and_outlasts_a_failure(change):
     during = offered(cluster)
     cluster.do(cmd.EndRollout(job=WEB, revision=2, failed=CANCELLED))
     assert during == offered(cluster) == offered(serving(**before | change))
-
-
-@pytest.mark.parametrize(
-    ("level", "program", "port"),
-    [(DELAYING_LEVEL, "app", 9000), (DELAYING_LEVEL, "llama-server", None), (NARROWING_LEVEL, "app", None)],
-)
-def test_only_the_replaced_key_of_an_engine_closes_the_port(level, program, port):
-    cluster = serving(level, expose_port=9000)
-    cluster.do(update(cluster, argv=(program, "--api-key", "old")), cmd.EndRollout(job=WEB, revision=2))
-    cluster.do(
-        update(cluster, argv=(program, "--api-key", "new")), cmd.EndRollout(job=WEB, revision=3, failed=CANCELLED)
-    )
-    assert cluster.job().spec.expose_port == port

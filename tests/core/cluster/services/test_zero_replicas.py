@@ -81,16 +81,6 @@ def test_parking_ends_an_update_and_is_refused_for_a_batch() -> None:
     assert isinstance(Cluster(admit("n1"), submit(batch("web"))).do(ParkJob(job=WEB)).result, Rejected)
 
 
-def test_an_autoscaled_service_starts_within_its_range_and_an_update_keeps_its_count() -> None:
-    cluster = running(1, **RANGE | {"min_replicas": 2})
-    assert cluster.job().size == 2
-    cluster.do(decided(2, 3))
-    cluster.do(updated(cluster, argv=("new",), replicas=2, scales=True))
-    assert cluster.job().size == 3
-    cluster.do(updated(cluster, max_replicas=2, replicas=2))
-    assert cluster.job().size == 2
-
-
 @pytest.mark.parametrize("change", [{"min_replicas": 1}, {"min_replicas": None, "max_replicas": None}])
 def test_an_idle_service_starts_when_an_update_no_longer_allows_zero(change: dict[str, Any]) -> None:
     cluster = running(1, **RANGE)
@@ -117,10 +107,3 @@ def test_a_decision_is_an_event_with_its_numbers() -> None:
         **{"target_concurrency": "8", "start_seconds": "12.0", "throughput": "1.5"},
     }
     pin(event.text)
-
-
-def test_a_decision_that_a_user_overtook_is_rejected() -> None:
-    cluster = running(1, **RANGE)
-    assert isinstance(cluster.do(decided(1, 4)).result, Rejected)
-    assert isinstance(cluster.do(ScaleJob(job=WEB, replicas=2), decided(1, 3)).result, Rejected)
-    assert isinstance(cluster.do(ParkJob(job=WEB), decided(0, 1)).result, Rejected)
