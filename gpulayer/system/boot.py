@@ -5,7 +5,7 @@ from contextlib import suppress
 lazy import subprocess
 
 if sys.platform == "win32":
-    import winreg
+    lazy import winreg
 
 
 def boot_id() -> bytes | None:

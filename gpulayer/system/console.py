@@ -18,7 +18,7 @@ lazy import tty
 lazy from getpass import getpass
 
 if sys.platform == "win32":
-    import msvcrt
+    lazy import msvcrt
 
     from gpulayer.system import windows_console
 

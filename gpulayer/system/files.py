@@ -11,7 +11,7 @@ lazy import unicodedata
 from gpulayer.system.host import IS_WINDOWS
 
 if sys.platform == "win32":
-    import msvcrt
+    lazy import msvcrt
 
     O_NOFOLLOW = O_NONBLOCK = 0
     O_BINARY = os.O_BINARY

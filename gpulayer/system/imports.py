@@ -9,7 +9,8 @@ from importlib import import_module
 from types import LazyImportType
 
 # The standard library imports these inside functions.
-_AT_FIRST_USE = ("_sha2", "array", "encodings.ascii", "encodings.idna", "encodings.latin_1", "unicodedata")
+_ENCODINGS = ("ascii", "idna", "latin_1", "utf_8_sig", "utf_16_be", "utf_32_be")
+_AT_FIRST_USE = ("_sha2", "array", "unicodedata", *(f"encodings.{name}" for name in _ENCODINGS))
 # A daemon is started by the command line, but needs no other command.
 _STAY_LAZY = ("gpulayer.cli.", "gpulayer.client.")
 

@@ -18,7 +18,7 @@ from functools import cache
 from typing import Any
 
 if sys.platform == "win32":
-    import msvcrt
+    lazy import msvcrt
 
 # The modes of SetConsoleMode, for input and for output.
 _PROCESSED_INPUT, _LINE_INPUT, _ECHO_INPUT, _VIRTUAL_TERMINAL_INPUT = 0x1, 0x2, 0x4, 0x200

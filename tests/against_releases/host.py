@@ -67,7 +67,7 @@ def become_init():
 
 
 def preload():
-    for name in ("gpulayer.runtime.observe.without_rich", "gpulayer.node.startup", "cyclopts"):
+    for name in ("gpulayer.node.startup", "cyclopts"):
         importlib.import_module(name)
     for package in map(importlib.import_module, PRELOADED_PACKAGES):
         for module in pkgutil.iter_modules(package.__path__, f"{package.__name__}."):

@@ -93,4 +93,4 @@ PULLING = reason("pulling", "pulling app:1 on gpu1: 120MiB so far")
 FETCHING = reason("fetching", "fetching Qwen3 to gpu1: 4GiB of 16GiB")
 LOADING = reason("not_listening", "nothing listens on 10.0.0.1:20000 yet", "listen on $PORT")
 EXIT_1 = reason("exit_nonzero", "exit code 1 after 4 s", "read its log")
-ROLLOUT = {"since_utc": NOW, "max_unavailable": 1, "min_healthy_seconds": 0.0, "back_to": 1}
+ROLLOUT = {"is_paused": False, "since_utc": NOW, "max_unavailable": 1, "min_healthy_seconds": 0.0, "back_to": 1}

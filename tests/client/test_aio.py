@@ -3,6 +3,7 @@
 import inspect
 import random
 import uuid
+from annotationlib import Format
 from contextlib import aclosing
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,10 @@ SLEEP = ["sleep", "300"]
 # --- the same as the synchronous one ----------------------------------------------------------------------------------
 
 
+def as_written(function):
+    return inspect.signature(function, annotation_format=Format.STRING)
+
+
 def members(kind: type) -> dict[str, Any]:
     return {name: value for each in kind.__mro__ for name, value in vars(each).items() if not name.startswith("_")}
 
@@ -41,16 +46,16 @@ def test_both_clients_have_the_same_calls_with_the_same_words(plain: type, await
         assert inspect.getdoc(found[name]) == inspect.getdoc(value), name
         if isinstance(value, property):
             continue
-        signature = inspect.signature(value)
-        assert inspect.signature(found[name]).parameters == signature.parameters, name
-        assert inspect.signature(found[name]).return_annotation == signature.return_annotation, name
+        signature = as_written(value)
+        assert as_written(found[name]).parameters == signature.parameters, name
+        assert as_written(found[name]).return_annotation == signature.return_annotation, name
         is_stream = str(signature.return_annotation).startswith("Feed[")
         assert inspect.iscoroutinefunction(found[name]) != is_stream, name
         assert not inspect.iscoroutinefunction(value), name
 
 
 def test_both_connect_in_the_same_way() -> None:
-    assert inspect.signature(gl.aio.connect) == inspect.signature(gl.connect)
+    assert as_written(gl.aio.connect) == as_written(gl.connect)
     assert inspect.getdoc(gl.aio.connect) == inspect.getdoc(gl.connect)
 
 

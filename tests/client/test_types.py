@@ -4,6 +4,7 @@ import inspect
 import re
 import subprocess
 import sys
+from annotationlib import Format, get_annotations
 from pathlib import Path
 from typing import get_args, get_type_hints, is_typeddict
 
@@ -51,7 +52,7 @@ SOURCES = {
 @pytest.mark.parametrize("kind", [gl.Client, gl.Job, gl.aio.Client, gl.aio.Job])
 def test_no_method_returns_an_untyped_result(kind: type) -> None:
     methods = {name: each for name, each in vars(kind).items() if inspect.isfunction(each) and name[0] != "_"}
-    results = {name: each.__annotations__["return"] for name, each in methods.items()}
+    results = {name: get_annotations(each, format=Format.STRING)["return"] for name, each in methods.items()}
     results.pop("result", None)  # the job itself chooses these keys
     assert not {name: result for name, result in results.items() if re.search(r"\b(Any|dict|Mapping|Json)\b", result)}
 

@@ -5,6 +5,8 @@ from typing import Any
 from tests.integration.daemon import Daemon, wait_for
 from tests.integration.programs import serve, sh
 
+# The changelog announces these.
+_REMOVED_KEYS = (".results.until_utc",)
 KEYED_BATCH = {"kind": "batch", "name": "keyed", "command": ["true"]}
 KEY = {"Idempotency-Key": "before-the-upgrade"}
 
@@ -13,6 +15,8 @@ def assert_contains(new: Any, old: Any, path: str = "") -> None:
     """Assert that JSON `new` equals `old`, except for added object keys."""
     if isinstance(old, dict):
         for key, value in old.items():
+            if f"{path}.{key}".endswith(_REMOVED_KEYS):
+                continue
             assert key in new, f"{path}.{key} is gone"
             assert_contains(new[key], value, f"{path}.{key}")
     elif isinstance(old, list):

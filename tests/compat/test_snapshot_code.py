@@ -1,9 +1,9 @@
-"""A snapshot whose links the last release has guessed is still of use."""
+"""A snapshot whose links release 0.9.0 has guessed is still of use."""
 
 import subprocess
 from contextlib import closing
 
-from tests.compat.release import extract
+from tests.compat.release import extract, upgrade
 from tests.integration.daemon import Daemon
 from tests.integration.run.repository import commit, declare_as_advised, write
 from tests.integration.running import Project
@@ -11,7 +11,7 @@ from tests.integration.running import Project
 
 def test_a_guessed_snapshot_is_repeated_and_followed_in_private_and_can_be_pruned(tmp_path):
     release = extract("0.9.0")
-    daemon = Daemon(tmp_path).start()
+    daemon = release.start(Daemon(tmp_path))
     try:
         with closing(Project(daemon, tmp_path / "project")) as project:
             root = project.directory
@@ -23,6 +23,7 @@ def test_a_guessed_snapshot_is_repeated_and_followed_in_private_and_can_be_prune
             run = [*release.command, "run", "--snapshot", "--name", "old", "sh", "train.sh"]
             subprocess.run(run, cwd=root, env=project.env, stdin=subprocess.DEVNULL, check=True)
             [snapshot] = root.glob(".gpulayer/runs/old-*")
+            upgrade(daemon)
 
             assert 'links = ["study.db"]' in project.cli("job", "rerun", "old")[2]
             declare_as_advised(project.run("--after", "old", "true")[2])

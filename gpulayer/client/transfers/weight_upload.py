@@ -30,8 +30,10 @@ from gpulayer.model.trees.weights import (
     fits_a_manifest,
     parse_reference,
 )
-lazy from gpulayer.files.transfers.passed_files import offered
 lazy from gpulayer.wire.api.responses.models import WeightUploadJson
+
+if sys.platform == "linux":
+    lazy from gpulayer.files.transfers.passed_files import offered
 
 _FILES_AT_ONCE = 4
 _REQUEST_BYTES = 2**20

@@ -87,13 +87,15 @@ def test_a_node_with_the_log_serves_a_specification_itself(lab, snapshot):
 
 
 def test_a_request_that_an_older_leader_could_not_parse_is_refused_with_its_cause(snapshot):
-    lab = Lab(level=8)
+    lab = Lab(level=9)
     lab.shows_commands_whole = False
-    lab.nodes["gpu1"].supported_level = 8
+    lab.nodes["gpu1"].supported_level = 9
     alice = lab.alice.at("gpu2")
     alice.post("/v1/jobs", {**TRAIN, "kind": "service"}, only=("name",))
-    alice.post("/v1/jobs", {**TRAIN, "kind": "service", "name": "db", "private": True})
-    alice.post("/v1/jobs/train/update", {"changes": {"private": True}})
+    alice.post("/v1/secrets/PW", {"value": "secret"}, only=())
+    newer = {"secrets": ["PW"], "env": {"URL": "db:${PW}"}}
+    alice.post("/v1/jobs", {**TRAIN, "kind": "service", "name": "db", **newer})
+    alice.post("/v1/jobs/train/update", {"changes": newer})
     alice.post("/v1/jobs", {"command": 5})
     assert lab.transcript == snapshot
 

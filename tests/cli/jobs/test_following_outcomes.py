@@ -35,7 +35,7 @@ def test_the_wait_for_a_service_ends_with_its_endpoints_or_a_next_step(shown):
     failed = service(FAILED, replica("ended", index=1), state="failed", reason=EXIT_1)
     idle = service(replicas=[], state="idle", reason=reason("idle", "scaled to zero"))
     never_ready = idle | {"autoscaling": {"start_seconds": None}}
-    back = {"revision": 2, "reason": EXIT_1}
+    back = {"revision": 2, "restored": None, "reason": EXIT_1}
     rejected = back | {"reason": reason("check_rejected", "GET /ready: HTTP 404")}
     update = {"before": service(), "revision": 2}
     scale = {"before": service()}

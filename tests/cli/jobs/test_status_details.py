@@ -96,9 +96,10 @@ def test_the_status_of_a_service_explains_its_updates_and_its_scaling(shown):
     def scaled(**changes):
         limits = {"min_replicas": 0, "max_replicas": 4, "target_concurrency": 8, "scale_down_after_seconds": 300.4}
         unknown = dict.fromkeys(("load", "start_seconds", "throughput", "last_decision", "last_wake", "spare_replicas"))
-        return service(replicas=[], autoscaling=limits | unknown | changes)
+        return service(replicas=[], autoscaling=limits | unknown | {"prepared_on": []} | changes)
 
     load = {"in_flight": 9, "held": 1, "requests_per_second": 2.345, "needed_replicas": 2, "limited_by": None}
+    load |= {"backlog": None, "backlog_problem": None}
     phases = {"queue_seconds": 0.001, "stop_seconds": 2.0, "prepare_seconds": 0.25, "command_seconds": 10.0}
     pending = reason("dependency", "waiting for tune:out", "see tune")
     gateway = {"balance": "least", "hold_timeout_seconds": 60, "drain_timeout_seconds": 30, "private": False}
@@ -111,7 +112,7 @@ def test_the_status_of_a_service_explains_its_updates_and_its_scaling(shown):
             "under load": scaled(load=load, start_seconds=12.34, throughput=1.234, expected_wait_seconds=0),
             "at its limit": scaled(load=load | {"limited_by": "max_replicas"}, expected_wait_seconds=4.2),
             "woken": scaled(
-                last_wake=phases | {"seconds": 12.25, "ready_at_utc": NOW - 30},
+                last_wake=phases | {"seconds": 12.25, "ready_at_utc": NOW - 30, "was_prepared": False},
                 spare_replicas=1,
                 last_decision={"was": 0, "replicas": 1, "at_utc": NOW - 42, "text": "a request came"},
             ),

@@ -46,7 +46,7 @@ def use_everything(daemon, receiver):
         "job logs failing",
         "job explain web",
         "job restart web",
-        "token create --role viewer",
+        "token create --role read",
         "cluster backup backup.tar --whole",
         "cluster rotate-ca",
         "status",

@@ -81,9 +81,8 @@ def test_the_async_client_cancels_the_jobs_of_an_owner(daemon):
     assert steps == [(2, 2)]
 
 
-@pytest.mark.parametrize("knows_ids", [True, False], ids=["this release", "a daemon without the field"])
-def test_a_pattern_cancels_many_jobs_with_one_request(daemon, monkeypatch, knows_ids):
-    client = client_of(daemon, f"user{int(knows_ids)}", "user")
+def test_a_pattern_cancels_many_jobs_with_one_request(daemon, monkeypatch):
+    client = client_of(daemon, "user1", "user")
     ids = [client.submit_document(gl.batch(["true"], name=f"q{n}", labels=NOWHERE))["id"] for n in range(25)]
     spared = client.submit_document(gl.batch(["true"], name="other", labels=NOWHERE))["id"]
     posted, send = [], gl.Client._call
@@ -91,8 +90,6 @@ def test_a_pattern_cancels_many_jobs_with_one_request(daemon, monkeypatch, knows
     def call(self, call):
         if call.method == "POST":
             posted.append(call.path)
-        if call.path == "/v1/cancel" and not knows_ids:
-            raise gl.InvalidRequest('unknown key "jobs"', hint="remove it")
         return send(self, call)
 
     monkeypatch.setattr(gl.Client, "_call", call)
@@ -101,7 +98,7 @@ def test_a_pattern_cancels_many_jobs_with_one_request(daemon, monkeypatch, knows
         [(id, "cancelled") for id in ids[::-1]],
         [],
     )
-    assert len(posted) == (1 if knows_ids else 26)
+    assert len(posted) == 1
     assert daemon.job(spared)["state"] == "waiting"
 
 

@@ -32,17 +32,9 @@ def files_with(text):
     return read_entries("lab.toml")
 
 
-@pytest.mark.parametrize("key", ["gateway-only", "close_exposed"])
-def test_the_hint_for_a_removed_policy_key_is_to_remove_it(key):
-    with pytest.raises(InvalidRequest) as raised:
-        Converter(None, files_with(f"[policy]\n{key} = true")).convert()
-    assert raised.value.hint.startswith("remove it")
-
-
 def test_each_kind_of_table_becomes_json_or_an_error_with_its_line(shown):
     texts = [
         '[policy]\nlimit_memory = true\nhalf-life = "2h"\nidle-timeout = "1h"',
-        "[policy]\ngateway-only = true",
         '[limits.ann]\nhalf-life = "2h"',
         "[quotas]\nann = 1.5\nbob = inf\ncarl = 2027-01-01",
         '[notifications.ops]\nwebhook-secret = "HOOK"\nevents = ["job.failed"]',
