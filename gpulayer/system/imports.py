@@ -13,6 +13,8 @@ _ENCODINGS = ("ascii", "idna", "latin_1", "utf_8_sig", "utf_16_be", "utf_32_be")
 _AT_FIRST_USE = ("_sha2", "array", "unicodedata", *(f"encodings.{name}" for name in _ENCODINGS))
 # A daemon is started by the command line, but needs no other command.
 _STAY_LAZY = ("gpulayer.cli.", "gpulayer.client.")
+# A forked child need not look at its parent's modules again.
+_finished: set[str] = set()
 
 
 def finish_imports(*at_first_use: str) -> None:
@@ -22,9 +24,8 @@ def finish_imports(*at_first_use: str) -> None:
             import_module(name)
     for name in at_first_use:
         import_module(name)
-    finished: set[str] = set()
-    while names := sys.modules.keys() - finished:
-        finished |= names
+    while names := sys.modules.keys() - _finished:
+        _finished.update(names)
         for name in sorted(names):
             if not name.startswith(_STAY_LAZY):
                 _finish(sys.modules[name])

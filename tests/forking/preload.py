@@ -32,7 +32,9 @@ def preload():
     from gpulayer.cli import commands
     from gpulayer.cli.command_tree import COMMANDS, function_at
     from gpulayer.model.wire_names import wire_fields
+    from gpulayer.node import startup
     from gpulayer.runtime.pki.x509 import new_authority
+    from gpulayer.system.imports import finish_imports
 
     # OpenSSL seeds its generator again after a fork.
     ssl.create_default_context(cadata=new_authority("c-1").certificate_pem)
@@ -40,6 +42,7 @@ def preload():
         importlib.import_module(module.name)
     for where, _ in COMMANDS.values():
         function_at(where)
+    finish_imports(*startup._AT_FIRST_USE)
     for operation in CLIENT_OPERATIONS:
         operation.match("/")
         assert operation.types
