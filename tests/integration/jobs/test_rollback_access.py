@@ -92,6 +92,11 @@ def test_no_rollback_widens_access_and_its_hint_does(node, tmp_path, case):
         job.update(weights=weights, min_healthy=0, **change)
         settled(node)
         printed = KINDS[kind](node)
+    if case in ("expose-automatic", "models-automatic"):
+        # Leaving the gateway opens the service's own port, so the change waits for the update to succeed.
+        assert access_of(job) == opened
+        assert "keeps its access until the update has succeeded" in printed
+        return
     assert bool(access_of(job)[name]) != bool(opened[name]), printed
     assert job.spec()["weights"] == first_weights
     if kind != "weights":  # it prints no such command
