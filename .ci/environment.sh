@@ -55,7 +55,7 @@ write_lock() {
   locked_uv pip compile pyproject.toml --extra dev --universal --python "$BASE_PYTHON" --python-version "$OLDEST" \
     --no-annotate --custom-compile-command ".ci/run lock" --output-file "$LOCK" "$@"
   # The executable has the versions that the gate tests.
-  locked_uv pip compile pyproject.toml executable/requirements.in --constraint "$LOCK" --python "$BASE_PYTHON" \
+  locked_uv pip compile pyproject.toml --constraint "$LOCK" --python "$BASE_PYTHON" \
     --python-version "$OLDEST" --python-platform linux \
     --no-annotate --custom-compile-command ".ci/run lock" --output-file executable/requirements.txt "$@"
 }

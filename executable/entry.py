@@ -1,9 +1,4 @@
-"""The main program of the bundle. launcher.c starts it as the `gpulayer` command.
-
-gpulayer starts its own helper processes through `sys.executable`, which is this program too. Started that way, it acts
-as a minimal interpreter: `[-I] [-S] [-P] (-m MODULE | -c CODE | FILE) ARG...`. The shims' memory includes whatever this
-file imports at the top.
-"""
+"""The main program of the bundle. launcher.c starts it as the `gpulayer` command."""
 
 import os
 import sys
@@ -14,11 +9,7 @@ UNUSED_SECONDS_MAX = 7 * 86400
 
 
 def main() -> int:
-    restore_environment()
-    executable = os.environ.pop("_GPULAYER_EXECUTABLE", None)
-    if executable is None:
-        interpret(sys.argv[1:])
-        return 0
+    executable = os.environ.pop("_GPULAYER_EXECUTABLE")
     if os.environ.pop("_GPULAYER_UNPACKED", None):
         remove_unused_versions(os.path.dirname(DIRECTORY))
     if sys.argv[1:] == ["--licenses"]:
@@ -35,36 +26,6 @@ def print_licenses() -> int:
     with open(os.path.join(DIRECTORY, "LICENSES.txt"), "rb") as file, open(1, "wb", closefd=False) as output:
         output.write(file.read())
     return 0
-
-
-def restore_environment() -> None:
-    """Undo the changes of PyInstaller's bootloader, which would make child processes load the bundled libraries."""
-    for name in [name for name in os.environ if name.startswith("_PYI_") or name == "LD_LIBRARY_PATH_ORIG"]:
-        del os.environ[name]
-    # The bootloader put its own directory first.
-    if original := os.environ.pop("LD_LIBRARY_PATH", "").partition(":")[2]:
-        os.environ["LD_LIBRARY_PATH"] = original
-
-
-def interpret(arguments: list[str]) -> None:
-    while arguments[:1] in (["-I"], ["-S"], ["-P"]):  # the bundle is always isolated
-        del arguments[0]
-    match arguments:
-        case ["-m", module, *rest]:
-            import runpy
-
-            sys.argv = [module, *rest]
-            runpy.run_module(module, run_name="__main__", alter_sys=True)
-        case ["-c", source, *rest]:
-            sys.argv = ["-c", *rest]
-            exec(source, {"__name__": "__main__"})
-        case [path, *_] if path.endswith(".py"):
-            sys.argv = arguments
-            with open(path, "rb") as file:
-                code = compile(file.read(), path, "exec")
-            exec(code, {"__name__": "__main__", "__file__": path})
-        case _:
-            sys.exit(f"{sys.executable} is internal to gpulayer; run the executable that unpacked it")
 
 
 def remove_unused_versions(base: str) -> None:

@@ -1,22 +1,22 @@
-"""Freeze the installed gpulayer with PyInstaller, and append the result to the launcher. `executable/build` runs this.
+"""Bundle the installed gpulayer with its Python, and append the result to the launcher. `executable/build` runs this.
 
 Usage: pack.py COMPILER_PREFIX OUTPUT, in an empty working directory.
 """
 
-import ast
 import gzip
 import hashlib
 import json
 import os
 import platform
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
 from importlib import metadata
 from itertools import takewhile
 from pathlib import Path
+
+from bundle import Bundle
 
 import gpulayer
 
@@ -27,21 +27,10 @@ LICENSE_FILE = re.compile(r"(LICEN[CS]E|COPYING|NOTICE)", re.IGNORECASE)
 
 def main(compiler: Path, output: Path) -> None:
     tools = f"{compiler}/bin/{platform.machine()}-conda-linux-gnu-"
-    # PyInstaller's bootloader would otherwise need the host's zlib.
-    for bootloader in metadata.files("pyinstaller") or ():
-        if bootloader.match("bootloader/Linux-*/run"):
-            subprocess.run(
-                [compiler / "bin/patchelf", "--force-rpath", "--set-rpath", "$ORIGIN/_internal", bootloader.locate()],
-                check=True,
-            )
-    bundle, sources = freeze()
-    # The program itself has an archive appended, and wheels may break if their patched libraries are stripped.
-    for name, source in sources.items():
-        if source.is_relative_to(sys.base_prefix) and is_elf(file := bundle / "_internal" / name):
-            subprocess.run([f"{tools}strip", "--strip-unneeded", file], check=True)
-    # `pip install --target` puts a wheel's programs into bin/. The daemon looks for uv beside its own program.
-    shutil.copy(str(metadata.distribution("uv").locate_file("bin/uv")), bundle / "uv")
-    notices = licenses(set(sources.values()), compiler)
+    bundle = Path("bundle").absolute()
+    copied = Bundle(bundle, compiler, tools)
+    copied.build()
+    notices = licenses(copied.sources, compiler)
     (bundle / "LICENSES.txt").write_text(notices)
     (bundle / "MANIFEST").write_text("".join(f"{path.relative_to(bundle)}\n" for path in sorted(bundle.rglob("*"))))
     packed = gzip.compress(b"".join(records(bundle)), mtime=0)
@@ -60,21 +49,6 @@ def main(compiler: Path, output: Path) -> None:
     temporary.replace(output)
     floor = ".".join(map(str, max(needs.values())))
     print(f"{output}: {output.stat().st_size / 1e6:.1f} MB, {name}, needs glibc {floor}")
-
-
-def freeze() -> tuple[Path, dict[str, Path]]:
-    """Run PyInstaller. Return its output directory, and the source of each module and library in it."""
-    # Without this, libraries could be taken from the build host instead of from the Python's own environment.
-    environment = os.environ | {"LD_LIBRARY_PATH": f"{sys.base_prefix}/lib", "PYI_LOG_LEVEL": "ERROR"}
-    subprocess.run([sys.executable, "-m", "PyInstaller", HERE / "gpulayer.spec"], env=environment, check=True)
-    tables = [ast.literal_eval(Path(f"build/gpulayer/{name}-00.toc").read_text())[-1] for name in ("PYZ", "COLLECT")]
-    sources = {name: Path(source) for table in tables for name, source, kind in table if kind != "SYMLINK"}
-    own = (Path(sys.base_prefix), Path.cwd())
-    if foreign := [
-        str(path) for path in sources.values() if path.is_absolute() and not any(map(path.is_relative_to, own))
-    ]:
-        sys.exit(f"these files would be taken from the build host: {', '.join(foreign)}")
-    return Path("dist/gpulayer"), sources
 
 
 def is_elf(path: Path) -> bool:
@@ -107,12 +81,10 @@ def licenses(sources: set[Path], compiler: Path) -> str:
     found: dict[str, tuple[str, dict[str, str]]] = {}
     for wheel in metadata.distributions():
         files = [Path(str(file.locate())).resolve() for file in wheel.files or ()]
-        if wheel.name in ("pyinstaller", "uv") or not used.isdisjoint(files):
+        if not used.isdisjoint(files):
             fields = wheel.metadata
             classified = [each.split(" :: ")[-1] for each in fields.get_all("Classifier", []) if "License ::" in each]
             name = ", ".join(fields.get_all("License-Expression") or classified or fields.get_all("License") or ())
-            if wheel.name == "pyinstaller":  # its metadata omits the exception that covers the bundled part
-                name = "GPL-2.0-or-later WITH Bootloader-exception"
             texts = [file for file in files if ".dist-info/" in str(file) and LICENSE_FILE.match(file.name)]
             found[f"{wheel.name} {wheel.version}"] = (name.partition("\n")[0], contents(texts) or header(files))
     for record in (*Path(sys.base_prefix).glob("conda-meta/*.json"), *compiler.glob("conda-meta/zlib-*.json")):

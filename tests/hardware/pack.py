@@ -23,8 +23,8 @@ ROOT = Path(__file__).parents[2]
 NAME = "gpulayer-kit"
 PART_BYTES_MAX = 32 * 2**20
 SUITE = ("tests/hardware", "tests/bench/bench_suspend.py", "tests/bench/suspend", "tests/null_gpu/tokenizer.py")
-# These only build the executable, or install engines from a network.
-UNUSED_PACKAGES = ("altgraph", "pyinstaller", "pyinstaller-hooks-contrib", "setuptools", "uv", "hf-xet")
+# These only install engines and fetch weights from a network.
+UNUSED_PACKAGES = ("uv", "hf-xet")
 UNUSED_OF_PYTHON = (
     *("__pycache__", "site-packages", "config-3*", "test", "idlelib", "ensurepip", "pydoc_data", "turtle*"),
     *("tkinter", "_tkinter*", "readline*", "_curses*", "_test*"),

@@ -123,7 +123,7 @@ def test_it_runs_a_slurm_script_and_is_slurms_commands(executable, env, make_dae
 
 def test_deleted_files_are_unpacked_again(executable, base, env):
     run(executable, "--version", env=env)
-    (library,) = base.glob("*/_internal/base_library.zip")
+    (library,) = base.glob("*/lib/python*/os.pyc")
     library.unlink()
     assert run(executable, "--version", env=env).stdout == f"{gpulayer.__version__}\n"
     assert (library.exists(), len(versions(base))) == (True, 1)
@@ -178,7 +178,6 @@ def test_the_licences_of_everything_in_it_are_included(executable, env):
         "openssl",
         "trio",
         "cryptography",
-        "pyinstaller",
         "zlib",
         "libgcc",
         "nvidia-ml-py",
