@@ -100,6 +100,10 @@ def filter_failure(
         return False  # only the description says that `node` is required without `empty`
     if isinstance(failure, RejectedPositiveData) and b"together with command and origin" in response.content:
         return False  # only the description says that `workdir` needs those two
+    if isinstance(failure, RejectedPositiveData) and b"it names no program" in response.content:
+        return False  # only a command's first word must not be empty
+    if isinstance(failure, RejectedPositiveData) and b"no node specified" in response.content:
+        return False  # an empty name is refused as a missing one
     if isinstance(failure, RejectedPositiveData) and b"has several replicas" in response.content:
         return False  # whether `replica` may be omitted depends on the job
     if isinstance(failure, RejectedPositiveData) and b"is not an array" in response.content:
