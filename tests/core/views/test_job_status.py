@@ -338,7 +338,8 @@ def test_every_state_but_a_good_one_has_a_reason_with_a_remedy(state: ClusterSta
             if one.state not in ("running", "ready") and not is_as_wished:
                 assert one.reason is not None, one
                 assert one.reason.code in KINDS
-                assert one.reason.hint or KINDS[one.reason.code].hint == NO_ACTION
+                has_succeeded = job.spec.kind == "batch" and one.reason.code == "exit_zero"
+                assert one.reason.hint or KINDS[one.reason.code].hint == NO_ACTION or has_succeeded
 
 
 def seen_as(state: NodeState, *, is_stale: bool = False) -> dict[NodeId, NodeView]:

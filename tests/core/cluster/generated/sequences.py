@@ -7,7 +7,7 @@ from typing import NamedTuple
 import cbor2
 
 from gpulayer.core.cluster.apply import Rejected, apply, check
-from gpulayer.core.cluster.commands import LogEntry
+from gpulayer.core.cluster.commands import CreateCluster, LogEntry, SetSignIn, UpdateJob
 from gpulayer.model import history
 from gpulayer.model.scheduling.gpu_time import GpuTime
 from gpulayer.model.state.cluster import ClusterState
@@ -83,6 +83,8 @@ def generate(seed):
             at_utc = state.time_utc + random.choice(_PAUSES_SECONDS)
             by = random.choice(["", "", "", "ann", "alice"])
             command = drawer.command(state)
+            if not _may_be_proposed(state, command):
+                continue
             entry = LogEntry(index=state.index + 1, term=state.term, at_utc=at_utc, command=command, by=by)
             sequence.entries.append(entry)
             state = _checked(state, entry)
@@ -92,6 +94,17 @@ def generate(seed):
         error.add_note("\n".join(f"do {text_of(entry.command)}" for entry in sequence.entries))
         raise
     return sequence
+
+
+def _may_be_proposed(state, command):
+    match command:
+        case CreateCluster():
+            return command.feature_level >= state.feature_level  # some recorded states have a level but no cluster
+        case UpdateJob() if command.back_to and command.job in state.jobs:
+            return command.spec.kind == state.jobs[command.job].spec.kind  # a rollback takes one of the job's revisions
+        case SetSignIn() if command.settings:
+            return command.settings.key_seconds > 0  # the API requires that
+    return True
 
 
 def _level(random):
