@@ -43,8 +43,10 @@ class Bundle:
         self._copy_tree(packages, self.directory / "packages", UNUSED_OF_PACKAGES)
         # `pip install --target` puts a wheel's programs into bin/. The daemon looks for uv beside its own program.
         self._copy(packages / "bin/uv", self.directory / "uv")
-        self._copy(HERE / "entry.py", self.directory / "entry.py")
-        # With this file, Python ignores the host's PYTHON* variables and packages.
+        (self.directory / "python").symlink_to(program.name)
+        (self.directory / "bin").mkdir()
+        self._copy(HERE / "entry.py", self.directory / "bin/gpulayer")
+        # With this file, Python ignores the host's packages, PYTHONPATH and PYTHONHOME.
         (self.directory / "gpulayer._pth").write_text(f"{LIBRARY}\n{LIBRARY}/lib-dynload\npackages\nimport site\n")
         (library / "sitecustomize.py").write_text("import sys\n\nsys.frozen = True\n")
         self._compile()

@@ -244,7 +244,7 @@ static void fork_below_init(void) {
 }
 
 int main(int argc, char **argv) {
-    char base[PATH_MAX], directory[PATH_MAX], program[PATH_MAX], entry[PATH_MAX], own[PATH_MAX] = "";
+    char base[PATH_MAX], directory[PATH_MAX], program[PATH_MAX], python[PATH_MAX], entry[PATH_MAX], own[PATH_MAX] = "";
     if (getpid() == 1) fork_below_init();
     choose_base(base);
     join(directory, base, BUNDLE_NAME);
@@ -253,14 +253,16 @@ int main(int argc, char **argv) {
     if (readlink("/proc/self/exe", own, sizeof own - 1) < 0)
         fail("mount /proc", "cannot read /proc/self/exe: %s", strerror(errno));
     setenv("_GPULAYER_EXECUTABLE", own, 1);
-    /* The program is a Python, which finds its files by its first argument. */
+    /* The program is a Python. Its command line is that of an installed package, by which other gpulayers know it. */
     join(program, directory, "gpulayer");
-    join(entry, directory, "entry.pyc");
-    char **arguments = calloc(argc + 3, sizeof *arguments);
+    join(python, directory, "python");
+    join(entry, directory, "bin/gpulayer");
+    char **arguments = calloc(argc + 4, sizeof *arguments);
     if (!arguments) fail("free some memory", "out of memory");
-    arguments[0] = program;
-    arguments[1] = entry;
-    for (int i = 1; i < argc; i++) arguments[i + 1] = argv[i];
+    arguments[0] = python;
+    arguments[1] = "-I";
+    arguments[2] = entry;
+    for (int i = 1; i < argc; i++) arguments[i + 2] = argv[i];
     execv(program, arguments);
     fail("delete that directory, so that it is unpacked again", "cannot run %s: %s", program, strerror(errno));
 }

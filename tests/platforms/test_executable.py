@@ -14,6 +14,7 @@ import pytest
 
 import gpulayer
 from gpulayer.api.http.page import FILES
+from gpulayer.runtime.accelerators.device_locks import _holder
 from tests.accounts import Accounts, UserOf, open_directory
 from tests.fakes.hub import FakeHub, chat_model
 from tests.fakes.nvml import FakeNvml, locks_of_fakes  # noqa: F401
@@ -201,6 +202,19 @@ def test_no_variable_of_the_packager_reaches_a_replica(executable, base, env, ma
         assert variables.get("LD_LIBRARY_PATH") == library_path
         del variables["GPULAYER_PYTHON"]  # the daemon's interpreter, which is documented
         assert not [name for name, value in variables.items() if name.startswith("_") or str(base) in value]
+
+
+def test_its_daemon_is_named_as_that_of_a_package(executable, env, make_daemon):  # noqa: F811
+    daemon = make_daemon(command=[str(executable)], env=env).start()
+    holder = _holder(daemon.process.pid)
+    assert (holder.command, holder.data_dir) == ("gpulayer up", str(daemon.data_dir))
+
+
+def test_a_command_ignores_the_variables_for_the_hosts_python(executable, env):
+    foreign = {"PYTHON_GIL": "0", "PYTHONOPTIMIZE": "2", "PYTHONHOME": "/nowhere", "PYTHONVERBOSE": "1"}
+    usual = run(executable, "submit", "--help", env=env)
+    done = run(executable, "submit", "--help", env=env | foreign)
+    assert (done.stdout, done.stderr) == (usual.stdout, "")
 
 
 def test_it_serves_the_web_page(executable, env, make_daemon):  # noqa: F811
