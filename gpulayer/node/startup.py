@@ -38,6 +38,7 @@ from gpulayer.core.consensus.settings import Profile
 from gpulayer.core.consensus.startup import judge_log
 from gpulayer.files import own_daemon_record
 from gpulayer.files.atomic import atomic_write
+from gpulayer.files.jobs.slurm_package import slurm_package
 from gpulayer.files.text import read_text
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
@@ -131,6 +132,7 @@ def run(options: UpOptions) -> int:
 
 
 def _prepare_interpreter() -> None:
+    slurm_package()  # reads the installed files, which may be gone or of another release later
     finish_imports(*_AT_FIRST_USE)
     return_large_blocks()
     gc.freeze()  # the modules

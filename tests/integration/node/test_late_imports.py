@@ -40,6 +40,7 @@ def use_everything(daemon, receiver):
         "submit --cron @daily --timezone Europe/Berlin --name nightly -- true",
         "submit --bundle code --secret password --wait 60s -- true",
         "submit --interactive -- true",
+        "submit --slurm -- true",
         "notification test hook",
         "job exec web -- true",
         "job cp code/a.txt web:a.txt",
