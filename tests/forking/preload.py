@@ -42,6 +42,7 @@ def preload():
         importlib.import_module(module.name)
     for where, _ in COMMANDS.values():
         function_at(where)
+    startup.slurm_package()
     finish_imports(*startup._AT_FIRST_USE)
     for operation in CLIENT_OPERATIONS:
         operation.match("/")

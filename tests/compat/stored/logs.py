@@ -24,8 +24,12 @@ class Log:
 
 
 def read_logs(version):
+    return read_file(DATA / f"{version}.jsonl")
+
+
+def read_file(path):
     logs = []
-    for line in (DATA / f"{version}.jsonl").read_text().splitlines():
+    for line in path.read_text().splitlines():
         value = json.loads(line, object_hook=lambda each: bytes.fromhex(each["$hex"]) if "$hex" in each else each)
         if isinstance(value, dict):
             logs.append(Log(**value))

@@ -154,16 +154,20 @@ def with_matching_ids(text):
     return text
 
 
+def text_without_keys(logs):
+    numbers = {}
+    for log in logs:
+        log.snapshot, log.entries = without_keys([log.snapshot, log.entries], numbers)
+    return with_matching_ids("".join(map(text_of, logs)))
+
+
 def write(version, of_daemons, captured, home):
     level = LEVELS[version]
     earlier = [log for each in COMMITS if LEVELS[each] < level for log in read_logs(each)]
     of_tests = list(logs_of_tests(captured, level))
     logs = of_daemons + adding_lines(of_tests, of_daemons, earlier)
 
-    numbers = {}
-    for log in logs:
-        log.snapshot, log.entries = without_keys([log.snapshot, log.entries], numbers)
-    text = with_matching_ids("".join(map(text_of, logs)))
+    text = text_without_keys(logs)
     for path, neutral in ((sys.executable, "/usr/bin/python3"), (ROOT, "/srv/gpulayer"), (home, "/srv")):
         text = text.replace(str(path), neutral)
     (DATA / f"{version}.jsonl").write_text(text)

@@ -197,16 +197,24 @@ def _could_be_proposed(command, state):
     match command:
         case cmd.ChangeServices():
             return all(_could_be_proposed(each, state) for each in command.commands)
+        case cmd.CreateCluster():
+            return command.feature_level >= state.feature_level  # some recorded states have a level but no cluster
+        case cmd.UpdateJob() if command.back_to and command.job in state.jobs:
+            if command.spec.kind != state.jobs[command.job].spec.kind:
+                return False  # a rollback takes one of the job's revisions
+        case cmd.SetSignIn() if command.settings:
+            return command.settings.key_seconds > 0
         case cmd.CreateAgent():
-            return command.agent.gpu_time == GpuTime()
+            is_new = all(job.agent != command.token for job in state.jobs.values())
+            return is_new and command.agent.gpu_time == GpuTime()
         case cmd.KeepModels():
             waiting = [state.jobs[user.job] for user in command.users if user.waits and user.job in state.jobs]
             return not any(replica.instances for job in waiting for replica in job.replicas)
-        case cmd.ReplaceEngine() if command.spec is not None and command.job in state.jobs:
-            old, new = state.jobs[command.job].spec, command.spec
-            return (new.name, new.kind, new.nodes, new.after) == (old.name, old.kind, old.nodes, old.after)
         case cmd.SettleWeights() if command.spec is not None and command.spec.requirements.has_job_paths:
             return False
+        case cmd.ReplaceEngine() | cmd.GiveJob() | cmd.SettleWeights() if command.spec and command.job in state.jobs:
+            old, new = state.jobs[command.job].spec, command.spec
+            return (new.name, new.kind, new.nodes, new.after) == (old.name, old.kind, old.nodes, old.after)
     spec = getattr(command, "spec", None)
     return spec is None or spec.nodes is None or spec.kind == "service" or spec.replicas == spec.nodes
 

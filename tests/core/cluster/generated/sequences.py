@@ -1,13 +1,14 @@
 """Continue the recorded logs and the scenarios with seeded commands, and check the invariants after each one."""
 
 from functools import cache
+from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
 import cbor2
 
 from gpulayer.core.cluster.apply import Rejected, apply, check
-from gpulayer.core.cluster.commands import CreateCluster, LogEntry, SetSignIn, UpdateJob
+from gpulayer.core.cluster.commands import LogEntry
 from gpulayer.model import history
 from gpulayer.model.scheduling.gpu_time import GpuTime
 from gpulayer.model.state.cluster import ClusterState
@@ -19,6 +20,10 @@ from tests.compat.stored.logs import REFERENCE, Log, read_logs
 from tests.core.cluster.generated.drawing import Corpus, Drawer
 from tests.core.cluster.scenario import PATHS, Player, text_of
 
+FOUND = Path(__file__).with_name("found.jsonl")
+"""The cases that search.py has kept."""
+SEQUENCES_PER_SEED = 400
+IN_GATE = range(SEQUENCES_PER_SEED, 3 * SEQUENCES_PER_SEED)
 STEPS = 25
 # A daemon's log has dozens of jobs, so a drawn command would rarely meet the same one twice.
 JOBS_MAX = 8
@@ -48,7 +53,7 @@ class Sequence(NamedTuple):
 def sources():
     found = []
     for log in (log for version in COMMITS for log in read_logs(version)):
-        states = [state for _, state, _ in replay.walk(log) if _is_usable(state)]
+        states = [state for _, state, _ in replay.walk(log) if is_usable(state)]
         payloads = (payload for _, _, kind, payload in log.entries if kind == "command")
         found.append(Source(log.name, states, [decode(LogEntry, cbor2.dumps(each)).command for each in payloads]))
     for path in PATHS:
@@ -56,7 +61,7 @@ def sources():
     return found
 
 
-def _is_usable(state):
+def is_usable(state):
     """A recording has lowered the level of some states that tests had made. No daemon has such a state."""
     has_gpu_time = any(job.gpu_time != GpuTime() for job in state.jobs.values())
     return len(state.jobs) <= JOBS_MAX and (history.counts_gpu_time(state) or not has_gpu_time)
@@ -80,14 +85,9 @@ def generate(seed):
     drawer = Drawer(random, corpus(), source.commands, level_max)
     try:
         for _ in range(STEPS):
-            at_utc = state.time_utc + random.choice(_PAUSES_SECONDS)
-            by = random.choice(["", "", "", "ann", "alice"])
-            command = drawer.command(state)
-            if not _may_be_proposed(state, command):
-                continue
-            entry = LogEntry(index=state.index + 1, term=state.term, at_utc=at_utc, command=command, by=by)
+            entry = next_entry(random, drawer, state)
             sequence.entries.append(entry)
-            state = _checked(state, entry)
+            state = checked(state, entry)
         assert decode(ClusterState, encode(state)) == state
     except Exception as error:
         error.add_note(f"seed {seed}, at level {state.feature_level}, in {source.name}, after:")
@@ -96,22 +96,17 @@ def generate(seed):
     return sequence
 
 
-def _may_be_proposed(state, command):
-    match command:
-        case CreateCluster():
-            return command.feature_level >= state.feature_level  # some recorded states have a level but no cluster
-        case UpdateJob() if command.back_to and command.job in state.jobs:
-            return command.spec.kind == state.jobs[command.job].spec.kind  # a rollback takes one of the job's revisions
-        case SetSignIn() if command.settings:
-            return command.settings.key_seconds > 0  # the API requires that
-    return True
+def next_entry(random, drawer, state):
+    at_utc = state.time_utc + random.choice(_PAUSES_SECONDS)
+    by = random.choice(["", "", "", "ann", "alice"])
+    return LogEntry(index=state.index + 1, term=state.term, at_utc=at_utc, command=drawer.command(state), by=by)
 
 
 def _level(random):
     return min(SUPPORTED_LEVEL, random.randint(1, SUPPORTED_LEVEL + 3))
 
 
-def _checked(state, entry):
+def checked(state, entry):
     applied = apply(state, entry)
     check(applied.state)
     if isinstance(applied.result, Rejected):
