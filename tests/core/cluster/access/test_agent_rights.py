@@ -7,7 +7,7 @@ from gpulayer.core.cluster.access.agent_rights import as_rerun_by, within_bounds
 from gpulayer.model.errors import PermissionDenied, Refused
 from gpulayer.model.ids import NAME_LENGTH_MAX
 from gpulayer.model.jobs.files.save_time import SAVE_SECONDS_MAX
-from tests.core.cluster.access.test_agent_extensions import ID, at
+from tests.core.cluster.access.agent_token import ID, at
 from tests.core.cluster.states import Cluster, batch, service, submit, succeeded
 
 STATE = at(1)
