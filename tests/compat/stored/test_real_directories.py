@@ -57,7 +57,12 @@ def test_a_log_a_snapshot_and_a_backup_open_whole(release, make_daemon, tmp_path
         wait_for(lambda daemon=daemon: level_of(daemon) == SUPPORTED_LEVEL)
 
         state = backup_in(daemon.request("POST", "/v1/cluster/backup")[1]).snapshot
-        assert_contains(state, lasting_part(expected["steps"]["the last state"]), kind)
+        lasting = lasting_part(expected["steps"]["the last state"])
+        # A restore switches the retention period off, and says so.
+        if kind == "backup" and lasting.get("policy", {}).pop("retention_seconds", None):
+            assert "retention" in restored.stdout + restored.stderr
+            assert "retention_seconds" not in state["policy"]
+        assert_contains(state, lasting, kind)
         if "secrets" in state:
             daemon.wait_ended(daemon.batch(sh('echo "$TOKEN" | rev'), name="reader", secrets=["TOKEN"]))
             assert daemon.output("reader") == ["dnoces"]
