@@ -23,14 +23,11 @@ REDIS = "exec redis-server --bind $HOST --port $PORT --save ''"
 WEB = f"exec {sys.executable} -m http.server --bind $HOST $PORT"
 # It answers only once its client has closed the sending side.
 COUNTER = """
-import os, socket
-server = socket.create_server((os.environ["HOST"], int(os.environ["PORT"])))
-while True:
-    with server.accept()[0] as client:
-        try:
-            client.sendall(b"%d " % len(client.makefile("rb").read()) + b"x" * 500_000)
-        except OSError:
-            pass
+import os, socketserver
+class Counter(socketserver.StreamRequestHandler):
+    def handle(self):
+        self.wfile.write(b"%d " % len(self.rfile.read()) + b"x" * 500_000)
+socketserver.ThreadingTCPServer((os.environ["HOST"], int(os.environ["PORT"])), Counter).serve_forever()
 """
 needs_redis = pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")
 
@@ -165,11 +162,15 @@ def test_a_connection_wakes_a_private_service_and_may_close_its_half_through_a_t
     leader.submit([sys.executable, "-c", COUNTER], name="count", private=True, node="n1", **scaling)
     _, env = caller(leader.client(), uses="count", node="n2")
     leader.wait_job("count", lambda status: status["state"] == "idle")
-    for size in (1, 0, 20_000_000):
-        with socket.create_connection(("127.0.0.1", int(env["COUNT_PORT"])), timeout=30) as sock:
-            sock.sendall(b"x" * size)
-            sock.shutdown(socket.SHUT_WR)
-            assert sock.makefile("rb").read() == b"%d " % size + b"x" * 500_000
+    wait_for(lambda: not leader.runs_on_host())  # a replica that still drains would answer
+    address = ("127.0.0.1", int(env["COUNT_PORT"]))
+    # This one keeps the service awake. A client that is held and closes without a byte counts as gone.
+    with socket.create_connection(address):
+        for size in (1, 0, 20_000_000):
+            with socket.create_connection(address, timeout=30) as sock:
+                sock.sendall(b"x" * size)
+                sock.shutdown(socket.SHUT_WR)
+                assert sock.makefile("rb").read() == b"%d " % size + b"x" * 500_000
     leader.wait_job("count", lambda status: status["state"] == "idle")
 
 
