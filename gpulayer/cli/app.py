@@ -6,7 +6,7 @@ For a fast start, only the requested command is imported.
 import gc
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import takewhile
 
 lazy from cyclopts import App, Parameter
@@ -19,6 +19,7 @@ from gpulayer.system.host import needs_linux
 lazy from gpulayer.cli.connection import Connection
 lazy from gpulayer.cli.help import command_lists
 lazy from gpulayer.cli.help.command_page import full_page, short_page
+lazy from gpulayer.cli.named_options import with_named_options
 lazy from gpulayer.cli.render import note
 lazy from gpulayer.cli.run.revival import check_own_daemon
 lazy from gpulayer.system.windows_console import prepare_streams
@@ -28,11 +29,8 @@ _HELP_FLAGS = ("--help", "-h")
 _START_NO_DAEMON = ("status", "doctor", "systemd", "demo", "login", "logout", "cluster status", "cluster recover")
 
 
-def make_app(first: str = "") -> App:
-    """Build the command tree without importing any command.
-
-    If `first` names a command or a group, such as `status` or `job`, the others are left out, which saves time.
-    """
+def make_app(*tokens: str) -> App:
+    """Build the command tree. With the `tokens` of a command line, leave out what they do not name, to save time."""
     app = App(
         name="gpulayer",
         version=__version__,
@@ -41,18 +39,26 @@ def make_app(first: str = "") -> App:
         default_parameter=Parameter(negative=(), show_default=False),
         result_action="return_value",
     )
+    first, second = [*tokens, "", ""][:2]
     names = [*COMMANDS, *GROUPS]
     for name in [first] if first in names else names:
         if name in COMMANDS:
-            where, _ = COMMANDS[name]
-            app.command(import_path(where), name=name)
+            _add_commands(app, {name: COMMANDS[name]}, first, tokens)
             continue
         line, commands = GROUPS[name]
         group = App(name=name, help=line)
-        for child, (where, _) in commands.items():
-            group.command(import_path(where), name=child)
+        _add_commands(group, commands, second if name == first else "", tokens)
         app.command(group)
     return app
+
+
+def _add_commands(app: App, commands: Mapping[str, tuple[str, str]], chosen: str, tokens: Sequence[str]) -> None:
+    if chosen in commands:
+        where, _ = commands[chosen]
+        app.command(with_named_options(function_at(where), tokens), name=chosen)
+        return
+    for name, (where, _) in commands.items():
+        app.command(import_path(where), name=name)  # cyclopts imports it at its first use
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -105,7 +111,7 @@ def _run(arguments: list[str]) -> int:
     if misplaced := misplaced_gpus_note(typed):
         note(misplaced)
     _check_own_daemon_at_first_use(may_start=_may_start_daemon(tokens))
-    code = make_app(tokens[0])(tokens, exit_on_error=False, print_error=False)
+    code = make_app(*tokens)(tokens, exit_on_error=False, print_error=False)
     return code if isinstance(code, int) else 0
 
 

@@ -59,3 +59,20 @@ def test_an_ordinary_command_imports_no_slow_package(daemon, tmp_path, line, unw
 @pytest.mark.parametrize("first", ["status", "job"])
 def test_only_the_named_branch_of_the_command_tree_is_built(first):
     assert {*COMMANDS, *GROUPS}.intersection(make_app(first)) == {first}
+
+
+def known_options(line):
+    app = make_app(*line.split())
+    _, apps, _ = app.parse_commands(line.split())
+    return {name for argument in apps[-1].assemble_argument_collection() for name in argument.names}
+
+
+@pytest.mark.parametrize("command", ["submit", "run", "serve", "job update"])
+def test_the_parser_analyses_only_the_job_options_that_are_named(command):
+    known = known_options(f"{command} --gpus=1 --memory 1G --url x -- ls --cpus")
+    assert {"--gpus", "--memory", "--url", "--json"} <= known
+    assert "--cpus" not in known
+
+
+def test_a_mistyped_option_is_compared_with_all_job_options():
+    assert "--cpus" in known_options("submit --cpsu 1 -- ls")
