@@ -212,13 +212,14 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 @pytest.mark.full
 def test_a_full_disk_loses_log_lines_with_a_counted_gap_and_not_the_replica(
-    small_disk: Path, make_daemon: DaemonMaker
+    small_disk: Path, make_daemon: DaemonMaker, tmp_path: Path
 ) -> None:
     daemon = make_daemon(config='[storage]\nfree_min = "16MiB"\n')
     daemon.place(small_disk / "data")
     daemon.start()
     # Each line is longer than a page, because the file's last page may still have room for short lines.
-    long = "n=0; while :; do n=$((n+1)); printf 'line %05000d\\n' $n; sleep 0.05; done"
+    tally = tmp_path / "tally"
+    long = f"n=0; while :; do n=$((n+1)); printf 'line %05000d\\n' $n; echo >> {tally}; sleep 0.05; done"
     talks = daemon.submit(sh(long), port=False)
     ends = daemon.batch(sh("trap 'exit 6' USR1; while :; do sleep 0.05; done"))
     daemon.wait_ready(talks)
@@ -229,7 +230,9 @@ def test_a_full_disk_loses_log_lines_with_a_counted_gap_and_not_the_replica(
     wait_for(lambda: daemon.request("POST", "/v1/jobs", {"command": ["true"], "gpus": 1})[0] == 507)
     fill(fillers[1])
     written = daemon.output(talks, "tail=1")
-    time.sleep(1.0)  # the replica's output is dropped, so there is no condition to wait for
+    # That is more than a pipe holds, so the shim has read some of them.
+    enough_lines = tally.stat().st_size + 30
+    wait_for(lambda: tally.stat().st_size >= enough_lines)
     os.kill(ending, signal.SIGUSR1)
     wait_for(lambda: not is_alive(ending))
     status, body = daemon.request("POST", "/v1/jobs", {"command": ["true"]})
