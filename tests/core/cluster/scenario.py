@@ -9,27 +9,35 @@
         event node.cordoned node=n1 id=n-n1: node n1 cordoned: no new replicas are placed on it
         nodes.n-n1.marks = ("cordoned",)
 
-A command is a Python expression, with the log's structs and the builders of states.py. `plan()` is the planner's next
-plan. `+60` lets a minute pass first, instead of a second. `given` must be accepted, and its effect is not shown.
-`level` sets the feature level without a conversion. To add a case, write its commands, run pytest with
---snapshot-update, and read what that has added.
+A command is a Python expression, with the log's structs and the builders of states.py and shorthands.py. `plan()` is
+the planner's next plan. `place("j-web")` puts a replica on n1 without the planner, which would ask for an account or
+for weights. `+60` lets a minute pass first, instead of a second. `given` must be accepted, and its effect is not shown.
+Three other lines hold for the rest of their case:
+
+    level 9                               sets the feature level, without a conversion
+    by ann                                names the caller of the commands
+    limit access.people.PEOPLE_MAX = 2    lowers a constant in a module of core/cluster, so that two commands reach it
+
+To add a case, write its commands, run pytest with --snapshot-update, and read what that has added.
 """
 
 import json
 import re
 import typing
 from collections.abc import Mapping
-from functools import cache
+from contextlib import ExitStack
+from functools import cache, partial
 from pathlib import Path
+from unittest.mock import patch
 
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from gpulayer.core.cluster.applied import Accepted, Rejected
-from gpulayer.core.cluster.commands import LogEntry
+from gpulayer.core.cluster.commands import CommitPlan, LogEntry, Placement
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.wire_names import wire_fields
-from tests.core.cluster import states
+from tests.core.cluster import shorthands, states
 
 PATHS = sorted(Path(__file__).with_name("scenarios").rglob("*.txt"))
 _STEP = re.compile(r"(given|do) (?:([+-][\d.e+]+) )?(.*)")
@@ -44,22 +52,30 @@ class Player:
     def __init__(self, path):
         self.cases = {}
         lines = [line for line in path.read_text().splitlines() if not line.startswith(" ")]
-        self.text = "".join(f"{each}\n" for line in lines for each in (line, *self._effect_of(line)))
+        with ExitStack() as self._limits:
+            self.text = "".join(f"{each}\n" for line in lines for each in (line, *self._effect_of(line)))
 
     def _effect_of(self, line):
         if line.startswith("== "):
+            self._limits.close()
+            self._caller = ""
             self._cluster = states.Cluster()
             self._states, self._commands = self.cases[line[3:]] = [], []
         elif line.startswith("level "):
             self._cluster.state = replace(self._cluster.state, feature_level=int(line[6:]))
+        elif line.startswith("by "):
+            self._caller = line[3:]
+        elif line.startswith("limit "):
+            name, value = line[6:].split(" = ")
+            self._limits.enter_context(patch(f"gpulayer.core.cluster.{name}", int(value)))
         elif line and not line.startswith("#"):
             return [f"    {each}" for each in self._step(*_STEP.fullmatch(line).groups())]
         return []
 
     def _step(self, verb, seconds, expression):
         before = self._cluster.state
-        command = eval(expression, _names() | {"plan": lambda: states.plans(before)})
-        applied = self._cluster.do(command, seconds_later=float(seconds or 1))
+        command = eval(expression, _names() | {"plan": partial(states.plans, before), "place": partial(_place, before)})
+        applied = self._cluster.do(command, seconds_later=float(seconds or 1), by=self._caller)
         self._states.append(applied.state)
         self._commands.append(command)
         if verb == "given":
@@ -71,6 +87,13 @@ class Player:
         return [line.replace("\n", "\\n") for line in lines] or ["no effect"]
 
 
+def _place(state, id, node="n-n1", replica=0):
+    job = state.jobs[id]
+    number = job.next_attempt(job.replica(replica))
+    placement = Placement(job=id, revision=job.revision, replica=replica, attempt=number, node=node)
+    return CommitPlan(based_on=state.index, placements=(placement,))
+
+
 def attempt(text):
     job, index, number = text.split(".")
     return AttemptId(ReplicaId(job, int(index)), int(number))
@@ -79,6 +102,7 @@ def attempt(text):
 @cache
 def _names():
     names = {name: getattr(states, name) for name in _BUILDERS} | {"attempt": attempt, "ReplicaId": ReplicaId}
+    names |= {name: getattr(shorthands, name) for name in shorthands.__all__}
     hints = [LogEntry]
     while hints:
         hint = hints.pop()

@@ -167,12 +167,11 @@ class Cluster:
         self.applied: list[Applied] = []
         self.do(*commands)
 
-    def do(self, *commands: Command, seconds_later: float = 1.0) -> Applied:
+    def do(self, *commands: Command, seconds_later: float = 1.0, by: str = "") -> Applied:
         """Apply the commands, and return the result of the last one."""
         for command in commands:
-            entry = LogEntry(
-                index=self.state.index + 1, term=1, at_utc=self.state.time_utc + seconds_later, command=command
-            )
+            at_utc = self.state.time_utc + seconds_later
+            entry = LogEntry(index=self.state.index + 1, term=1, at_utc=at_utc, command=command, by=by)
             applied = apply(self.state, entry)
             check(applied.state)
             self.state = applied.state
