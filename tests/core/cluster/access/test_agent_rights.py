@@ -3,10 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.access.agent_rights import as_rerun_by, within_bounds
+from gpulayer.core.cluster.access.agent_rights import as_rerun_by, end_of, within_bounds
+from gpulayer.model.access.people import Person
 from gpulayer.model.errors import PermissionDenied, Refused
 from gpulayer.model.ids import NAME_LENGTH_MAX
 from gpulayer.model.jobs.files.save_time import SAVE_SECONDS_MAX
+from gpulayer.model.serving.model_route import Binding, ModelRoute
 from tests.core.cluster.access.agent_token import ID, at
 from tests.core.cluster.states import Cluster, batch, service, submit, succeeded
 
@@ -85,3 +87,25 @@ def test_a_person_and_an_agent_never_continue_the_same_work(caller, other, is_li
     else:
         with pytest.raises(Refused, match=refusal):
             as_rerun_by(state, caller, job, job.spec, continues=True)
+
+
+@pytest.mark.parametrize("options", [{"name": "chat", "models": ("m",)}, {"models": ("chat",)}, {"models": ("llama",)}])
+def test_an_agent_cannot_serve_a_model_under_a_name_that_a_route_uses(options):
+    binding = Binding(target="llama", name="llama", owner="alice", is_service=False)
+    routed = replace(STATE, routes={"chat": ModelRoute(name="chat", targets=(("llama", 1),), bindings=(binding,))})
+    spec = service(**options)
+    with pytest.raises(PermissionDenied, match="the route chat uses the name") as refusal:
+        within_bounds(routed, ID, spec, service(options.get("name", "web")))
+    assert refusal.value.hint == "choose another name with --model and --name"
+
+    for allowed, before in ((spec, spec), (service(models=("other",)), None), (service("chat"), None)):
+        assert within_bounds(routed, ID, allowed, before) == allowed
+
+
+def test_a_refusal_names_the_secrets_that_an_agent_may_use():
+    with pytest.raises(PermissionDenied, match="only these secrets: OLD "):
+        within_bounds(STATE, ID, service(secrets=("NEW",)), service(secrets=("OLD",)))
+
+
+def test_an_agent_ends_with_the_access_of_its_person():
+    assert end_of(replace(STATE, people={"alice": Person(end_date_utc=1.0, has_ended=True)}), ID, 1.0) == "time"

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.access.given_results import give_results
+from gpulayer.core.cluster.access.given_results import give_results, is_personal
 from gpulayer.core.cluster.commands import GiveResults
 from gpulayer.model.access.people import Person
 from gpulayer.model.jobs.files.retention import KEPT_JOBS_MAX, Retention
@@ -35,3 +35,7 @@ def test_only_an_ended_job_goes_to_an_owner_who_may_keep_it(snapshot):
             "owner at the limit": given(ended, *kept),
         },
     )
+
+
+def test_hidden_files_stay_with_their_owner_unless_they_belong_to_a_repository():
+    assert [name for name in (".ssh", ".git", ".gitignore", "model.pt") if is_personal(name)] == [".ssh"]

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
+from gpulayer.core.cluster.access.owner_changes import obstacle_to_giving
 from gpulayer.core.cluster.access.secrets import assigned_secrets
 from gpulayer.core.cluster.applied import Accepted, Rejected
 from gpulayer.core.cluster.gateway.model_routes import resolver_of
@@ -15,8 +16,9 @@ from gpulayer.model.access.keys import KeyRules
 from gpulayer.model.jobs.secret import Sealed
 from gpulayer.model.serving.model_route import ModelRoute
 from gpulayer.model.state.applied_set import SetMember
+from tests.core import sketch
 from tests.core.cluster.exposed_services import WEB, update
-from tests.core.cluster.states import CANCELLED, Cluster, admit, batch, gpu, service, submit
+from tests.core.cluster.states import CANCELLED, Cluster, admit, batch, gpu, service, submit, succeeded
 from tests.core.gateway.catalogs import catalog_of
 
 FAIL = cmd.EndRollout(job=WEB, revision=2, failed=CANCELLED)
@@ -109,3 +111,15 @@ def test_what_is_not_safe_is_refused(options, commands, why):
     cluster.do(*commands)
     assert why in give(cluster).message
     assert (cluster.job().owner, cluster.job().revision) == ("ann", 1)
+
+
+@pytest.mark.parametrize(
+    ("unfit", "problem"),
+    [
+        (sketch.model(stands_in_for="j-other"), "chat is not a served model"),
+        (sketch.job(batch()), "train is not a served model"),
+        (sketch.model(stopping=succeeded()), "chat is stopping, or has ended"),
+    ],
+)
+def test_a_stand_in_a_batch_job_and_a_stopping_model_are_not_given(unfit, problem):
+    assert obstacle_to_giving(sketch.state(unfit), unfit, "bob").message == problem

@@ -1,5 +1,6 @@
 """The feature level rises only when no member can be an older version, and nothing newer enters the log before."""
 
+from functools import partial
 from typing import Any, ClassVar, Literal
 
 import msgspec
@@ -9,6 +10,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Rejected
 from gpulayer.core.cluster.commands import MarkLost, RaiseFeatureLevel, RemoveNode, UpdateJob
+from gpulayer.core.cluster.nodes import feature_levels
 from gpulayer.core.cluster.nodes.feature_levels import (
     REFUSAL_CODE,
     RETRY_DELAY,
@@ -203,3 +205,18 @@ def test_below_the_previous_release_only_the_raise_and_a_requested_removal_enter
     assert not any(waits_for_raise(replace(state, feature_level=9), each, is_requested=False) for each in held)
     nodes = seen("a", facts(10)), seen("b", facts(6), "silent")
     assert pause_rejection(nodes).message.endswith("it waits for b (0.7.0, silent)")
+
+
+def test_a_pause_says_whether_to_wait_or_to_upgrade() -> None:
+    removed = seen("removed", facts(6), is_member=False)
+    assert pause_rejection([seen("a", facts(10)), removed]).hint == "retry in a few seconds"
+    assert pause_rejection([seen("a", facts(6))]).hint.startswith("upgrade these nodes and start their daemons")
+
+
+def test_a_refusal_asks_for_the_highest_level_that_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(feature_levels, "features_needed", partial(features_needed, table=TABLE))
+    assert rejection(Part(size=2, modes=("fast",)), 0) == Rejected(
+        code=REFUSAL_CODE,
+        message="feature level 2 is required for size and fast, but the cluster is at level 0",
+        hint="retry in a few seconds; gpulayer cluster status shows the feature level",
+    )

@@ -117,3 +117,71 @@ def test_an_unknown_job_is_protected_until_its_node_reports_that_it_has_no_direc
     assert [cluster.state.restore.protects("n-b", job) for job in ("j-batch", "j-late")] == [False, True]
     report(cluster, "n-b")
     assert not cluster.state.restore.protects("n-b", "j-late")
+
+
+def offered(cluster):
+    return [each.attempt for each in cluster.job().replica(0).restored.newer]
+
+
+def test_a_second_restore_keeps_what_the_first_has_found():
+    cluster = restored()
+    first_backup_utc = cluster.state.restore.backup_at_utc
+    report(cluster, "n-b", found(2, 2))
+    assert restores.restored(cluster.state, 50.0).restore.backup_at_utc == cluster.state.time_utc
+
+    report(cluster, "n-a", found(1, 1, node="n-a", job="j-unknown"))
+    report(cluster, "n-b")
+    cluster.state = restores.restored(cluster.state, 50.0)
+    assert (cluster.state.restore.backup_at_utc, offered(cluster)) == (first_backup_utc, [2])
+
+
+def test_only_an_attempt_that_the_restore_has_skipped_is_newer():
+    cluster = restored()
+    last = cluster.job().skipped_attempts
+    report(cluster, "n-b", found(7, 1), found(8, last), found(9, last + 1))
+    assert offered(cluster) == [8]
+
+
+def test_a_service_that_is_not_stateful_is_offered_no_newer_directory():
+    cluster = restored(stateful=False)
+    report(cluster, "n-b", found(2, 2))
+    assert offered(cluster) == []
+
+
+def test_a_replica_that_was_added_after_the_restore_does_not_wait():
+    cluster = restored()
+    cluster.do(cmd.ScaleJob(job=WEB, replicas=2))
+    cluster.plan()
+    report(cluster, "n-b", replace(found(2, 2), replica=1))
+    added = cluster.job().replica(1)
+    assert (added.restored, added.assignment.restore_wait, added.left) == (None, None, ())
+
+
+def test_a_newer_directory_is_listed_once_and_stays_until_it_is_discarded():
+    cluster = restored()
+    for attempt in (2, 5):
+        files = LeftFiles(node="n-b", attempt=attempt, revision=1)
+        cluster.do(cmd.NoteLeftFiles(job=WEB, replica=0, files=files))
+    cluster.do(cmd.ReleaseLeftFiles(job=WEB, replica=0, attempt=2, cause="discarded"))
+    report(cluster, "n-b", found(2, 2), found(3, 3))
+    cluster.do(cmd.ReleaseLeftFiles(job=WEB, replica=0, attempt=5, cause="over_limit"))
+    cluster.do(cmd.ReleaseLeftFiles(job=WEB, replica=0, attempt=3, cause="discarded"))
+    states = sorted((each.attempt, each.state) for each in cluster.job().replica(0).left)
+    assert (offered(cluster), states) == ([2], [(2, "unreported"), (3, "discarded"), (5, "released")])
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"), [({}, "the newer files are in its --workdir on b"), ({"image": "redis"}, "--restore 2`")]
+)
+def test_newer_files_in_a_workdir_on_the_host_can_only_be_copied(options, advice):
+    cluster = restored()
+    report(cluster, "n-b", found(2, 2))
+    job = replace(cluster.job(), spec=service(stateful=True, workdir="/srv", **options))
+    assert advice in restores.reason_to_choose(cluster.state, job, job.replica(0)).hint
+
+
+def test_a_wait_names_five_nodes():
+    state = backed_up().state
+    assert restores.awaited_members(state) == set()
+    assert restores.named_nodes(state, "abcde") == "a, b, c, d, e"
+    assert restores.named_nodes(state, "abcdef") == "a, b, c, d, e and others"
