@@ -83,6 +83,8 @@ def may_postpone(state: ClusterState, job: Job) -> bool:
     new = job.spec
     if old.backlog and new.port and not old.port:  # it could not answer the new revision's callers
         return False
+    if new.balance == "gpu" and not old.requirements.gpus_milli:  # its requests could not be balanced
+        return False
     if new.requirements.gpus_milli < old.requirements.gpus_milli:
         return False
     if any(has_weights(node, old) and not has_weights(node, new) for node in state.nodes.values()):

@@ -60,3 +60,10 @@ def test_a_stateful_service_that_is_down_in_an_update_is_a_problem_whose_hint_wo
     ok(daemon, *shlex.split(problem["hint"].split("`")[1])[1:])
     daemon.wait_job("db", lambda each: each["state"] == "running")
     assert problems() == []
+
+
+def test_a_service_that_once_had_a_url_can_give_up_its_port(daemon):
+    ok(daemon, "submit", "--service", "--name", "worker", "--expose", "--", "sh", "-c", SERVE)
+    ok(daemon, "job", "update", "worker", "--unset", "expose")
+    ok(daemon, "job", "update", "worker", "--no-port", "--min-healthy", "0s", "--", "sleep", "infinity")
+    assert daemon.client().job("worker").spec()["port"] is False

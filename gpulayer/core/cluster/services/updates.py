@@ -79,6 +79,7 @@ from gpulayer.model.units import counted
 # In addition to the revisions that still have instances, and the last one with other weights.
 REVISIONS_KEPT = 10
 _CHANGED_IN_PLACE = (*(name for name, each in OPTIONS.items() if each.in_place), "backlog_source")
+_NEED_RESTART = tuple(name for name in JobSpec.__struct_fields__ if name not in _CHANGED_IN_PLACE)
 
 
 def update_job(state: ClusterState, command: UpdateJob) -> Applied:
@@ -404,7 +405,8 @@ def ended_while_updated(
 
 def runs_alike(one: JobSpec, other: JobSpec) -> bool:
     """Return whether a process started from one spec is equivalent to one started from the other."""
-    return one == replace(other, **{name: getattr(one, name) for name in _CHANGED_IN_PLACE})
+    # A copy of one with the other's access may be invalid, as with a URL but without a port.
+    return all(getattr(one, name) == getattr(other, name) for name in _NEED_RESTART)
 
 
 def rolled_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tuple[Event, ...]]:
