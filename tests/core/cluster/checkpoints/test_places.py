@@ -146,3 +146,9 @@ def test_the_attempt_with_the_checkpoint():
     assert checkpoints.latest_attempt(replace(replica, outcome=succeeded(), last_node="n-a")) == 2
     assert checkpoints.latest_attempt(replace(replica, outcome=succeeded())) == 0
     assert checkpoints.latest_attempt(replace(replica, outcome=failed(), last_node="n-a")) == 0
+
+
+@pytest.mark.parametrize(("suitable", "is_needed"), [("b", False), ("bc", True)])
+def test_a_gang_needs_a_hand_over_only_if_all_its_ranks_could_run_elsewhere(suitable, is_needed):
+    state, job, replica = waiting(SANDBOX, options={"nodes": 2, "replicas": 2}, a=GOING_DOWN)
+    assert checkpoints.needs_hand_over(state, job, replica, lambda node: node.name in suitable) == is_needed

@@ -215,7 +215,7 @@ def test_a_pause_says_whether_to_wait_or_to_upgrade() -> None:
 
 def test_a_refusal_asks_for_the_highest_level_that_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(feature_levels, "features_needed", partial(features_needed, table=TABLE))
-    assert rejection(Part(size=2, modes=("fast",)), 0) == Rejected(
+    assert rejection(Part(size=2, modes=("fast",)), 0, [seen("a", facts(2, pinned=2))]) == Rejected(
         code=REFUSAL_CODE,
         message="feature level 2 is required for size and fast, but the cluster is at level 0",
         hint="retry in a few seconds; gpulayer cluster status shows the feature level",

@@ -15,6 +15,7 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replicas.replica import Outcome
 from gpulayer.model.reasons.reason import Reason
 from gpulayer.model.state.replicas import Replica
+from tests.core import sketch
 from tests.core.cluster.states import Cluster, admit, batch, ended, gpu, service, submit
 
 N1, N2, N3 = NodeId("n-n1"), NodeId("n-n2"), NodeId("n-n3")
@@ -90,3 +91,9 @@ def test_a_deadline_limits_the_grace_of_an_instance_that_is_already_stopping() -
     assert overdue_drains(cluster.state, 200.0) == []
     cluster.do(StopJob(job=WEB, reason=Reason(code="cancelled"), force=True), StopDrained(node=N1, grace_seconds_max=9))
     assert only(cluster).assignment.grace_seconds_max == 0
+
+
+def test_only_a_drain_with_a_deadline_becomes_overdue():
+    nodes = sketch.node("a", drained_by_utc=5.0), sketch.node("b", marks=("draining",))
+    state = sketch.state(*nodes, sketch.job(service(replicas=2), "a b"))
+    assert [each.node for each in overdue_drains(state, 5.0)] == ["a"]

@@ -34,12 +34,13 @@ def test_a_shared_directory_is_left_alone_until_the_attempt_must_have_ended(opti
     [
         (job(batch(**SHARED), "a"), node("a"), True),
         (job(batch(), "a"), node("a"), False),
+        (job(service(**SHARED), "a"), node("a"), False),
         (job(batch(**SHARED), "a", replica={"outcome": failed()}), node("a"), False),
         (job(batch(**SHARED), "a", instance={"withdrawn": Reason(code="retrying")}), node("a"), False),
         (job(batch(**SHARED), "a"), node("a", shutdown=Shutdown(at_utc=1.0)), False),
         (job(batch(**SHARED, stop_after_seconds=10), "a"), node("a"), False),
     ],
-    ids=["running", "in a sandbox", "ended", "reported", "shut down", "stops itself"],
+    ids=["running", "in a sandbox", "a service", "ended", "reported", "shut down", "stops itself"],
 )
 def test_only_an_attempt_that_may_still_run_can_meet_its_retry(train, host, may_meet):
     replica = train.replica(0)

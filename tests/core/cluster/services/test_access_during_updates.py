@@ -1,6 +1,7 @@
 """An update that opens a service leaves it closed until the update has succeeded."""
 
 import pytest
+from msgspec.structs import replace
 
 from gpulayer.core.cluster.services import rollbacks
 from gpulayer.core.cluster.services.resumed_services import proven_revision
@@ -44,6 +45,16 @@ def test_a_port_that_needed_a_key_stays_closed_during_an_update(web, spec):
     assert in_force(web) == spec
 
 
+def test_the_old_replicas_keep_their_options_while_an_update_removes_the_port():
+    assert in_force(updating(service(expose=True, priority=60), service(port=False))).priority == 60
+
+
+def test_a_rollback_of_weights_restores_the_names_that_the_earlier_engine_answers_to():
+    assert rollbacks.with_access_and_scaling(service(models=("new",), shared=True), MODEL) == service(
+        models=("m",), shared=True
+    )
+
+
 def test_a_service_whose_name_another_has_taken_stays_closed_as_private():
     assert in_force(updating(MODEL, PLAIN), job(service("other", models=("m",)), "a")) == service(private=True)
 
@@ -75,6 +86,13 @@ def test_an_audience_is_narrowed_only_between_two_urls(spec, other, narrowed):
 def test_a_requested_rollback_during_an_update_does_not_open_a_service(back_to):
     web = updating(PUBLIC, KEYED, back_to=back_to)
     assert rollbacks.restored_spec(state(node("a"), web), web, PUBLIC) == KEYED
+
+
+def test_an_update_that_has_adopted_only_some_instances_opens_nothing_yet():
+    web = updating(replace(KEYED, replicas=2), replace(PUBLIC, replicas=2))
+    adopted, new = job(web.spec, "a a", instance={"revision": 2}).replicas
+    adopted = replace(adopted, assignment=replace(adopted.assignment, was_adopted=True))
+    assert not in_force(replace(web, replicas=(adopted, new))).public
 
 
 @pytest.mark.parametrize(

@@ -31,8 +31,8 @@ WORKER = service("worker", backlog="queue:/length", min_replicas=0, max_replicas
     ids=["shared", "for an admin", "for the owner of a target", "closed", "the own model comes first"],
 )
 def test_a_route_that_the_owner_may_use_takes_the_place_of_another_owners_model(owner, route, options, used):
-    binding = Binding(target="m", name="m", owner="cat", is_service=False)
-    routes = {"chat": ModelRoute(name="chat", targets=(("m", 1),), bindings=(binding,), **route)}
+    bindings = tuple(Binding(target=name, name=name, owner=name, is_service=False) for name in ("cat", "dan"))
+    routes = {"chat": ModelRoute(name="chat", targets=(("cat", 1), ("dan", 1)), bindings=bindings, **route)}
     spec = service(uses=("chat",), **options)
     assert with_used(state(node("a"), model(gpus=0, on="a"), routes=routes), owner, spec).used_services == (used,)
 
