@@ -12,7 +12,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from gpulayer.api.checkpoints.checkpoints import REPLICAS_MAX, Query, ask_about
+from gpulayer.api.checkpoints.checkpoints import REPLICAS_MAX, Query, checkpoint_standings
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.core.replica.checkpoint_fate import Standing, is_place
 from gpulayer.core.replica.checkpoint_files import QUIET_SECONDS_MIN, CheckpointEntry, quiet_seconds
@@ -113,7 +113,7 @@ class CheckpointUpkeep:
         self, id: AttemptId, interval: float, sent: list[CheckpointEntry] | None
     ) -> list[CheckpointEntry] | None:
         """Copy the directory at its next quiet moment, and return the entries of the latest copy."""
-        (standing,) = await ask_about(self._node, Query((_key(id.replica),)))
+        (standing,) = await self._ask_about(Query((_key(id.replica),)))
         if not standing.checkpoints or standing.checkpoints[0].writer != (None, id.attempt):
             raise _NotCopied("another attempt has taken over")
         # Any copy that has files is better than one of a directory which the job has emptied for its next save.
@@ -180,7 +180,7 @@ class CheckpointUpkeep:
                     is_final=is_final,
                     job=None if standing.heir is None else id.replica.job,
                 )
-                await ask_about(self._node, Query((_key(replica),), copy))
+                await self._ask_about(Query((_key(replica),), copy))
                 return
             problems.append(f"{self._restorer.name_of(target)}: {problem}")
         raise _NotCopied("; ".join(problems) or "no other node is available")
@@ -237,7 +237,7 @@ class CheckpointUpkeep:
     async def _confirm(self, id: AttemptId, standing: Standing) -> None:
         """Make the last copy the final one, because it is better than the sandbox."""
         final = replace(standing.checkpoints[-1], is_final=True)
-        await ask_about(self._node, Query((_key(_replica_of(id, standing)),), final))
+        await self._ask_about(Query((_key(_replica_of(id, standing)),), final))
 
     async def _keep_sweeping(self, nursery: trio.Nursery) -> None:
         while True:
@@ -265,7 +265,7 @@ class CheckpointUpkeep:
             for replica, (target, reader) in self._sending.items()
         }
         query = Query(tuple(_key(each.attempt.replica) for each in names), progress=progress)
-        for name, standing in zip(names, await ask_about(self._node, query) if names else (), strict=True):
+        for name, standing in zip(names, await self._ask_about(query) if names else (), strict=True):
             try:
                 await self._sweeper.sweep(name, standing, nursery)
             except OSError as error:
@@ -301,6 +301,9 @@ class CheckpointUpkeep:
         except trio.TooSlowError:
             log.warning("checkpoints.not_handed_over", reason="no leader responds")
 
+    async def _ask_about(self, query: Query) -> list[Standing]:
+        return await checkpoint_standings.on_leader(self._node, query)
+
     async def _wait_while(self, is_awaited: Callable[[Name, Standing], bool], names: list[Name]) -> None:
         logged = 0
         while names and self._has_peer_that_stays():
@@ -322,7 +325,7 @@ class CheckpointUpkeep:
         with trio.fail_after(ANSWER_SECONDS_MAX):
             while True:
                 with suppress(GpulayerError):
-                    return await ask_about(self._node, Query(tuple(_key(name.attempt.replica) for name in names)))
+                    return await self._ask_about(Query(tuple(_key(name.attempt.replica) for name in names)))
                 await trio.sleep(HAND_OVER_POLL_SECONDS)
 
     def _has_peer_that_stays(self) -> bool:

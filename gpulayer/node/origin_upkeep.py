@@ -2,17 +2,13 @@
 
 from contextlib import suppress
 
-import msgspec
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.operations import BINARY
-from gpulayer.api.http.to_leader import ask_leader
-from gpulayer.api.jobs.origins import USES_PATH
-from gpulayer.core.cluster.jobs.origins import OriginUse, is_needless, uses_of
+from gpulayer.api.jobs.origins import origin_uses
+from gpulayer.core.cluster.jobs.origins import is_needless
 from gpulayer.model.errors import GpulayerError
 from gpulayer.runtime.ticks import next_tick
-from gpulayer.wire.peer.messages import RequestHead
 
 LEADER_POLL_SECONDS = 1.0
 # On a shared home, every node of the cluster asks.
@@ -32,17 +28,7 @@ async def remove_needless_origins(node: NodeFacade) -> None:
         held_since = {id: held_since.get(id, now) for id in ids}
         for start in range(0, len(ids), IDS_PER_REQUEST_MAX):
             with suppress(GpulayerError, OSError):  # the next round tries again
-                uses = await _ask_uses(node, ids[start : start + IDS_PER_REQUEST_MAX])
+                uses = await origin_uses.on_leader(node, ids[start : start + IDS_PER_REQUEST_MAX])
                 needless = {id for id, use in uses.items() if is_needless(use, now - held_since[id])}
                 if needless:
                     await trio.to_thread.run_sync(store.remove, needless, abandon_on_cancel=True)
-
-
-async def _ask_uses(node: NodeFacade, ids: list[str]) -> dict[str, OriginUse]:
-    if node.cluster.leads:
-        await node.cluster.read()
-        return uses_of(node.cluster.state, ids)
-    headers = (("content-type", BINARY),)
-    body = msgspec.json.encode(ids)
-    head = RequestHead(method="POST", path=USES_PATH, query="", headers=headers, role="node", body=body)
-    return msgspec.json.decode(await ask_leader(node, head), type=dict[str, OriginUse])

@@ -11,11 +11,10 @@ import trio
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.transfers.inputs import provide_inputs
-from gpulayer.api.transfers.prefetch import ORDERS_PATH, live_jobs
-from gpulayer.api.weights.weight_sets import ask
+from gpulayer.api.transfers.prefetch import live_jobs, order_prefetches
 from gpulayer.core.leader.jobs.prefetch import Prefetch, prefetches
 from gpulayer.model.errors import GpulayerError
-from gpulayer.model.ids import JobId, NodeId, ReplicaId
+from gpulayer.model.ids import NodeId, ReplicaId
 from gpulayer.model.meter import Meter, MeterReader
 from gpulayer.runtime.checkpoints.restore import arrival_key
 from gpulayer.runtime.storage.arrivals import is_load, job_of
@@ -69,11 +68,7 @@ class Prefetcher:
     async def _send(self, id: NodeId, orders: list[Prefetch]) -> None:
         node = self._node
         with suppress(GpulayerError):  # the next round asks again
-            if id == node.node_id:
-                progress = node.prefetching.order(orders)
-            else:
-                progress = await ask(node, id, "POST", ORDERS_PATH, dict[JobId, str], orders)
-            if progress:
+            if progress := await order_prefetches.on(node, id, orders):
                 node.prefetching.report(progress)
                 node.changes.notify()
         self._asking.discard(id)
@@ -114,7 +109,7 @@ class Prefetcher:
             ages = await trio.to_thread.run_sync(self._arrivals.tidy, abandon_on_cancel=True)
             live = set(map(job_of, ages))
             with suppress(GpulayerError):  # without the leader's answer, only the age counts
-                live = await live_jobs(self._node, live) if live else live
+                live = await live_jobs.on_leader(self._node, live) if live else live
             expected = set(map(_key_of, self._node.prefetching.orders))
             running = {each.replica.job for each in self._node.replicas.orders()}
             for key, seconds in ages.items():

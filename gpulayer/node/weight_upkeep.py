@@ -6,7 +6,7 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.weights.weight_sets import ask, holders_of, manifest_of, token_of
+from gpulayer.api.weights.weight_sets import fetch_weights, holders_of, manifest_of, token_of
 from gpulayer.core.weights.transfers import Task
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import NodeId
@@ -15,7 +15,7 @@ from gpulayer.node.leader.engine_trials import EngineTrials
 from gpulayer.node.leader.job_weights import JobWeights
 from gpulayer.runtime.drive import now
 from gpulayer.runtime.ticks import next_tick
-from gpulayer.wire.peer.weights import FETCH_PATH, FetchOrder, FetchReport
+from gpulayer.wire.peer.weights import FetchOrder
 
 # How often orders are repeated, which also brings back the progress.
 REPEAT_SECONDS = 1.0
@@ -106,7 +106,7 @@ class WeightUpkeep:
                 is_sent = want.reference not in known and not any(each.manifest for each in orders)
                 orders.append(replace(order, manifest=manifest) if is_sent else order)
                 totals.append(sum(manifest.blobs.values()))
-            for order, total, report in zip(orders, totals, await self._ask(id, orders), strict=True):
+            for order, total, report in zip(orders, totals, await fetch_weights.on(node, id, orders), strict=True):
                 if report.failure is not None:
                     transfers.fail(order.reference, id, report.failure, now())
                 elif not report.needs_manifest:
@@ -120,8 +120,3 @@ class WeightUpkeep:
         finally:
             self._asking.discard(id)
             node.changes.notify()
-
-    async def _ask(self, id: NodeId, orders: list[FetchOrder]) -> list[FetchReport]:
-        if id == self._node.node_id:
-            return await self._node.weights.follow(orders)
-        return await ask(self._node, id, "POST", FETCH_PATH, list[FetchReport], orders)

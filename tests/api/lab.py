@@ -36,8 +36,7 @@ from msgspec import Struct, structs
 
 from gpulayer import __version__
 from gpulayer.api.components.changes import Changes
-from gpulayer.api.logs import reader_cache
-from gpulayer.api.nodes import internal
+from gpulayer.api.logs import for_peers, reader_cache
 from gpulayer.core.cluster import commands
 from gpulayer.core.cluster.applied import Accepted, Rejected, error_of
 from gpulayer.core.cluster.apply import apply, check
@@ -386,7 +385,7 @@ class Lab:
             patch.setattr(time, "time", lambda: self.now_utc)
             patch.setattr(time, "time_ns", lambda: round(self.now_utc * 1000) * 1_000_000)
             patch.setattr(secrets, "token_bytes", self._random.randbytes)
-            patch.setattr(internal, "_readers", reader_cache.ReaderCache())
+            patch.setattr(for_peers, "_readers", reader_cache.ReaderCache())
             patch.setattr(reader_cache, "KEPT_MAX", 0)  # no log stays open after a request
             patch.setattr(trio.to_thread, "run_sync", _without_thread)
             patch.setattr(trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)

@@ -19,8 +19,8 @@ from msgspec import Struct
 from starlette.requests import Request
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.request_context import caller_of_request, node_of, views_of
-from gpulayer.api.jobs.replica_owner import LOCAL_PREFIX
+from gpulayer.api.http.peer_calls import urgent_call
+from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.transfers.retention_requests import obstacles_to_keep
 from gpulayer.core.cluster.access.given_results import as_given, is_personal, obstacle_to_giving_results
 from gpulayer.core.cluster.access.uids import offer_for
@@ -28,7 +28,7 @@ from gpulayer.core.cluster.commands import GiveResults, RevokeToken, StopJob
 from gpulayer.core.disk.pruning import may_have_run_on
 from gpulayer.core.views.needed_files import earlier_runs, needed_files
 from gpulayer.model.access.created_accounts import AccountOffer
-from gpulayer.model.errors import GpulayerError, NotFound, Refused
+from gpulayer.model.errors import NotFound, Refused
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.reasons.reason import Reason
@@ -41,7 +41,6 @@ from gpulayer.runtime.process.sandbox.sandbox_account import is_of_another
 from gpulayer.wire.api.responses.job_actions import GivenFilesJson
 from gpulayer.wire.api.updates import GiveBody
 
-SANDBOXES_PATH = LOCAL_PREFIX + "give-sandboxes"
 NAMES_MAX = 100
 # Together they stay below a client's wait for a response.
 END_SECONDS_MAX = 15.0
@@ -171,31 +170,16 @@ async def _ask_nodes(
 ) -> tuple[GivenFilesJson, dict[str, str]]:
     """Return the files of all these nodes, and the problems by the node's name."""
     node = node_of(request)
+    names = {each: node.cluster.state.nodes[each].name for each in holders}
+    answers = await _give_sandboxes.on_each(node, dict.fromkeys(names, wanted), within_seconds=seconds)
+    problems = {names[holder]: error.message for holder, error in answers.errors.items()}
     found = Division()
-    problems: dict[str, str] = {}
-
-    async def ask(holder: NodeId, name: str) -> None:
-        result = SandboxesResult(problem=f"it needs more than {seconds:g}s, and goes on")
-        try:
-            if holder == node.node_id:
-                with trio.move_on_after(seconds):
-                    result = await give_own_sandboxes(node, wanted)
-            else:
-                answer = await views_of(request).owners.ask(
-                    holder, SANDBOXES_PATH, msgspec.to_builtins(wanted), seconds
-                )
-                result = msgspec.convert(answer, SandboxesResult)
-        except GpulayerError as error:
-            result = SandboxesResult(problem=error.message)
+    for holder, result in answers.found.items():
         if result.problem:
-            problems[name] = result.problem
+            problems[names[holder]] = result.problem
         found.given |= result.files.given
         found.held_back |= result.files.held_back
-        found.places |= {f"{name}:{path}" for path in result.files.places}
-
-    async with trio.open_nursery() as nursery:
-        for each in holders:
-            nursery.start_soon(ask, each, node.cluster.state.nodes[each].name)
+        found.places |= {f"{names[holder]}:{path}" for path in result.files.places}
     files: GivenFilesJson = {
         "given": sorted(found.given)[:NAMES_MAX],
         "held_back": sorted(found.held_back)[:NAMES_MAX],
@@ -206,7 +190,9 @@ async def _ask_nodes(
     return files, problems
 
 
-async def give_own_sandboxes(node: NodeFacade, wanted: SandboxesWanted) -> SandboxesResult:
+@urgent_call("give-sandboxes", seconds=SANDBOXES_SECONDS_MAX)
+async def _give_sandboxes(node: NodeFacade, wanted: SandboxesWanted) -> SandboxesResult:
+    """List an ended job's sandboxes on this node, or give them to its new owner's account."""
     supervisor = node.replicas.supervisor
     sandboxes = supervisor.sandboxes
     attempts = await trio.to_thread.run_sync(sandboxes.attempts_of, {wanted.job}, abandon_on_cancel=True)

@@ -2,15 +2,11 @@
 
 from collections import defaultdict
 from collections.abc import Iterable
-from contextlib import suppress
-
-import trio
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.transfers.retention_requests import JOB_SIZES_PATH
-from gpulayer.api.weights.weight_sets import ask
+from gpulayer.api.http.peer_calls import nodes_that_are
+from gpulayer.api.transfers.retention_requests import job_sizes
 from gpulayer.core.cluster.instances import node_name
-from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.serving.notebooks import kept_milli, live_notebook
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -58,18 +54,6 @@ async def _sizes_of(node: NodeFacade, notebooks: Iterable[Job]) -> dict[JobId, i
     by_host = defaultdict[NodeId | None, list[JobId]](list)
     for job in notebooks:
         by_host[_host_of(job)].append(job.id)
-    sizes: dict[JobId, int] = {}
-
-    async def measure(host: NodeId, jobs: list[JobId]) -> None:
-        with suppress(GpulayerError, OSError):  # it has just failed
-            if host == node.node_id:
-                sizes.update(await node.disk.bytes_of_jobs(jobs))
-            else:
-                sizes.update(await ask(node, host, "POST", JOB_SIZES_PATH, dict[JobId, int], jobs))
-
-    with trio.move_on_after(SECONDS_MAX):
-        async with trio.open_nursery() as nursery:
-            for seen in node.peers.table().nodes.values():
-                if seen.id in by_host and seen.state in ("alive", "suspect"):
-                    nursery.start_soon(measure, seen.id, by_host[seen.id])
-    return sizes
+    questions = {host: by_host[host] for host in nodes_that_are(node, "alive", "suspect") if host in by_host}
+    answers = await job_sizes.on_each(node, questions, within_seconds=SECONDS_MAX)
+    return {job: size for sizes in answers.found.values() for job, size in sizes.items()}

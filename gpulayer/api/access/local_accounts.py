@@ -3,52 +3,44 @@
 import grp
 import os
 import pwd
-from contextlib import suppress
-from urllib.parse import urlencode
 
-import msgspec
 import trio
+from msgspec import Struct
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.local_callers import admin_name
-from gpulayer.api.http.to_leader import ask_node
+from gpulayer.api.http.peer_calls import nodes_that_are, peer_call
 from gpulayer.core.views.people import LocalAccounts
 from gpulayer.model.access.owners import USER_PATTERN
 from gpulayer.model.access.people import is_derived_name
-from gpulayer.model.errors import GpulayerError
-from gpulayer.model.nodes.node_view import NodeView
-from gpulayer.wire.peer.messages import RequestHead
 
-PATH = "/v1/local/accounts"
 # The user database may be a directory service. A node that takes longer is left out.
 SECONDS_MAX = 2.0
 MEMBERS_MAX = 5000
 _lookups = trio.CapacityLimiter(2)
 
 
+class _Wanted(Struct, frozen=True):
+    name: str
+    """If set, only this account is looked up in the groups."""
+
+
 async def accounts_by_node(node: NodeFacade, name: str = "") -> dict[str, LocalAccounts]:
-    """Return the accounts of the nodes that respond. With `name`, only that account is looked up in the groups."""
-    found: dict[str, LocalAccounts] = {}
-    head = RequestHead(method="GET", path=PATH, query=urlencode({"name": name}), headers=(), role="node")
-
-    async def ask(other: NodeView) -> None:
-        with suppress(GpulayerError, msgspec.DecodeError):  # it has just failed
-            found[other.name] = msgspec.json.decode(await ask_node(node.peers, other.id, head), type=LocalAccounts)
-
-    with trio.move_on_after(SECONDS_MAX):
-        async with trio.open_nursery() as nursery:
-            for other in node.peers.table().nodes.values():
-                if other.state == "alive" and not other.is_self:
-                    nursery.start_soon(ask, other)
-            found[node.node_name] = await own_accounts(node, name)
-    return found
+    """Return the accounts of the nodes that respond, by the node's name."""
+    nodes = node.peers.table().nodes
+    questions = dict.fromkeys(nodes_that_are(node, "alive"), _Wanted(name))
+    answers = await _accounts.on_each(node, questions, within_seconds=SECONDS_MAX)
+    return {nodes[id].name: accounts for id, accounts in answers.found.items()}
 
 
-async def own_accounts(node: NodeFacade, name: str) -> LocalAccounts:
+@peer_call("accounts", method="GET")
+async def _accounts(node: NodeFacade, wanted: _Wanted) -> LocalAccounts:
     admin = admin_name(os.geteuid())
     if not node.user_group:
         return LocalAccounts(admin=admin)
-    names = await trio.to_thread.run_sync(_members, node.user_group, name, limiter=_lookups, abandon_on_cancel=True)
+    names = await trio.to_thread.run_sync(
+        _members, node.user_group, wanted.name, limiter=_lookups, abandon_on_cancel=True
+    )
     valid = sorted(each for each in names if USER_PATTERN.fullmatch(each) and not is_derived_name(each))
     return LocalAccounts(admin=admin, members=tuple(valid[:MEMBERS_MAX]))
 

@@ -10,9 +10,7 @@ A job's *owner* is the name under which it is recorded. Its *user* (`Requirement
 owner's own for the role user, and None for the account that the roles admin and submit share.
 """
 
-import msgspec
 import trio
-from msgspec import Struct
 from starlette.requests import Request
 
 from gpulayer.api.access import given_results
@@ -22,9 +20,8 @@ from gpulayer.api.access.user_jobs import for_user
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.local_callers import is_local_admin
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import caller_of_request, node_of, views_of
-from gpulayer.api.jobs.replica_owner import LOCAL_PREFIX
-from gpulayer.api.monitoring.series import parsed_peer_body
+from gpulayer.api.http.peer_calls import urgent_call
+from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.weights.weight_sets import pinned_reference
 from gpulayer.core.cluster.access.owner_changes import obstacle_to_giving, roles_for_jobs
 from gpulayer.core.cluster.commands import GiveJob, GiveResults
@@ -41,21 +38,11 @@ from gpulayer.model.serving.notebooks import is_notebook
 from gpulayer.model.state.cluster import Job
 from gpulayer.runtime.process.account_lookup import NoAccount
 from gpulayer.runtime.process.new_accounts import missing_tool
-from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.jobs import reason_to_json
 from gpulayer.wire.api.responses.job_actions import GivenFilesJson, UpdatedJson
 from gpulayer.wire.api.updates import GiveBody
 
-ACCOUNT_PATH = LOCAL_PREFIX + "account"
 ACCOUNT_SECONDS_MAX = 5.0
-
-
-class _SandboxesRequest(Struct, frozen=True):
-    of: given_results.SandboxesWanted
-
-
-class _AccountWanted(Struct, frozen=True):
-    of: str | None
 
 
 @operation("POST", "/v1/jobs/{job}/give", role="admin", status=202, errors=(404, 409, 507))
@@ -206,15 +193,15 @@ async def _require_nodes(request: Request, job: Job, spec: JobSpec, owner: str) 
 
 
 async def _account_problem_at(request: Request, id: NodeId, user: str | None) -> str:
-    if id == node_of(request).node_id:
-        return await _account_problem(node_of(request), user)
     try:
-        return str((await views_of(request).owners.ask(id, ACCOUNT_PATH, user, ACCOUNT_SECONDS_MAX))["problem"])
+        return await _account_problem.on(node_of(request), id, user)
     except GpulayerError as error:
         return error.message
 
 
+@urgent_call("account", seconds=ACCOUNT_SECONDS_MAX, response_key="problem")
 async def _account_problem(node: NodeFacade, user: str | None) -> str:
+    """Return why this node has no account for a user's jobs, or an empty string."""
     accounts = node.replicas.supervisor.accounts
     try:
         await accounts.find(user)
@@ -234,16 +221,3 @@ async def _require_hub_access(node: NodeFacade, spec: JobSpec, owner: str) -> No
             except GpulayerError as error:
                 message = f"{owner} cannot get the weights of {spec.name}: {error.message}"
                 raise Refused(message, hint=error.hint) from None
-
-
-@operation("POST", given_results.SANDBOXES_PATH, role="peer", served_by="any_node", raw_body="internal")
-async def peer_give_sandboxes(request: Request) -> Json:
-    """List an ended job's sandboxes on this node, or give them to its new owner's account."""
-    wanted = parsed_peer_body(request, _SandboxesRequest).of
-    return dict(msgspec.to_builtins(await given_results.give_own_sandboxes(node_of(request), wanted)))
-
-
-@operation("POST", ACCOUNT_PATH, role="peer", served_by="any_node", raw_body="internal")
-async def peer_account(request: Request) -> Json:
-    """For `{"of": user | null}`, return why this node has no account for that user's jobs, or ""."""
-    return {"problem": await _account_problem(node_of(request), parsed_peer_body(request, _AccountWanted).of)}

@@ -1,6 +1,5 @@
 """Configure single sign-on, and sign in. api/sign_in has the flow."""
 
-import msgspec
 from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
@@ -9,7 +8,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import json_response, node_of
 from gpulayer.api.sign_in import flow
-from gpulayer.api.sign_in.desk import PEER_PATH, desk_of
+from gpulayer.api.sign_in.desk import desk_of
 from gpulayer.api.sign_in.provider import ProviderFailed, connect, is_loopback, is_protected
 from gpulayer.core.cluster.commands import SetSignIn
 from gpulayer.model.access.people import CLIENT_SECRET_OWNER, Provider, SignInSettings
@@ -18,7 +17,7 @@ from gpulayer.model.jobs.secret import checked_value
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.units import format_duration
-from gpulayer.wire.api.fields import Json, invalid
+from gpulayer.wire.api.fields import invalid
 from gpulayer.wire.api.responses.people import (
     SignedInJson,
     SignInOfferJson,
@@ -77,19 +76,6 @@ async def finish_sign_in(request: Request, body: FinishSignInBody) -> Response:
     # A proxy appends its client's address. Forging it gains only the other slots of the forger's own address.
     client = ",".join(request.headers.getlist("x-forwarded-for")).rpartition(",")[2].strip()[:_CLIENT_LENGTH_MAX]
     return json_response(await desk_of(node).finish(node, body, address, client), 201, _NO_STORE)
-
-
-@operation("GET", PEER_PATH, role="peer")
-async def peer_sign_in_offer(request: Request) -> Json:
-    """Return the settings with which another node starts a sign-in."""
-    return dict(msgspec.to_builtins(flow.offer_in(node_of(request).cluster.state)))
-
-
-@operation("POST", PEER_PATH, role="peer")
-async def peer_finish_sign_in(request: Request, body: FinishSignInBody) -> SignedInJson:
-    """Finish a sign-in that has arrived at another node."""
-    node = node_of(request)
-    return await desk_of(node).finish_as_leader(node, body)
 
 
 # --- the settings ---------------------------------------------------------------------------------------------------

@@ -5,8 +5,9 @@ from starlette.requests import Request
 from gpulayer.api.access.agent_tokens import agent_json
 from gpulayer.api.access.token_rights import may_list
 from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.auth import TOKEN_PATH, caller_of
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import caller_of_request, node_of
+from gpulayer.api.http.request_context import PEER_REQUEST, caller_of_request, node_of
 from gpulayer.api.scheduling.quotas import quota_of
 from gpulayer.core.cluster.gateway.keys import opens_any_owner
 from gpulayer.core.cluster.gateway.token_counts import last_use_of_key
@@ -15,8 +16,10 @@ from gpulayer.model.access.keys import KeyRules
 from gpulayer.model.access.standing import record_of, signed_in_person
 from gpulayer.model.access.token_counts import Spent
 from gpulayer.model.state.cluster import Token
+from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.limits import limits_json
 from gpulayer.wire.api.responses.access import CallerJson, ListedToken, TokensJson
+from gpulayer.wire.peer.messages import RequestHead
 
 
 @operation("GET", "/v1/whoami", role="read", users="all", consumers=True, served_by="any_node")
@@ -108,3 +111,19 @@ async def tokens(request: Request) -> TokensJson:
         if not caller.is_limited_to_own
     ]
     return {"tokens": sorted(found, key=lambda token: (token["created_at_utc"], token["id"]))}
+
+
+@operation("GET", TOKEN_PATH, role="peer")
+async def peer_token(request: Request) -> Json:
+    """Describe the token whose digest came with the request."""
+    head: RequestHead = request.scope[PEER_REQUEST]
+    caller = caller_of(head.token_digest, node_of(request))
+    return {
+        "id": caller.token,
+        "role": caller.role,
+        "name": caller.name,
+        "expires_at_utc": caller.expires_at_utc,
+        "access_ends_at_utc": caller.access_ends_at_utc,
+        "agent": caller.agent,
+        "avoids_root": caller.avoids_root,
+    }

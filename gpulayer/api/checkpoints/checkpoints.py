@@ -2,29 +2,22 @@
 
 from contextlib import suppress
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
-from starlette.requests import Request
-from starlette.responses import Response
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.operations import BINARY, operation
-from gpulayer.api.http.request_context import body_of, node_of
-from gpulayer.api.http.to_leader import ask_leader
+from gpulayer.api.http.peer_calls import peer_call
 from gpulayer.core.cluster.checkpoints import checkpoints, resumption
 from gpulayer.core.cluster.commands import CheckpointCopied
 from gpulayer.core.placement.cluster.allowed_nodes import is_allowed
 from gpulayer.core.placement.fitting.fit import suits, without_weights
 from gpulayer.core.replica.checkpoint_fate import Standing
-from gpulayer.model.errors import InvalidRequest, Refused
+from gpulayer.model.errors import Refused
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replicas.replica import Saved
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.state.cluster import ClusterState, Job
-from gpulayer.wire.peer.messages import RequestHead
 
-PATH = "/v1/local/checkpoints"
 REPLICAS_MAX = 1000
 TARGETS_MAX = 3
 
@@ -37,27 +30,9 @@ class Query(Struct, frozen=True):
     """Of the copies that the asking node is sending."""
 
 
-async def ask_about(node: NodeFacade, query: Query) -> list[Standing]:
-    """Return the leader's answer for each replica. Raises GpulayerError."""
-    if node.cluster.leads:
-        return await _answer(node, query)
-    headers = (("content-type", "application/octet-stream"),)
-    body = msgspec.json.encode(query)
-    head = RequestHead(method="POST", path=PATH, query="", headers=headers, role="node", body=body)
-    return msgspec.json.decode(await ask_leader(node, head), type=list[Standing])
-
-
-@operation("POST", PATH, role="peer", raw_body=BINARY)
-async def peer_checkpoints(request: Request) -> Response:
-    """Record a copy of a checkpoint, and describe the checkpoints of some replicas."""
-    try:
-        query = msgspec.json.decode(body_of(request), type=Query)
-    except msgspec.DecodeError as error:
-        raise InvalidRequest(f"the query is malformed: {error}", hint="upgrade the asking node") from None
-    return Response(msgspec.json.encode(await _answer(node_of(request), query)), media_type="application/json")
-
-
-async def _answer(node: NodeFacade, query: Query) -> list[Standing]:
+@peer_call("checkpoints", is_for_leader=True)
+async def checkpoint_standings(node: NodeFacade, query: Query) -> list[Standing]:
+    """Record a copy of a checkpoint, and describe the checkpoints of each replica."""
     for job, index in query.replicas[:1] if query.copy is not None else ():
         assert query.copy is not None
         with suppress(Refused):  # the answer shows that it was not recorded

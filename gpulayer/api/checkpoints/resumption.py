@@ -2,28 +2,20 @@
 
 from collections import defaultdict
 
-import msgspec
 import trio
 from msgspec import Struct
-from starlette.requests import Request
-from starlette.responses import Response
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.operations import BINARY, operation
-from gpulayer.api.http.request_context import body_of, node_of
-from gpulayer.api.http.to_leader import ask_node
+from gpulayer.api.http.peer_calls import peer_call
 from gpulayer.core.cluster.checkpoints.resumption import places_of
 from gpulayer.model import ranges
-from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused
+from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NodeId, ReplicaId
 from gpulayer.model.reasons.checkpoints import CHECKPOINT_LOST, CHECKPOINT_UNAVAILABLE
 from gpulayer.model.state.cluster import Job
 from gpulayer.runtime.checkpoints.store import CheckpointStore, parsed_name, stored_name
-from gpulayer.wire.peer.messages import RequestHead
 
-PATH = "/v1/local/checkpoints/retain"
 RESPONSE_SECONDS_MAX = 10.0
-NODES_AT_A_TIME_MAX = 32
 REPLICAS_NAMED_MAX = 5
 
 
@@ -32,17 +24,9 @@ class Retain(Struct, frozen=True):
     names: tuple[str, ...]
 
 
-@operation("POST", PATH, role="peer", served_by="any_node", raw_body=BINARY)
-async def peer_retain_checkpoints(request: Request) -> Response:
+@peer_call("checkpoints/retain", seconds=RESPONSE_SECONDS_MAX)
+async def _retain(node: NodeFacade, asked: Retain) -> list[str]:
     """Keep some of this node's checkpoints, and list those that it has."""
-    try:
-        asked = msgspec.json.decode(body_of(request), type=Retain)
-    except msgspec.DecodeError as error:
-        raise InvalidRequest(f"the request is malformed: {error}", hint="upgrade the asking node") from None
-    return Response(msgspec.json.encode(await _retain_here(node_of(request), asked)), media_type="application/json")
-
-
-async def _retain_here(node: NodeFacade, asked: Retain) -> list[str]:
     store = CheckpointStore(node.replicas.supervisor.sandboxes.root.parent)
 
     def retain() -> list[str]:
@@ -87,30 +71,12 @@ async def _ask_holders(
     node: NodeFacade, path: str, names: dict[NodeId, list[str]]
 ) -> tuple[set[tuple[NodeId, str]], dict[NodeId, str]]:
     """Return the checkpoints that the nodes have, and the problem of each member that could not say."""
-    kept = set[tuple[NodeId, str]]()
-    silent = dict[NodeId, str]()
     members = node.cluster.state.nodes
-    limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX)
-
-    async def ask(holder: NodeId) -> None:
-        asked = Retain(path, tuple(names[holder]))
-        headers = (("content-type", "application/octet-stream"),)
-        body = msgspec.json.encode(asked)
-        head = RequestHead(method="POST", path=PATH, query="", headers=headers, role="node", body=body)
-        async with limit:
-            try:
-                with trio.fail_after(RESPONSE_SECONDS_MAX):
-                    if holder == node.node_id:
-                        found = await _retain_here(node, asked)
-                    else:
-                        found = msgspec.json.decode(await ask_node(node.peers, holder, head), type=list[str])
-                kept.update((holder, name) for name in found)
-            except Refused as error:
-                silent[holder] = error.message
-            except GpulayerError, trio.TooSlowError, msgspec.DecodeError:
-                silent[holder] = f"{members[holder].name} does not respond"
-
-    async with trio.open_nursery() as nursery:
-        for holder in names.keys() & members.keys():
-            nursery.start_soon(ask, holder)
+    questions = {holder: Retain(path, tuple(names[holder])) for holder in names.keys() & members.keys()}
+    answers = await _retain.on_each(node, questions, within_seconds=RESPONSE_SECONDS_MAX)
+    kept = {(holder, name) for holder, found in answers.found.items() for name in found}
+    silent = {
+        holder: error.message if isinstance(error, Refused) else f"{members[holder].name} does not respond"
+        for holder, error in answers.errors.items()
+    }
     return kept, silent

@@ -1,26 +1,24 @@
 """Collect the records of recent requests from the nodes' gateways. This needs no leader."""
 
+from contextlib import suppress
 from typing import Annotated
 
-import msgspec
 import trio
 from msgspec import Meta, Struct
 from starlette.requests import Request
 
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import caller_of_request, node_of, views_of
-from gpulayer.api.jobs.replica_owner import LOCAL_PREFIX
-from gpulayer.api.monitoring.series import parsed_peer_body
+from gpulayer.api.http.peer_calls import urgent_call
+from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.scheduling.usage import Time
 from gpulayer.core.gateway.recent_requests import Search
 from gpulayer.model.errors import GpulayerError
-from gpulayer.model.nodes.node_view import NodeView
+from gpulayer.model.ids import NodeId
 from gpulayer.model.serving.request_record import RequestRecord
-from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.responses.inference import RecentRequest, RecentRequestsJson
 from gpulayer.wire.api.schema import doc
 
-RECORDS_PATH = LOCAL_PREFIX + "requests"
 LIMIT_MAX = 1000
 NODES_AT_ONCE_MAX = 16
 NODE_SECONDS_MAX = 2.0
@@ -35,10 +33,6 @@ class _Query(Struct, frozen=True):
     since_utc: Time | None = None
     until_utc: Time | None = None
     limit: Annotated[int, Meta(ge=1, le=LIMIT_MAX)] = 100
-
-
-class _RecordsWanted(Struct, frozen=True):
-    of: Search
 
 
 @operation("GET", "/v1/usage/requests", role="read", users="all", consumers=True, served_by="any_node")
@@ -58,43 +52,31 @@ async def recent_requests(request: Request, query: _Query) -> RecentRequestsJson
 
 async def collect_records(request: Request, search: Search) -> tuple[list[tuple[RequestRecord, str]], list[str]]:
     """Return the newest matching records, each with its node's name, and the nodes that have not responded."""
-    nodes = [each for each in node_of(request).peers.table().nodes.values() if each.state != "left"]
-    missing = {each.id: each.name for each in nodes}
+    node = node_of(request)
+    missing = {each.id: each.name for each in node.peers.table().nodes.values() if each.state != "left"}
     found: list[tuple[RequestRecord, str]] = []
     at_once = trio.CapacityLimiter(NODES_AT_ONCE_MAX)
 
-    async def collect(node: NodeView) -> None:
-        async with at_once:
-            records = await _records_of(request, node, search)
-        if records is not None:
-            del missing[node.id]
-            found.extend((record, node.name) for record in records)
+    # `on_each` would keep all the records of all nodes until the last has responded.
+    async def collect(id: NodeId) -> None:
+        with suppress(GpulayerError):
+            async with at_once:
+                records = await _records.on(node, id, search)
+            name = missing.pop(id)
+            found.extend((record, name) for record in records)
             found.sort(key=lambda each: -each[0].ended_at_utc)
             del found[search.limit :]
 
     with trio.move_on_after(COLLECT_SECONDS_MAX):
         async with trio.open_nursery() as nursery:
-            for each in nodes:
-                nursery.start_soon(collect, each)
+            for id in missing:
+                nursery.start_soon(collect, id)
     return found, sorted(missing.values())
 
 
-async def _records_of(request: Request, node: NodeView, search: Search) -> list[RequestRecord] | None:
-    """Return None if the node does not respond, or does not know this request."""
-    if node.is_self:
-        return node_of(request).metrics.traffic.recent.find(search)
-    try:
-        given = await views_of(request).owners.ask(node.id, RECORDS_PATH, msgspec.to_builtins(search), NODE_SECONDS_MAX)
-        return msgspec.convert(given.get("records"), list[RequestRecord])
-    except GpulayerError, msgspec.ValidationError:
-        return None
-
-
-@operation("POST", RECORDS_PATH, role="peer", served_by="any_node", raw_body="internal")
-async def peer_requests(request: Request) -> Json:
-    """For `{"of": Search}`, return this node's matching records."""
-    search = parsed_peer_body(request, _RecordsWanted).of
-    return {"records": msgspec.to_builtins(node_of(request).metrics.traffic.recent.find(search))}
+@urgent_call("requests", seconds=NODE_SECONDS_MAX, response_key="records")
+async def _records(node: NodeFacade, search: Search) -> list[RequestRecord]:
+    return node.metrics.traffic.recent.find(search)
 
 
 def _document(record: RequestRecord, node: str) -> RecentRequest:

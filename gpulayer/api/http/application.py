@@ -34,10 +34,10 @@ from gpulayer.api.http.feature_gate import require_leader_support
 from gpulayer.api.http.job_callers import confirmed, forwarded_job_caller, local_job_caller
 from gpulayer.api.http.local_callers import local_caller
 from gpulayer.api.http.openapi import describe
-from gpulayer.api.http.operation_table import SUBJECT_OPERATIONS
-from gpulayer.api.http.operations import BINARY, Operation, operation
+from gpulayer.api.http.operation_table import PEER_CALLS, SUBJECT_OPERATIONS
+from gpulayer.api.http.operations import Operation, operation
 from gpulayer.api.http.page import is_page_request, page_response
-from gpulayer.api.http.problems import MethodNotAllowed, bug_response, error_response, no_such_path
+from gpulayer.api.http.problems import BINARY, MethodNotAllowed, bug_response, error_response, no_such_path
 from gpulayer.api.http.request_context import BODY, CALLER, PEER_REQUEST, VIEWS, WAIT_FOR_REVOCATION, ViewFactory
 from gpulayer.api.http.socket_tokens import is_token_required, token_or_account
 from gpulayer.api.http.standings import Standings, depends_on_standing
@@ -71,7 +71,7 @@ async def openapi(request: Request) -> Json:
     return openapi_document()
 
 
-OPERATIONS = (*SUBJECT_OPERATIONS, openapi)
+OPERATIONS = (*SUBJECT_OPERATIONS, *PEER_CALLS, openapi)
 CLIENT_OPERATIONS = tuple(each for each in OPERATIONS if each.role != "peer")
 
 

@@ -11,8 +11,8 @@ from msgspec import inspect
 from gpulayer import __version__
 from gpulayer.api.http.job_schemas import JOB_SCHEMAS
 from gpulayer.api.http.ndjson import NDJSON, SSE
-from gpulayer.api.http.operations import BINARY, Content, Operation
-from gpulayer.api.http.problems import JSON
+from gpulayer.api.http.operations import Content, Operation
+from gpulayer.api.http.problems import BINARY, JSON
 from gpulayer.model.access.owners import USER_PATTERN
 from gpulayer.model.jobs.secret import SECRET_NAME_PATTERN
 from gpulayer.wire.api.fields import Json

@@ -2,6 +2,8 @@
 
 from gpulayer.api.access import (
     account_survey,
+    given_results,
+    local_accounts,
     new_tokens,
     owner_changes,
     people,
@@ -13,7 +15,8 @@ from gpulayer.api.access import (
 )
 from gpulayer.api.checkpoints import checkpoints, resumption
 from gpulayer.api.gateway import allowance, gateway_sync, model_routes, playground, recent_requests, token_usage, urls
-from gpulayer.api.http.operations import operations_in
+from gpulayer.api.http import standings
+from gpulayer.api.http.operations import calls_in, operations_in
 from gpulayer.api.jobs import (
     code_checks,
     holds,
@@ -24,12 +27,15 @@ from gpulayer.api.jobs import (
     origins,
     owner_jobs,
     pruning,
+    replica_owner,
     reported_results,
     reruns,
     schedules,
     sessions,
     submission,
+    unstored_results,
 )
+from gpulayer.api.logs import for_peers
 from gpulayer.api.monitoring import (
     audit,
     connectivity,
@@ -42,12 +48,24 @@ from gpulayer.api.monitoring import (
     series,
     status,
 )
-from gpulayer.api.nodes import ca, cluster, internal, join_tokens, leave, liveness, nodes, recovery
-from gpulayer.api.scheduling import explain, policy, quotas, teams, usage
-from gpulayer.api.services import canaries, directories, endpoints, moves, own_files, updates
+from gpulayer.api.nodes import ca, cluster, join_tokens, leave, liveness, nodes, recovery
+from gpulayer.api.scheduling import explain, leaders_view, policy, quotas, teams, usage, usage_gaps
+from gpulayer.api.services import canaries, directories, endpoints, move_space, moves, own_files, updates
 from gpulayer.api.serving import model_plans
-from gpulayer.api.transfers import bundles, new_files, prefetch, results, retention
-from gpulayer.api.weights import missing_updates, weights
+from gpulayer.api.sign_in import desk
+from gpulayer.api.transfers import (
+    bundle_copies,
+    bundles,
+    new_files,
+    prefetch,
+    pruned_files,
+    result_gathering,
+    results,
+    retention,
+    retention_requests,
+    task_spans,
+)
+from gpulayer.api.weights import job_weights, missing_updates, weight_sets, weights
 from gpulayer.optional.apply.api import described_models, export
 from gpulayer.optional.apply.api import operations as description
 from gpulayer.optional.notebooks import operations as notebooks
@@ -56,14 +74,12 @@ from gpulayer.optional.slurm.api import batches, steps
 SUBJECT_OPERATIONS = operations_in(
     liveness,
     allowance,
-    checkpoints,
     ca,
     submission,
     jobs,
     job_control,
     job_ends,
     reported_results,
-    code_checks,
     origins,
     batches,
     explain,
@@ -76,15 +92,11 @@ SUBJECT_OPERATIONS = operations_in(
     sessions,
     steps,
     results,
-    prefetch,
-    resumption,
     directories,
     retention,
     new_files,
-    own_files,
     holds,
     missing_updates,
-    gateway_sync,
     moves,
     bundles,
     weights,
@@ -107,7 +119,6 @@ SUBJECT_OPERATIONS = operations_in(
     sign_in,
     people,
     person_access,
-    account_survey,
     owner_changes,
     owner_jobs,
     policy,
@@ -128,5 +139,38 @@ SUBJECT_OPERATIONS = operations_in(
     series,
     prometheus_discovery,
     replica_metrics,
-    internal,
+)
+
+PEER_CALLS = calls_in(
+    account_survey,
+    bundle_copies,
+    bundles,
+    checkpoints,
+    code_checks,
+    connectivity,
+    desk,
+    for_peers,
+    gateway_sync,
+    given_results,
+    job_weights,
+    leaders_view,
+    local_accounts,
+    move_space,
+    new_files,
+    origins,
+    own_files,
+    owner_changes,
+    prefetch,
+    pruned_files,
+    recent_requests,
+    replica_owner,
+    result_gathering,
+    resumption,
+    retention_requests,
+    series,
+    standings,
+    task_spans,
+    unstored_results,
+    usage_gaps,
+    weight_sets,
 )

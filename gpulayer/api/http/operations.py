@@ -13,6 +13,7 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
+from types import ModuleType
 from typing import Any, Literal, get_type_hints
 
 from msgspec import Struct
@@ -20,12 +21,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import compile_path
 
-from gpulayer.api.http.request_context import body_of, json_response
+from gpulayer.api.http.peer_calls import PeerCall
+from gpulayer.api.http.request_context import body_of, json_response, node_of
 from gpulayer.model.state.cluster import Role
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.request_structs import NothingBody, parse_body, parse_query
 
-BINARY = "application/octet-stream"
 type Access = Role | Literal["public", "peer", "job"]
 """The least role of a token. `public` needs no token. `peer` is only for other nodes, and `job` for jobs' sockets."""
 type Users = Literal[
@@ -151,3 +152,20 @@ def operation(
 
 def operations_in(*modules: object) -> tuple[Operation, ...]:
     return tuple(each for module in modules for each in vars(module).values() if isinstance(each, Operation))
+
+
+def calls_in(*modules: ModuleType) -> tuple[Operation, ...]:
+    """Return the operations that serve the calls which these modules declare."""
+    calls = ((each, module) for module in modules for each in vars(module).values() if isinstance(each, PeerCall))
+    return tuple(_operation_for(call) for call, module in calls if call.handler.__module__ == module.__name__)
+
+
+def _operation_for(call: PeerCall[Any, Any]) -> Operation:
+    async def serve(request: Request) -> object:
+        return await call.serve(node_of(request), request, body_of(request))
+
+    serve.__name__ = f"peer_{call.handler.__name__}"
+    served_by: ServedBy = "leader" if call.is_for_leader else "any_node"
+    return Operation(
+        call.method, call.path, "peer", serve, served_by=served_by, raw_body=call.media_type, ignores_query=True
+    )

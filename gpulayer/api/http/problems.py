@@ -14,6 +14,7 @@ from gpulayer.wire.api.fields import dump
 log = structlog.get_logger()
 
 JSON = "application/json"
+BINARY = "application/octet-stream"
 # A node starts within seconds, but a full disk needs an operator.
 RETRY_AFTER_SECONDS = {503: 1, 507: 10}
 

@@ -15,7 +15,6 @@ from functools import cached_property
 from time import perf_counter
 from typing import cast
 
-import msgspec
 import trio
 from msgspec.structs import replace
 from starlette.requests import Request
@@ -63,7 +62,7 @@ from gpulayer.model.scheduling.quota import limits_of
 from gpulayer.model.scheduling.reserved_rooms import ReservedRoom, reserved_rooms
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.problem import Problem
-from gpulayer.wire.api.fields import dump
+from gpulayer.wire.api.fields import dump_structs
 from gpulayer.wire.api.node_types import NodeJson
 from gpulayer.wire.api.nodes import node_to_json
 
@@ -314,8 +313,4 @@ def body_of(request: Request) -> bytes:
 
 
 def json_response(document: object, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
-    try:
-        body = msgspec.json.encode(document)  # ten times as fast as `dump`, which shows in a list of 1,000 jobs
-    except UnicodeEncodeError:
-        body = dump(document)  # only this can escape the lone surrogate of a file name that is not UTF-8
-    return Response(body, status_code=status, headers=headers, media_type=JSON)
+    return Response(dump_structs(document), status_code=status, headers=headers, media_type=JSON)

@@ -7,9 +7,7 @@ leader pushes to every node, has another `standings_version`. While nobody is re
 import time
 from collections import OrderedDict
 from contextlib import suppress
-from urllib.parse import urlencode
 
-import msgspec
 import trio
 from msgspec import Struct
 
@@ -17,12 +15,10 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.auth import APPROVED_MAX, LOOKUPS_AT_A_TIME_MAX
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import Operation
-from gpulayer.api.http.to_leader import ask_leader
+from gpulayer.api.http.peer_calls import peer_call
 from gpulayer.model.access.standing import UNRESTRICTED, Standing, checksum_of, standing_of
 from gpulayer.model.errors import Unreachable
-from gpulayer.wire.peer.messages import RequestHead
 
-STANDING_PATH = "/v1/local/standing"
 # During an outage, people must still be able to read the status and their logs.
 LOOKUP_SECONDS_MAX = 1.0
 RECHECK_SECONDS = 0.5
@@ -31,6 +27,15 @@ RECHECK_SECONDS = 0.5
 class _Known(Struct, frozen=True):
     standing: Standing
     version: int
+
+
+class _Person(Struct, frozen=True):
+    name: str
+
+
+@peer_call("standing", method="GET", is_for_leader=True)
+async def person_standing(node: NodeFacade, person: _Person) -> Standing:
+    return standing_of(node.cluster.state, person.name)
 
 
 def depends_on_standing(caller: Caller, operation: Operation) -> bool:
@@ -77,9 +82,8 @@ class Standings:
         return Standing(is_suspended=True) if is_outdated else standing
 
     async def _ask(self, name: str, version: int) -> Standing:
-        head = RequestHead(method="GET", path=STANDING_PATH, query=urlencode({"name": name}), headers=(), role="node")
         async with self._lookups:
-            standing = msgspec.json.decode(await ask_leader(self._node, head), type=Standing)
+            standing = await person_standing.on_leader(self._node, _Person(name))
         self._known[name] = _Known(standing, version)
         self._known.move_to_end(name)
         if len(self._known) > APPROVED_MAX:

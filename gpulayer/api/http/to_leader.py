@@ -5,7 +5,7 @@ Forwarded responses are not buffered: a slow client slows the leader's handler, 
 For example, a submit reaches gpu2, which does not lead. `forward` sends it to the leader with the caller's identity.
 If that leader dies before it responds, the request is repeated at the next one, but only if it has an Idempotency-Key.
 Otherwise the job could be submitted twice. `ask_leader` and `ask_node` are for a node's own requests, and return whole
-bodies.
+bodies. peer_calls.py adds their types.
 """
 
 import json
@@ -19,7 +19,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.components.peers import Peers
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.cancellation import cancel_with_request
-from gpulayer.api.http.problems import NotAuthenticated
+from gpulayer.api.http.problems import JSON, NotAuthenticated
 from gpulayer.core.diagnosis.outage import hosts_to_switch_on
 from gpulayer.core.fair_slots import LIMIT_CODE
 from gpulayer.model.errors import GpulayerError, Unreachable
@@ -135,10 +135,12 @@ def _ago(seconds: float) -> str:
     return format_duration(max(1, round(seconds)))
 
 
-def own_post(path: str, json_body: bytes, *, user: str = "") -> RequestHead:
-    """Return a POST that this node sends with its own rights. `user` only names the person for whom it acts."""
-    headers = (("content-type", "application/json"),)
-    return RequestHead(method="POST", path=path, query="", headers=headers, role="node", body=json_body, user=user)
+def own_request(
+    method: str, path: str, body: bytes = b"", *, query: str = "", media_type: str = JSON, user: str = ""
+) -> RequestHead:
+    """Return a request that this node sends with its own rights. `user` only names the person for whom it acts."""
+    headers = (("content-type", media_type),) if body else ()
+    return RequestHead(method=method, path=path, query=query, headers=headers, role="node", body=body, user=user)
 
 
 async def ask_leader(node: NodeFacade, head: RequestHead, *, is_patient: bool = False) -> bytes:

@@ -8,15 +8,11 @@ from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
 
-import msgspec
 import trio
 from msgspec import Struct
-from starlette.requests import Request
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.operations import BINARY, operation
-from gpulayer.api.http.request_context import body_of, node_of
-from gpulayer.api.weights.weight_sets import ask
+from gpulayer.api.http.peer_calls import peer_call
 from gpulayer.core.cluster.commands import ReportCode
 from gpulayer.core.cluster.jobs.start_holds import can_move, is_watched, writing_utc
 from gpulayer.model.errors import GpulayerError
@@ -34,7 +30,6 @@ _REST_FACTOR = 9
 _REST_SECONDS_MAX = 60.0
 _SUBMIT_SECONDS_MAX = 1.0
 _GROUPS_AT_SUBMIT_MAX = 3
-_PATH = "/v1/local/origins/code"
 
 
 class _Check(Struct, frozen=True):
@@ -42,11 +37,6 @@ class _Check(Struct, frozen=True):
     origin: str
     code: Code
     writing_utc: tuple[float, float] | None
-
-
-class _Changes(Struct, frozen=True):
-    text: str | None
-    """Empty if nothing holds the job, and None if that is unknown."""
 
 
 async def watch_code(node: NodeFacade) -> None:
@@ -114,26 +104,19 @@ async def _compare(node: NodeFacade, group: list[Job]) -> None:
         return
     check = _Check(first.spec.requirements.user, origin.id, origin.code, writing_utc(node.cluster.state, first))
     with suppress(GpulayerError):  # the next round tries again
-        member = alive[name]
-        changes = await (
-            _check(node, check) if member.is_self else ask(node, member.id, "POST", _PATH, _Changes, check)
-        )
-        if changes.text is None:
+        changes = await _changes.on(node, alive[name].id, check)
+        if changes is None:
             return
-        hold = StartHold(cause="code", text=changes.text, node=name) if changes.text else None
+        hold = StartHold(cause="code", text=changes, node=name) if changes else None
         for job in group:
             if job.start_hold != hold:
                 await node.cluster.propose(ReportCode(job=job.id, hold=hold))
 
 
-@operation("POST", _PATH, role="peer", served_by="any_node", raw_body=BINARY)
-async def peer_check_code(request: Request) -> dict[str, str | None]:
-    """Report which changed files hold a waiting job."""
-    changes = await _check(node_of(request), msgspec.json.decode(body_of(request), type=_Check))
-    return {"text": changes.text}
-
-
-async def _check(node: NodeFacade, check: _Check) -> _Changes:
+@peer_call("origins/code", response_key="text")
+async def _changes(node: NodeFacade, check: _Check) -> str | None:
+    """Report which changed files hold a waiting job: empty if none does, and None if that is unknown."""
     supervisor = node.replicas.supervisor
-    asked = (check.user, check.origin, check.code, check.writing_utc)
-    return _Changes(await hold_text(supervisor.accounts, supervisor.origins, *asked))
+    return await hold_text(
+        supervisor.accounts, supervisor.origins, check.user, check.origin, check.code, check.writing_utc
+    )

@@ -7,16 +7,14 @@ An *origin* is the shell that a job comes from. For example, alice runs `gpulaye
 1. The *survey* reports what each node `lacks`, such as her account or that directory. To prove that another node sees
    the same directory, her client puts a *marker* file into it. Without a marker, only the receiving node is surveyed.
 2. `store_origin` writes her variables to files on the suitable nodes, and returns the origin's id.
-3. `submit_run` submits the job with that id. Nodes later ask `peer_origin_uses` whether they must keep the variables.
+3. `submit_run` submits the job with that id. Nodes later ask `origin_uses` whether they must keep the variables.
 """
 
 import os
 from base64 import b64decode
-from collections.abc import Awaitable, Callable, Iterable
 from secrets import token_hex
 from typing import Annotated, Any, Literal
 
-import msgspec
 import trio
 from msgspec import Meta, Struct
 from msgspec.structs import replace
@@ -25,14 +23,14 @@ from starlette.responses import Response
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import Caller
-from gpulayer.api.http.operations import BINARY, operation
-from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.peer_calls import Done, peer_call
+from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.jobs.submission import KEY_HEADER, SUBMIT_RESPONSES, SubmitQuery, submit_job
-from gpulayer.api.weights.weight_sets import ask
-from gpulayer.core.cluster.jobs.origins import uses_of
+from gpulayer.core.cluster.jobs.origins import OriginUse, uses_of
 from gpulayer.core.cluster.jobs.rerun_warnings import require_own_checkpoint
 from gpulayer.core.views.snapshots import with_snapshot_of_rerun
-from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused, StorageFailed, Unreachable
+from gpulayer.model.errors import Refused, StorageFailed, Unreachable
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.limits import PATH_BYTES_MAX
 from gpulayer.model.jobs.run.origin import NEEDS_ORIGIN
@@ -41,7 +39,7 @@ from gpulayer.model.nodes.node_view import NodeView
 from gpulayer.runtime.process import origin_probe
 from gpulayer.runtime.process.account_lookup import NoAccount
 from gpulayer.runtime.storage.origin_store import ShellState
-from gpulayer.wire.api.fields import Json, invalid
+from gpulayer.wire.api.fields import invalid
 from gpulayer.wire.api.job_spec import submit_from_json
 from gpulayer.wire.api.origins import (
     OriginBody,
@@ -54,10 +52,6 @@ from gpulayer.wire.api.origins import (
 from gpulayer.wire.api.responses.explain import DryRunJson
 from gpulayer.wire.api.schema import doc
 
-USES_PATH = "/v1/local/origins/uses"
-_SURVEY_PATH = "/v1/local/origins/survey"
-_STORE_PATH = "/v1/local/origins"
-NODES_AT_A_TIME_MAX = 64
 # A node that is slower than this is left out, so that it does not delay every job.
 PEER_SECONDS_MAX = origin_probe.SECONDS_MAX + 2.0
 
@@ -93,28 +87,22 @@ async def survey_origin(request: Request, body: SurveyBody) -> SurveyedJson:
     asked = _PeerSurvey(caller_of_request(request).user, body)
     members = _members(node)
     if body.marker is None:
-        own = await _survey_here(node, asked)
+        own = await _survey.on(node, node.node_id, asked)
         return {"nodes": [own], "is_complete": len(members) == 1 and own["lacks"] != "directory"}
 
-    async def survey(member: NodeView) -> SurveyedNode:
-        if member.is_self:
-            return await _survey_here(node, asked)
-        return await ask(node, member.id, "POST", _SURVEY_PATH, SurveyedNode, asked)
-
-    found, errors = await _ask_each(members, survey)
-    for name, error in errors.items():
-        reason = f"could not be asked: {error.message}"
-        found[name] = {"node": name, "is_same_host": False, "has_gpus": False, "lacks": "response", "reason": reason}
-    return {"nodes": [found[name] for name in sorted(found)], "is_complete": True}
-
-
-@operation("POST", _SURVEY_PATH, role="peer", served_by="any_node", raw_body=BINARY)
-async def peer_survey_origin(request: Request) -> SurveyedNode:
-    """Report whether this node could run such a job."""
-    return await _survey_here(node_of(request), _from_peer(request, _PeerSurvey))
+    answers = await _survey.on_each(node, {member.id: asked for member in members})
+    found = list(answers.found.values())
+    for member in members:
+        if (error := answers.errors.get(member.id)) is not None:
+            why = f"could not be asked: {error.message}"
+            found.append(
+                {"node": member.name, "is_same_host": False, "has_gpus": False, "lacks": "response", "reason": why}
+            )
+    return {"nodes": sorted(found, key=lambda each: each["node"]), "is_complete": True}
 
 
-async def _survey_here(node: NodeFacade, asked: _PeerSurvey) -> SurveyedNode:
+@peer_call("origins/survey", seconds=PEER_SECONDS_MAX)
+async def _survey(node: NodeFacade, asked: _PeerSurvey) -> SurveyedNode:
     try:
         account = await origin_probe.own_account(node.replicas.supervisor.accounts, asked.user, asked.survey.uid)
         lack = await origin_probe.find_lack(asked.survey, account)
@@ -143,27 +131,20 @@ async def store_origin(request: Request, body: VariablesBody) -> StoredOriginJso
     """
     node = node_of(request)
     asked = _PeerStore(caller_of_request(request).user, token_hex(16), body)
-
-    async def store(member: NodeView) -> None:
-        if member.is_self:
-            await _store_here(node, asked)
-        else:
-            await ask(node, member.id, "POST", _STORE_PATH, dict[str, Any], asked)
-
-    stored, errors = await _ask_each((member for member in _members(node) if member.name in body.nodes), store)
-    if not stored:
-        raise next(iter(errors.values()), Refused("none of these nodes is a member", hint="see gpulayer node list"))
-    return {"id": asked.id, "nodes": sorted(stored)}
-
-
-@operation("POST", _STORE_PATH, role="peer", served_by="any_node", raw_body=BINARY)
-async def peer_store_origin(request: Request) -> Json:
-    """Store a shell's variables on this node."""
-    await _store_here(node_of(request), _from_peer(request, _PeerStore))
-    return {}
+    names = {member.id: member.name for member in _members(node) if member.name in body.nodes}
+    stored, errors = await _store.on_each(node, dict.fromkeys(names, asked))
+    if stored:
+        return {"id": asked.id, "nodes": sorted(names[id] for id in stored)}
+    if not errors:
+        raise Refused("none of these nodes is a member", hint="see gpulayer node list")
+    id, error = next(iter(errors.items()))
+    if isinstance(error, Unreachable):
+        raise Unreachable(f"cannot reach {names[id]}: {error.message}", hint=error.hint)
+    raise error
 
 
-async def _store_here(node: NodeFacade, asked: _PeerStore) -> None:
+@peer_call("origins", seconds=PEER_SECONDS_MAX)
+async def _store(node: NodeFacade, asked: _PeerStore) -> Done:
     shell = asked.shell
     variables = dict(_decode_entries("variables", shell.variables))
     fingerprints = {path: each for each, path in _decode_entries("fingerprints", shell.fingerprints)}
@@ -179,6 +160,7 @@ async def _store_here(node: NodeFacade, asked: _PeerStore) -> None:
     except OSError as error:
         message = f"{node.node_name} cannot store the job's variables: {error.strerror}"
         raise StorageFailed(message, hint="check the disk of its data directory") from None
+    return Done()
 
 
 def _decode_entries(field: str, encoded: str) -> list[tuple[str, str]]:
@@ -231,50 +213,13 @@ def with_origin(spec: JobSpec, given: OriginBody, checkpoint: str | None) -> Job
     return replace(spec, origin=given.origin(checkpoint), requirements=replace(spec.requirements, is_from_shell=True))
 
 
-@operation("POST", USES_PATH, role="peer", raw_body=BINARY)
-async def peer_origin_uses(request: Request) -> Json:
+@peer_call("origins/uses", is_for_leader=True)
+async def origin_uses(node: NodeFacade, ids: list[str]) -> dict[str, OriginUse]:
     """For a list of origins, report whether a live job has each."""
-    cluster = node_of(request).cluster
-    await cluster.read()
-    return dict(uses_of(cluster.state, _from_peer(request, list[str])))
+    await node.cluster.read()
+    return uses_of(node.cluster.state, ids)
 
 
 def _members(node: NodeFacade) -> list[NodeView]:
     seen = node.peers.table().nodes.values()
     return [member for member in seen if member.is_self or (member.is_member and member.state != "left")]
-
-
-async def _ask_each[T](
-    members: Iterable[NodeView], call: Callable[[NodeView], Awaitable[T]]
-) -> tuple[dict[str, T], dict[str, GpulayerError]]:
-    """Return the results and the errors, by the node's name."""
-    results: dict[str, T] = {}
-    errors: dict[str, GpulayerError] = {}
-    limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX)
-
-    async def ask_one(member: NodeView) -> None:
-        try:
-            if member.is_self:
-                results[member.name] = await call(member)
-            elif member.state in ("alive", "suspect"):
-                async with limit:
-                    with trio.fail_after(PEER_SECONDS_MAX):
-                        results[member.name] = await call(member)
-            else:
-                raise Unreachable(f"{member.name} is {member.state}", hint="see gpulayer node list")
-        except trio.TooSlowError:
-            errors[member.name] = Unreachable(f"{member.name} did not respond in time", hint="try again")
-        except GpulayerError as error:
-            errors[member.name] = error
-
-    async with trio.open_nursery() as nursery:
-        for member in members:
-            nursery.start_soon(ask_one, member)
-    return results, errors
-
-
-def _from_peer[T](request: Request, kind: type[T]) -> T:
-    try:
-        return msgspec.json.decode(body_of(request), type=kind)
-    except msgspec.DecodeError as error:
-        raise InvalidRequest(f"the request is malformed: {error}", hint="upgrade the older node") from None

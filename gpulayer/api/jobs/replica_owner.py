@@ -3,38 +3,26 @@
 An unreachable node becomes a note in the result and does not fail the request.
 """
 
-import json
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from functools import partial
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Annotated, NamedTuple
 
-import msgspec
 import trio
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.to_leader import ask_node
+from gpulayer.api.http.peer_calls import urgent_call
 from gpulayer.api.logs.tail import last_outputs
-from gpulayer.model.errors import GpulayerError, Unreachable
+from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.ids import AttemptId, NodeId
+from gpulayer.model.jobs.limits import REPLICAS_MAX
 from gpulayer.model.jobs.replicas.replica import SandboxState
 from gpulayer.model.jobs.services.check import CheckStatus
-from gpulayer.runtime.process.sandbox.sandboxes import revision_in
-from gpulayer.wire.api.fields import Json, dump
-from gpulayer.wire.peer.messages import RequestHead
-
-# Served by api/nodes/internal.py.
-LOCAL_PREFIX = "/v1/local/"
-ATTEMPTS_PATH = LOCAL_PREFIX + "attempts"
-KEPT_PATH = LOCAL_PREFIX + "kept"
-LOGS_PATH = LOCAL_PREFIX + "logs"
+from gpulayer.runtime.process.sandbox.sandboxes import attempt_id, revision_in
 
 # A user is waiting for the status.
 STATUS_SECONDS_MAX = 2.0
-# A suspect node is probably down, so a user waits only this long for it.
-SUSPECT_SECONDS_MAX = 0.4
-NODES_AT_A_TIME_MAX = 32
 ROOTS_MAX = 4096
 
 
@@ -86,137 +74,33 @@ class ReplicaOwners:
 
     async def details(self, wanted: Mapping[AttemptId, tuple[NodeId, int | None]]) -> dict[AttemptId, AttemptDetails]:
         """Return details by attempt. `wanted` gives each attempt's node, and the run whose output is needed, if any."""
-        by_owner: dict[NodeId, dict[AttemptId, int | None]] = {}
+        by_owner = defaultdict[NodeId, list[tuple[str, int | None]]](list)
         for attempt, (owner, run) in wanted.items():
-            by_owner.setdefault(owner, {})[attempt] = run
-        found: dict[AttemptId, AttemptDetails] = {}
-        limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX)
-
-        async def ask(owner: NodeId, of: dict[AttemptId, int | None]) -> None:
-            async with limit:
-                found.update(await self._details(owner, of))
-
-        async with trio.open_nursery() as nursery:
-            for owner, of in sorted(by_owner.items()):
-                nursery.start_soon(ask, owner, of)
-        return found
+            by_owner[owner].append((str(attempt), run))
+        answers = await attempt_details.on_each(self._node, by_owner)
+        for owner, details in answers.found.items():
+            name, _ = by_owner[owner][0]
+            if sandbox := details[name].sandbox:
+                self._note_root(owner, sandbox.removesuffix(name))
+        failures = {owner: self.describe_failure(owner, error) for owner, error in answers.errors.items()}
+        return {
+            attempt: AttemptDetails(missing=failures[owner])
+            if owner in failures
+            else answers.found[owner][str(attempt)]
+            for attempt, (owner, _) in wanted.items()
+        }
 
     async def kept(self, wanted: Mapping[NodeId, Sequence[AttemptId]]) -> tuple[dict[AttemptId, KeptLog], set[NodeId]]:
         """Return the attempts whose logs still exist, with their nodes, and the nodes that responded."""
-        found: dict[AttemptId, KeptLog] = {}
-        responded: set[NodeId] = set()
-        limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX)
-
-        async def ask(owner: NodeId, attempts: Sequence[AttemptId]) -> None:
-            async with limit:
-                revisions = await self._kept(owner, attempts)
-            if revisions is not None:
-                responded.add(owner)
-                found.update({attempt: KeptLog(owner, revision) for attempt, revision in revisions.items()})
-
-        async with trio.open_nursery() as nursery:
-            for owner, attempts in sorted(wanted.items()):
-                nursery.start_soon(ask, owner, attempts)
-        return found, responded
-
-    async def _details(self, owner: NodeId, of: Mapping[AttemptId, int | None]) -> dict[AttemptId, AttemptDetails]:
-        if owner == self._node.node_id:
-            return await self._own_details(of)
-        try:
-            answer = await self.ask(
-                owner, ATTEMPTS_PATH, [[str(each), run] for each, run in of.items()], STATUS_SECONDS_MAX
-            )
-            found = {each: _details_from(answer.get(str(each))) for each in of}
-        except GpulayerError as error:
-            return {each: AttemptDetails(missing=self.describe_failure(owner, error)) for each in of}
-        for attempt, details in found.items():
-            if details.sandbox:
-                self._note_root(owner, attempt, details.sandbox)
-                break  # all have the same prefix
-        return found
-
-    async def _own_details(self, of: Mapping[AttemptId, int | None]) -> dict[AttemptId, AttemptDetails]:
-        node = self._node
-        logs_of = {each: (node.replicas.supervisor.log_dir(each), run) for each, run in of.items() if run is not None}
-        lines: dict[AttemptId, list[str]] = {}
-        if logs_of:
-            # A hung disk must not block the daemon. The thread is abandoned if the client disconnects.
-            lines = await trio.to_thread.run_sync(
-                partial(last_outputs, logs_of), limiter=_threads, abandon_on_cancel=True
-            )
-        return {
-            each: AttemptDetails(
-                sandbox=str(node.replicas.supervisor.sandbox_path(each)),
-                sandbox_state=node.replicas.supervisor.sandbox_state(each),
-                history=tuple(node.replicas.history(each)),
-                lines=tuple(lines.get(each, ())),
-                check=node.replicas.supervisor.check_status(each),
-            )
-            for each in of
+        names = {owner: [str(each) for each in attempts] for owner, attempts in wanted.items()}
+        # The reader of the newest attempt's log is told why a node has not responded.
+        responded = (await kept_logs.on_each(self._node, names)).found
+        found = {
+            attempt_named(name): KeptLog(owner, revision)
+            for owner, revisions in responded.items()
+            for name, revision in revisions.items()
         }
-
-    async def _kept(self, owner: NodeId, attempts: Sequence[AttemptId]) -> Mapping[AttemptId, int | None] | None:
-        if owner == self._node.node_id:
-            places = {each: self._node.replicas.supervisor.log_dir(each) for each in attempts}
-            return await trio.to_thread.run_sync(
-                partial(revisions_kept, places), limiter=_threads, abandon_on_cancel=True
-            )
-        try:
-            answer = await self.ask(owner, KEPT_PATH, [str(each) for each in attempts], STATUS_SECONDS_MAX)
-        except GpulayerError:
-            return None  # the reader of the newest attempt's log is told why
-        kept = answer.get("kept")
-        return {each: kept[str(each)] for each in attempts if isinstance(kept, dict) and str(each) in kept}
-
-    async def ask(self, owner: NodeId, path: str, of: object, seconds: float, *, is_patient: bool = False) -> Json:
-        """Send a peer request and return its response.
-
-        Raises Unreachable on a timeout, and unless `is_patient`, soon after the node becomes suspect.
-        """
-        self._check_there(owner)
-        head = RequestHead(
-            method="POST",
-            path=path,
-            query="",
-            headers=(("content-type", "application/json"),),
-            role="node",
-            body=dump({"of": of}),
-        )
-        result: bytes | GpulayerError = Unreachable(f"no response within {seconds:g}s", hint="see its daemon's log")
-
-        async def give_up_if_suspect() -> None:
-            nonlocal result
-            while True:
-                await trio.sleep(SUSPECT_SECONDS_MAX)
-                seen = self._node.peers.table().nodes.get(owner)
-                if seen is not None and seen.state != "alive":
-                    result = Unreachable(f"it is {seen.state_text}", hint="see gpulayer node list")
-                    nursery.cancel_scope.cancel()
-
-        with trio.move_on_after(seconds):
-            async with trio.open_nursery() as nursery:
-                if not is_patient:
-                    nursery.start_soon(give_up_if_suspect)
-                try:
-                    result = await ask_node(self._node.peers, owner, head)
-                except GpulayerError as error:
-                    result = error  # raised below, outside the nursery's exception group
-                nursery.cancel_scope.cancel()
-        if isinstance(result, GpulayerError):
-            raise result
-        found: Any = json.loads(result)
-        if not isinstance(found, dict):
-            raise Unreachable("its response is malformed", hint="upgrade the older node")
-        return found
-
-    def _check_there(self, owner: NodeId) -> None:
-        """Raise Unreachable at once if the node is known to be down."""
-        seen = self._node.peers.table().nodes.get(owner)
-        if seen is None:
-            raise Unreachable("it is no longer a member of the cluster", hint="gpulayer node list shows the nodes")
-        if seen.state not in ("alive", "suspect"):
-            why = "it has left" if seen.state == "left" else f"it is {seen.state_text}"
-            raise Unreachable(why, hint="see gpulayer node list")
+        return found, set(responded)
 
     def name_of(self, owner: NodeId) -> str:
         seen = self._node.peers.table().nodes.get(owner)
@@ -228,29 +112,55 @@ class ReplicaOwners:
     def _root(self, owner: NodeId) -> str | None:
         return self._roots.get((owner, self._epoch(owner)))
 
-    def _note_root(self, owner: NodeId, attempt: AttemptId, sandbox: str) -> None:
+    def _note_root(self, owner: NodeId, root: str) -> None:
         if len(self._roots) >= ROOTS_MAX:
             del self._roots[next(iter(self._roots))]  # the oldest
-        self._roots[owner, self._epoch(owner)] = sandbox.removesuffix(str(attempt))
+        self._roots[owner, self._epoch(owner)] = root
 
     def _epoch(self, owner: NodeId) -> int:
         seen = self._node.peers.table().nodes.get(owner)
         return seen.epoch if seen is not None else 0
 
 
-def _details_from(answer: Any) -> AttemptDetails:
-    try:
-        return AttemptDetails(
-            sandbox=str(answer["sandbox"]),
-            sandbox_state=msgspec.convert(answer.get("sandbox_state"), SandboxState | None),
-            history=tuple((float(ago), str(text)) for ago, text in answer["history"]),
-            lines=tuple(str(line) for line in answer["lines"]),
-            check=msgspec.convert(answer.get("check"), CheckStatus | None),
+@urgent_call("attempts", seconds=STATUS_SECONDS_MAX)
+async def attempt_details(
+    node: NodeFacade, asked: Annotated[list[tuple[str, int | None]], Meta(max_length=REPLICAS_MAX)]
+) -> dict[str, AttemptDetails]:
+    """Describe some attempts. Each is named with the run whose last output is needed, if any."""
+    supervisor = node.replicas.supervisor
+    runs = {attempt_named(name): run for name, run in asked}
+    logs_of = {each: (supervisor.log_dir(each), run) for each, run in runs.items() if run is not None}
+    lines: dict[AttemptId, list[str]] = {}
+    if logs_of:
+        # A hung disk must not block the daemon. The thread is abandoned if the client disconnects.
+        lines = await trio.to_thread.run_sync(partial(last_outputs, logs_of), limiter=_threads, abandon_on_cancel=True)
+    return {
+        str(each): AttemptDetails(
+            sandbox=str(supervisor.sandbox_path(each)),
+            sandbox_state=supervisor.sandbox_state(each),
+            history=tuple((round(ago, 3), text) for ago, text in node.replicas.history(each)),
+            lines=tuple(lines.get(each, ())),
+            check=supervisor.check_status(each),
         )
-    except (LookupError, TypeError, ValueError) as error:
-        raise Unreachable("its response is malformed", hint="upgrade the older node") from error
+        for each in runs
+    }
 
 
-def revisions_kept[T](places: Mapping[T, Path]) -> dict[T, int | None]:
-    """Return the revision that wrote each of these logs, for those that exist."""
-    return {each: revision_in(path.parent) for each, path in places.items() if path.is_dir()}
+@urgent_call("kept", seconds=STATUS_SECONDS_MAX, response_key="kept")
+async def kept_logs(
+    node: NodeFacade, names: Annotated[list[str], Meta(max_length=REPLICAS_MAX)]
+) -> dict[str, int | None]:
+    """Return the revision that wrote the log of each of these attempts, for those whose log is on this node."""
+    places = {name: node.replicas.supervisor.log_dir(attempt_named(name)) for name in names}
+
+    def read() -> dict[str, int | None]:
+        return {name: revision_in(path.parent) for name, path in places.items() if path.is_dir()}
+
+    return await trio.to_thread.run_sync(read, limiter=_threads, abandon_on_cancel=True)
+
+
+def attempt_named(name: str) -> AttemptId:
+    """Parse a name from a peer, which becomes part of a path."""
+    if (attempt := attempt_id(name)) is None:
+        raise InvalidRequest("malformed peer request: not an attempt", hint="upgrade the older node")
+    return attempt

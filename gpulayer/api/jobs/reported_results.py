@@ -5,24 +5,21 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Annotated
 
-import msgspec
-from msgspec import Meta, Struct
+from msgspec import Meta
 from starlette.requests import Request
 
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import ClusterView, body_of, caller_of_request, node_of, view_of
+from gpulayer.api.http.request_context import ClusterView, caller_of_request, view_of
 from gpulayer.api.jobs.job_filters import JobFilter
-from gpulayer.api.jobs.unstored_results import PATH, Wanted, read_here, results_of
+from gpulayer.api.jobs.unstored_results import results_of
 from gpulayer.core.views.earlier_jobs import earlier_jobs
 from gpulayer.core.views.job_status import is_waiting
 from gpulayer.core.views.reported_results import ShownResult, first_result, indices_shown
 from gpulayer.model import ranges
-from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.job import JobSpec, git_state_of
 from gpulayer.model.jobs.run.snapshot_paths import as_in_project, divided_snapshot, workdir_of_task
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.replicas import Replica
-from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.jobs import JobStatusJson, ReportedValues, command_line
 from gpulayer.wire.api.responses.reported_results import ResultRowJson, ResultRowsJson
 from gpulayer.wire.api.schema import doc
@@ -156,17 +153,3 @@ async def add_results(current: ClusterView, job: Job, status: JobStatusJson, *, 
     is_outdated = status["state"] == "succeeded" and not result.is_final
     if job.tasks is None and not is_outdated:
         status["result"] = _values_of(result)
-
-
-class _PeerBody(Struct, frozen=True):
-    of: Wanted
-
-
-@operation("POST", PATH, role="peer", served_by="any_node", raw_body="internal")
-async def peer_reported_results(request: Request) -> Json:
-    """Read the results in some of this node's sandboxes."""
-    try:
-        wanted = msgspec.json.decode(body_of(request), type=_PeerBody).of
-    except msgspec.DecodeError as error:
-        raise InvalidRequest(f"malformed request: {error}", hint="upgrade the older node") from None
-    return {"found": msgspec.to_builtins(await read_here(node_of(request), wanted))}

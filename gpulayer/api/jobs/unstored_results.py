@@ -2,24 +2,22 @@
 
 from collections import defaultdict
 from collections.abc import Sequence
-from contextlib import suppress
+from itertools import chain
 
-import msgspec
 import trio
 from msgspec import Struct
 
 from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.peer_calls import urgent_call
 from gpulayer.api.http.request_context import ClusterView
-from gpulayer.api.jobs.replica_owner import NODES_AT_A_TIME_MAX, STATUS_SECONDS_MAX
+from gpulayer.api.jobs.replica_owner import STATUS_SECONDS_MAX
 from gpulayer.core.views.reported_results import OnNode, ShownResult, may_be_only_on_node, shown_result
-from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.replicas import Replica
 from gpulayer.runtime.process.sandbox.result_file import read_result
 from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes, attempt_id, has_exited_well
 
-PATH = "/v1/local/reported-results"
 SEARCH_SECONDS_MAX = 15.0
 _threads = trio.CapacityLimiter(2)
 
@@ -41,35 +39,21 @@ async def results_of(
             running[replica.assignment.node].append(str(replica.assignment.id))
         elif replica.outcome is not None and may_be_only_on_node(job, replica.index):
             ended.append(f"{job.id}.{replica.index}")
+    questions = {node: Wanted(running.get(node, []), ended) for node in (current.state.nodes if ended else running)}
+    seconds = SEARCH_SECONDS_MAX if ended else STATUS_SECONDS_MAX
+    # A node may be down. Its replicas then get a note.
+    answers = await _reported.on_each(current.node, questions, within_seconds=seconds)
     found = defaultdict[tuple[str, int], list[OnNode]](list)
-    limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX)
-
-    async def ask(node: NodeId) -> None:
-        async with limit:
-            for each in await _ask(current, node, Wanted(running.get(node, []), ended)):
-                found[each.job, each.replica].append(each)
-
-    async with trio.open_nursery() as nursery:
-        for node in current.state.nodes if ended else running:
-            nursery.start_soon(ask, node)
+    for each in chain.from_iterable(answers.found.values()):
+        found[each.job, each.replica].append(each)
     return {
         (job.id, replica.index): shown_result(job, replica, found.get((job.id, replica.index), ()), current.now_utc)
         for job, replica in replicas
     }
 
 
-async def _ask(current: ClusterView, node: NodeId, wanted: Wanted) -> list[OnNode]:
-    """A node may be down. Its replicas then get a note."""
-    seconds = SEARCH_SECONDS_MAX if wanted.ended else STATUS_SECONDS_MAX
-    with trio.move_on_after(seconds), suppress(GpulayerError, msgspec.ValidationError):
-        if node == current.node.node_id:
-            return await read_here(current.node, wanted)
-        response = await current.owners.ask(node, PATH, msgspec.to_builtins(wanted), seconds)
-        return msgspec.convert(response.get("found"), list[OnNode])
-    return []
-
-
-async def read_here(node: NodeFacade, wanted: Wanted) -> list[OnNode]:
+@urgent_call("reported-results", seconds=SEARCH_SECONDS_MAX, response_key="found")
+async def _reported(node: NodeFacade, wanted: Wanted) -> list[OnNode]:
     sandboxes = node.replicas.supervisor.sandboxes
     return await trio.to_thread.run_sync(_read, sandboxes, wanted, limiter=_threads, abandon_on_cancel=True)
 

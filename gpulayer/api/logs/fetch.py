@@ -6,18 +6,19 @@ reader disconnects, and matches how the merge reads local files.
 
 import time
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.jobs.replica_owner import LOGS_PATH, NODES_AT_A_TIME_MAX, ReplicaOwners
+from gpulayer.api.http.peer_calls import NODES_AT_A_TIME_MAX
+from gpulayer.api.jobs.replica_owner import ReplicaOwners
+from gpulayer.api.logs.for_peers import next_lines
 from gpulayer.api.logs.interleave import REPLICAS_MAX
 from gpulayer.api.logs.remote import RemoteLog
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import NodeId
 
-# The remote disk may be busy.
-ANSWER_SECONDS_MAX = 5.0
 # Back off from an unresponsive node, so that it does not delay the other logs on every poll.
 PAUSE_SECONDS = 10.0
 
@@ -27,7 +28,7 @@ class LogFetcher:
 
     def __init__(self, node: NodeFacade, owners: ReplicaOwners, *, is_patient: bool) -> None:
         """With `is_patient`, a suspect node gets the full timeout."""
-        self._is_patient = is_patient
+        self._next_lines = replace(next_lines, is_patient=is_patient)
         self._node = node
         self._owners = owners
         self._not_before: dict[NodeId, float] = {}
@@ -67,10 +68,9 @@ class LogFetcher:
                 log.is_behind = False
             return
         try:
-            requests = [log.next_request() for log in logs]
-            answer = await self._owners.ask(node, LOGS_PATH, requests, ANSWER_SECONDS_MAX, is_patient=self._is_patient)
+            answers = await self._next_lines.on(self._node, node, [log.next_request() for log in logs])
             try:
-                for log, each in zip(logs, answer["of"], strict=True):
+                for log, each in zip(logs, answers, strict=True):
                     log.consume(each)
             except (LookupError, TypeError, ValueError) as error:
                 raise Unreachable("its response is malformed", hint="upgrade the older node") from error

@@ -1,11 +1,13 @@
 """Buffer the fetched lines of a log on another node, so that the merge can read it like a file.
 
-This module does no I/O. It builds the next request for api/nodes/internal.py and consumes the response.
+This module does no I/O. It builds the next request for for_peers.py and consumes the response.
 """
 
 from base64 import b64decode, b64encode
 from collections import deque
 from typing import Annotated, TypedDict
+
+from msgspec import Meta, Struct, convert
 
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.runtime.process.sandbox.replica_logs import Cursor, LogLine, Unavailable
@@ -34,6 +36,24 @@ def _exact(lines: list[LogLine], keys: list[ExactnessJson]) -> list[LogLine]:
     ]
 
 
+type Place = tuple[int, int]
+"""A segment of a log, and an offset in it."""
+
+
+class LogRequest(Struct, frozen=True, kw_only=True):
+    """A request for the next lines of one log."""
+
+    attempt: str
+    run: int | None
+    since: float | None
+    tail: int | None
+    after: Annotated[str, Meta(pattern=r"^[0-9]{1,20}\.[0-9]{1,20}\.[0-9]{1,20}$")] | None
+    """A Cursor."""
+    seen: Place | None
+    until: Place | None
+    is_until_now: bool
+
+
 class RemoteLog:
     """Call `begin` once, then `next_request` and `consume` in turn."""
 
@@ -51,8 +71,8 @@ class RemoteLog:
         self._since_utc: float | None = None
         self._run: int | None = None
         self._tail: int | None = None
-        self._seen: list[int] | None = None
-        self._until: list[int] | None = None
+        self._seen: Place | None = None
+        self._until: Place | None = None
         self._is_until_now = False
         self._missing: Unavailable | None = None
 
@@ -73,17 +93,17 @@ class RemoteLog:
         """Whether the log should be polled for new lines."""
         return not self._lines and not self._is_until_now and self._missing != "pruned"
 
-    def next_request(self) -> Json:
-        return {
-            "attempt": str(self.attempt),
-            "run": self._run,
-            "since": self._since_utc,
-            "tail": self._tail,
-            "after": None if self._fetched is None else str(self._fetched),
-            "seen": self._seen,
-            "until": self._until,
-            "is_until_now": self._is_until_now,
-        }
+    def next_request(self) -> LogRequest:
+        return LogRequest(
+            attempt=str(self.attempt),
+            run=self._run,
+            since=self._since_utc,
+            tail=self._tail,
+            after=None if self._fetched is None else str(self._fetched),
+            seen=self._seen,
+            until=self._until,
+            is_until_now=self._is_until_now,
+        )
 
     def consume(self, answer: Json) -> None:
         """Consume a response. Raises LookupError, TypeError or ValueError if it is malformed."""
@@ -102,7 +122,8 @@ class RemoteLog:
             # Before the end, complete lines that have not been fetched precede these.
             self._begun = _exact(begun, answer["exact_begun"]) if answer["is_at_end"] else []
             self._fetched = Cursor.parse(answer["after"])
-        self._seen, self._until = answer["seen"], answer["until"]
+        self._seen = convert(answer["seen"], Place | None)
+        self._until = convert(answer["until"], Place | None)
         self.is_behind = not answer["is_at_end"]
 
     def missing(self, why: Unavailable, text: str, at_utc: float) -> None:

@@ -12,18 +12,17 @@ from starlette.requests import Request
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.components.replicas import AuditReport
 from gpulayer.api.http.operations import operation
+from gpulayer.api.http.peer_calls import NODES_AT_A_TIME_MAX
 from gpulayer.api.http.request_context import node_of
-from gpulayer.api.http.to_leader import ask_node
+from gpulayer.api.http.to_leader import ask_node, own_request
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.nodes.node_view import NodeView
 from gpulayer.wire.api.responses.diagnosis import AuditDifference, AuditedNode, AuditJson
 from gpulayer.wire.api.schema import doc
-from gpulayer.wire.peer.messages import RequestHead
 
 PATH = "/v1/audit"
 # An audit scans all processes twice, which takes a second on a busy host.
 NODE_SECONDS_MAX = 15.0
-NODES_AT_A_TIME_MAX = 32
 
 
 class _Query(Struct, frozen=True):
@@ -70,7 +69,7 @@ async def _of_other(node: NodeFacade, seen: NodeView) -> AuditJson:
         if seen.state not in ("alive", "suspect"):
             raise Unreachable(f"{name} is {seen.state_text}")
         with trio.move_on_after(NODE_SECONDS_MAX):
-            head = RequestHead(method="GET", path=PATH, query="", headers=(), role="node")
+            head = own_request("GET", PATH)
             return _checked(json.loads(await ask_node(node.peers, seen.id, head)))
     except GpulayerError as error:
         why = error.message

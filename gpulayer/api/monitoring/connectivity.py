@@ -5,7 +5,6 @@ sends a datagram from a new socket, so that a stateful firewall does not take it
 address that it knows for the named node.
 """
 
-import json
 import socket
 import time
 from collections.abc import Iterator
@@ -13,16 +12,15 @@ from contextlib import ExitStack, contextmanager, suppress
 from secrets import token_hex
 from typing import Annotated
 
-import msgspec
 import trio
 from msgspec import Meta, Struct
 from starlette.requests import Request
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
+from gpulayer.api.http.peer_calls import peer_call
+from gpulayer.api.http.problems import JSON
 from gpulayer.api.http.request_context import node_of
-from gpulayer.api.http.to_leader import ask_node, own_post
-from gpulayer.api.jobs.replica_owner import LOCAL_PREFIX
 from gpulayer.core.diagnosis.backups import needs_backup
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import NodeId
@@ -33,9 +31,8 @@ from gpulayer.runtime.net.tcp_listener import listen_tcp
 from gpulayer.runtime.net.tcp_probe import probe_tcp
 from gpulayer.runtime.observe.logging_setup import recent_errors
 from gpulayer.wire.api.jobs import reason_to_json
-from gpulayer.wire.api.responses.diagnosis import PEERS_MAX, ConnectivityJson, Health, PeerPaths, ProbedPaths
+from gpulayer.wire.api.responses.diagnosis import PEERS_MAX, ConnectivityJson, PeerPaths
 
-PROBE_PATH = LOCAL_PREFIX + "probe"
 # Long enough for one lost SYN, which is sent again after a second.
 PROBE_SECONDS = 2.0
 PEER_SECONDS_MAX = 6.0
@@ -52,9 +49,10 @@ class _ProbeBody(Struct, frozen=True):
     nonce: Annotated[str, Meta(max_length=64)]
 
 
-class _PeerHealth(Struct, frozen=True):
-    """A peer's `Health`. This node adds the headlines."""
-
+class _Probed(Struct, frozen=True, kw_only=True):
+    peer_tcp: bool
+    service_ports: bool
+    now_utc: float
     outages: list[Reason]
     warnings: list[str]
 
@@ -91,12 +89,6 @@ async def connectivity(request: Request) -> ConnectivityJson:
         "run_as": node.accounts.run_as or None,
         "fallback_account": node.accounts.fallback_account or None,
         "recent_errors": recent_errors(),
-        **_health(node),
-    }
-
-
-def _health(node: NodeFacade) -> Health:
-    return {
         "outages": [reason_to_json(each) for each in node.lifecycle.outages],
         "warnings": list(node.lifecycle.warnings),
     }
@@ -120,7 +112,7 @@ def _service_listeners(node: NodeFacade) -> Iterator[list[int]]:
 async def _probed_by(node: NodeFacade, seen: NodeView, ports: list[int]) -> PeerPaths:
     result = PeerPaths(
         node=seen.name or str(seen.id),
-        error=f"no response within {PEER_SECONDS_MAX:g}s",
+        error=None,
         peer_tcp=None,
         peer_udp=None,
         service_ports=None,
@@ -129,37 +121,29 @@ async def _probed_by(node: NodeFacade, seen: NodeView, ports: list[int]) -> Peer
         warnings=list(seen.facts.warnings) if seen.facts else [],
     )
     nonce = token_hex(32)
-    body = json.dumps({"node": node.node_id, "ports": ports, "nonce": nonce}).encode()
-    head = own_post(PROBE_PATH, body)
-    with trio.move_on_after(PEER_SECONDS_MAX), node.peers.expect_datagram(nonce.encode()) as arrived:
+    with node.peers.expect_datagram(nonce.encode()) as arrived:
+        sent_at = time.time()
         try:
-            sent_at = time.time()
-            probed = json.loads(await ask_node(node.peers, seen.id, head))
-            # The peer read its clock between these two readings of ours.
-            now = float(probed["now_utc"])
-            result["clock_offset_seconds"] = round(now - min(max(now, sent_at), time.time()), 3)
-            result["peer_tcp"] = bool(probed["peer_tcp"])
-            result["service_ports"] = bool(probed["service_ports"]) if ports else None
-            health = msgspec.convert(probed, _PeerHealth)
-            result["outages"] = [reason_to_json(each) for each in health.outages]
-            result["warnings"] = health.warnings
+            probed = await _probe.on(node, seen.id, _ProbeBody(node.node_id, tuple(ports), nonce))
         except GpulayerError as error:
             result["error"] = error.message
-        except LookupError, TypeError, ValueError, msgspec.ValidationError:
-            result["error"] = "its response is malformed"
-        else:
-            result["error"] = None
-            result["peer_udp"] = False
-            with trio.move_on_after(PROBE_SECONDS / 2):
-                await arrived.wait()
-                result["peer_udp"] = True
+            return result
+        # The peer read its clock between these two readings of ours.
+        result["clock_offset_seconds"] = round(probed.now_utc - min(max(probed.now_utc, sent_at), time.time()), 3)
+        result["peer_tcp"] = probed.peer_tcp
+        result["service_ports"] = probed.service_ports if ports else None
+        result["outages"] = [reason_to_json(each) for each in probed.outages]
+        result["warnings"] = probed.warnings
+        with trio.move_on_after(PROBE_SECONDS / 2):
+            await arrived.wait()
+        result["peer_udp"] = arrived.is_set()
     return result
 
 
-@operation("POST", PROBE_PATH, role="peer", served_by="any_node")
-async def peer_probe(request: Request, body: _ProbeBody) -> ProbedPaths:
+# A firewall that blocks gossip makes a node look dead.
+@peer_call("probe", seconds=PEER_SECONDS_MAX, media_type=JSON, asks_dead_nodes=True)
+async def _probe(node: NodeFacade, body: _ProbeBody) -> _Probed:
     """Connect to another node's peer port and service ports, and send `nonce` to its UDP port."""
-    node = node_of(request)
     seen = node.peers.table().nodes.get(NodeId(body.node))
     if seen is None or seen.peer_address is None:
         raise Unreachable(f"{node.node_name} does not know this node's address yet")
@@ -175,12 +159,13 @@ async def peer_probe(request: Request, body: _ProbeBody) -> ProbedPaths:
         async with trio.open_nursery() as nursery:
             for port in (address.port, *body.ports):
                 nursery.start_soon(probe, port)
-    return {
-        "peer_tcp": address.port in reached,
-        "service_ports": reached >= set(body.ports),
-        "now_utc": time.time(),
-        **_health(node),
-    }
+    return _Probed(
+        peer_tcp=address.port in reached,
+        service_ports=reached >= set(body.ports),
+        now_utc=time.time(),
+        outages=list(node.lifecycle.outages),
+        warnings=list(node.lifecycle.warnings),
+    )
 
 
 def _send_datagrams(address: Address, content: bytes) -> None:

@@ -4,22 +4,20 @@ import math
 import time
 from typing import Annotated, Any, cast
 
-import msgspec
 import trio
 from msgspec import Meta, Struct
 from starlette.requests import Request
-from starlette.responses import Response
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
+from gpulayer.api.http.peer_calls import peer_call, urgent_call
 from gpulayer.api.http.problems import JSON
-from gpulayer.api.http.request_context import body_of, node_of, views_of
-from gpulayer.api.jobs.replica_owner import LOCAL_PREFIX
+from gpulayer.api.http.request_context import node_of
 from gpulayer.core.activity.history import STEP_SECONDS, STEPS_MAX
-from gpulayer.core.activity.merge import RowsWanted, rows_for
+from gpulayer.core.activity.merge import RowsGiven, RowsWanted, rows_for
 from gpulayer.core.activity.rows import gauge_series
 from gpulayer.core.views.resolve import resolve_job, resolve_node
-from gpulayer.model.errors import InvalidRequest, Unreachable
+from gpulayer.model.errors import Unreachable
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.responses.usage import (
     JobSeriesJson,
@@ -27,8 +25,6 @@ from gpulayer.wire.api.responses.usage import (
     SeriesSteps,
 )
 
-JOB_ROWS_PATH = LOCAL_PREFIX + "job-rows"
-NODE_SERIES_PATH = LOCAL_PREFIX + "node-series"
 NODE_SECONDS_MAX = 4.0
 
 
@@ -40,10 +36,6 @@ class _Query(Struct, frozen=True):
     @property
     def steps(self) -> int:
         return math.ceil(self.seconds / STEP_SECONDS)
-
-
-class _NodeSeriesWanted(Struct, frozen=True):
-    of: _Query
 
 
 @operation("GET", "/v1/jobs/{job}/series", role="read", users="all", errors=(404,))
@@ -62,14 +54,10 @@ async def node_series(request: Request, query: _Query) -> NodeSeriesJson:
     nodes = node.peers.table().nodes
     names = {id: each.name for id, each in nodes.items() if each.state != "left"}
     named = nodes[resolve_node(names, request.path_params["node"])]
-    if named.is_self:
-        found = _own_series(node, query)
-    else:
-        wanted = {"seconds": query.seconds}
-        try:
-            found = await views_of(request).owners.ask(named.id, NODE_SERIES_PATH, wanted, NODE_SECONDS_MAX)
-        except Unreachable as error:
-            raise Unreachable(f"cannot get the history of {named.name}: {error.message}", hint=error.hint) from None
+    try:
+        found = await _node_series.on(node, named.id, query)
+    except Unreachable as error:
+        raise Unreachable(f"cannot get the history of {named.name}: {error.message}", hint=error.hint) from None
     end_utc = time.time() - found.pop("end_seconds_ago")
     return cast(NodeSeriesJson, {**_steps(end_utc, query), **found})
 
@@ -78,7 +66,8 @@ def _steps(end_utc: float, query: _Query) -> SeriesSteps:
     return {"start_utc": round(end_utc - query.steps * STEP_SECONDS, 1), "step_seconds": STEP_SECONDS}
 
 
-def _own_series(node: NodeFacade, query: _Query) -> Json:
+@urgent_call("node-series", seconds=NODE_SECONDS_MAX)
+async def _node_series(node: NodeFacade, query: _Query) -> Json:
     history = node.metrics.history
     steps = range(history.last_step + 1 - query.steps, history.last_step + 1)
     cpu, memory = gauge_series(history.host.rows(None, steps), steps)
@@ -95,21 +84,6 @@ def _own_series(node: NodeFacade, query: _Query) -> Json:
     }
 
 
-@operation("POST", NODE_SERIES_PATH, role="peer", served_by="any_node", raw_body="internal")
-async def peer_node_series(request: Request) -> Json:
-    """For `{"of": {"seconds": …}}`, return this node's series and how long ago their last step ended."""
-    return _own_series(node_of(request), parsed_peer_body(request, _NodeSeriesWanted).of)
-
-
-@operation("POST", JOB_ROWS_PATH, role="peer", served_by="any_node", raw_body="internal")
-async def peer_job_rows(request: Request) -> Response:
-    """For a RowsWanted, return this node's RowsGiven."""
-    given = rows_for(parsed_peer_body(request, RowsWanted), node_of(request).metrics.history, trio.current_time())
-    return Response(msgspec.json.encode(given), media_type=JSON)
-
-
-def parsed_peer_body[T](request: Request, kind: type[T]) -> T:
-    try:
-        return msgspec.json.decode(body_of(request), type=kind)
-    except msgspec.DecodeError as error:
-        raise InvalidRequest(f"invalid request from a peer: {error}", hint="report this as a bug") from None
+@peer_call("job-rows", media_type=JSON)
+async def job_rows(node: NodeFacade, wanted: RowsWanted) -> RowsGiven:
+    return rows_for(wanted, node.metrics.history, trio.current_time())

@@ -12,7 +12,7 @@ from gpulayer import __version__
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, caller_of_request, node_of, views_of
-from gpulayer.api.http.to_leader import ask_leader, why_no_answer
+from gpulayer.api.http.to_leader import ask_leader, own_request, why_no_answer
 from gpulayer.api.scheduling.leaders_view import catch_up_with_leader
 from gpulayer.core.views.addresses import gateway_of, serving_nodes
 from gpulayer.core.views.job_status import is_running_array, is_waiting
@@ -23,7 +23,6 @@ from gpulayer.wire.api.jobs import job_summary, reason_to_json
 from gpulayer.wire.api.node_types import NodeJson, NodeStatusJson, ResourcesJson
 from gpulayer.wire.api.nodes import away_to_json, gpu_capacity, node_status, nodes_by_state, resources_to_json
 from gpulayer.wire.api.responses.cluster import JobCounts, QueuedJob, StatusJson
-from gpulayer.wire.peer.messages import RequestHead
 
 log = structlog.get_logger()
 
@@ -133,7 +132,7 @@ class _LeadersJobs:
         self._why_unknown = f"{node.node_name} is not the leader"
 
     async def ask(self) -> None:
-        head = RequestHead(method="GET", path=PATH, query="", headers=(), role="node", body=b"")
+        head = own_request("GET", PATH)
         try:
             with trio.fail_after(LEADER_SECONDS_MAX):
                 answer = await ask_leader(self._node, head)

@@ -12,7 +12,7 @@ from gpulayer.api.components.cluster import LogStatus
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import PEER_REQUEST, node_of
-from gpulayer.api.http.to_leader import ask_leader, why_no_answer
+from gpulayer.api.http.to_leader import ask_leader, own_request, why_no_answer
 from gpulayer.core.cluster.commands import InstallKey, RetireKey, RotateAuthority
 from gpulayer.core.cluster.nodes.ca_rotation import has_removed_member
 from gpulayer.model.errors import GpulayerError, Refused
@@ -24,7 +24,6 @@ from gpulayer.runtime.pki.secret_keys import with_secrets_key
 from gpulayer.wire.api.nodes import versions_to_json
 from gpulayer.wire.api.responses.cluster import CaRotationJson, ClusterJson, KeysJson, LogMemberState, LogState
 from gpulayer.wire.api.schema import doc
-from gpulayer.wire.peer.messages import RequestHead
 
 PATH = "/v1/cluster"
 # A user is waiting, and a healthy leader responds within milliseconds.
@@ -40,7 +39,7 @@ async def cluster(request: Request) -> ClusterJson:
     node = node_of(request)
     unknown = None if node.cluster.leads else f"{node.node_name} is not the leader"
     if not node.cluster.leads and PEER_REQUEST not in request.scope:
-        head = RequestHead(method="GET", path=PATH, query="", headers=(), role="node", body=b"")
+        head = own_request("GET", PATH)
         try:
             with trio.fail_after(LEADER_SECONDS_MAX):
                 return cast(ClusterJson, json.loads(await ask_leader(node, head)))

@@ -27,7 +27,7 @@ from gpulayer.api.http.caller import ACTOR
 from gpulayer.api.http.ndjson import KEEPALIVE, KEEPALIVE_SECONDS, Item, Stream
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import node_of
-from gpulayer.api.http.to_leader import ask_leader, own_post
+from gpulayer.api.http.to_leader import ask_leader, own_request
 from gpulayer.api.services.staying_files import files_here, require_no_stateful_files
 from gpulayer.api.transfers.bundle_copies import is_handed_over
 from gpulayer.core.bundle_holders import needed_bundles
@@ -234,7 +234,7 @@ def _others_stay(node: NodeFacade) -> bool:
 
 async def _request_step(node: NodeFacade, asked: LeaveBody) -> Json:
     body = dump({"node": node.node_id, "stop_all": asked.stop_all, "abandon_files": asked.abandon_files})
-    head = own_post(PATH, body, user=ACTOR.get())
+    head = own_request("POST", PATH, body, user=ACTOR.get())
     step: Json = json.loads(await ask_leader(node, head))
     return step
 

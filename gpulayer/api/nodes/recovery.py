@@ -22,7 +22,7 @@ from gpulayer.api.http.auth import caller_of
 from gpulayer.api.http.ndjson import KEEPALIVE, Item, Stream
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
-from gpulayer.api.http.to_leader import ask_node
+from gpulayer.api.http.to_leader import ask_node, own_request
 from gpulayer.api.nodes import cluster
 from gpulayer.api.nodes.whole_backup import WholeBackup
 from gpulayer.model.errors import GpulayerError, Refused, Unreachable
@@ -31,7 +31,6 @@ from gpulayer.wire.api.responses.cluster import RecoveredJson
 from gpulayer.wire.api.schema import doc
 from gpulayer.wire.backup import BackupJson, backup_of
 from gpulayer.wire.backup_archive import BackupPiece
-from gpulayer.wire.peer.messages import RequestHead
 
 # A healthy daemon responds within milliseconds.
 ASKED_SECONDS_MAX = 3.0
@@ -128,7 +127,7 @@ async def _others(node: NodeFacade) -> list[_PeerLog]:
     async def ask(id: NodeId) -> None:
         seen = table.nodes.get(id)
         name = (seen.name if seen is not None else "") or id
-        head = RequestHead(method="GET", path=cluster.PATH, query="", headers=(), role="node", body=b"")
+        head = own_request("GET", cluster.PATH)
         try:
             with trio.fail_after(ASKED_SECONDS_MAX):
                 document = json.loads(await ask_node(node.peers, id, head))

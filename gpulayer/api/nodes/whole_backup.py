@@ -11,7 +11,7 @@ import trio
 from gpulayer import __version__
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.scheduling.usage_gaps import fill_gaps
-from gpulayer.api.transfers.bundle_copies import TRANSFER_WAIT_SECONDS, is_held_here
+from gpulayer.api.transfers.bundle_copies import TRANSFER_WAIT_SECONDS, has_fetched
 from gpulayer.core.cluster.commands import Announce
 from gpulayer.core.cluster.nodes.feature_levels import is_paused
 from gpulayer.core.usage.spans import to_ms
@@ -50,7 +50,7 @@ class WholeBackup:
         written: set[str] = set()
         for digest, needed_by in sorted(_bundles(state).items()):
             try:
-                while not await is_held_here(node, digest, fetch=True):
+                while not await has_fetched(node, digest):
                     yield b""
                 for chunk in await node.bundles.in_thread(node.bundles.store.chunks_of, digest):
                     if chunk not in written:

@@ -14,7 +14,7 @@ from starlette.responses import Response
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.problems import JSON
 from gpulayer.api.http.request_context import node_of
-from gpulayer.api.scheduling.usage_gaps import SEGMENTS_PATH, fill_gaps
+from gpulayer.api.scheduling.usage_gaps import fill_gaps
 from gpulayer.core.usage import teams
 from gpulayer.core.usage.spans import Account, Period, to_ms
 from gpulayer.model.state.cluster import ClusterState
@@ -41,7 +41,6 @@ ROWS_MAX = 200_000
 FILL_SECONDS_MAX = 5.0
 _UTC_MAX = 2**35
 Time = Annotated[float, Meta(ge=0, le=_UTC_MAX), hint("use UTC seconds, from 1970 on")]
-_Milliseconds = Annotated[int, Meta(ge=0, le=2**62)]
 _DIMENSION = f"(?:{'|'.join(DIMENSIONS)})"
 
 
@@ -132,15 +131,3 @@ def _team_report(
 
 def _hours(milli_ms: float) -> float:
     return round(milli_ms / (MILLI * HOUR_MS), 9)
-
-
-class _PeerQuery(Struct, frozen=True):
-    since_ms: _Milliseconds
-    until_ms: _Milliseconds
-
-
-@operation("GET", SEGMENTS_PATH, role="peer", served_by="any_node")
-async def peer_usage(request: Request, query: _PeerQuery) -> Response:
-    """Return the first segment that this node has within a period, or null."""
-    segment = await node_of(request).usage.first_segment((query.since_ms, query.until_ms))
-    return Response(msgspec.json.encode(segment), media_type=JSON)

@@ -3,23 +3,28 @@
 A gap appears when the node receives a snapshot instead of entries: after joining, or after a long absence.
 """
 
-import msgspec
+from typing import Annotated
+
 import structlog
 import trio
+from msgspec import Meta, Struct
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.to_leader import ask_node
+from gpulayer.api.http.peer_calls import peer_call
 from gpulayer.core.usage.spans import Period, Segment
-from gpulayer.model.errors import GpulayerError, StorageFailed
+from gpulayer.model.errors import GpulayerError, StorageFailed, Unreachable
 from gpulayer.model.ids import NodeId
-from gpulayer.wire.peer.messages import RequestHead
 
 log = structlog.get_logger()
 
-SEGMENTS_PATH = "/v1/local/usage"
 PEER_SECONDS_MAX = 15.0
 # Some gaps are permanent, such as the time before an upgrade, so the retries become rare.
 RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 1.0, 600.0
+
+
+class _Period(Struct, frozen=True):
+    since_ms: Annotated[int, Meta(ge=0, le=2**62)]
+    until_ms: Annotated[int, Meta(ge=0, le=2**62)]
 
 
 async def keep_filling_gaps(node: NodeFacade) -> None:
@@ -45,18 +50,18 @@ async def fill_gaps(node: NodeFacade) -> None:
                 while since_ms < until_ms and (segment := await _ask(node, peer, (since_ms, until_ms))) is not None:
                     await node.usage.add(segment)
                     since_ms = segment.until_ms
-        except (GpulayerError, msgspec.DecodeError, trio.TooSlowError) as error:
+        except GpulayerError as error:
             write = log.warning if isinstance(error, StorageFailed) else log.debug
             write("usage.gap_not_filled", node=nodes[peer].name, reason=str(error))
 
 
 async def _ask(node: NodeFacade, peer: NodeId, period: Period) -> Segment | None:
-    query = f"since_ms={period[0]}&until_ms={period[1]}"
-    with trio.fail_after(PEER_SECONDS_MAX):
-        body = await ask_node(
-            node.peers, peer, RequestHead(method="GET", path=SEGMENTS_PATH, query=query, headers=(), role="node")
-        )
-    segment: Segment | None = msgspec.json.decode(body, type=Segment | None)
+    segment = await _first_segment.on(node, peer, _Period(*period))
     if segment is not None and not period[0] <= segment.since_ms < segment.until_ms <= period[1]:
-        raise msgspec.DecodeError(f"the segment {segment.period} is not within {period}")
+        raise Unreachable(f"the segment {segment.period} is not within {period}", hint="report this as a bug")
     return segment
+
+
+@peer_call("usage", method="GET", seconds=PEER_SECONDS_MAX)
+async def _first_segment(node: NodeFacade, period: _Period) -> Segment | None:
+    return await node.usage.first_segment((period.since_ms, period.until_ms))

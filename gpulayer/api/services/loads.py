@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.to_leader import ask_leader, own_post
+from gpulayer.api.http.to_leader import ask_leader, own_request
 from gpulayer.api.services.moves import chosen_replica
 from gpulayer.core.cluster.commands import RestartWithFiles
 from gpulayer.core.placement.fitting.load_target import nodes_for_load
@@ -48,7 +48,7 @@ async def find_load_target(node: NodeFacade, job: JobId, body: LoadTargetBody) -
     """Ask the leader, as this node. The caller has checked the job's owner."""
     if node.cluster.leads:
         return choose_target(node, job, body.replica)
-    head = own_post(f"/v1/jobs/{job}/directories/load-target", msgspec.json.encode(body))
+    head = own_request("POST", f"/v1/jobs/{job}/directories/load-target", msgspec.json.encode(body))
     return cast(StagingNodeJson, json.loads(await ask_leader(node, head)))
 
 

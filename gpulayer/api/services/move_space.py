@@ -5,8 +5,7 @@ from contextlib import suppress
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.transfers.retention_requests import SIZE_PATH, SPACE_PATH
-from gpulayer.api.weights.weight_sets import ask
+from gpulayer.api.http.peer_calls import peer_call
 from gpulayer.core.cluster.instances import node_name
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import AttemptId, NodeId, ReplicaId
@@ -22,9 +21,9 @@ async def require_disk_space(node: NodeFacade, job: Job, index: int, source: Dir
     size_bytes = 0
     obstacle = ""
     with trio.move_on_after(CHECK_SECONDS_MAX), suppress(GpulayerError):
-        size_bytes = await _size_of(node, source.node, AttemptId(ReplicaId(job.id, index), source.attempt))
+        size_bytes = await _bytes_to_copy.on(node, source.node, AttemptId(ReplicaId(job.id, index), source.attempt))
         if size_bytes:
-            obstacle = await _obstacle_on(node, target, size_bytes)
+            obstacle = await _obstacle_to_store.on(node, target, size_bytes)
     if obstacle:
         host = node_name(node.cluster.state, target)
         raise Refused(
@@ -33,13 +32,11 @@ async def require_disk_space(node: NodeFacade, job: Job, index: int, source: Dir
         )
 
 
-async def _size_of(node: NodeFacade, holder: NodeId, attempt: AttemptId) -> int:
-    if holder == node.node_id:
-        return await node.disk.bytes_to_copy(attempt)
-    return await ask(node, holder, "POST", SIZE_PATH, int, attempt)
+@peer_call("retention/size")
+async def _bytes_to_copy(node: NodeFacade, attempt: AttemptId) -> int:
+    return await node.disk.bytes_to_copy(attempt)
 
 
-async def _obstacle_on(node: NodeFacade, target: NodeId, size_bytes: int) -> str:
-    if target == node.node_id:
-        return await node.disk.obstacle_to_store(size_bytes)
-    return await ask(node, target, "POST", SPACE_PATH, str, size_bytes)
+@peer_call("retention/space")
+async def _obstacle_to_store(node: NodeFacade, size_bytes: int) -> str:
+    return await node.disk.obstacle_to_store(size_bytes)

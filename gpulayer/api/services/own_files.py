@@ -4,35 +4,22 @@ For example, `app` stores its rows in its directory, and is not `--stateful`. A 
 """
 
 from contextlib import suppress
-from typing import TypedDict
 
-import msgspec
 import trio
-from msgspec import Struct
 from starlette.requests import Request
 
-from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import node_of, view_of
-from gpulayer.api.jobs.replica_owner import LOCAL_PREFIX
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.peer_calls import urgent_call
+from gpulayer.api.http.request_context import node_of
+from gpulayer.api.jobs.replica_owner import attempt_named
 from gpulayer.model.errors import GpulayerError, Refused
-from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replicas.replica import Assignment
 from gpulayer.model.jobs.run.code import changed_text
 from gpulayer.model.state.cluster import Job
-from gpulayer.runtime.process.sandbox.sandboxes import attempt_id
 from gpulayer.runtime.storage.own_files import SEARCH_SECONDS_MAX, written_since_ready
 
-_PEER_PATH = LOCAL_PREFIX + "own-files"
 _WAIT_SECONDS_MAX = SEARCH_SECONDS_MAX + 1
-
-
-class _PeerBody(Struct, frozen=True):
-    of: str
-
-
-class OwnFilesJson(TypedDict):
-    names: list[str]
 
 
 async def check_leaves_no_files(request: Request, job: Job, spec: JobSpec) -> None:
@@ -53,22 +40,13 @@ async def check_leaves_no_files(request: Request, job: Job, spec: JobSpec) -> No
 
 
 async def _written_by(request: Request, instance: Assignment) -> list[str]:
-    if instance.node == node_of(request).node_id:
-        return await _search(request, instance.id)
-    with suppress(GpulayerError, msgspec.ValidationError):
-        response = await view_of(request).owners.ask(instance.node, _PEER_PATH, str(instance.id), _WAIT_SECONDS_MAX)
-        return msgspec.convert(response.get("names"), list[str])
+    with suppress(GpulayerError):
+        return await _search.on(node_of(request), instance.node, str(instance.id))
     return []
 
 
-@operation("POST", _PEER_PATH, role="peer", served_by="any_node")
-async def peer_own_files(request: Request, body: _PeerBody) -> OwnFilesJson:
-    """Search the directory of an attempt on this node."""
-    attempt = attempt_id(body.of)
-    return {"names": [] if attempt is None else await _search(request, attempt)}
-
-
-async def _search(request: Request, attempt: AttemptId) -> list[str]:
-    sandbox = node_of(request).replicas.supervisor.sandbox_path(attempt)
+@urgent_call("own-files", seconds=_WAIT_SECONDS_MAX, response_key="names")
+async def _search(node: NodeFacade, attempt: str) -> list[str]:
+    sandbox = node.replicas.supervisor.sandbox_path(attempt_named(attempt))
     names = await trio.to_thread.run_sync(written_since_ready, sandbox, abandon_on_cancel=True)
     return [name if name.isprintable() else ascii(name) for name in names]

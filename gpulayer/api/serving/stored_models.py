@@ -8,14 +8,12 @@ from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import Caller
-from gpulayer.api.weights.weight_sets import ask, holders_of, manifest_of, may_use_unchecked, stored_manifest
+from gpulayer.api.weights.weight_sets import held_sets, holders_of, manifest_of, may_use_unchecked, stored_manifest
 from gpulayer.files.serving.model_files import describe
 from gpulayer.model.errors import GpulayerError, Refused
-from gpulayer.model.ids import NodeId
 from gpulayer.model.serving.model_facts import ModelFacts
 from gpulayer.model.serving.model_names import ModelName
 from gpulayer.model.trees.weights import Manifest, key_of, parse_reference
-from gpulayer.wire.peer.weights import SETS_PATH, HeldSet
 
 # The hub may already have taken 25 of the 30 seconds that a client waits.
 SEARCH_SECONDS_MAX = 4.5
@@ -66,21 +64,16 @@ async def _candidates(node: NodeFacade, name: ModelName) -> list[str]:
 
 async def _stored_references(node: NodeFacade) -> set[str]:
     known = {key: each.manifest.reference for key, each in node.weights.store.sets.items()}
-
-    async def add_those_of(peer: NodeId) -> None:
-        # A slow node must leave time to read the files.
-        with suppress(GpulayerError), trio.move_on_after(SEARCH_SECONDS_MAX / 3):
-            held = await ask(node, peer, "GET", SETS_PATH, list[HeldSet])
-            known.update({key_of(each.reference): each.reference for each in held})
-
     covered = set(known)
-    async with trio.open_nursery() as nursery:
-        for peer in node.peers.table().nodes.values():
-            keys = set(peer.facts.capabilities.weights) if peer.facts and peer.state == "alive" else set()
-            if not peer.is_self and not keys <= covered:
-                covered |= keys
-                nursery.start_soon(add_those_of, peer.id)
-    return set(known.values())
+    asked = []
+    for peer in node.peers.table().nodes.values():
+        keys = set(peer.facts.capabilities.weights) if peer.facts and peer.state == "alive" else set()
+        if not peer.is_self and not keys <= covered:
+            covered |= keys
+            asked.append(peer.id)
+    # A slow node must leave time to read the files.
+    answers = await held_sets.on_each(node, dict.fromkeys(asked), within_seconds=SEARCH_SECONDS_MAX / 3)
+    return {*known.values(), *(each.reference for held in answers.found.values() for each in held)}
 
 
 async def describe_stored(node: NodeFacade, manifest: Manifest, quantization: str) -> ModelFacts:

@@ -23,7 +23,7 @@ import structlog
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.to_leader import ask_leader, own_post
+from gpulayer.api.http.to_leader import ask_leader, own_request
 from gpulayer.api.sessions.copy_stream import CopyStream, in_thread
 from gpulayer.core.cluster.commands import HoldReplica
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
@@ -87,7 +87,7 @@ async def _release(node: NodeFacade, replica: ReplicaId) -> None:
         if node.cluster.leads:
             await node.cluster.propose(HoldReplica(job=replica.job, replica=replica.index, held=False))
             return
-        head = own_post(f"/v1/jobs/{replica.job}/release", msgspec.json.encode({"replica": replica.index}))
+        head = own_request("POST", f"/v1/jobs/{replica.job}/release", msgspec.json.encode({"replica": replica.index}))
         await ask_leader(node, head, is_patient=True)
     except GpulayerError as error:
         log.warning("save.not_released", job=replica.job, replica=replica.index, reason=error.message)

@@ -1,27 +1,23 @@
 """One node's side of sign-ins. The callers are unauthenticated, so what they cost the leader and the log is bounded."""
 
-import json
 import math
-from typing import cast
 from weakref import WeakKeyDictionary
 
-import msgspec
 import structlog
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.to_leader import ask_leader
+from gpulayer.api.http.peer_calls import peer_call
+from gpulayer.api.http.problems import JSON
 from gpulayer.api.sign_in import flow
 from gpulayer.api.sign_in.provider import ProviderFailed
 from gpulayer.api.sign_in.turns import Turns
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.wire.api.responses.people import SignedInJson
 from gpulayer.wire.api.sign_in import FinishSignInBody
-from gpulayer.wire.peer.messages import RequestHead
 
 log = structlog.get_logger()
 
-PEER_PATH = "/v1/local/sign-in"
 OFFER_SECONDS = 1.0
 LOG_PAUSE_SECONDS = 10.0
 # Sign-ins in progress. Each is also the most failures in a second (turns.py).
@@ -57,15 +53,7 @@ class Desk:
         async with self._arrivals.turn(f"{address} {client}", address, ""):
             if not (await self.offer(node)).issuer:
                 raise flow.not_configured()
-            if not node.cluster.leads:
-                try:
-                    answer = await ask_leader(node, _head("POST", msgspec.json.encode(body)))
-                    return cast(SignedInJson, json.loads(answer))
-                except Unreachable as error:
-                    has_won_election = error.code == "no_leader" and node.cluster.leads
-                    if not has_won_election:
-                        raise
-            return await self.finish_as_leader(node, body)
+            return await _finish.on_leader(node, body)
 
     async def finish_as_leader(self, node: NodeFacade, body: FinishSignInBody) -> SignedInJson:
         try:
@@ -99,14 +87,17 @@ def desk_of(node: NodeFacade) -> Desk:
 
 async def _offer_of_leader(node: NodeFacade) -> flow.SignInOffer | Unreachable:
     try:
-        return msgspec.json.decode(await ask_leader(node, _head("GET")), type=flow.SignInOffer)
+        return await _current_offer.on_leader(node, None)
     except Unreachable:
-        if node.cluster.leads:
-            return flow.offer_in(node.cluster.state)
         # The original names nodes, which a stranger need not learn.
         return Unreachable("nobody can sign in while the cluster has no leader", hint="try again in a few seconds")
 
 
-def _head(method: str, body: bytes = b"") -> RequestHead:
-    headers = (("content-type", "application/json"),) if body else ()
-    return RequestHead(method=method, path=PEER_PATH, query="", headers=headers, role="node", body=body)
+@peer_call("sign-in", method="GET", is_for_leader=True)
+async def _current_offer(node: NodeFacade, _: None) -> flow.SignInOffer:
+    return flow.offer_in(node.cluster.state)
+
+
+@peer_call("sign-in", is_for_leader=True, media_type=JSON)
+async def _finish(node: NodeFacade, body: FinishSignInBody) -> SignedInJson:
+    return await desk_of(node).finish_as_leader(node, body)

@@ -7,37 +7,39 @@ from functools import partial
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.to_leader import ask_node
+from gpulayer.api.http.peer_calls import PEER_SECONDS_MAX, peer_call
+from gpulayer.api.http.to_leader import ask_node, own_request
 from gpulayer.core.bundle_holders import COPIES, copies_required, ranked_nodes
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
-from gpulayer.wire.peer.messages import RequestHead
+from gpulayer.model.trees.bundle import checked_digest
 
 BUNDLE_PATH = "/v1/local/bundles/{digest}"
 UPLOAD_PATH = "/v1/local/uploads/{digest}"
 # A request waits this long for a transfer, and then reports that it is still in progress.
 TRANSFER_WAIT_SECONDS = 3.0
-# These two keep the response to a client within its timeout of 30 s.
-PEER_SECONDS_MAX = 8.0
+# With PEER_SECONDS_MAX, this keeps the response to a client within its timeout of 30 s.
 SEARCH_SECONDS_MAX = 20.0
 NODES_AT_A_TIME = 8
 
 
-async def is_held_here(node: NodeFacade, digest: str, *, fetch: bool, source: NodeId | None = None) -> bool:
-    """Return whether this node holds the bundle. With `fetch`, False means that the transfer is in progress."""
-    if not fetch:
-        return not await node.bundles.missing(digest)
+@peer_call("bundles/{key}", method="GET", response_key="held")
+async def _is_held(node: NodeFacade, digest: str) -> bool:
+    return not await node.bundles.missing(checked_digest(digest))
+
+
+async def has_fetched(node: NodeFacade, digest: str, source: NodeId | None = None) -> bool:
+    """Fetch a bundle to this node. Returns False while the transfer is in progress."""
     with trio.move_on_after(TRANSFER_WAIT_SECONDS):
         await node.bundles.fetch(digest, source)
         return True
     return False
 
 
-async def _is_held(node: NodeFacade, holder: NodeId, digest: str, *, fetch: bool) -> bool:
+async def _has_fetched_on(node: NodeFacade, holder: NodeId, digest: str) -> bool:
     if holder == node.node_id:
-        return await is_held_here(node, digest, fetch=fetch)
-    path = BUNDLE_PATH.format(digest=digest)
-    head = RequestHead(method="POST" if fetch else "GET", path=path, query="", headers=(), role="node")
+        return await has_fetched(node, digest)
+    head = own_request("POST", BUNDLE_PATH.format(digest=digest))
     with trio.move_on_after(PEER_SECONDS_MAX):
         return bool(json.loads(await ask_node(node.peers, holder, head))["held"])
     raise GpulayerError(f"no response within {PEER_SECONDS_MAX:g}s")
@@ -45,16 +47,12 @@ async def _is_held(node: NodeFacade, holder: NodeId, digest: str, *, fetch: bool
 
 async def find_holders(node: NodeFacade, digest: str, enough: int) -> set[NodeId]:
     """Return nodes that hold the whole bundle durably. The search ends when it has found `enough`."""
-    return await _search(
-        ranked_nodes(node.peers.table(), digest), partial(_is_held, node, digest=digest, fetch=False), enough
-    )
+    return await _search(ranked_nodes(node.peers.table(), digest), partial(_is_held.on, node, question=digest), enough)
 
 
 async def is_uploaded_by(node: NodeFacade, digest: str, user: str, *, first: NodeId) -> bool:
     """Return whether the user has sent the whole bundle to some node, which is probably `first`."""
-    head = RequestHead(
-        method="GET", path=UPLOAD_PATH.format(digest=digest), query="", headers=(), role="node", user=user
-    )
+    head = own_request("GET", UPLOAD_PATH.format(digest=digest), user=user)
 
     async def confirms(other: NodeId) -> bool:
         return bool(json.loads(await ask_node(node.peers, other, head))["uploaded"])
@@ -99,7 +97,7 @@ async def replicate(
         for candidate in ranked_nodes(table, digest):
             if candidate not in holders and candidate not in leaving:
                 try:
-                    return await _is_held(node, candidate, digest, fetch=True)
+                    return await _has_fetched_on(node, candidate, digest)
                 except GpulayerError as error:
                     problems.append(f"{table.nodes[candidate].name}: {error.message}")
     raise Refused(
@@ -111,7 +109,7 @@ async def replicate(
 
 async def is_handed_over(node: NodeFacade, digest: str, holder: NodeId, leaving: Collection[NodeId]) -> bool:
     """Have a bundle copied from a node that leaves. Raises Refused if no node that stays has it, or can take it."""
-    if not await _is_held(node, holder, digest, fetch=False):
+    if not await _is_held.on(node, holder, digest):
         return True
     holders = await find_holders(node, digest, COPIES + len(leaving))
     try:

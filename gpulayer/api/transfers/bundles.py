@@ -2,17 +2,19 @@
 
 from starlette.requests import Request
 
-from gpulayer.api.http.operations import BINARY, operation
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.peer_calls import peer_call
+from gpulayer.api.http.problems import BINARY
 from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
 from gpulayer.api.http.upload_relay import UPLOAD_HEADERS
-from gpulayer.api.transfers.bundle_copies import BUNDLE_PATH, UPLOAD_PATH, is_held_here, replicate
+from gpulayer.api.transfers.bundle_copies import BUNDLE_PATH, UPLOAD_PATH, has_fetched, replicate
 from gpulayer.core.bundle_holders import needed_bundles
 from gpulayer.model.errors import Refused, StorageFailed
 from gpulayer.model.trees.bundle import checked_digest
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.responses.bundles import BundleJson, ChunkJson
 
-NEEDED_PATH = "/v1/local/needed-bundles"
 MISSING_LISTED_MAX = 16384
 
 
@@ -78,18 +80,10 @@ async def store_chunk(request: Request) -> ChunkJson:
     return {"bytes": len(body_of(request))}
 
 
-@operation("GET", BUNDLE_PATH, role="peer", served_by="any_node")
-async def peer_bundle(request: Request) -> Json:
-    """Return whether this node holds a whole bundle."""
-    return {"held": await is_held_here(node_of(request), _digest(request), fetch=False)}
-
-
 @operation("POST", BUNDLE_PATH, role="peer", served_by="any_node")
 async def peer_fetch_bundle(request: Request) -> Json:
     """Fetch a bundle, from the caller first, and return whether it is complete yet."""
-    return {
-        "held": await is_held_here(node_of(request), _digest(request), fetch=True, source=request.scope["client"][0])
-    }
+    return {"held": await has_fetched(node_of(request), _digest(request), request.scope["client"][0])}
 
 
 @operation("GET", UPLOAD_PATH, role="peer", served_by="any_node")
@@ -98,10 +92,10 @@ async def peer_upload(request: Request) -> Json:
     return {"uploaded": node_of(request).uploads.has_bundle(caller_of_request(request).name, _digest(request))}
 
 
-@operation("GET", NEEDED_PATH, role="peer")
-async def peer_needed_bundles(request: Request) -> Json:
+@peer_call("needed-bundles", method="GET", is_for_leader=True, response_key="bundles")
+async def bundles_in_use(node: NodeFacade, _: None) -> list[str]:
     """List the bundles that no node may evict."""
-    return {"bundles": needed_bundles(node_of(request).cluster.state)}
+    return needed_bundles(node.cluster.state)
 
 
 def _digest(request: Request) -> str:

@@ -3,24 +3,22 @@
 from contextlib import suppress
 from typing import Annotated, TypedDict
 
-import msgspec
 import trio
 from msgspec import Meta, Struct
 from starlette.requests import Request
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import ClusterView, node_of, view_of
-from gpulayer.api.jobs.replica_owner import LOCAL_PREFIX
+from gpulayer.api.http.peer_calls import urgent_call
+from gpulayer.api.http.request_context import ClusterView, view_of
+from gpulayer.api.jobs.replica_owner import attempt_named
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.state.cluster import Job
-from gpulayer.runtime.process.sandbox.sandboxes import attempt_id
 from gpulayer.runtime.storage.new_files import NAMES_MAX, names_with_new_files
 from gpulayer.wire.api.schema import doc
 
-_PEER_PATH = LOCAL_PREFIX + "new-files"
 # A command waits for the response before it exits.
 _WAIT_SECONDS_MAX = 3.0
 _threads = trio.CapacityLimiter(2)
@@ -36,10 +34,6 @@ class NewFilesQuery(Struct, frozen=True):
     ] = None
 
 
-class _PeerBody(Struct, frozen=True):
-    of: str
-
-
 @operation("GET", "/v1/jobs/{job}/new-files", role="submit", users="own", errors=(404,))
 async def new_files(request: Request, query: NewFilesQuery) -> NewFilesJson:
     """Name some of what a replica, or the first task, has written in its sandbox.
@@ -51,8 +45,8 @@ async def new_files(request: Request, query: NewFilesQuery) -> NewFilesJson:
     has_succeeded = job.outcome is not None and job.outcome.result == "succeeded"
     names = []
     if (has_succeeded or job.spec.may_own_files) and job.spec.workdir is None:
-        # The node may be down, or of a release without the operation.
-        with trio.move_on_after(_WAIT_SECONDS_MAX), suppress(GpulayerError, msgspec.ValidationError):
+        # The node may be down.
+        with trio.move_on_after(_WAIT_SECONDS_MAX), suppress(GpulayerError):
             names = await _of_replica(current, job, query.replica)
     return {"names": names}
 
@@ -71,20 +65,11 @@ async def _of_replica(current: ClusterView, job: Job, index: int | None) -> list
         if attempt not in kept:
             return []
         holder = kept[attempt].node
-    if holder == current.node.node_id:
-        return await _search(current.node, attempt)
-    response = await current.owners.ask(holder, _PEER_PATH, str(attempt), _WAIT_SECONDS_MAX)
-    return msgspec.convert(response.get("names"), list[str])
+    return await _search.on(current.node, holder, str(attempt))
 
 
-@operation("POST", _PEER_PATH, role="peer", served_by="any_node")
-async def peer_new_files(request: Request, body: _PeerBody) -> NewFilesJson:
-    """Search the sandbox of an attempt on this node."""
-    attempt = attempt_id(body.of)
-    return {"names": [] if attempt is None else await _search(node_of(request), attempt)}
-
-
-async def _search(node: NodeFacade, attempt: AttemptId) -> list[str]:
-    sandbox = node.replicas.supervisor.sandbox_path(attempt)
+@urgent_call("new-files", seconds=_WAIT_SECONDS_MAX, response_key="names")
+async def _search(node: NodeFacade, attempt: str) -> list[str]:
+    sandbox = node.replicas.supervisor.sandbox_path(attempt_named(attempt))
     names = await trio.to_thread.run_sync(names_with_new_files, sandbox, limiter=_threads, abandon_on_cancel=True)
     return [name for name in names if name.isprintable()]

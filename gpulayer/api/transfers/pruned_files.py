@@ -1,34 +1,20 @@
-"""On the leader: ask every node about files that are to go. api/transfers/retention.py serves the requests."""
-
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from functools import partial
+"""On the leader: ask every node about files that are to go."""
 
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.transfers.retention_requests import EXPIRING_PATH
-from gpulayer.api.weights.weight_sets import PEER_SECONDS_MAX, ask
+from gpulayer.api.http.peer_calls import PEER_SECONDS_MAX, PeerCall, nodes_that_are, peer_call
 from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles
-from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.files.retention import Removal
 
-JOBS_PATH = "/v1/local/pruned/jobs"
-FILES_PATH = "/v1/local/pruned/files"
 # Keeps a request below the size limit of a body.
 JOBS_PER_REQUEST_MAX = 1000
 
 
 async def pruned_earlier(node: NodeFacade) -> list[EndedJob]:
     """Return the unlisted jobs that still have files on a reachable node."""
-
-    async def jobs_on(peer: NodeId) -> list[EndedJob]:
-        if peer == node.node_id:
-            return await node.disk.pruned_jobs()
-        return await ask(node, peer, "GET", JOBS_PATH, list[EndedJob])
-
-    answers = await _ask_all(node, jobs_on)
+    answers = await _ask_all(node, _pruned_jobs, None)
     by_id = {job.id: job for jobs in answers.values() for job in jobs}
     # A restored backup may list such a job again.
     unlisted = (job for job in by_id.values() if job.id not in node.cluster.state.jobs)
@@ -37,28 +23,18 @@ async def pruned_earlier(node: NodeFacade) -> list[EndedJob]:
 
 async def expiring(node: NodeFacade, expiry_utc: float) -> dict[NodeId, list[Removal]]:
     """Return what a retention period would delete on each node that has answered in time."""
-
-    async def removals_on(peer: NodeId) -> list[Removal]:
-        if peer == node.node_id:
-            return await node.disk.expiring(expiry_utc)
-        return await ask(node, peer, "POST", EXPIRING_PATH, list[Removal], expiry_utc)
-
-    return await _ask_all(node, removals_on)
+    return await _ask_all(node, _expiring, expiry_utc)
 
 
 async def prune_files(node: NodeFacade, query: FilesQuery, only: NodeId | None = None) -> dict[NodeId, list[JobFiles]]:
     """Return the files on each node that has answered in time. With `only`, the others are not asked."""
     parts: list[dict[NodeId, list[JobFiles]]] = []
-
-    async def files_on(part: FilesQuery, peer: NodeId) -> list[JobFiles]:
-        if only not in (None, peer):
-            return []
-        if peer == node.node_id:
-            return await node.disk.prune_files(part)
-        return await ask(node, peer, "POST", FILES_PATH, list[JobFiles], part)
+    reachable = nodes_that_are(node, "alive", "suspect")
 
     async def send(part: FilesQuery) -> None:
-        parts.append(await _ask_all(node, partial(files_on, part)))
+        questions = {peer: part for peer in reachable if only in (None, peer)}
+        answers = await _prune_files.on_each(node, questions, within_seconds=PEER_SECONDS_MAX)
+        parts.append({peer: [] for peer in reachable if peer not in questions} | answers.found)
 
     # All at once, so that a node which runs out of time has still received every job.
     async with trio.open_nursery() as nursery:
@@ -68,15 +44,21 @@ async def prune_files(node: NodeFacade, query: FilesQuery, only: NodeId | None =
     return {peer: [files for part in parts for files in part[peer]] for peer in complete}
 
 
-async def _ask_all[T](node: NodeFacade, request: Callable[[NodeId], Awaitable[T]]) -> dict[NodeId, T]:
-    answers = {}
+async def _ask_all[Q, A](node: NodeFacade, call: PeerCall[Q, A], question: Q) -> dict[NodeId, A]:
+    questions = dict.fromkeys(nodes_that_are(node, "alive", "suspect"), question)
+    return (await call.on_each(node, questions, within_seconds=PEER_SECONDS_MAX)).found
 
-    async def ask_one(peer: NodeId) -> None:
-        with suppress(GpulayerError, OSError), trio.move_on_after(PEER_SECONDS_MAX):
-            answers[peer] = await request(peer)
 
-    async with trio.open_nursery() as nursery:
-        for seen in node.peers.table().nodes.values():
-            if seen.state in ("alive", "suspect"):
-                nursery.start_soon(ask_one, seen.id)
-    return answers
+@peer_call("pruned/jobs", method="GET")
+async def _pruned_jobs(node: NodeFacade, _: None) -> list[EndedJob]:
+    return await node.disk.pruned_jobs()
+
+
+@peer_call("retention/expiring")
+async def _expiring(node: NodeFacade, expiry_utc: float) -> list[Removal]:
+    return await node.disk.expiring(expiry_utc)
+
+
+@peer_call("pruned/files")
+async def _prune_files(node: NodeFacade, query: FilesQuery) -> list[JobFiles]:
+    return await node.disk.prune_files(query)

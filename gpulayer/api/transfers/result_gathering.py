@@ -13,7 +13,6 @@ A run is thus a whole job here, and not one execution of a command. This serves 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
-import msgspec
 import trio
 from msgspec import Struct
 from msgspec.structs import replace
@@ -21,8 +20,9 @@ from msgspec.structs import replace
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.access import not_own
 from gpulayer.api.http.caller import Caller
-from gpulayer.api.http.to_leader import ask_leader, ask_node
-from gpulayer.api.transfers.result_streams import ReadRequest, Sink, peer_head, read_from
+from gpulayer.api.http.peer_calls import peer_call
+from gpulayer.api.http.problems import JSON
+from gpulayer.api.transfers.result_streams import ReadRequest, Sink, read_from
 from gpulayer.api.transfers.task_spans import with_spans
 from gpulayer.core.job_ends import end_of
 from gpulayer.core.results import CollectionPlan, Kept, Source, choose, gaps_in, plan_of
@@ -33,15 +33,13 @@ from gpulayer.model.errors import GpulayerError, Refused, Unreachable
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId, TokenId
 from gpulayer.model.jobs.replicas.session import Frame, Kind, task_frame
 from gpulayer.model.jobs.run.job_end import JobEnd
+from gpulayer.model.nodes.node_view import NodeView
 from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes, has_exited_well
 
-PLAN_PATH = "/v1/local/results/plan"
-LIST_PATH = "/v1/local/results/list"
 # The names of this many sandboxes fit into a request.
 TASKS_PER_STREAM_MAX = 20_000
 # The text of this many indices fits into a frame.
 TASKS_PER_FRAME_MAX = 20_000
-NODES_AT_A_TIME_MAX = 32
 LIST_SECONDS_MAX = 25.0
 _threads = trio.CapacityLimiter(2)
 _INDICES_CHARS_MAX = 10_000
@@ -56,7 +54,8 @@ class PlanRequest(Struct, frozen=True):
     avoids_root: bool = False
 
 
-def plan_here(node: NodeFacade, asked: PlanRequest) -> CollectionPlan:
+@peer_call("results/plan", is_for_leader=True, media_type=JSON)
+async def _plan(node: NodeFacade, asked: PlanRequest) -> CollectionPlan:
     caller = Caller(role="submit" if asked.user is None else "user", name=asked.user or asked.owner, agent=asked.agent)
     job = resolve_job(node.cluster.state, asked.job, caller.principal)
     if not caller.may_enter(job):
@@ -70,10 +69,7 @@ def plan_here(node: NodeFacade, asked: PlanRequest) -> CollectionPlan:
 
 
 async def find_plan(node: NodeFacade, asked: PlanRequest) -> CollectionPlan:
-    if node.cluster.leads:
-        plan = plan_here(node, asked)
-    else:
-        plan = msgspec.json.decode(await ask_leader(node, peer_head(PLAN_PATH, asked)), type=CollectionPlan)
+    plan = await _plan.on_leader(node, asked)
     return await with_spans(node, replace(plan, user=asked.user))
 
 
@@ -86,7 +82,8 @@ async def find_end(node: NodeFacade, job: JobId) -> JobEnd | None:
     return plan.runs[0].end
 
 
-async def list_here(node: NodeFacade, jobs: frozenset[JobId]) -> list[Kept]:
+@peer_call("results/list", seconds=LIST_SECONDS_MAX, media_type=JSON)
+async def _sandboxes(node: NodeFacade, jobs: frozenset[JobId]) -> list[Kept]:
     sandboxes = node.replicas.supervisor.sandboxes
     return await trio.to_thread.run_sync(_kept, sandboxes, jobs, limiter=_threads, abandon_on_cancel=True)
 
@@ -159,26 +156,14 @@ async def _list_everywhere(
     node: NodeFacade, jobs: frozenset[JobId]
 ) -> tuple[dict[NodeId, list[Kept]], dict[NodeId, str]]:
     """Return the sandboxes of the nodes that respond, and the problem of each other node."""
-    kept = {node.node_id: await list_here(node, jobs)}
-    silent = {}
-    limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX)
+    nodes = [each for each in node.peers.table().nodes.values() if each.is_self or each.state != "left"]
+    answers = await _sandboxes.on_each(node, {each.id: jobs for each in nodes})
+    return answers.found, {each.id: _why_silent(each) for each in nodes if each.id in answers.errors}
 
-    async def ask(other: NodeId, name: str) -> None:
-        async with limit:
-            try:
-                with trio.fail_after(LIST_SECONDS_MAX):
-                    answer = await ask_node(node.peers, other, peer_head(LIST_PATH, jobs))
-                kept[other] = msgspec.json.decode(answer, type=list[Kept])
-            except GpulayerError, trio.TooSlowError, msgspec.DecodeError:
-                silent[other] = f"{name} does not respond"
 
-    async with trio.open_nursery() as nursery:
-        for seen in node.peers.table().nodes.values():
-            if seen.id != node.node_id and seen.state in ("alive", "suspect"):
-                nursery.start_soon(ask, seen.id, seen.name)
-            elif seen.id != node.node_id and seen.state != "left":
-                silent[seen.id] = f"{seen.name} is {seen.state_text}"
-    return kept, silent
+def _why_silent(seen: NodeView) -> str:
+    is_up = seen.state in ("alive", "suspect")
+    return f"{seen.name} does not respond" if is_up else f"{seen.name} is {seen.state_text}"
 
 
 async def _read(

@@ -29,7 +29,6 @@ from gpulayer.model.jobs.run.job_end import JobEnd
 from gpulayer.runtime.net.blob_links import BlobLink, LinkBroken
 from gpulayer.runtime.process.child_env import without_users_modules
 from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes, attempt_id
-from gpulayer.wire.peer.messages import RequestHead
 
 REQUEST_BYTES_MAX = 64 * 2**20
 PIECE_BYTES = 256 * 1024
@@ -169,9 +168,3 @@ def start_helper(module: str) -> tuple[subprocess.Popen[bytes], socket.socket]:
             return process, ours.dup()
     except OSError as error:
         raise Refused(f"cannot start the copy: {error.strerror}", hint="check the node's limits") from error
-
-
-def peer_head(path: str, body: object) -> RequestHead:
-    headers = (("content-type", "application/json"),)
-    content = msgspec.json.encode(body) + b"\n"
-    return RequestHead(method="POST", path=path, query="", headers=headers, role="node", body=content)

@@ -1,24 +1,21 @@
-"""Collect one path from every task of a batch job, and serve the other nodes' part of that (result_gathering.py)."""
+"""Collect one path from every task of a batch job (result_gathering.py)."""
 
 from itertools import chain
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
 from gpulayer.api.http.operations import Content, operation
-from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
+from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.sessions.copy_stream import CopyResponse, CopyStream, in_thread
 from gpulayer.api.transfers import result_gathering as results
 from gpulayer.api.transfers.result_streams import Sink
-from gpulayer.api.transfers.task_spans import SPANS_PATH, SpansRequest, times_here
 from gpulayer.core.results import RUNS_MAX
 from gpulayer.files.transfers.resume_frames import read_held
 from gpulayer.model import ranges
-from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.ids import AttemptId, JobId, ReplicaId
+from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.jobs.replicas.session import MEDIA_TYPE, RESUME_HEADER
 from gpulayer.wire.api.fields import Json, invalid
 from gpulayer.wire.api.schema import doc
@@ -75,32 +72,3 @@ async def collect_results(request: Request, body: CollectBody) -> Response:
     text = f"copied {body.path[:200]!r} from every task"
     node.replicas.report_access(first, "replica.copied_from", text, by=caller.name, is_frequent=False)
     return CopyResponse(work, source)
-
-
-@operation("POST", results.PLAN_PATH, role="peer", raw_body="internal")
-async def peer_result_plan(request: Request) -> Response:
-    """Return the run that has the result of each task."""
-    return _encoded(results.plan_here(node_of(request), _decoded(request, results.PlanRequest)))
-
-
-@operation("POST", results.LIST_PATH, role="peer", served_by="any_node", raw_body="internal")
-async def peer_result_list(request: Request) -> Response:
-    """List this node's sandboxes of some jobs."""
-    return _encoded(await results.list_here(node_of(request), _decoded(request, frozenset[JobId])))
-
-
-@operation("POST", SPANS_PATH, role="peer", served_by="any_node", raw_body="internal")
-async def peer_result_spans(request: Request) -> Response:
-    """Report when the tasks of some jobs have run on this node."""
-    return _encoded(await times_here(node_of(request), _decoded(request, SpansRequest)))
-
-
-def _decoded[T](request: Request, kind: type[T]) -> T:
-    try:
-        return msgspec.json.decode(body_of(request), type=kind)
-    except msgspec.DecodeError as error:
-        raise InvalidRequest(f"malformed peer request: {error!s:.80}", hint="upgrade the older node") from error
-
-
-def _encoded(value: object) -> Response:
-    return Response(msgspec.json.encode(value), media_type="application/json")

@@ -1,37 +1,22 @@
-"""Keep a job's results, release them, and serve the nodes' requests about them (retention_requests.py)."""
+"""Keep a job's results, and release them."""
 
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta, Struct
 from starlette.requests import Request
-from starlette.responses import Response
 
 from gpulayer.api.http.access import not_for_agents
-from gpulayer.api.http.operations import BINARY, operation
-from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
-from gpulayer.api.transfers import pruned_files
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.transfers.retention_requests import (
-    EXPIRING_PATH,
-    FOUND_PATH,
-    JOB_SIZES_PATH,
-    LEFT_PATH,
-    PATH,
-    SIZE_PATH,
-    SPACE_PATH,
-    DirectoriesQuery,
-    Query,
-    answer,
     obstacles_to_keep,
 )
 from gpulayer.core.cluster.commands import KeepResults
 from gpulayer.core.cluster.services.resumed_services import obstacle_to_keeping
-from gpulayer.core.disk.pruning import FilesQuery
 from gpulayer.core.views.dependencies import run_with_task
 from gpulayer.core.views.needed_files import has_ended_on_former_node
 from gpulayer.core.views.resolve import check_replica, resolve_job
 from gpulayer.model.errors import InvalidRequest, Refused
-from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.wire.api.jobs import results_to_json
 from gpulayer.wire.api.responses.job_actions import KeptJson
 from gpulayer.wire.api.schema import doc
@@ -74,70 +59,3 @@ async def keep(request: Request, body: KeepBody) -> KeptJson:
     if job.spec.workdir is not None and job.spec.image is None and job.spec.snapshot is None:
         document["unprotected"] = job.spec.workdir
     return document
-
-
-@operation("POST", PATH, role="peer", raw_body=BINARY)
-async def peer_retention(request: Request) -> Response:
-    """Describe the jobs of a node's sandboxes, or record that the node removes or releases results."""
-    return _encoded(await answer(node_of(request), _decoded(request, Query)))
-
-
-@operation("POST", LEFT_PATH, role="peer", served_by="any_node", raw_body=BINARY)
-async def peer_check_left_files(request: Request) -> Response:
-    """Begin to search or delete the directories that some services have left on this node."""
-    node_of(request).disk.check_left_files(_decoded(request, list[JobId]))
-    return _encoded(True)
-
-
-@operation("POST", FOUND_PATH, role="peer", served_by="any_node", raw_body=BINARY)
-async def peer_service_directories(request: Request) -> Response:
-    """List the directories in which services have worked on this node, for a cluster that has been restored."""
-    query = _decoded(request, DirectoriesQuery)
-    return _encoded(await node_of(request).disk.service_directories(query.jobs, query.used_since_utc))
-
-
-@operation("POST", SIZE_PATH, role="peer", served_by="any_node", raw_body=BINARY)
-async def peer_bytes_to_copy(request: Request) -> Response:
-    """Measure what a move would copy of a service's directory on this node."""
-    return _encoded(await node_of(request).disk.bytes_to_copy(_decoded(request, AttemptId)))
-
-
-@operation("POST", JOB_SIZES_PATH, role="peer", served_by="any_node", raw_body=BINARY)
-async def peer_bytes_of_jobs(request: Request) -> Response:
-    """Measure the disk space that some jobs take on this node."""
-    return _encoded(await node_of(request).disk.bytes_of_jobs(_decoded(request, list[JobId])))
-
-
-@operation("POST", SPACE_PATH, role="peer", served_by="any_node", raw_body=BINARY)
-async def peer_obstacle_to_store(request: Request) -> Response:
-    """Tell why a directory of this many bytes would not fit on this node."""
-    return _encoded(await node_of(request).disk.obstacle_to_store(_decoded(request, int)))
-
-
-@operation("POST", EXPIRING_PATH, role="peer", served_by="any_node", raw_body=BINARY)
-async def peer_expiring(request: Request) -> Response:
-    """List the results and uploads on this node that were last used before a time."""
-    return _encoded(await node_of(request).disk.expiring(_decoded(request, float)))
-
-
-@operation("GET", pruned_files.JOBS_PATH, role="peer", served_by="any_node")
-async def peer_pruned_jobs(request: Request) -> Response:
-    """List the unlisted jobs that still have files on this node."""
-    return _encoded(await node_of(request).disk.pruned_jobs())
-
-
-@operation("POST", pruned_files.FILES_PATH, role="peer", served_by="any_node", raw_body=BINARY)
-async def peer_prune_files(request: Request) -> Response:
-    """Measure or delete the files of pruned jobs on this node."""
-    return _encoded(await node_of(request).disk.prune_files(_decoded(request, FilesQuery)))
-
-
-def _decoded[T](request: Request, kind: type[T]) -> T:
-    try:
-        return msgspec.json.decode(body_of(request), type=kind)
-    except msgspec.DecodeError as error:
-        raise InvalidRequest(f"the query is malformed: {error}", hint="upgrade the asking node") from None
-
-
-def _encoded(value: object) -> Response:
-    return Response(msgspec.json.encode(value), media_type="application/json")

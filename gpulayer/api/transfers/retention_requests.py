@@ -1,19 +1,16 @@
-"""The requests about results between the nodes and the leader. api/transfers/retention.py serves them."""
+"""The calls about results between the nodes and the leader."""
 
 from collections.abc import Collection
-from contextlib import suppress
 
-import msgspec
-import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.to_leader import ask_leader
-from gpulayer.api.weights.weight_sets import ask
+from gpulayer.api.http.peer_calls import nodes_that_are, peer_call
 from gpulayer.core.cluster.commands import (
     AnnounceDisk,
     Command,
+    NoteDirectories,
     NoteEmptyJobs,
     NoteLeftFiles,
     ReleaseLeftFiles,
@@ -25,18 +22,9 @@ from gpulayer.core.disk.results import Standing, Standings
 from gpulayer.core.leader.jobs.forgetting import asks_if_empty
 from gpulayer.core.views.needed_files import needed_files
 from gpulayer.core.views.standings import standing_of
-from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.state.cluster import Job
-from gpulayer.wire.peer.messages import RequestHead
 
-PATH = "/v1/local/retention"
-LEFT_PATH = "/v1/local/retention/left"
-FOUND_PATH = "/v1/local/retention/directories"
-SIZE_PATH = "/v1/local/retention/size"
-JOB_SIZES_PATH = "/v1/local/retention/job-sizes"
-EXPIRING_PATH = "/v1/local/retention/expiring"
-SPACE_PATH = "/v1/local/retention/space"
 # Keeps a request far below the size limit of a body.
 JOBS_MAX = 10_000
 
@@ -78,23 +66,15 @@ async def standings_of(node: NodeFacade, jobs: Collection[JobId]) -> Standings:
     expiry_utc = 0.0
     for start in range(0, len(ordered), JOBS_MAX):
         query = Query(jobs=tuple(ordered[start : start + JOBS_MAX]), node=node.node_id)
-        standings = (await to_leader(node, query)).standings
+        standings = (await retention.on_leader(node, query)).standings
         found |= standings.jobs
         expiry_utc = standings.expiry_utc
     return Standings(found, expiry_utc)
 
 
-async def to_leader(node: NodeFacade, query: Query) -> Answer:
-    """Raises GpulayerError."""
-    if node.cluster.leads:
-        return await answer(node, query)
-    headers = (("content-type", "application/octet-stream"),)
-    body = msgspec.json.encode(query)
-    head = RequestHead(method="POST", path=PATH, query="", headers=headers, role="node", body=body)
-    return msgspec.json.decode(await ask_leader(node, head), type=Answer)
-
-
-async def answer(node: NodeFacade, query: Query) -> Answer:
+@peer_call("retention", is_for_leader=True)
+async def retention(node: NodeFacade, query: Query) -> Answer:
+    """Describe the jobs of a node's sandboxes, or record that the node removes or releases results."""
     if (command := query.command) is not None:
         await node.cluster.propose(command)
         return Answer(is_recorded=True)
@@ -114,10 +94,23 @@ async def answer(node: NodeFacade, query: Query) -> Answer:
 
 async def remind_of_left_files(node: NodeFacade, holder: NodeId, jobs: Collection[JobId]) -> None:
     """On the leader: have a node compare these jobs' earlier directories with their records. Raises GpulayerError."""
-    if holder == node.node_id:
-        node.disk.check_left_files(jobs)
-    else:
-        await ask(node, holder, "POST", LEFT_PATH, bool, list(jobs)[:JOBS_MAX])
+    await _check_left_files.on(node, holder, list(jobs)[:JOBS_MAX])
+
+
+@peer_call("retention/left")
+async def _check_left_files(node: NodeFacade, jobs: list[JobId]) -> bool:
+    node.disk.check_left_files(jobs)
+    return True
+
+
+@peer_call("retention/directories")
+async def service_directories(node: NodeFacade, query: DirectoriesQuery) -> NoteDirectories:
+    return await node.disk.service_directories(query.jobs, query.used_since_utc)
+
+
+@peer_call("retention/job-sizes")
+async def job_sizes(node: NodeFacade, jobs: list[JobId]) -> dict[JobId, int]:
+    return await node.disk.bytes_of_jobs(jobs)
 
 
 async def obstacles_to_keep(node: NodeFacade, job: Job, agent: str | None) -> list[str]:
@@ -126,19 +119,8 @@ async def obstacles_to_keep(node: NodeFacade, job: Job, agent: str | None) -> li
     # What her agents keep never stops a person.
     kept = (each for each in kept_jobs(state, job.owner) if agent is not None or each.retention.kept_by_agent is None)
     jobs = list({job.id, *(each.id for each in kept)})
-    found = list[str]()
-
-    async def ask_one(id: NodeId, name: str) -> None:
-        with suppress(GpulayerError):  # a node that is down must not prevent a keep
-            if id == node.node_id:
-                sizes = await node.disk.bytes_of_jobs(jobs)
-            else:
-                sizes = await ask(node, id, "POST", JOB_SIZES_PATH, dict[JobId, int], jobs)
-            if figures := excess_of_keep(state, job, id, sizes):
-                found.append(f"on {name}, {figures}")
-
-    async with trio.open_nursery() as nursery:
-        for each in node.peers.table().nodes.values():
-            if each.state == "alive" and each.id in state.nodes:
-                nursery.start_soon(ask_one, each.id, each.name)
-    return sorted(found)
+    members = (id for id in nodes_that_are(node, "alive") if id in state.nodes)
+    # A node that is down must not prevent a keep.
+    sizes = (await job_sizes.on_each(node, dict.fromkeys(members, jobs))).found
+    excess = {state.nodes[id].name: excess_of_keep(state, job, id, sizes[id]) for id in sizes}
+    return sorted(f"on {name}, {figures}" for name, figures in excess.items() if figures)

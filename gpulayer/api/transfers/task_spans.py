@@ -5,22 +5,18 @@ The replicated state keeps only the last few tasks of a sweep, but each node has
 
 from functools import partial
 
-import msgspec
 import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.to_leader import ask_node
-from gpulayer.api.transfers.result_streams import peer_head
+from gpulayer.api.http.peer_calls import nodes_that_are, peer_call
+from gpulayer.api.http.problems import JSON
 from gpulayer.core.results import CollectionPlan, Times, with_tasks
-from gpulayer.model.errors import GpulayerError
-from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.ids import JobId
 from gpulayer.runtime.process.local_end import record_in, span_of
 from gpulayer.runtime.process.sandbox.sandboxes import Sandboxes
 
-SPANS_PATH = "/v1/local/results/spans"
-NODES_AT_A_TIME_MAX = 32
 # A node that is slower only turns a refusal into a warning.
 SPANS_SECONDS_MAX = 25.0
 _threads = trio.CapacityLimiter(2)
@@ -31,7 +27,8 @@ class SpansRequest(Struct, frozen=True):
     wants_last_files: bool
 
 
-async def times_here(node: NodeFacade, asked: SpansRequest) -> dict[JobId, Times]:
+@peer_call("results/spans", seconds=SPANS_SECONDS_MAX, media_type=JSON)
+async def _times(node: NodeFacade, asked: SpansRequest) -> dict[JobId, Times]:
     read = partial(_read, node.replicas.supervisor.sandboxes, asked)
     return await trio.to_thread.run_sync(read, limiter=_threads, abandon_on_cancel=True)
 
@@ -53,20 +50,5 @@ async def with_spans(node: NodeFacade, plan: CollectionPlan) -> CollectionPlan:
     if not ends:
         return plan
     asked = SpansRequest(frozenset(run.job for run in plan.runs), any(end.unrelated for end in ends))
-    times = {node.node_id: await times_here(node, asked)}
-    limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX)
-
-    async def ask(other: NodeId) -> None:
-        async with limit:
-            try:
-                with trio.fail_after(SPANS_SECONDS_MAX):
-                    answer = await ask_node(node.peers, other, peer_head(SPANS_PATH, asked))
-                times[other] = msgspec.json.decode(answer, type=dict[JobId, Times])
-            except GpulayerError, trio.TooSlowError, msgspec.DecodeError:
-                return  # it is down
-
-    async with trio.open_nursery() as nursery:
-        for seen in node.peers.table().nodes.values():
-            if seen.id != node.node_id and seen.state == "alive":
-                nursery.start_soon(ask, seen.id)
-    return replace(plan, runs=with_tasks(plan.runs, times))
+    answers = await _times.on_each(node, dict.fromkeys(nodes_that_are(node, "alive"), asked))
+    return replace(plan, runs=with_tasks(plan.runs, answers.found))

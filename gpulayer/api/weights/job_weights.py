@@ -14,6 +14,7 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.peer_calls import peer_call
 from gpulayer.api.transfers.inputs import fetch_one_result
 from gpulayer.api.transfers.result_gathering import PlanRequest, find_plan
 from gpulayer.core.disk.ranks import FOR_A_TRANSFER
@@ -48,6 +49,7 @@ class _Copy(NamedTuple):
     notes: tuple[str, ...]
 
 
+@peer_call("weight-imports")
 async def follow_import(node: NodeFacade, order: ImportOrder) -> ImportReport:
     return await node.weight_imports.follow(order, partial(_import, node, order))
 

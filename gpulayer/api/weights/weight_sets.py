@@ -10,34 +10,53 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.to_leader import ask_leader, ask_node
+from gpulayer.api.http.peer_calls import Done, peer_call
+from gpulayer.api.http.to_leader import ask_leader, own_request
 from gpulayer.core.root_jobs import check_may_install
 from gpulayer.core.serving import llama_conda
 from gpulayer.core.serving.environments import ENVIRONMENTS
 from gpulayer.core.serving.llama_releases import PINS, pinned_manifest, release_in
 from gpulayer.core.weights.eviction import Needed
-from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, PermissionDenied, Refused, Unreachable
+from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, PermissionDenied, Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.trees.weights import TOKEN_SECRET, Manifest, Reference, key_of, parse_reference
 from gpulayer.runtime.weights.hub import OUTAGES, Listing, Token
-from gpulayer.wire.peer.messages import RequestHead
-from gpulayer.wire.peer.weights import NEEDED_PATH, SETS_PATH
+from gpulayer.wire.peer.weights import NEEDED_PATH, FetchOrder, FetchReport, HeldSet
 
-PEER_SECONDS_MAX = 8.0
 HOLDERS_ASKED_MAX = 3
 # A node's record reaches the leader within this time of its upload's end.
 UPLOAD_KNOWN_SECONDS = 3.0
 
 
-async def ask[T](node: NodeFacade, peer: NodeId, method: str, path: str, kind: type[T], body: object = None) -> T:
-    """Send another node a request about weights. Raises GpulayerError."""
-    content = b"" if body is None else msgspec.json.encode(body)
-    headers = (("content-type", "application/octet-stream"),) if content else ()
-    head = RequestHead(method=method, path=path, query="", headers=headers, role="node", body=content)
-    with trio.move_on_after(PEER_SECONDS_MAX):
-        return msgspec.json.decode(await ask_node(node.peers, peer, head), type=kind)
-    raise Unreachable(f"no response within {PEER_SECONDS_MAX:g}s", hint="see gpulayer node list")
+@peer_call("weight-fetches")
+async def fetch_weights(node: NodeFacade, orders: list[FetchOrder]) -> list[FetchReport]:
+    """Take the leader's orders to fetch weights, and report on each."""
+    return await node.weights.follow(orders)
+
+
+@peer_call("weights", method="GET")
+async def held_sets(node: NodeFacade, _: None) -> list[HeldSet]:
+    return [
+        HeldSet(
+            reference=each.manifest.reference, size_bytes=sum(each.blobs.values()), is_private=each.manifest.is_private
+        )
+        for each in node.weights.store.sets.values()
+    ]
+
+
+@peer_call("weights/{key}", method="GET")
+async def _held_manifest(node: NodeFacade, key: str) -> Manifest:
+    if (stored := node.weights.store.sets.get(key)) is None:
+        raise NotFound("this node does not have those weights", hint="ask another node")
+    return stored.manifest
+
+
+@peer_call("weights/{key}", method="DELETE")
+async def remove_set(node: NodeFacade, key: str) -> Done:
+    if key in node.weights.store.sets:
+        await node.weights.remove(key)
+    return Done()
 
 
 def holders_of(node: NodeFacade, reference: str) -> list[NodeId]:
@@ -59,8 +78,7 @@ def awaits_release(node: NodeFacade, spec: JobSpec) -> bool:
 async def needed_by(node: NodeFacade, asker: NodeId) -> Needed:
     """Return what a node should keep. Only the leader knows."""
     if not node.cluster.leads:
-        head = RequestHead(method="GET", path=NEEDED_PATH, query="", headers=(), role="node")
-        return msgspec.json.decode(await ask_leader(node, head), type=Needed)
+        return msgspec.json.decode(await ask_leader(node, own_request("GET", NEEDED_PATH)), type=Needed)
     directory = node.weight_directory
     return directory.needed(directory.wants(node.planner, node.cluster.state, node.closed_nodes.now()), asker)
 
@@ -84,7 +102,7 @@ async def stored_manifest(node: NodeFacade, reference: str) -> Manifest | None:
         return stored.manifest
     for holder in holders_of(node, reference)[:HOLDERS_ASKED_MAX]:
         with suppress(GpulayerError):
-            return directory.remember(await ask(node, holder, "GET", f"{SETS_PATH}/{key}", Manifest))
+            return directory.remember(await _held_manifest.on(node, holder, key))
     return None
 
 

@@ -1,23 +1,21 @@
-"""List, pull, remove and upload weights, and serve the requests with which the leader directs their transfers."""
+"""List, pull, remove and upload weights."""
 
 from contextlib import suppress
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta, Struct
 from starlette.requests import Request
-from starlette.responses import Response
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.components.weights import PULL_SECONDS_MAX, PULLS_MAX, Pull
 from gpulayer.api.http.caller import Caller
-from gpulayer.api.http.operations import BINARY, operation
-from gpulayer.api.http.problems import JSON
-from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.problems import BINARY
+from gpulayer.api.http.request_context import body_of, caller_of_request, entry_node_of, node_of
 from gpulayer.api.http.upload_relay import UPLOAD_HEADERS
-from gpulayer.api.weights.job_weights import follow_import
 from gpulayer.api.weights.weight_names import references_named
-from gpulayer.api.weights.weight_sets import ask, holders_of, needed_by, pinned_reference
+from gpulayer.api.weights.weight_sets import held_sets, holders_of, needed_by, pinned_reference, remove_set
+from gpulayer.core.weights.eviction import Needed
 from gpulayer.model.errors import GpulayerError, NotFound, Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.files.weight_sources import WeightSource
@@ -35,7 +33,6 @@ from gpulayer.model.trees.weights import (
 )
 from gpulayer.runtime.drive import now
 from gpulayer.runtime.weights.uploads import manifest_of_upload
-from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.jobs import reason_to_json, source_to_json
 from gpulayer.wire.api.responses.bundles import ChunkJson
 from gpulayer.wire.api.responses.models import (
@@ -47,7 +44,10 @@ from gpulayer.wire.api.responses.models import (
     WeightUploadJson,
 )
 from gpulayer.wire.api.schema import doc
-from gpulayer.wire.peer.weights import FETCH_PATH, IMPORT_PATH, NEEDED_PATH, SETS_PATH, FetchOrder, HeldSet, ImportOrder
+from gpulayer.wire.peer.weights import (
+    NEEDED_PATH,
+    HeldSet,
+)
 
 _Reference = Annotated[str, Meta(min_length=1, max_length=REFERENCE_CHARS_MAX)]
 
@@ -164,7 +164,7 @@ async def _describe_held(node: NodeFacade, holders: dict[str, list[NodeId]]) -> 
         holds_unknown_set = any(id in nodes and key not in described for key, nodes in holders.items())
         if seen.state == "alive" and holds_unknown_set:
             with suppress(GpulayerError):
-                found = _held(node) if seen.is_self else await ask(node, id, "GET", SETS_PATH, list[HeldSet])
+                found = await held_sets.on(node, id, None)
                 described |= {key_of(each.reference): each for each in found}
     return described
 
@@ -237,10 +237,7 @@ async def remove_weights(request: Request, body: RemoveWeightsBody) -> RemovedWe
         node.weight_directory.pulls.pop(each["reference"], None)
         for id in holders_of(node, each["reference"]):
             with suppress(GpulayerError):
-                if id == node.node_id:
-                    await node.weights.remove(key)
-                else:
-                    await ask(node, id, "DELETE", f"{SETS_PATH}/{key}", dict)
+                await remove_set.on(node, id, key)
                 names.discard(node.peers.table().nodes[id].name)
         unreachable |= names
     node.changes.notify()
@@ -316,56 +313,7 @@ async def copy_weight_bytes(request: Request, body: WeightCopyBody) -> ChunkJson
     return {"bytes": await uploads.copy(key, caller.name, digest, body.offset, secret, is_user=caller.user is not None)}
 
 
-def _held(node: NodeFacade) -> list[HeldSet]:
-    return [
-        HeldSet(
-            reference=each.manifest.reference, size_bytes=sum(each.blobs.values()), is_private=each.manifest.is_private
-        )
-        for each in node.weights.store.sets.values()
-    ]
-
-
-def _encoded(value: object) -> Response:
-    return Response(msgspec.json.encode(value), media_type=JSON)
-
-
-@operation("POST", FETCH_PATH, role="peer", served_by="any_node", raw_body=BINARY)
-async def peer_fetch_weights(request: Request) -> Response:
-    """Take the leader's orders to fetch weights, and report on each."""
-    return _encoded(await node_of(request).weights.follow(msgspec.json.decode(body_of(request), type=list[FetchOrder])))
-
-
-@operation("POST", IMPORT_PATH, role="peer", served_by="any_node", raw_body=BINARY)
-async def peer_import_weights(request: Request) -> Response:
-    """Take the leader's order to store a job's files as weights, and report on it."""
-    return _encoded(await follow_import(node_of(request), msgspec.json.decode(body_of(request), type=ImportOrder)))
-
-
-@operation("GET", SETS_PATH, role="peer", served_by="any_node")
-async def peer_weights(request: Request) -> Response:
-    """List this node's sets."""
-    return _encoded(_held(node_of(request)))
-
-
-@operation("GET", SETS_PATH + "/{key}", role="peer", served_by="any_node")
-async def peer_manifest(request: Request) -> Response:
-    """Return the manifest of one of this node's sets."""
-    if (stored := node_of(request).weights.store.sets.get(request.path_params["key"])) is None:
-        raise NotFound("this node does not have those weights", hint="ask another node")
-    return _encoded(stored.manifest)
-
-
-@operation("DELETE", SETS_PATH + "/{key}", role="peer", served_by="any_node")
-async def peer_remove_weights(request: Request) -> Json:
-    """Delete one of this node's sets."""
-    fetcher = node_of(request).weights
-    key = request.path_params["key"]
-    if key in fetcher.store.sets:
-        await fetcher.remove(key)
-    return {}
-
-
 @operation("GET", NEEDED_PATH, role="peer")
-async def peer_needed_weights(request: Request) -> Response:
+async def peer_needed_weights(request: Request) -> Needed:
     """List the sets that the asking node should keep."""
-    return _encoded(await needed_by(node_of(request), NodeId(request.scope["client"][0])))
+    return await needed_by(node_of(request), entry_node_of(request))

@@ -14,8 +14,7 @@ import structlog
 import trio
 
 from gpulayer.api.components.metrics import JobSeries
-from gpulayer.api.http.problems import JSON
-from gpulayer.api.monitoring.series import JOB_ROWS_PATH
+from gpulayer.api.monitoring.series import job_rows
 from gpulayer.core.activity.history import STEP_SECONDS, STEPS_MAX, History
 from gpulayer.core.activity.merge import JOBS_MAX, JobTotals, RowsGiven, RowsWanted, newest_common_step, rows_for
 from gpulayer.core.activity.rows import Row
@@ -146,11 +145,9 @@ class SeriesCollector:
             log.debug("series.not_fetched", node=node.name, reason=repr(error))
 
     async def _request(self, node: NodeId, wanted: RowsWanted) -> bytes:
-        headers = (("content-type", JSON),)
-        body = msgspec.json.encode(wanted)
-        head = RequestHead(method="POST", path=JOB_ROWS_PATH, query="", headers=headers, role="node", body=body)
+        # `_fetch` decodes the response itself, one at a time.
         with trio.fail_after(NODE_SECONDS_MAX):
-            return await self._ask(node, head)
+            return await self._ask(node, job_rows.head(wanted))
 
     def _result(self, job: Job, totals: JobTotals, end: int) -> JobSeries:
         utc_offset = time.time() - trio.current_time()

@@ -15,7 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.transfers.retention_requests import Query, to_leader
+from gpulayer.api.transfers.retention_requests import Query, retention
 from gpulayer.core.cluster.commands import NoteEmptyJobs
 from gpulayer.core.disk.results import EndedSandbox, Standings
 from gpulayer.model.errors import GpulayerError
@@ -75,5 +75,5 @@ class EmptyJobs:
                     self._with_files.add(each.name)
         if empty:
             with trio.move_on_after(REPORT_SECONDS), suppress(GpulayerError):  # the leader asks again
-                await to_leader(node, Query(empty=NoteEmptyJobs(jobs=tuple(empty))))
+                await retention.on_leader(node, Query(empty=NoteEmptyJobs(jobs=tuple(empty))))
                 log.info("disk.empty_jobs", count=len(empty))

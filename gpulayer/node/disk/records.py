@@ -1,6 +1,5 @@
 """Ask the leader what this node's items are worth, and record each removal of results before it happens."""
 
-import json
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 
 import structlog
@@ -8,11 +7,9 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.to_leader import ask_leader
-from gpulayer.api.transfers.bundles import NEEDED_PATH
-from gpulayer.api.transfers.retention_requests import Query, standings_of, to_leader
+from gpulayer.api.transfers.bundles import bundles_in_use
+from gpulayer.api.transfers.retention_requests import Query, retention, standings_of
 from gpulayer.api.weights.weight_sets import needed_by
-from gpulayer.core.bundle_holders import needed_bundles
 from gpulayer.core.cluster.commands import (
     AnnounceDisk,
     NoteLeftFiles,
@@ -29,7 +26,6 @@ from gpulayer.model.jobs.files.retention import Removal
 from gpulayer.model.trees.weights import key_of, parse_reference
 from gpulayer.node.disk.stores import Needs
 from gpulayer.runtime.weights.store import Stored
-from gpulayer.wire.peer.messages import RequestHead
 
 log = structlog.get_logger()
 
@@ -44,7 +40,7 @@ async def needs_of(node: NodeFacade, jobs: Collection[JobId], *, has_weights: bo
     if standings is None:
         return Needs(None, None, None)
     weights = await _unless_leaderless(lambda: _needed_weights(node)) if has_weights else None
-    bundles = await _unless_leaderless(lambda: _needed_bundles(node)) if has_chunks else None
+    bundles = await _unless_leaderless(lambda: bundles_in_use.on_leader(node, None)) if has_chunks else None
     return Needs(standings, weights, bundles)
 
 
@@ -53,14 +49,6 @@ async def _needed_weights(node: NodeFacade) -> Needed:
     # An instance that the leader has given up may still be running here.
     assigned = {key_of(each) for order in node.replicas.orders().values() for each in order.spec.requirements.weights}
     return replace(needed, required=needed.required | assigned)
-
-
-async def _needed_bundles(node: NodeFacade) -> list[str]:
-    if node.cluster.leads:
-        await node.cluster.read()
-        return needed_bundles(node.cluster.state)
-    head = RequestHead(method="GET", path=NEEDED_PATH, query="", headers=(), role="node")
-    return list(json.loads(await ask_leader(node, head))["bundles"])
 
 
 async def may_still_go(node: NodeFacade, victims: Collection[Item], sandboxes: Iterable[EndedSandbox]) -> bool:
@@ -120,7 +108,7 @@ def grouped(
 async def record(node: NodeFacade, removals: tuple[Removal, ...]) -> bool:
     """Return whether the node may remove these results."""
     query = Query(removal=RemoveResults(node=node.node_id, removals=removals))
-    answer = await _unless_leaderless(lambda: to_leader(node, query))
+    answer = await _unless_leaderless(lambda: retention.on_leader(node, query))
     if answer is None or not answer.is_recorded:
         return False
     for removal in removals:
@@ -132,14 +120,14 @@ async def record(node: NodeFacade, removals: tuple[Removal, ...]) -> bool:
 async def note_left_files(node: NodeFacade, command: NoteLeftFiles | ReleaseLeftFiles) -> bool:
     """Return whether the command has committed."""
     query = Query(left=command) if isinstance(command, NoteLeftFiles) else Query(left_release=command)
-    answer = await _unless_leaderless(lambda: to_leader(node, query))
+    answer = await _unless_leaderless(lambda: retention.on_leader(node, query))
     return answer is not None and answer.is_recorded
 
 
 async def announce_shortage(node: NodeFacade, text: str) -> bool:
     """Notify the admins that the node refuses work for lack of disk space. Return whether the leader has answered."""
     query = Query(announcement=AnnounceDisk(node=node.node_id, kind="node.cannot_free_space", text=text))
-    return await _unless_leaderless(lambda: to_leader(node, query)) is not None
+    return await _unless_leaderless(lambda: retention.on_leader(node, query)) is not None
 
 
 async def _unless_leaderless[T](request: Callable[[], Awaitable[T]]) -> T | None:

@@ -27,7 +27,7 @@ from gpulayer.api.access.user_jobs import for_user
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.serving.waiting_models import default_name
 from gpulayer.api.weights.job_weights import follow_import
-from gpulayer.api.weights.weight_sets import ask, with_pinned_weights
+from gpulayer.api.weights.weight_sets import with_pinned_weights
 from gpulayer.core.cluster.commands import SettleWeights, WarnJob
 from gpulayer.core.gateway.held_names import check_names_are_free
 from gpulayer.core.results import plan_of
@@ -47,7 +47,7 @@ from gpulayer.node.leader.waiting_models import WaitingModel
 from gpulayer.runtime.weights.hub import OUTAGES
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.job_spec import spec_from_json, spec_to_json
-from gpulayer.wire.peer.weights import IMPORT_PATH, ImportOrder, ImportReport
+from gpulayer.wire.peer.weights import ImportOrder, ImportReport
 
 log = structlog.get_logger()
 
@@ -230,10 +230,7 @@ class _Settlement:
         )
         holder = self._holder_of(source, path)
         while order not in self._imported:
-            if holder == node.node_id:
-                report = await follow_import(node, order)
-            else:
-                report = await ask(node, holder, "POST", IMPORT_PATH, ImportReport, order)
+            report = await follow_import.on(node, holder, order)
             if report.failure is not None and DISK_FULL.matches(report.failure):
                 name = node.cluster.state.nodes[holder].name
                 text = f"{name} lacks the disk space to store {path.shown(source.name)} ({report.failure.text})"

@@ -9,8 +9,7 @@ from contextlib import suppress
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.transfers.retention_requests import FOUND_PATH, DirectoriesQuery
-from gpulayer.api.weights.weight_sets import ask
+from gpulayer.api.transfers.retention_requests import DirectoriesQuery, service_directories
 from gpulayer.core.cluster.commands import EndRestoreWait, NoteDirectories
 from gpulayer.core.cluster.nodes.feature_levels import is_paused
 from gpulayer.model.errors import GpulayerError
@@ -63,11 +62,7 @@ async def _collect(node: NodeFacade, member: NodeId, restore: Restore) -> None:
         known = restore.unknown[member].directories
         query = DirectoriesQuery(jobs=frozenset(each.job for each in known))
 
-    if member == node.node_id:
-        report = await node.disk.service_directories(query.jobs, query.used_since_utc)
-    else:
-        report = await ask(node, member, "POST", FOUND_PATH, NoteDirectories, query)
-
+    report = await service_directories.on(node, member, query)
     if known is None:
         await node.cluster.propose(report)
         return

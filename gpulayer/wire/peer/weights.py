@@ -11,9 +11,6 @@ from gpulayer.model.redaction import WithSecrets
 from gpulayer.model.serving.model_facts import ModelFacts
 from gpulayer.model.trees.weights import Manifest
 
-FETCH_PATH = "/v1/local/weight-fetches"
-IMPORT_PATH = "/v1/local/weight-imports"
-SETS_PATH = "/v1/local/weights"
 NEEDED_PATH = "/v1/local/needed-weights"
 
 

@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from gpulayer.api.logs import for_peers
 from gpulayer.api.logs.interleave import LogMerge, SelectedLog, parse_offset
 from gpulayer.api.logs.remote import RemoteLog
-from gpulayer.api.nodes import internal
 from gpulayer.cli.jobs.log_printer import LogPrinter
 from gpulayer.cli.render import print_json
 from gpulayer.client.methods.logs import log_line
@@ -48,7 +48,7 @@ def followed(
             documents = []
             while True:
                 for log in merge.remote:
-                    answer = internal._read(internal._LogRequest(Path(directory), log.next_request()), 1000, 2**30)
+                    answer = for_peers._read(Path(directory), log.next_request(), 1000, 2**30)
                     log.consume(json.loads(dump(answer)))
                 if not (batch := merge.batch()):
                     break
@@ -58,7 +58,7 @@ def followed(
                 printer.show(log_line(json.loads(dump(document))))
             seen.append((out.buffer.getvalue(), err.buffer.getvalue()))
         merge.close()
-        internal._readers._drop(0, 0)
+        for_peers._readers._drop(0, 0)
         writer.close()
         os.close(writer.logs_fd)
     return seen

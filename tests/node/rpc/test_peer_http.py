@@ -13,8 +13,7 @@ import trio
 
 from gpulayer.api.components.replicas import AuditReport, Difference
 from gpulayer.api.http import application, auth, to_leader
-from gpulayer.api.logs import reader_cache
-from gpulayer.api.nodes import internal
+from gpulayer.api.logs import for_peers, reader_cache
 from gpulayer.api.services import endpoints
 from gpulayer.core.cluster.commands import RevokeToken, StopJob
 from gpulayer.model.errors import Unreachable
@@ -531,7 +530,7 @@ async def test_a_log_whose_writes_end_within_lines_is_read_once(
             made.append(keywords)
             super().__init__(*arguments, **keywords)
 
-    monkeypatch.setattr(internal, "LogReader", Counted)
+    monkeypatch.setattr(for_peers, "LogReader", Counted)
     async with running(tmp_path, "ab") as (a, b):
         job = await a.place("web", b)
         text = "".join(f"{number}\n" for number in range(20_000))
@@ -549,7 +548,7 @@ async def test_readers_that_nobody_comes_back_for_are_closed(tmp_path: Path, mon
         b.write(job, 0, "hello\n")
         async with client.stream("GET", f"/v1/jobs/{job}/logs?follow=1") as response:
             assert (await lines_of(response, 1))[0]["text"] == "hello"
-        await wait_for(lambda: not internal._readers._kept)
+        await wait_for(lambda: not for_peers._readers._kept)
 
 
 async def test_a_status_shows_the_last_lines_and_the_sandbox_of_a_replica_elsewhere(tmp_path: Path) -> None:

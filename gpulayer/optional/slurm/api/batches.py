@@ -21,7 +21,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import ACTOR, Caller
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ClusterView, body_of, caller_of_request, node_of, view_of
-from gpulayer.api.http.to_leader import ask_node, own_post
+from gpulayer.api.http.to_leader import ask_node, own_request
 from gpulayer.core.cluster.commands import RequeueAttempts
 from gpulayer.core.job_rights import is_sibling
 from gpulayer.core.views.batch_parts import Part, parts_of
@@ -173,7 +173,9 @@ async def send_signal(request: Request, body: SignalBody) -> ReachedJson:
         if instance.node == current.node.node_id:
             await _signal_here(current.node, instance.id, body)
             continue
-        head = own_post(f"{_SIGNAL_PATH}/{instance.id}", body_of(request), user=caller_of_request(request).name)
+        head = own_request(
+            "POST", f"{_SIGNAL_PATH}/{instance.id}", body_of(request), user=caller_of_request(request).name
+        )
         await ask_node(current.node.peers, instance.node, head)
     return {"id": job.id, "name": job.name, "replicas": [instance.replica.index for instance in instances]}
 

@@ -63,9 +63,3 @@ class ConnectivityJson(Health):
     run_as: Annotated[str | None, doc("The Unix account for the roles admin and submit; null for the daemon's own.")]
     fallback_account: Annotated[str | None, doc("The Unix account for users who have none of their own.")]
     recent_errors: Annotated[list[LoggedError], doc("The latest warnings and errors in the daemon's log.")]
-
-
-class ProbedPaths(Health):
-    peer_tcp: bool
-    service_ports: bool
-    now_utc: float
