@@ -50,6 +50,10 @@ class Applied(Struct, frozen=True, kw_only=True):
     events: tuple[Event, ...] = ()
 
 
+class NeedsUpgrade(Exception):
+    """A rule has found that a voter of the previous release could not apply the command. `apply` then rejects it."""
+
+
 def rejected(state: ClusterState, code: str, message: str, hint: str = "", *, field: str | None = None) -> Applied:
     return Applied(state=state, result=Rejected(code=code, message=message, hint=hint, field=field))
 

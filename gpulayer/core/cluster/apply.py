@@ -26,7 +26,7 @@ from gpulayer.core.cluster.access import (
     secrets,
     uids,
 )
-from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, Result
+from gpulayer.core.cluster.applied import Accepted, Applied, NeedsUpgrade, Rejected, Result, rejected
 from gpulayer.core.cluster.checkpoints import checkpoints
 from gpulayer.core.cluster.gateway import keys, model_routes, token_counts
 from gpulayer.core.cluster.instances import with_job
@@ -110,7 +110,10 @@ def apply(state: ClusterState, entry: cmd.LogEntry) -> Applied:
     command, and compare the state with `before`. Their order is part of the format, like a command's effect.
     """
     before = _stamped(state, entry)
-    applied = _enforced(before, entry.command, _applied(before, entry.command))
+    try:
+        applied = _enforced(before, entry.command, _applied(before, entry.command))
+    except NeedsUpgrade as need:
+        applied = rejected(before, feature_levels.REFUSAL_CODE, str(need), "see gpulayer cluster status")
     events = _attributed(_numbered(applied.events, entry.index), entry)
     after = _with_accounts(before, applied.state, entry, applied.result)
     after = _with_records(before, after, events)

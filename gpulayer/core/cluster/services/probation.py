@@ -12,7 +12,7 @@ from gpulayer.core.cluster.commands import CountCrash, PassStage, PromoteCanary
 from gpulayer.core.cluster.jobs.termination import finish
 from gpulayer.core.cluster.services.rollbacks import differing, weights_of
 from gpulayer.core.cluster.services.scaling import changeable
-from gpulayer.core.cluster.services.updates import rolled_back, runs_alike
+from gpulayer.core.cluster.services.updates import require_comparable, rolled_back, runs_alike
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.secret import looks_secret
 from gpulayer.model.jobs.services.access_options import ACCESS_OPTIONS
@@ -68,6 +68,7 @@ def count_crash(state: ClusterState, command: CountCrash) -> Applied:
             f"see gpulayer job logs --previous {job.name}"
         )
         return finish(state, replace(job, probation=probation), (event_of(state, UNSTABLE, text, job=job.id),))
+    require_comparable(state, job.spec_of(probation.back_to), job.spec)
     rollout = Rollout(since_utc=state.time_utc, back_to=probation.back_to, safeguards=Safeguards())
     resumed = None
     if probation.proven is not None:

@@ -26,7 +26,7 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.access.secrets import pinned
-from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
+from gpulayer.core.cluster.applied import Accepted, Applied, NeedsUpgrade, Rejected, event_of, rejected
 from gpulayer.core.cluster.commands import (
     EndRollout,
     KeepEngine,
@@ -59,6 +59,7 @@ from gpulayer.core.cluster.weights.missing_updates import after_rollback
 from gpulayer.model import history
 from gpulayer.model.access.closed_services import is_served_model, needs_key
 from gpulayer.model.access.port_switches import closes_by_access
+from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replicas.replica import Assignment, Outcome
@@ -72,6 +73,7 @@ from gpulayer.model.scheduling.autoscaling import within_range
 from gpulayer.model.scheduling.pool import keeps_proven_revision, may_postpone
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
+from gpulayer.model.state.features import level_of
 from gpulayer.model.state.replicas import Replica
 from gpulayer.model.state.stored_job import PastRevision, Rollout
 from gpulayer.model.units import counted
@@ -80,6 +82,8 @@ from gpulayer.model.units import counted
 REVISIONS_KEPT = 10
 _CHANGED_IN_PLACE = (*(name for name, each in OPTIONS.items() if each.in_place), "backlog_source")
 _NEED_RESTART = tuple(name for name in JobSpec.__struct_fields__ if name not in _CHANGED_IN_PLACE)
+# It has no format of its own, and came with this one.
+_COMPARES_FIELDS_LEVEL = level_of("Safeguards.canary_replicas")
 
 
 def update_job(state: ClusterState, command: UpdateJob) -> Applied:
@@ -93,7 +97,7 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
         return rejected(state, "refused", f"{job.name} is being given to {job.owner}", hint)
 
     size = _size_after(job, command)
-    spec = _requested_spec(job, command, size)
+    spec = _requested_spec(state, job, command, size)
     if (refusal := _refuse_update(state, job, spec, command)) is not None:
         return refusal
     if isinstance(allowed := admitted(state, job.owner, spec, job.spec), Rejected):
@@ -125,13 +129,15 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
     return finish(state, revised, (*events, _updated_event(state, job, remark)))
 
 
-def _requested_spec(job: Job, command: UpdateJob, size: int) -> JobSpec:
+def _requested_spec(state: ClusterState, job: Job, command: UpdateJob, size: int) -> JobSpec:
     """Return the command's specification, with what the job keeps: its count, its image's digest and its files."""
     spec = replace(command.spec, replicas=size or job.spec.replicas)
     # Only --renew follows a tag that has moved, and a rollback has the pin of its own revision.
     has_same_tag = spec.image == job.spec.image and spec.image_pin is None
     if has_same_tag and not command.renews and not command.back_to:
         spec = replace(spec, image_pin=job.spec.image_pin)
+    if command.back_to:
+        require_comparable(state, job.spec, spec)
     if command.back_to and not runs_alike(job.spec, spec):
         spec = as_stateful_as(job.spec, spec)
     return spec
@@ -409,6 +415,15 @@ def runs_alike(one: JobSpec, other: JobSpec) -> bool:
     return all(getattr(one, name) == getattr(other, name) for name in _NEED_RESTART)
 
 
+def require_comparable(state: ClusterState, one: JobSpec, other: JobSpec) -> None:
+    """In a voter of the previous release, `runs_alike` makes this copy, and would crash if that is invalid."""
+    if state.feature_level < _COMPARES_FIELDS_LEVEL:
+        try:
+            replace(other, **{name: getattr(one, name) for name in _CHANGED_IN_PLACE})
+        except InvalidRequest:
+            raise NeedsUpgrade(f"{other.name} can change in this way only once every node has been upgraded") from None
+
+
 def rolled_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tuple[Event, ...]]:
     """Return the job with a new revision that restores the rollout's `back_to`, and the event."""
     assert job.rollout is not None
@@ -504,7 +519,7 @@ def _revised(
         revised = replace(revised, owner=owner, past=past)
     if history.records_declared_access(state):
         revised = replace(revised, declared_access=declared_after(job.declared_access, job.spec, spec))
-    alike = _revisions_that_run_alike(revised) if adopts else set()
+    alike = _revisions_that_run_alike(state, revised) if adopts else set()
     if job.probation is not None and job.probation.revision in alike:
         revised = replace(revised, probation=replace(job.probation, revision=revised.revision))
     proven_up_to = _last_proven_revision(state, job, rollout)
@@ -535,11 +550,13 @@ def _rollout_to_pause(state: ClusterState, job: Job, rollout: Rollout | None, al
     return rollout if has_worked or job.paused_rollout is not None else None
 
 
-def _revisions_that_run_alike(job: Job) -> set[int]:
+def _revisions_that_run_alike(state: ClusterState, job: Job) -> set[int]:
     """Return the past revisions whose instances the current one can adopt."""
     # A rejected check does not count against the processes that it was tried on.
     sound = [past for past in job.past if past.failed is None or past.failed.code == CHECK_REJECTED.code]
     own = [past for past in sound if job.revisions.owner_of(past.number) == job.owner]
+    for past in own:
+        require_comparable(state, past.spec, job.spec)
     return {past.number for past in own if runs_alike(past.spec, job.spec)}
 
 

@@ -5,9 +5,11 @@ from itertools import product
 import pytest
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.applied import Accepted
 from gpulayer.core.cluster.commands import CreateCluster, EndRollout, UpdateJob
 from gpulayer.core.cluster.services.rollbacks import with_access_in_force
 from gpulayer.core.cluster.services.updates import interim_spec, runs_alike
+from gpulayer.model.history import OLDEST_LIVE_LEVEL
 from gpulayer.model.jobs.services.check import HealthCheck
 from gpulayer.model.scheduling import pool
 from gpulayer.model.state.features import SUPPORTED_LEVEL
@@ -25,21 +27,23 @@ SHAPES = {
     "warm": service(expose=True, gpus=1, keep_warm=True, **FROM_ZERO),
     "worker": service(port=False, backlog="queue:/backlog", **FROM_ZERO),
     "stateful": service(stateful=True),
+    "reusing": service(reuse="env"),
     "checked": service(check=HealthCheck(path="/health")),
     "group": service(nodes=2),
 }
 
 
-def placed(spec):
+def placed(spec, level=SUPPORTED_LEVEL):
     nodes = admit("n1", gpu("g1")), admit("n2", gpu("g2"))
-    cluster = Cluster(CreateCluster(cluster_id="c-1", feature_level=SUPPORTED_LEVEL), *nodes)
+    cluster = Cluster(CreateCluster(cluster_id="c-1", feature_level=level), *nodes)
     cluster.do(submit(service("queue", expose=True)), submit(spec))
     cluster.plan()
     return cluster
 
 
 def update(cluster, spec):
-    cluster.do(UpdateJob(job="j-web", spec=spec, revision=cluster.job().revision, is_patch=True, scales=True))
+    revision = cluster.job().revision
+    return cluster.do(UpdateJob(job="j-web", spec=spec, revision=revision, is_patch=True, scales=True))
 
 
 @pytest.mark.parametrize("first", SHAPES)
@@ -51,6 +55,14 @@ def test_a_service_can_change_to_any_shape_and_a_failure_takes_it_back(first):
         if cluster.job().rollout is not None:
             cluster.do(EndRollout(job="j-web", revision=2, failed=CANCELLED))
             assert runs_alike(cluster.job().spec, SHAPES[first])
+
+
+@pytest.mark.parametrize(("old", "new"), [("public", "no port"), ("balanced by GPU", "plain"), ("stateful", "reusing")])
+def test_a_change_that_would_crash_a_voter_of_the_previous_release_waits_for_the_upgrade(old, new):
+    assert isinstance(update(placed(SHAPES[old]), SHAPES[new]).result, Accepted)
+    cluster = placed(SHAPES[old], OLDEST_LIVE_LEVEL)
+    assert update(cluster, SHAPES[new]).result.code == "feature_level_too_low"
+    assert cluster.job().revision == 1
 
 
 def test_only_options_that_need_a_restart_make_two_revisions_run_differently():
