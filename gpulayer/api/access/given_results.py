@@ -28,7 +28,7 @@ from gpulayer.core.cluster.commands import GiveResults, RevokeToken, StopJob
 from gpulayer.core.disk.pruning import may_have_run_on
 from gpulayer.core.views.needed_files import earlier_runs, needed_files
 from gpulayer.model.access.created_accounts import AccountOffer
-from gpulayer.model.errors import NotFound, Refused
+from gpulayer.model.errors import NotFound, Refused, Unreachable
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.reasons.commands import CANCELLED
 from gpulayer.model.reasons.reason import Reason
@@ -173,6 +173,8 @@ async def _ask_nodes(
     names = {each: node.cluster.state.nodes[each].name for each in holders}
     answers = await _give_sandboxes.on_each(node, dict.fromkeys(names, wanted), within_seconds=seconds)
     problems = {names[holder]: error.message for holder, error in answers.errors.items()}
+    if isinstance(answers.errors.get(node.node_id), Unreachable):
+        problems[names[node.node_id]] = f"it needs more than {seconds:g}s, and goes on"
     found = Division()
     for holder, result in answers.found.items():
         if result.problem:

@@ -52,6 +52,10 @@ class Answers[Answer](NamedTuple):
     found: dict[NodeId, Answer]
     errors: dict[NodeId, GpulayerError]
 
+    def require(self, node: NodeId) -> None:
+        if node in self.errors:
+            raise self.errors[node]
+
 
 @dataclass(frozen=True)
 class PeerCall[Question, Answer]:
@@ -72,7 +76,7 @@ class PeerCall[Question, Answer]:
     response_key: str = ""
 
     async def on(self, node: NodeFacade, asked: NodeId, question: Question) -> Answer:
-        """Make the call on one node. Raises the handler's error, or Unreachable."""
+        """Make the call on one node. The own one has no time limit. Raises the handler's error, or Unreachable."""
         if asked == node.node_id:
             return await self.handler(node, question)
         if not self.asks_dead_nodes:
@@ -103,7 +107,8 @@ class PeerCall[Question, Answer]:
         """Make the call on several nodes at once. `within_seconds` bounds the whole, including the own node."""
         found: dict[NodeId, Answer] = {}
         errors: dict[NodeId, GpulayerError] = {}
-        limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX)
+        # A node that waited for its turn until the end would never get the request.
+        limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX if within_seconds == math.inf else math.inf)
 
         async def ask(asked: NodeId) -> None:
             try:

@@ -158,6 +158,7 @@ async def _list_everywhere(
     """Return the sandboxes of the nodes that respond, and the problem of each other node."""
     nodes = [each for each in node.peers.table().nodes.values() if each.is_self or each.state != "left"]
     answers = await _sandboxes.on_each(node, {each.id: jobs for each in nodes})
+    answers.require(node.node_id)
     return answers.found, {each.id: _why_silent(each) for each in nodes if each.id in answers.errors}
 
 

@@ -51,4 +51,5 @@ async def with_spans(node: NodeFacade, plan: CollectionPlan) -> CollectionPlan:
         return plan
     asked = SpansRequest(frozenset(run.job for run in plan.runs), any(end.unrelated for end in ends))
     answers = await _times.on_each(node, dict.fromkeys(nodes_that_are(node, "alive"), asked))
+    answers.require(node.node_id)
     return replace(plan, runs=with_tasks(plan.runs, answers.found))

@@ -11,7 +11,7 @@ import trio
 from msgspec import Struct
 
 from gpulayer.api.http.application import OPERATIONS
-from gpulayer.api.http.peer_calls import SUSPECT_SECONDS_MAX, PeerCall, peer_call, urgent_call
+from gpulayer.api.http.peer_calls import NODES_AT_A_TIME_MAX, SUSPECT_SECONDS_MAX, PeerCall, peer_call, urgent_call
 from gpulayer.model.errors import InvalidRequest, Refused, StorageFailed, Unreachable
 from gpulayer.wire.api.errors import error_to_json
 from gpulayer.wire.api.fields import dump_structs
@@ -100,6 +100,17 @@ async def test_a_limit_for_all_nodes_includes_the_own_one_and_keeps_the_timely_a
     a.delay_seconds = 60
     found, errors = await PATIENT.on_each(a, dict.fromkeys("ab", Greeting("x")), within_seconds=2)
     assert (list(found), errors["a"].message, trio.current_time()) == (["b"], "no response within 2s", 2)
+
+
+async def test_with_a_limit_for_all_nodes_each_gets_the_request_however_slow_the_others_are(autojump_clock):
+    a, *others = cluster(PATIENT, [f"n{number}" for number in range(2 * NODES_AT_A_TIME_MAX)])
+    for each in others:
+        each.delay_seconds = 60
+    answers = await PATIENT.on_each(a, {each.id: Greeting("x") for each in others}, within_seconds=2)
+    assert all(each.bodies for each in others)
+    answers.require(a.id)
+    with pytest.raises(Unreachable):
+        answers.require("n1")
 
 
 async def test_only_an_urgent_call_gives_up_on_a_suspect_node(autojump_clock):
