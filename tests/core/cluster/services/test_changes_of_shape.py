@@ -11,6 +11,7 @@ from gpulayer.core.cluster.services.rollbacks import with_access_in_force
 from gpulayer.core.cluster.services.updates import interim_spec, runs_alike
 from gpulayer.model.history import OLDEST_LIVE_LEVEL
 from gpulayer.model.jobs.services.check import HealthCheck
+from gpulayer.model.jobs.services.earlier_specs import as_stateful_as
 from gpulayer.model.scheduling import pool
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from tests.core.cluster.states import CANCELLED, Cluster, admit, gpu, service, submit
@@ -54,7 +55,7 @@ def test_a_service_can_change_to_any_shape_and_a_failure_takes_it_back(first):
         with_access_in_force(cluster.state, cluster.job())
         if cluster.job().rollout is not None:
             cluster.do(EndRollout(job="j-web", revision=2, failed=CANCELLED))
-            assert runs_alike(cluster.job().spec, SHAPES[first])
+            assert runs_alike(cluster.job().spec, as_stateful_as(second, SHAPES[first]))
 
 
 @pytest.mark.parametrize(("old", "new"), [("public", "no port"), ("balanced by GPU", "plain"), ("stateful", "reusing")])
