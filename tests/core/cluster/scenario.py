@@ -25,11 +25,10 @@ import json
 import re
 import typing
 from collections.abc import Mapping
-from contextlib import ExitStack
 from functools import cache, partial
 from pathlib import Path
-from unittest.mock import patch
 
+import pytest
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
@@ -52,12 +51,12 @@ class Player:
     def __init__(self, path):
         self.cases = {}
         lines = [line for line in path.read_text().splitlines() if not line.startswith(" ")]
-        with ExitStack() as self._limits:
+        with pytest.MonkeyPatch.context() as self._limits:
             self.text = "".join(f"{each}\n" for line in lines for each in (line, *self._effect_of(line)))
 
     def _effect_of(self, line):
         if line.startswith("== "):
-            self._limits.close()
+            self._limits.undo()
             self._caller = ""
             self._cluster = states.Cluster()
             self._states, self._commands = self.cases[line[3:]] = [], []
@@ -67,7 +66,7 @@ class Player:
             self._caller = line[3:]
         elif line.startswith("limit "):
             name, value = line[6:].split(" = ")
-            self._limits.enter_context(patch(f"gpulayer.core.cluster.{name}", int(value)))
+            self._limits.setattr(f"gpulayer.core.cluster.{name}", int(value))
         elif line and not line.startswith("#"):
             return [f"    {each}" for each in self._step(*_STEP.fullmatch(line).groups())]
         return []
