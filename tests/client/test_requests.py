@@ -16,6 +16,7 @@ from gpulayer.client.connecting.address import Loopback, Secure, UnixSocket, par
 from gpulayer.client.connecting.discovery import find_address
 from gpulayer.client.methods.waits import UntilReady
 from gpulayer.client.requests import changes_of
+from gpulayer.client.run.origin import run_of
 from gpulayer.model.history import FIRST_OPTIONS
 from gpulayer.model.jobs.building import build_spec
 from gpulayer.model.jobs.declarations import OPTIONS
@@ -290,3 +291,9 @@ def test_the_public_signatures_have_every_declared_option(make: Any) -> None:
     }
     assert set(inspect.signature(make).parameters) == declared
     assert make(["true"], name="a").spec == build_spec(make.__name__, {"name": "a", "argv": ("true",)})
+
+
+@pytest.mark.parametrize("job", [gl.service(["true"]), gl.batch(["true"], image="alpine")], ids=["service", "image"])
+def test_run_refuses_a_job_that_cannot_run_in_place(job):
+    with pytest.raises(gl.InvalidRequest, match="run takes a batch job"):
+        run_of(job)

@@ -93,3 +93,11 @@ def test_the_paths_of_weights_and_volumes_become_the_nodes_own():
     move = mover(places(first), places(other))
     assert move("--in=/a/weights/1/x /data/set:/data") == "--in=/b/weights/1/x /mnt/data/set:/mnt/data"
     assert move("/home/a/data /database ./data ~/data") == "/home/a/data /database ./data ~/data"
+
+
+@pytest.mark.parametrize(
+    ("env", "cpus"),
+    [({}, 1), ({"SLURM_CPUS_PER_TASK": "2"}, 2), ({"SLURM_CPUS_PER_TASK": "2", "SRUN_CPUS_PER_TASK": "3"}, 3)],
+)
+def test_an_exact_step_inherits_the_cpus_of_a_task(env, cpus):
+    assert layout.request_of(options_of("-N1", "-n1", "--exact"), env, JOB, may_float=True).cpus == cpus

@@ -8,7 +8,7 @@ import trio
 
 from gpulayer.model.jobs.replicas.replica import Endpoint
 from gpulayer.model.jobs.services.check import OUTPUT_CHARS_MAX, HealthCheck
-from gpulayer.runtime.checks.probes import Target, probe
+from gpulayer.runtime.checks.probes import COMMAND_BYTES_MAX, Target, probe
 from tests.integration.daemon import is_alive, wait_for
 from tests.own_ports import free_port
 
@@ -148,3 +148,8 @@ async def test_the_output_of_a_command_hides_a_secret_unless_it_is_short(tmp_pat
     target = Target(endpoint=None, env=env, cwd=str(tmp_path), secrets=tuple(env.values()))
     result = await probe(HealthCheck(command="echo $LONG $SHORT"), target)
     assert result.output == "[redacted] short"
+
+
+async def test_a_command_that_writes_more_than_is_read_times_out(tmp_path):
+    result = await commanded(f"head -c {2 * COMMAND_BYTES_MAX} /dev/zero", tmp_path, timeout_seconds=0.5)
+    assert result.summary.startswith("timed out")

@@ -19,3 +19,5 @@ def test_jobs_find_the_uv_of_the_running_release_after_the_hosts_own(tmp_path, m
         assert subprocess.check_output(["uv"], env=env, text=True) == f"{release}\n"
         assert [path.name for path in (tmp_path / TOOLS).iterdir()] == ["uv"]
     assert (tmp_path / "old/uv").read_text().endswith("old")
+    # Jobs of every account run it.
+    assert (tmp_path / TOOLS / "uv").stat().st_mode & 0o777 == 0o755
