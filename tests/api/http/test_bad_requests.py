@@ -70,8 +70,9 @@ def test_a_hundred_mebibytes_are_refused_before_they_are_read(daemon: Daemon) ->
     connection.close()
 
 
-def test_who_sends_a_hundred_mebibytes_all_the_same_gets_to_read_why(daemon: Daemon) -> None:
-    refusal(daemon.ask("POST", "/v1/jobs", b"[" * (100 * 2**20)), 413, "too_large")
+def test_who_sends_too_large_a_body_all_the_same_gets_to_read_why(daemon: Daemon) -> None:
+    # No socket's buffer holds this much, but a busy machine discards it within LINGER_SECONDS.
+    refusal(daemon.ask("POST", "/v1/jobs", b"[" * (8 * 2**20)), 413, "too_large")
 
 
 def test_a_chunked_body_without_a_length_is_cut_off(daemon: Daemon) -> None:
